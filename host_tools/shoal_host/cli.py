@@ -17,7 +17,7 @@ def main() -> None:
     except KeyboardInterrupt:
         sys.exit(130)
     except ModuleNotFoundError as error:
-        if error.name not in {"click", "rich"}:
+        if error.name not in {"click", "rich", "sqlite_utils"}:
             raise
         sys.exit(
             f"shoal: the package {error.name!r} is missing, which comes with shoal[host]. "

@@ -188,7 +188,7 @@ def test_no_two_names_look_alike() -> None:
     assert visible("käse/1") == "käse/1"
 
 
-@pytest.mark.parametrize("package", ["click", "rich"])
+@pytest.mark.parametrize("package", ["click", "rich", "sqlite_utils"])
 def test_a_board_without_the_host_extra_is_told_what_to_install(
     monkeypatch: pytest.MonkeyPatch, package: str
 ) -> None:
