@@ -6,6 +6,7 @@ import csv
 import io
 import re
 from collections.abc import Callable, Iterable, Mapping
+from decimal import Decimal
 from tempfile import SpooledTemporaryFile
 from typing import Any, Final, Self
 
@@ -13,6 +14,7 @@ import msgspec
 
 from shoal.base.tagged import Overwrite, Sum, read_tag
 from shoal.errors import InvalidRequest
+from shoal.model.payload import exact_value
 from shoal.types import Event
 from shoal_host.output import event_fields
 
@@ -25,6 +27,7 @@ TEXT_AT_ONCE: Final = 64 * 1024
 
 _FORMULA: Final = re.compile(r"[=+\-@\t\r]")
 _NUMBER: Final = re.compile(r"[+-]?\d+([.,]\d+)*")
+_encode: Final = msgspec.json.Encoder(decimal_format="number").encode
 
 
 class EventTable:
@@ -49,7 +52,7 @@ class EventTable:
                 raise InvalidRequest(
                     f"the events have more than {COLUMNS:,} different fields, which no table can show: use --json"
                 )
-            self._rows.write(msgspec.json.encode(row) + b"\n")
+            self._rows.write(_encode(row) + b"\n")
 
     def write(self, write: Callable[[str], object]) -> None:
         """Hand out the whole table as text, piece by piece."""
@@ -58,7 +61,7 @@ class EventTable:
         table.writerow(map(_as_text, self._columns))
         self._rows.seek(0)
         for line in self._rows:
-            row = msgspec.json.decode(line)
+            row = exact_value(line, None)
             table.writerow([_cell(row.get(column)) for column in self._columns])
             if text.tell() > TEXT_AT_ONCE:
                 write(text.getvalue())
@@ -73,7 +76,7 @@ def _row(event: Event) -> dict[str, object]:
     fields = event_fields(event)
     data = fields.get("data", fields.get("data_base64"))
     if isinstance(data, msgspec.Raw):
-        data = msgspec.json.decode(data)
+        data = exact_value(bytes(data), None)
     for name, value in _flat(data) if isinstance(data, Mapping) else (("data", data),):
         column = name
         while column in row:
@@ -94,9 +97,9 @@ def _flat(data: Mapping[Any, Any], before: str = "") -> Iterable[tuple[str, obje
 
 
 def _cell(value: object) -> object:
-    if value is None or (isinstance(value, (int, float)) and not isinstance(value, bool)):
+    if value is None or (isinstance(value, (int, float, Decimal)) and not isinstance(value, bool)):
         return value
-    return _as_text(value if isinstance(value, str) else msgspec.json.encode(value).decode())
+    return _as_text(value if isinstance(value, str) else _encode(value).decode())
 
 
 def _as_text(text: str) -> str:

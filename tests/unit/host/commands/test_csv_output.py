@@ -74,3 +74,10 @@ def test_more_fields_than_a_spreadsheet_takes_are_refused(shoal: Shell) -> None:
 
 def test_a_table_is_not_json_too(shoal: Shell) -> None:
     assert "exclude each other" in shoal("read", "bed", "--csv", "--json", code=2).output
+
+
+@pytest.mark.parametrize("number", ["0.1234567890123456789", "-1.234567890123456789E-30", str(10**40 + 1)])
+def test_numbers_keep_all_their_digits(shoal: Shell, number: str) -> None:
+    shoal("append", "bed", "measured", f'{{"n": {number}, "list": [{number}], "sum": {{"$sum": {number}}}}}')
+    (row,) = table(shoal, "read", "bed")
+    assert (row["n"], row["list"], row["sum"]) == (number, f"[{number}]", number)
