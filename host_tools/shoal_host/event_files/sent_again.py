@@ -22,7 +22,8 @@ def with_lasting_ids(records: Iterable[Record], stream_id: str) -> Iterator[Reco
     """
     last = uuid5(_NAMESPACE, stream_id)
     for line, event in records:
-        content = (event.event_type, msgspec.Raw(event.data), event.metadata, event.tags)
+        time = () if event.occurred_at is None else (event.occurred_at,)
+        content = (event.event_type, msgspec.Raw(event.data), event.metadata, event.tags, *time)
         last = uuid5(last, msgspec.json.encode(content).decode())
         if event.event_id is None:
             event = msgspec.structs.replace(event, event_id=str(last))  # noqa: PLW2901

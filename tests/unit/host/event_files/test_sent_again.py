@@ -155,3 +155,14 @@ def test_a_table_keeps_its_times_where_the_board_takes_them_and_is_stored_once(
     events = asyncio.run(shoal.store.streams.read("s"))
     assert [event.metadata["occurred_at"][:10] for event in events] == [f"2015-05-0{n}" for n in range(1, 5)]
     assert [event.clock_time[:10] for event in events] == ["2027-01-01"] * 3 + ["2015-05-04"]
+
+
+def test_events_that_differ_only_in_their_time_have_ids_of_their_own(shoal: Shell) -> None:
+    environment = Environment(connect=lambda target: shoal.store)  # type: ignore[arg-type,return-value]
+    for day in (1, 2, 2):
+        event = {"event_type": "door_opened", "data": {}, "occurred_at": f"2015-05-0{day}T08:00:00Z"}
+        shoal.file.write_text(json.dumps(event))
+        result = CliRunner().invoke(main, ["append", "s", "-", "--file", str(shoal.file)], obj=environment)
+        assert result.exit_code == 0, result.output
+    events = asyncio.run(shoal.store.streams.read("s"))
+    assert [event.clock_time[:10] for event in events] == ["2015-05-01", "2015-05-02"]
