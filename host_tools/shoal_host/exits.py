@@ -152,6 +152,8 @@ def json_document(value: Any) -> bytes:
         document = _encode(value)
     except UnicodeEncodeError:
         document = json.dumps(value, default=str).encode()
+    # Stored JSON is included as it was written. A line end in it can only be white space between two tokens.
+    document = document.translate(None, b"\r\n")
     return _CONTROLS.sub(lambda found: b"\\u%04x" % ord(found[0].decode()), document)
 
 
