@@ -156,3 +156,11 @@ async def test_what_depends_on_accept_says_so(served: Served, route: Any) -> Non
 
 async def test_an_append_says_so_too(board: Board) -> None:
     assert (await board.append("s", 1)).headers["Vary"] == "Accept"
+
+
+@pytest.mark.parametrize("accept", ["application/json", "application/cbor", "application/x-ndjson"])
+async def test_caches_may_not_keep_a_page_whose_etag_outlives_its_events(board: Board, accept: str) -> None:
+    """A browser would ask with the ETag by itself, get 304, and go on showing events that were removed."""
+    await board.append("s", 1, 2)
+    page = await board.call("GET", "/v1/streams/s", headers={"Accept": accept})
+    assert page.headers.get("Cache-Control") == "no-store"

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 import msgspec
 from aiohttp import web
 
-from shoal.http import answers, negotiation
+from shoal.http import answers, negotiation, preconditions
 from shoal.http.context import Call
 from shoal.http.pacing import write_parts
 from shoal.types import JSON, Direction
@@ -36,7 +36,7 @@ async def read(
     budget = call.context.answer_budget
     read_page = partial(_read, call, direction, since, until)
     page = await read_page(start, limit)
-    headers = {"ETag": f'"{page.version}"', **call.context.reply_headers(call.store)}
+    headers = preconditions.page_headers(page.version) | call.context.reply_headers(call.store)
     response = call.in_parts(negotiation.NDJSON, headers=headers)
     if call.head_only:
         return response

@@ -85,6 +85,15 @@ def _matched(call: Call) -> int | None:
     return int(etag[1])
 
 
+def page_headers(version: int) -> dict[str, str]:
+    """The ETag of a stream at this version, and that caches must not keep its pages.
+
+    The version tells a client whether anything was appended. It stays the same when old events are removed or their
+    times corrected, so a cache that revalidates with it would go on showing the former page.
+    """
+    return {"ETag": f'"{version}"', "Cache-Control": "no-store"}
+
+
 def is_known(call: Call, version: int) -> bool:
     """Whether `If-None-Match` says that the client already has the stream at this version.
 

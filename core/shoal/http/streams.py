@@ -111,7 +111,7 @@ async def read(call: Call, query: StreamRead) -> web.StreamResponse:
     page = await call.store.streams.read_page(
         call.stream_id, query.from_, limit, query.direction, since=since, until=until, consistency="local"
     )
-    headers = {"ETag": f'"{page.version}"'}
+    headers = preconditions.page_headers(page.version)
     if page.next is not None:
         kept = {
             "from": page.next,
@@ -135,7 +135,7 @@ async def _same(call: Call) -> web.Response | None:
 
 
 def _head_of(call: Call, version: int) -> dict[str, str]:
-    return call.context.reply_headers(call.store) | {"ETag": f'"{version}"', "Vary": "Accept"}
+    return call.context.reply_headers(call.store) | preconditions.page_headers(version) | {"Vary": "Accept"}
 
 
 async def read_event(call: Call, query: ReadQuery) -> web.StreamResponse:
