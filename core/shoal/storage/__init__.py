@@ -1,1 +1,1 @@
-"""What is on disk: the journal, the SQLite database, and one adapter per port."""
+"""Persistent storage: the journal, the SQLite databases, and one adapter for each port."""

@@ -1,4 +1,4 @@
-"""The form of a backup file. No network and no database here.
+"""The format of a backup file. This module uses neither the network nor a database.
 
     "SHOALBAK", format            8 bytes, u32
     length, Head                  u32, msgpack
@@ -6,8 +6,9 @@
     0, length, Foot               u32, u32, msgpack
     digest                        32 bytes: SHA-256 of everything before
 
-Little-endian. An increment is a file of the same form, whose transfer begins where the file before it ended. The head
-names that file by its digest, so that a chain can be put together only as it was made.
+Numbers are little-endian. An incremental backup has the same format, and its transfer begins where the
+previous file ended. Its header names that file by its digest, so a chain of backups can only be restored in
+its original order.
 """
 
 from __future__ import annotations
@@ -39,10 +40,11 @@ T = TypeVar("T")
 
 
 class Head(msgspec.Struct, frozen=True, array_like=True):
-    """What a backup file begins with.
+    """The header of a backup file.
 
-    `history` tells the boards or clusters apart whose positions may not be compared. `base` is the digest of the file
-    that an increment continues, and `base_name` how that file was called; both are empty in a whole backup.
+    `history` distinguishes boards or clusters whose positions cannot be compared. `base` is the digest of the
+    file that an incremental backup continues, and `base_name` is that file's name. Both are empty in a full
+    backup.
     """
 
     release: str
@@ -53,14 +55,14 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Foot(msgspec.Struct, frozen=True, array_like=True):
-    """What a backup file ends with: the log entry that it is as of, and where an increment goes on in each store."""
+    """The footer of a backup file: the last log entry included, and where the next increment starts in each store."""
 
     index: int
     stores: tuple[StoreAt, ...]
 
 
 class Since(msgspec.Struct, frozen=True, array_like=True):
-    """What an increment is to continue, as a client sends it to the board."""
+    """The starting point of an incremental backup, which the client sends to the board."""
 
     history: str
     base: bytes
@@ -73,7 +75,10 @@ _since_decoder = msgspec.msgpack.Decoder(Since)
 
 
 def encode_since(since: Since) -> str:
-    """As a parameter of a URL. Where there are too many stores for that, the smallest ones will come whole again."""
+    """Encode the starting point as a URL parameter.
+
+    If there are too many stores to fit, the smallest are left out and will be backed up in full again.
+    """
     stores = sorted(since.stores, key=lambda store: store.after, reverse=True)
     while True:
         content = msgspec.msgpack.encode(msgspec.structs.replace(since, stores=tuple(stores)))
@@ -84,7 +89,7 @@ def encode_since(since: Since) -> str:
 
 
 def decode_since(text: str) -> Since:
-    """The inverse. Raises InvalidRequest."""
+    """The inverse of `encode_since`. Raises InvalidRequest."""
     try:
         return _since_decoder.decode(base64.urlsafe_b64decode(text + "=" * (-len(text) % 4)))
     except ValueError as error:
@@ -124,7 +129,7 @@ class TrailingDigest:
     def __init__(self) -> None:
         self._sum = sha256()
         self.value = b""
-        """The last bytes that came: the digest, when all has come."""
+        """The last bytes received. At the end of the file they are the digest."""
 
     def update(self, piece: bytes) -> None:
         """Take the next piece."""
@@ -134,7 +139,7 @@ class TrailingDigest:
 
     @property
     def matches(self) -> bool:
-        """Whether all before the last bytes has the digest that they are."""
+        """Whether the last bytes received are the digest of everything before them."""
         return self.value == self._sum.digest()
 
 
@@ -143,10 +148,11 @@ def _framed(content: bytes) -> bytes:
 
 
 class BackupFile:
-    """A backup file that was found whole and undamaged: all of it is read when this is made.
+    """A backup file that is complete and undamaged. The constructor reads the whole file to verify that.
 
-    `progress` gets the bytes that were read, piece by piece. Raises InvalidRequest for a file that is no backup,
-    StorageError for one that is damaged or of a later release, each naming the file; OSError.
+    `progress` is told the number of bytes read after each piece. Raises InvalidRequest if the file is not a
+    backup and StorageError if it is damaged or from a later release; both name the file. May also raise
+    OSError.
     """
 
     def __init__(self, path: Path, progress: Callable[[int], None] = lambda _: None) -> None:
@@ -186,7 +192,7 @@ class BackupFile:
             )
 
     def _verified(self, file: BinaryIO, progress: Callable[[int], None]) -> bytes:
-        """The digest that the file ends with, which all before it must have."""
+        """Check the digest at the end of the file against everything before it, and return it."""
         file.seek(0)
         digest = TrailingDigest()
         while piece := file.read(_PIECE_BYTES):
@@ -206,7 +212,7 @@ class BackupFile:
         return file.read(self._length(file))
 
     def _length(self, file: BinaryIO) -> int:
-        """Of the part that comes next."""
+        """Read the length of the next part."""
         prefix = file.read(_LENGTH.size)
         length = _LENGTH.unpack(prefix)[0] if len(prefix) == _LENGTH.size else self._size
         if file.tell() + length > self._size - DIGEST_BYTES:

@@ -1,4 +1,4 @@
-"""The generation of databases that a raft_snapshot fills, and what of it a life before has left."""
+"""The generation of databases that is built from a Raft snapshot, and resumed after a restart."""
 
 from __future__ import annotations
 
@@ -19,13 +19,16 @@ from shoal.storage.transfer import CATALOG_STORE, Manifest, StoreAt, refused
 
 COMMIT_BYTES = 8 * 1024 * 1024
 ROOM_BYTES = CHECKPOINT_BYTES + COMMIT_BYTES
-"""Beside the databases themselves: the WAL of the one that is written."""
+"""The space needed in addition to the databases, for the WAL of the one being written."""
 
 StoreKey = tuple[str, int]
 
 
 class Building:
-    """Its files. Every event that is committed stays over crashes; the catalogue names the files begun."""
+    """The files of the generation being built.
+
+    Committed events survive a crash, and the catalogue lists the files that have been started.
+    """
 
     def __init__(self, files: Files, places: Places, replaces: str, *, vfs: str | None) -> None:
         self._files = files
@@ -39,7 +42,7 @@ class Building:
         self._resume()
 
     def _resume(self) -> None:
-        """Take up what a life before left, or begin anew if it cannot be read."""
+        """Resume the work of an earlier process, or start again if its files cannot be read."""
         if not (self.directory / CATALOG).exists():
             self.abandon()
             return
@@ -94,7 +97,7 @@ class Building:
             found = IncomingStore(path, STORE_MIGRATIONS[:schema], vfs=self._vfs)
             self.stores[key] = found
             found.settle()
-            self.catalog.add_store(*key)  # last: a file that is named is there, and can be read
+            self.catalog.add_store(*key)  # last, so that every listed file exists and is readable
         return found
 
     def remove_store(self, key: StoreKey) -> None:
@@ -122,11 +125,11 @@ class Building:
         raise refused(f"there is no store {name!r}")
 
     def databases(self) -> list[Incoming]:
-        """All of them."""
+        """All databases of this generation."""
         return [*self.stores.values(), self.catalog]
 
     def cursor(self) -> list[StoreAt]:
-        """How far each store is; all of it is committed."""
+        """The progress of each store. Everything that it covers is committed."""
         self.commit_stores()
         return [StoreAt(*key, *store.last()) for key, store in sorted(self.stores.items())]
 
@@ -142,7 +145,7 @@ class Building:
         return self._places.of_store(self.generation, key[0]) / store_file(*key)
 
     def missing_bytes(self, manifest: Manifest) -> dict[Path, int]:
-        """By disk (a directory that lies on it): the bytes that are still to be written there."""
+        """The bytes still to be written to each disk. A disk is identified by a directory on it."""
         planned = [(self.directory / CATALOG, manifest.catalog_bytes)]
         planned += [(self.path_of(plan.key), plan.size_bytes) for plan in manifest.stores]
         disks: dict[int, Path] = {}
@@ -155,7 +158,7 @@ class Building:
         return missing
 
     def make_durable(self) -> None:
-        """Everything into the files, closed and synced, with their names."""
+        """Write everything to the database files, close them, and sync them and their directories."""
         paths = [database.path for database in self.databases()]
         for database in self.databases():
             database.settle()
@@ -180,7 +183,7 @@ class Building:
             old.close()
 
     def abandon(self) -> None:
-        """Forget what has come, and remove its files."""
+        """Discard the received data and remove its files."""
         self.close()
         for directory in (self.directory, *self._places.others(self.generation)):
             empty(self._files, directory)

@@ -1,7 +1,8 @@
 """Integrity: a SHA-256 chain over every stored field of a stream's events, and digests of other rows.
 
-xxh3 in the journal finds torn writes; this finds a changed byte in what a reader could be given. An
-event's chain value covers the value before it, so that rows cannot be exchanged or left out either.
+The journal's xxh3 checksums detect torn writes, whereas these hashes detect a changed byte in any data that a
+reader can receive. An event's chain value covers the previous one, so swapped or missing rows are detected
+too.
 """
 
 from __future__ import annotations

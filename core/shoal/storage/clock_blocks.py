@@ -1,9 +1,9 @@
-"""When events happened, by blocks of positions: what answers `since` and `until` without an index entry per event.
+"""A block range index on event times, which answers `since` and `until` without an index entry per event.
 
-Clock times nearly follow positions, with rare jumps. So the table `clock_block` has the lowest and the highest clock
-time of each block of 1,024 positions, and a read looks only into blocks where the asked time can be. A block gets its
-row once it is full. Where there is none (the latest block, files of feature level 1, older blocks right after the level
-was raised) events are looked at one by one, so many per page.
+Clock times mostly grow with positions and rarely jump. The table `clock_block` therefore stores the lowest
+and highest clock time of each block of 1,024 positions, and a read scans only the blocks that can match. A
+block gets its row when it is full. Blocks without a row (the latest block, files of feature level 1, and
+older blocks just after the level was raised) are scanned event by event, with a limit per page.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ SINCE: Final = 4
 """The migration that made the table, and the column for the time that a sender gives."""
 BLOCK: Final = 1_024
 STEP_BLOCKS: Final = 8
-"""Older blocks that are looked at with one commit: some milliseconds of the writer's thread."""
+"""How many older blocks are indexed per commit. They take a few milliseconds on the writer thread."""
 SCAN_POSITIONS: Final = 20_000
-"""Positions looked at per page where not all events lie in the asked time: `next` moves on past them."""
+"""How many positions a page scans in blocks that match only partly. `next` then points past them."""
 
 _READING_US: Final = (  # as shoal.model.event_time.happened_us
     f"CASE WHEN e.reading_us BETWEEN {FIRST_US} AND {LAST_US} THEN e.reading_us ELSE e.epoch_us END"
@@ -36,7 +36,7 @@ _CORRECTIONS: Final = f"(SELECT value FROM meta WHERE key = '{CORRECTIONS}')"  #
 
 
 def _corrected(time_us: str, shift_us: str, first: str, last: str) -> str:
-    """A time with the corrections of positions `first` to `last`. A statement looks once whether there are any."""
+    """SQL for a time with the corrections of positions `first` to `last`. A statement checks once whether any exist."""
     return (
         f"({time_us} + CASE WHEN {_CORRECTIONS} IS NULL THEN 0 ELSE (SELECT ifnull(sum({shift_us}), 0) "  # noqa: S608
         f"FROM json_each({_CORRECTIONS}) c WHERE c.value ->> 1 <= {last} AND c.value ->> 2 >= {first}) END)"
@@ -46,9 +46,9 @@ def _corrected(time_us: str, shift_us: str, first: str, last: str) -> str:
 CLOCK_US: Final = _corrected(f"({_READING_US})", "c.value ->> 3", "e.position", "e.position")
 """When an event happened, as far as the boards know today."""
 HAPPENED_US: Final = f"coalesce(e.occurred_us, {CLOCK_US})"
-"""The same, or what its sender says of that. Only in files that have the column."""
+"""The time given by the sender, or otherwise `CLOCK_US`. Valid only for files that have the column."""
 
-# A block has the times that were recorded. Corrected ones may lie between these and where a correction moves them.
+# A block stores the recorded times. Corrected times may lie anywhere between these and their shifted values.
 _ENDS: Final = (f"block * {BLOCK}", f"block * {BLOCK} + {BLOCK - 1}")
 _LOWEST_US: Final = _corrected("lowest_us", "min(c.value ->> 3, 0)", *_ENDS)
 _HIGHEST_US: Final = _corrected("highest_us", "max(c.value ->> 3, 0)", *_ENDS)
@@ -66,7 +66,7 @@ COMPARED_BLOCKS: Final = (
 
 
 class Stretch(NamedTuple):
-    """Positions `low` to `high`; `whole`: all of their events lie in the asked time."""
+    """Positions `low` to `high`. `whole` means that all their events lie in the requested time range."""
 
     low: int
     high: int
@@ -77,7 +77,7 @@ class Stretch(NamedTuple):
 
 
 def add_blocks(connection: apsw.Connection, position: int) -> bool:
-    """Add the blocks that are full now, and some older ones that are missing; whether more of these are."""
+    """Index the newly filled blocks and some missing older ones. Returns whether more are missing."""
     if not has_times(connection):
         return False
     full = (position + 1) // BLOCK
@@ -122,7 +122,7 @@ def read_within(
     bounds: Bounds,
     read: Callable[[Bounds], tuple[list[Row], int]],
 ) -> tuple[list[Row], int]:
-    """What `read` gives of the positions where events of the time `span` can be, and the last position looked at.
+    """Call `read` on the positions that may lie in `span`. Returns its rows and the last position scanned.
 
     `read` itself compares the time of each event.
     """
@@ -166,7 +166,7 @@ def _between(low: int, high: int) -> list[Stretch]:
 def _of_blocks(
     connection: apsw.Connection, span: Span, low: int, high: int, *, backward: bool
 ) -> Iterator[Stretch]:
-    """As `stretches`, for positions whose blocks are in the table. Those of whole blocks come together."""
+    """Like `stretches`, for positions whose blocks are indexed. Blocks that match completely are merged."""
     order = "DESC" if backward else "ASC"
     sql = f"SELECT block, {_LIES_IN} FROM clock_block WHERE block BETWEEN :first AND :last AND "  # noqa: S608
     first, last = low // BLOCK, high // BLOCK

@@ -1,8 +1,9 @@
-"""Files of the first release cannot give room back: once much of one is free, all are copied to files that can.
+"""Compaction of databases created by the first release, whose files cannot shrink.
 
-The copy is made beside the appends, as the next generation. What is applied meanwhile it gets from the journal, so that
-the writer's thread only applies the last entries again and changes over. From `leave_word` on the copy is what counts,
-whatever is cut (shoal.storage.install).
+When much of one file is free, all databases are copied to files that can shrink. The copy becomes the next
+generation and is made while appends continue. It catches up from the journal, so the writer thread only has
+to replay the last few entries and switch over. After `leave_word` the copy is authoritative, even if power
+fails (shoal.storage.install).
 """
 
 from __future__ import annotations
@@ -26,17 +27,17 @@ from shoal.storage.workers import Worker, run_job
 from shoal.storage.writer import Writer
 
 LEAST_BYTES = 1024 * 1024
-"""For less free room in a file nothing is copied."""
+"""A file with less free space than this does not trigger compaction."""
 FREE_SHARE = 4
-"""One byte in so many of a file must be free."""
+"""At least 1 / FREE_SHARE of a file must be free."""
 AGAIN_S = 60.0
-"""After a copy that could not be made."""
+"""The delay before a failed copy is retried."""
 
 _log = logging.getLogger("shoal.node")
 
 
 class Compaction:
-    """Watches one node's databases. `undisturbed` is held by whoever needs the files to stay where they are."""
+    """Compacts one node's databases when needed. Hold `undisturbed` to keep the files from being replaced."""
 
     def __init__(
         self,
@@ -67,7 +68,7 @@ class Compaction:
         self._next_generation = threading.Lock()
 
     def committed(self) -> None:
-        """The databases have committed: perhaps much of them is free now."""
+        """Called after a commit, which may have freed much space."""
         if self._task is not None or self._again is not None or self._stopping:
             return
         stores = tuple(self._engine.stores.values())
@@ -75,7 +76,7 @@ class Compaction:
             self._task = self._loop.create_task(self._run())
 
     def stop_for_install(self) -> None:
-        """Another node's databases come, as the next generation: copy no more. Blocks until that is so."""
+        """Stop copying, because another node's databases will be the next generation. Blocks until stopped."""
         self._stopping = True
         if not self._gave_way:
             self._next_generation.acquire()

@@ -1,4 +1,4 @@
-"""A copy of a node's databases, made of its own files while it goes on, that takes their place."""
+"""Copies a node's databases while the node keeps running, and then switches to the copy."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from shoal.storage.segment import Record
 from shoal.types import MAX_VERSION
 
 MARGIN_BYTES = 4 * 1024 * 1024
-"""Stays free on the disk, whatever the copy takes, beside what appends need."""
+"""The disk space that the copy must leave free, in addition to what appends need."""
 CACHE_BYTES = 2 * 1024 * 1024
 STEPS = 50_000
-"""Of SQLite's virtual machine, between two looks at whether the copying may go on."""
+"""The number of SQLite virtual machine steps between checks of whether copying may continue."""
 LAST_ENTRIES = 200
-"""So few are left for the writer's thread to apply again."""
+"""How many entries may be left for the writer thread to replay."""
 ROUNDS = 20
 
 
@@ -36,10 +36,11 @@ class CopyStopped(Exception):
 
 
 class Copy:
-    """One copy: `begin`, `make`, `take_over`, `remove_old`, in that order, then `close` whatever has happened.
+    """One copy. Call `begin`, `make`, `take_over` and `remove_old` in that order, and always `close`.
 
-    `begin` and `take_over` run on the writer's thread right after a commit, all else on another. Each may raise
-    CopyStopped: the databases in use are as they were. After any other error the node must end.
+    `begin` and `take_over` run on the writer thread directly after a commit, the others on another thread.
+    Each may raise CopyStopped, which leaves the databases in use unchanged. After any other error the node
+    must stop.
     """
 
     def __init__(
@@ -94,7 +95,7 @@ class Copy:
             self._engine.file_of(*store): self._places.of_store(generation, store[0]) / store_file(*store)
             for store in self._stores.items()
         }
-        # The catalogue is last: without it, what a power cut leaves of the copy is taken for nothing.
+        # The catalogue is copied last, because a partial copy without one is ignored after a power cut.
         files[self._engine.catalog.path] = self._places.directory(generation) / CATALOG
         self._clear()
         self._require_room(files)
@@ -131,7 +132,7 @@ class Copy:
                 raise CopyStopped(f"{needed[disk]:,} bytes are needed at {target.parent}, {free:,} are free")
 
     def _copy(self, source: Path, target: Path) -> None:
-        """One file as of its last commit, synced. SQLite writes it without what is free."""
+        """Copy and sync one file as of its last commit. SQLite leaves out the free pages."""
         vfs = self._engine.settings.vfs
         with closing(open_connection(source, cache_bytes=CACHE_BYTES, vfs=vfs, read_only=True)) as connection:
             if connection.pragma("auto_vacuum") == 0:
@@ -157,7 +158,7 @@ class Copy:
             self._files.close(fd)
 
     def _why_not(self, source: Path) -> str | None:
-        """Why the copying must not go on. While a file is read, its log cannot be shortened."""
+        """The reason to stop copying, if any. A file's WAL cannot be truncated while the file is being read."""
         wal = source.with_name(source.name + "-wal")
         if self._stopping():
             return "the node is closing, or gets the databases of another"
@@ -201,7 +202,8 @@ class Copy:
     def remove_old(self) -> None:
         """Remove the files that nobody uses any more.
 
-        Until the word of the copy is gone too, a start begins with the entries after it: the journal keeps them.
+        Until `db/INSTALL` is removed too, a restart replays the entries after the copy, so the journal keeps
+        them.
         """
         install, self._install = self._planned, None  # what is in use now must not be removed, whatever fails
         remove_replaced(self._files, self._places, install)
@@ -217,7 +219,7 @@ class Copy:
 
     @contextmanager
     def _or_stopped(self) -> Iterator[None]:
-        """What fails because the disk is full, or the files of a store are gone, can be copied later."""
+        """Treat a full disk or a store's missing files as a reason to stop and copy later."""
         try:
             yield
         except (apsw.Error, OSError) as error:

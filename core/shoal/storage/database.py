@@ -18,11 +18,11 @@ from shoal.system.ownership import prepare_file
 
 _SAFE_FROM = (3, 51, 3)
 STEP_PAGES = 256
-"""Given back to the disk at a time: a few milliseconds of the writer's thread."""
+"""How many pages are returned to the file system in one step, which takes the writer thread a few milliseconds."""
 LEAST_PAGES = 64
-"""For fewer it does not begin."""
+"""Shrinking does not start for fewer pages than this."""
 KEPT_SHARE = 8
-"""One page in so many in use stays free in the file, for rows to come: to give a page back, another is written anew."""
+"""One free page per KEPT_SHARE used pages is kept for future rows, because releasing a page rewrites another."""
 
 
 def require_safe_sqlite(version: str = "") -> None:
@@ -63,11 +63,11 @@ class Database:
         self.shrinking = False
         """Whether more free pages are to be given back to the disk."""
         self.shrunk = False
-        """Whether some were, and the file is still as long as before: a whole `wal_checkpoint` cuts it."""
+        """Whether pages were released but the file is not shorter yet. A complete `wal_checkpoint` truncates it."""
         self.free_bytes = 0
-        """What deleted rows had left in the file at the last commit: later ones take it before the file grows."""
+        """The free space in the file at the last commit. New rows reuse it before the file grows."""
         self.size_bytes = 0
-        """Of the file as of that commit, with what is free in it."""
+        """The size of the file at the last commit, including free space."""
         try:
             self.connection = open_connection(path, cache_bytes=cache_bytes, vfs=vfs)
         except (apsw.CorruptError, apsw.NotADBError) as error:
@@ -163,7 +163,7 @@ class Database:
 
     @property
     def has_much_free(self) -> bool:
-        """Whether so much is free now that it is given back. A file that cannot shrink is copied for a quarter."""
+        """Whether enough space is free to release it. A file that cannot shrink is copied when a quarter is free."""
         least = (
             LEAST_PAGES
             if self.can_shrink
@@ -188,7 +188,7 @@ class Database:
         return True
 
     def shrink_wal(self) -> None:
-        """Wait (briefly) for readers and cut the WAL file to nothing."""
+        """Wait briefly for readers, and truncate the WAL."""
         try:
             self.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
         except apsw.BusyError:
@@ -250,7 +250,7 @@ def _set_up(connection: apsw.Connection, cache_bytes: int, *, read_only: bool) -
     ):
         connection.execute(f"PRAGMA {pragma}")
     if not read_only:
-        if connection.pragma("page_count") == 0:  # a file cannot have it later on
+        if connection.pragma("page_count") == 0:  # this can only be set on a new file
             connection.execute("PRAGMA auto_vacuum=INCREMENTAL")
         for pragma in (
             "journal_mode=WAL",

@@ -1,7 +1,8 @@
-"""What a store's file keeps of streams that were deleted, though not for ever, or whose beginning was removed.
+"""The tables for streams that were soft-deleted or whose beginning was removed.
 
-Their events are removed little by little. What is left of them is where the stream's chain goes on, and for a while
-their ids (shoal.model.deletion). A file of feature level 1 has none of these tables, and removes nothing.
+The events of such streams are removed gradually. What remains is the value from which the stream's hash chain
+continues and, for a while, the event ids (shoal.model.deletion). A file of feature level 1 has none of these
+tables and removes nothing.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ def removed_event(connection: apsw.Connection, stream: int, event_id: bytes | st
 
 
 def _short(event_id: bytes | str) -> bytes | str:
-    """An id as it is kept: long ones by their digest."""
+    """The stored form of an id. Long ids are replaced by their digest."""
     if len(event_id) <= _SHORT_BYTES:
         return event_id
     raw = event_id.encode("utf-8", "surrogatepass") if isinstance(event_id, str) else event_id
@@ -123,9 +124,10 @@ def keep_ids(
 
 
 def forget_id(connection: apsw.Connection, stream: int, event_id: bytes | str) -> None:
-    """Another event has the id now.
+    """Forget a deleted event's id, because another event now uses it.
 
-    The first time in a stream that was deleted at feature level 1, that is noted: from now on it has gaps there.
+    The first time in a stream that was deleted at feature level 1, this is recorded, since it has gaps from
+    then on.
     """
     connection.execute("DELETE FROM deleted_id WHERE stream = ? AND event_id = ?", (stream, _short(event_id)))
     if deletion_of(connection, stream) is None:
@@ -139,7 +141,7 @@ def forget_id(connection: apsw.Connection, stream: int, event_id: bytes | str) -
 
 
 def forget_deletion(connection: apsw.Connection, stream: int) -> bool:
-    """Remove some ids of a stream that is deleted for ever, at last its deletion; whether more are left."""
+    """Remove some ids of a tombstoned stream, and finally its deletion row. Returns whether more are left."""
     if not has_deletions(connection):
         return False
     if _forget_ids_of(connection, stream):
@@ -159,9 +161,9 @@ def _forget_ids_of(connection: apsw.Connection, stream: int, before: int = _FOR_
 
 
 def forget_oldest(connection: apsw.Connection, state: StoreState) -> bool:
-    """Remove ids of the oldest deletion if none of them is known any more; whether more of them are left.
+    """Remove ids of the oldest deletion if all of them have expired. Returns whether more of them are left.
 
-    Those of a stream go together, so there may be twice as many as are known.
+    A stream's ids are removed together, so the table may hold twice as many as are still valid.
     """
     if not has_deletions(connection):
         return False

@@ -1,4 +1,4 @@
-"""Whether the disk answers, without writing to it: flash wears out."""
+"""Checks that the disk responds. It only reads, because writing wears out flash."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """The writer's side of storage: catalogue, one database per store, lazy commits, recovery, truncation.
 
-Everything in `Engine` runs on the writer thread, or alone while the node opens. The order that makes it
-safe: an entry is in the journal before it is applied here; a segment of the journal goes only after a
-`wal_checkpoint` has synced the commits that cover it.
+Everything in `Engine` runs on the writer thread, or without concurrency while the node opens. Two ordering
+rules make it safe: an entry is in the journal before it is applied here, and a journal segment is deleted
+only after a `wal_checkpoint` has synced the commits that cover it.
 """
 
 from __future__ import annotations
@@ -50,9 +50,9 @@ class Settings(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True):
-    """What a commit reached: entries up to `index`, positions per store, and what the journal may drop.
+    """The result of a commit: the last entry (`index`), each store's position, and what the journal may drop.
 
-    `free_bytes` are free in the databases of the data directory: so much can be stored before these grow.
+    `free_bytes` is the free space inside the databases of the data directory, which is used before they grow.
     """
 
     index: int
@@ -97,7 +97,7 @@ class Engine:
         self.stores: dict[str, StoreDb] = {}
         self._dropped: list[_Dropped] = []
         self.notes: list[str] = []
-        """What opening found and mends, as sentences for the operator."""
+        """Messages for the operator about what opening found and repairs."""
         try:
             self._check_identity(self.catalog)
             self.created = self._read_created()
@@ -116,7 +116,7 @@ class Engine:
         self.bytes_pending = 0
         self.commits = 0
         self.copied_after = MAX_VERSION
-        """A copy of the databases is being made, or put in their place, that may lack what comes after this entry."""
+        """While a copy of the databases is being made or installed, it may lack the entries after this index."""
 
     @property
     def is_new(self) -> bool:
@@ -252,7 +252,7 @@ class Engine:
                     state, SqlView(store), command, proposal.clock_us, proposal.reading_us, level=level
                 )
             except ShoalError:
-                continue  # it was refused then, too: that is its outcome
+                continue  # the entry was also refused originally
             if decision.change is not None:
                 self._apply_changes(store, [decision.change], state)
 
@@ -391,11 +391,11 @@ class Engine:
 
     @property
     def connections(self) -> list[apsw.Connection]:
-        """Those that write."""
+        """The writer's connections."""
         return [database.connection for database in self._databases()]
 
     def report(self) -> Report:
-        """Where the databases are."""
+        """Report how far the databases have committed."""
         return Report(
             self.applied_index,
             {name: store.state.position for name, store in self.stores.items()},
@@ -408,7 +408,7 @@ class Engine:
         )
 
     def flush(self) -> None:
-        """Write what was kept back for the commit, so that reads on the writer's connections see it."""
+        """Write the rows that are buffered until the commit, so that reads on the writer's connections see them."""
         for store in self.stores.values():
             store.flush()
 
@@ -426,7 +426,7 @@ class Engine:
         known = {self.path_of(name) for name in self.created}
         self._dropped = [dropped for dropped in self._dropped if dropped.path not in known]
         for name, store in list(self.stores.items()):
-            # Also one that was made in the place of another of its name: that one is back.
+            # This includes a store that replaced another of the same name, since the older store is back.
             if name not in self.created or store.db.path != self.path_of(name):
                 self.stores.pop(name).close()
         for name in self.created:

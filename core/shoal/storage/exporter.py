@@ -1,8 +1,9 @@
-"""The sender's side of a raft_snapshot: the databases as chunks, without a dump and without holding the writer up.
+"""Sends a Raft snapshot: reads the databases as chunks, without a dump file and without blocking the writer.
 
-Events never change, so they go by position in short reads while the node works on. What is left is read as of one
-entry: `hold`, on the writer's thread right after a commit (`Writer.commit_and`), opens a read transaction on each
-database before anything else can be committed. That is what makes several files one state. The writer goes on at once.
+Events are immutable, so they are sent in position order, in short reads, while the node keeps working. The
+rest must reflect a single log entry. For that, `hold` runs on the writer thread directly after a commit
+(`Writer.commit_and`) and opens a read transaction on each database before anything else can commit. This
+gives a consistent view of all files, and the writer continues immediately.
 """
 
 from __future__ import annotations
@@ -46,17 +47,18 @@ from shoal.storage.transfer import (
 CACHE_BYTES = 512 * 1024
 _CATALOG = (CATALOG_STORE, 0)
 CAUGHT_UP_EVENTS = 5_000
-"""A pass that sent no more than this leaves little enough for the read transactions."""
+"""After a pass with at most this many events, the remainder is small enough for the read transactions."""
 
 
 class Exporter:
     """One transfer to one receiver: `begin`, `events`, `hold`, `rest`, `close`, in that order.
 
-    All but `hold` run on a worker's thread, one call at a time; chunks are pulled. From `hold` on the databases'
-    WALs cannot be cut until `rest` is through or `close` is called, so whoever pulls calls `close` when the
-    receiver takes nothing for some seconds: it goes on from its cursor.
+    All methods except `hold` run on a worker thread, one call at a time, and the caller pulls the chunks.
+    After `hold`, the WALs cannot be truncated until `rest` finishes or `close` is called. The caller must
+    therefore call `close` if the receiver stalls for some seconds; the receiver later resumes from its
+    cursor.
 
-    An `anonymous` transfer is for a backup: it does not say which cluster and node it is of, nor who the members are.
+    An `anonymous` transfer is for a backup. It names neither the cluster, nor the node, nor the members.
     """
 
     def __init__(self, engine: Engine, *, anonymous: bool = False) -> None:
@@ -71,7 +73,7 @@ class Exporter:
         self._held_files: dict[tuple[str, int], Path] = {}
 
     def begin(self, cursor: bytes | None) -> Manifest:
-        """What will come, given what the receiver has. Raises TransferRefused for a cursor that is none."""
+        """Plan the transfer from the receiver's cursor. Raises TransferRefused if the cursor is invalid."""
         there = decode_cursor(cursor)
         catalog = self._connection(self._engine.catalog.path)
         meta = dict(catalog.execute("SELECT key, value FROM meta"))
@@ -127,7 +129,7 @@ class Exporter:
         self._state = State(engine.applied_index, engine.applied_term, configuration, index, stores)
 
     def rest(self) -> Iterator[bytes]:
-        """What `hold` holds. Raises TooBusy when that keeps a WAL from being cut for too long."""
+        """Yield the state pinned by `hold`. Raises TooBusy if it prevents WAL truncation for too long."""
         state = self._held
         yield self._writer.write(state)
         ends: list[TableEnd] = []
@@ -144,18 +146,18 @@ class Exporter:
 
     @property
     def index(self) -> int:
-        """The entry that the transfer is as of."""
+        """The log entry that the transfer reflects."""
         return self._held.index
 
     @property
     def cursor(self) -> tuple[StoreAt, ...]:
-        """What the receiver has of the stores that there are, after `rest`: a later transfer may begin with it."""
+        """The receiver's progress in the existing stores after `rest`. A later transfer can start from it."""
         keys = [store.key for store in self._held.stores]
         return tuple(StoreAt(*key, self._sent.get(key, 0), self._marks.get(key, b"")) for key in keys)
 
     @property
     def manifest(self) -> Manifest:
-        """What `begin` said."""
+        """The manifest produced by `begin`."""
         if self._manifest is None:
             raise StorageError("begin the transfer first")
         return self._manifest
@@ -167,7 +169,7 @@ class Exporter:
         return self._state
 
     def close(self) -> None:
-        """Let go of everything; a transfer that was not through goes on with another exporter."""
+        """Release all resources. An unfinished transfer can be resumed with another exporter."""
         for connection in self._connections.values():
             connection.close()
         self._connections.clear()
@@ -179,9 +181,9 @@ class Exporter:
         return list(catalog.execute("SELECT name, created_index FROM store ORDER BY name"))
 
     def _plan(self, name: str, created_index: int, there: dict[tuple[str, int], StoreAt]) -> StoreAt:
-        """Where to begin: after what the receiver has, unless its last event is not the one that is here.
+        """Choose where to start: after the receiver's last event, unless that event differs from ours.
 
-        One that is here no more was removed with its stream, which says nothing against the others.
+        If we no longer have that event, it was removed with its stream, which does not invalidate the others.
         """
         connection = self._connection(self._engine.file_of(name, created_index))
         had = there.get((name, created_index), StoreAt(name, created_index))
@@ -190,7 +192,7 @@ class Exporter:
         return StoreAt(name, created_index, after, size_bytes=_size(connection))
 
     def _events_of(self, store: StoreAt) -> Iterator[tuple[int, bytes]]:
-        """Count and chunk, until there are no more committed."""
+        """Yield each chunk with its event count, until no committed events remain."""
         connection = self._connection(self._file(store))
         sql = "SELECT * FROM event WHERE position > ? ORDER BY position"
         while True:
@@ -231,7 +233,7 @@ class Exporter:
             )
 
     def _configuration(self, meta: dict[str, Any]) -> tuple[Configuration, int]:
-        """As of the last applied entry; nobody where none was applied."""
+        """The configuration at the last applied entry. It has no members if none was applied."""
         stored = meta.get("configuration")
         if stored is None:
             return Configuration(), 0

@@ -1,7 +1,8 @@
-"""Generations of the databases: which is in use, and where the files of each lie.
+"""Generations of the databases: which one is in use, and where the files of each are.
 
-`db/CURRENT` names the one in use. A store with a directory of its own has its file there: of the first generation
-in the directory itself, as releases before raft_snapshots had it, of later ones in `g<number>` under it.
+`db/CURRENT` names the generation in use. A store with its own directory keeps its file there. The first
+generation is directly in that directory, as in releases without Raft snapshots, and later ones are in
+`g<number>` below it.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ from shoal.storage.files import Files
 CURRENT = "CURRENT"
 FIRST_GENERATION = "g1"
 NO_GENERATION = "g0"
-"""In the place of which the first one is built where there is none."""
+"""A placeholder for the generation to replace when the directory has none yet."""
 RESTORING = "restoring"
-"""Stands in CURRENT until a backup is restored as a whole."""
+"""The content of CURRENT until a backup is completely restored."""
 _GENERATION = re.compile("g[0-9]+")
 
 
@@ -31,29 +32,29 @@ class Places(msgspec.Struct, frozen=True):
     data_dir: Path
     store_directory: Callable[[str], Path | None] = lambda _: None
     other_directories: Sequence[Path] = ()
-    """Those that stores have of their own, as far as the settings name them."""
+    """The stores' own directories, as far as the settings name them."""
 
     @property
     def root(self) -> Path:
-        """Of all generations."""
+        """The directory that contains all generations."""
         return self.data_dir / "db"
 
     def directory(self, generation: str) -> Path:
-        """Of a generation's catalogue, and of the stores that have none of their own."""
+        """The directory of a generation's catalogue, and of the stores without their own directory."""
         return self.root / generation
 
     def of_store(self, generation: str, name: str) -> Path:
-        """Of a store's file."""
+        """The directory of a store's file."""
         own = self.store_directory(name)
         return self.directory(generation) if own is None else _under(own, generation)
 
     def others(self, generation: str) -> list[Path]:
-        """Those that stores have of their own."""
+        """The stores' own directories."""
         return [_under(each, generation) for each in self.other_directories]
 
 
 def places_of(config: Config) -> Places:
-    """As the configuration has them."""
+    """The database directories according to the configuration."""
 
     def directory_of(name: str) -> Path | None:
         own = config.store(name).data_dir
@@ -105,7 +106,7 @@ def write_current(files: Files, root: Path, name: str) -> None:
 
 
 def write_whole(files: Files, path: Path, content: bytes) -> None:
-    """Write a small file durably: it is there as a whole, or as it was before."""
+    """Write a small file atomically and durably."""
     temporary = path.with_name(path.name + ".new")
     if temporary.name in files.names(path.parent):
         files.unlink(temporary)

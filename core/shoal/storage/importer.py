@@ -1,7 +1,8 @@
-"""The receiver's side of a raft_snapshot: chunks become the next generation of the databases.
+"""Receives a Raft snapshot and builds the next generation of databases from its chunks.
 
-It is built beside the one in use, whose files are not touched. What it holds is where a transfer goes on after a
-crash: events are kept, all other tables come again. `finish` puts it in the other's place (shoal.storage.install).
+The generation in use is not touched meanwhile. After a crash the transfer resumes from what the new
+generation holds: events are kept, and all other tables are sent again. `finish` installs it
+(shoal.storage.install).
 """
 
 from __future__ import annotations
@@ -39,12 +40,12 @@ from shoal.storage.verify_store import Verification
 
 
 class Importer:
-    """One receiver's transfer, over any number of connections and lives of the process. One thread at a time.
+    """One incoming transfer, which may span reconnects and restarts. Use it from one thread at a time.
 
-    `feed` and `finish` raise TransferRefused where the sender must begin again from `cursor`, DiskFull where there
-    is no room; the state in use is as it was. After any other error the node must end.
+    `feed` and `finish` raise TransferRefused if the sender must start again from `cursor`, and DiskFull if
+    there is no space. Both leave the state in use unchanged. After any other error the node must stop.
 
-    `replaces` is the generation in use, if the caller knows it: a directory that is to be filled has none.
+    `replaces` is the generation in use, if the caller knows it. A directory that is being filled has none.
     """
 
     def __init__(
@@ -70,7 +71,7 @@ class Importer:
 
     @property
     def cursor(self) -> bytes:
-        """Where a sender goes on; what it covers is committed. Raises DiskFull."""
+        """The point from which a sender resumes. Everything before it is committed. Raises DiskFull."""
         with self._refusing():
             return encode_cursor(self._building.cursor())
 
@@ -85,16 +86,17 @@ class Importer:
         self._building.close()
 
     def abandon(self) -> None:
-        """Stop, and remove what has come: entries from the leader will do."""
+        """Stop and remove the received data, because log entries from the leader are sufficient."""
         self.close()
         self._building.abandon()
 
     # -- taking chunks ---------------------------------------------------------------------------
 
     def feed(self, chunk: bytes, *, events_only: bool = False) -> None:
-        """Take the next chunk. After an error only the beginning of a transfer is taken.
+        """Process the next chunk. After an error, only the first chunk of a transfer is accepted.
 
-        `events_only` passes over all else that is as of one entry: of a transfer that another one continues.
+        `events_only` skips the other tables and the end marker. It is for a transfer that a later one
+        continues.
         """
         try:
             with self._refusing():
@@ -128,7 +130,7 @@ class Importer:
 
     @contextmanager
     def _refusing(self) -> Iterator[None]:
-        """Errors of the disk, and of rows that are none, in words that say what to do."""
+        """Translate disk errors and invalid rows into errors that say what to do."""
         try:
             yield
         except (apsw.Error, OSError) as error:
@@ -168,7 +170,7 @@ class Importer:
         self._building.begin(manifest)
 
     def _begin_state(self, state: State) -> None:
-        """Everything but events comes anew; stores that were dropped meanwhile go."""
+        """Prepare to receive everything but events again, and remove stores that were dropped in the meantime."""
         building = self._building
         keys = [store.key for store in state.stores]
         if len({name for name, _ in keys}) != len(keys):
@@ -205,11 +207,11 @@ class Importer:
     # -- the end ---------------------------------------------------------------------------------
 
     def finish(self, journal: Journal) -> tuple[int, int]:
-        """Verify everything, make it durable and put it in the place of what was; index and term of its entry.
+        """Verify, sync and install the new generation. Returns the index and term of its last entry.
 
-        The engine of the generation in use is closed, and what it had not committed is not needed any more. The
-        journal begins after that entry from then on, or keeps what follows it. After DiskFull or TransferRefused
-        the engine may be opened again as it was.
+        The engine of the old generation must be closed; its uncommitted changes are no longer needed.
+        Afterwards the journal begins after that entry, or keeps the entries that follow it. After DiskFull or
+        TransferRefused the old engine can be reopened unchanged.
         """
         state = self._require_complete()
         if state.index < journal.first_index - 1:
@@ -237,7 +239,10 @@ class Importer:
         return state.index, state.term
 
     def seal(self) -> State:
-        """Verify everything, make it durable and close it; what it is as of. Raises TransferRefused, DiskFull."""
+        """Verify, sync and close the generation, and return which state it reflects.
+
+        Raises TransferRefused, DiskFull.
+        """
         state = self._require_complete()
         with self._refusing():
             self._verify(state)
@@ -268,7 +273,7 @@ class Importer:
 
 
 def understands(manifest: Manifest) -> bool:
-    """Whether this release knows the form of what will come."""
+    """Whether this release supports the format of the announced transfer."""
     catalog_schema, store_schema = manifest.schemas
     return (
         manifest.format == FORMAT

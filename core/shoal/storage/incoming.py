@@ -1,4 +1,4 @@
-"""A database that a raft_snapshot fills: rows in, then made whole and verified. Nobody else has it open."""
+"""A database that is filled from a Raft snapshot, then completed and verified. Nothing else has it open."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SLICE_ROWS = 10_000
 
 
 class Incoming:
-    """One file. What is not committed is lost with the process, and what was not begun by `begin` is not wanted."""
+    """One incoming database file. Uncommitted rows are lost when the process ends."""
 
     def __init__(self, path: Path, migrations: tuple[str, ...], *, vfs: str | None) -> None:
         self.path = path
@@ -35,7 +35,7 @@ class Incoming:
             raise
 
     def migrate(self, migrations: tuple[str, ...]) -> None:
-        """Have the tables and columns of so many migrations, or of those that it had."""
+        """Apply the given migrations, unless the file already has at least as many."""
         if self.schema < len(migrations):
             self.commit()
             migrate(self.connection, migrations, self.path.name)
@@ -49,12 +49,12 @@ class Incoming:
 
     @property
     def applied(self) -> tuple[int, int]:
-        """Index and term of the entry that it is as of."""
+        """The index and term of the last entry that the file reflects."""
         meta = self._meta()
         return int(meta.get("applied_index", 0)), int(meta.get("applied_term", 0))
 
     def clear(self) -> None:
-        """Have no rows but those of events."""
+        """Delete all rows except events."""
         self._begin()
         for table in self.tables:
             self.connection.execute(f'DELETE FROM "{table}"')  # noqa: S608 - names of our own schema
@@ -74,19 +74,19 @@ class Incoming:
     def _insert(self, table: str, rows: Sequence[Any]) -> None:
         self._begin()
         marks = ",".join("?" * self._columns[table])
-        # An event may have the id of a deleted one that was sent before it: that one goes.
+        # An event may reuse the id of a deleted event that was sent earlier, which it then replaces.
         sql = f'INSERT OR {"REPLACE" if table == "event" else "ABORT"} INTO "{table}" VALUES ({marks})'  # noqa: S608 - names of our own schema
         with self.connection:  # all of them or none
             self.connection.executemany(sql, rows)
 
     def digest_of(self, table: str) -> bytes:
-        """Digest of a table's rows as they lie here. Raises TransferRefused for a table that is none."""
+        """The digest of a table's stored rows. Raises TransferRefused for an unknown table."""
         if table not in self.tables:
             raise refused(f"there is no table {table!r} to be filled")
         return digest_of(self.connection, table)
 
     def put_identity(self, cluster_id: str, incarnation: bytes) -> None:
-        """Say whose file it is, which its sender does not."""
+        """Record which node owns the file, since the sender does not include that."""
         self._begin()
         own = {"cluster_id": cluster_id, "incarnation": incarnation.hex()}
         digest = meta_digest({**self._meta(), **own})
@@ -120,7 +120,7 @@ class Incoming:
             self.connection.execute("ROLLBACK")
 
     def settle(self) -> None:
-        """Commit and bring all of it into the file, synced."""
+        """Commit, checkpoint and sync the file."""
         self.commit()
         self.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
 
@@ -194,7 +194,7 @@ class IncomingStore(Incoming):
             )
 
     def derive(self) -> None:
-        """Make whole what the other tables say: no rows wait to be removed, tags are indexed, names counted."""
+        """Rebuild the derived data: remove deleted rows, index the tags and count the names."""
         self._begin()
         execute = self.connection.execute
         execute(
@@ -229,7 +229,7 @@ class IncomingStore(Incoming):
                     break
                 keep_ids(self.connection, number, deleted, state, rows[-1][0])
                 execute("DELETE FROM event WHERE stream = ? AND version <= ?", (number, rows[-1][0]))
-                self.commit()  # not all in one WAL; cut between two, it is begun anew
+                self.commit()  # limits the WAL; a crash between commits starts over
                 self._begin()
 
     def verify(self, found: Verification) -> None:
@@ -248,5 +248,5 @@ class IncomingStore(Incoming):
             pairs = [(numbers.get(tag), position) for position, raw in rows for tag in set(decode_tags(raw))]
             self.connection.executemany("INSERT INTO tagged VALUES (?, ?)", pairs)
             after = rows[-1][0]
-            self.commit()  # not all in one WAL; cut between two, it is begun anew
+            self.commit()  # limits the WAL; a crash between commits starts over
             self._begin()

@@ -1,8 +1,8 @@
-"""Putting a complete new generation of the databases in the old one's place, the journal with it.
+"""Replaces the old generation of databases with a complete new one, and adjusts the journal to it.
 
-Several files change, so word of what is to be done is left first, durably and whole, in `db/INSTALL`. Before that
-the directory is the old state; from then on it is the new one: each step may be repeated, and a start after a
-power cut goes through all of them again.
+Several files change, so an intent record is first written to `db/INSTALL`, atomically and durably. That is
+the commit point between the old state and the new. Every later step is idempotent, and a start after a power
+cut repeats all of them.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ HOLLOW = "HOLLOW"
 
 
 class Install(msgspec.Struct, frozen=True, array_like=True):
-    """What is to be done: `generation` holds all up to entry `index` and is durable; `replaces` goes.
+    """The intent record: `generation`, which is durable up to entry `index`, supersedes `replaces`.
 
-    `old_stores` are the stores whose files of the generation that goes may lie in directories of their own.
+    `old_stores` lists the stores whose old files may be in their own directories.
     """
 
     index: int
@@ -40,7 +40,10 @@ class Install(msgspec.Struct, frozen=True, array_like=True):
 
 
 def leave_word(files: Files, places: Places, install: Install) -> None:
-    """From here on the install happens, whatever is cut. The new generation must be durable, names included."""
+    """Write the intent record, after which the install completes even if power fails.
+
+    The new generation must already be durable, including its directory entries.
+    """
     write_whole(files, places.root / INSTALL, msgspec.msgpack.encode(install))
 
 
@@ -59,9 +62,9 @@ def pending_install(files: Files, places: Places) -> Install | None:
 
 
 def complete(files: Files, places: Places, journal: Journal, install: Install) -> None:
-    """Do what `db/INSTALL` says, from any place at which it was cut. Nobody has the old generation open.
+    """Carry out `db/INSTALL`, wherever it was interrupted. The old generation must be closed.
 
-    Raises DiskFull or OSError: the next start goes on.
+    Raises DiskFull or OSError, in which case the next start resumes the install.
     """
     journal.reset_to(install.index, install.term, install.configuration, install.configuration_index)
     write_current(files, places.root, install.generation)
@@ -69,7 +72,7 @@ def complete(files: Files, places: Places, journal: Journal, install: Install) -
 
 
 def remove_replaced(files: Files, places: Places, install: Install) -> None:
-    """Remove the generation that nobody uses any more, and the word of the install last."""
+    """Remove the replaced generation, and then the intent record."""
     root = places.root
     for name, created_index in install.old_stores:
         _remove_database(files, places.of_store(install.replaces, name) / store_file(name, created_index))

@@ -1,6 +1,6 @@
-"""The receiver's side of a raft_snapshot on a witness, which takes no databases: only where its journal is to begin.
+"""Receives a Raft snapshot on a witness, which needs no databases, only the new start of its journal.
 
-Entries that it lacks then are lost to it and to nobody else; see docs/design/consensus.md.
+The entries that the witness skips are missing only on the witness; see docs/design/consensus.md.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from shoal.storage.transfer import ChunkReader, Manifest
 
 
 class ManifestOnly:
-    """What stands for an Importer that is complete."""
+    """Takes the place of an Importer whose transfer is complete."""
 
     def __init__(self, manifest: Manifest) -> None:
         self._manifest = manifest
 
     def finish(self, journal: Journal) -> tuple[int, int]:
-        """Begin the journal after the manifest's entry; its index and term.
+        """Restart the journal after the manifest's entry, and return that entry's index and term.
 
-        Raises TransferRefused where the journal holds that entry: then it lacks nothing, DiskFull (nothing changed),
-        OSError (the node must end).
+        Raises TransferRefused if the journal already holds the entry and so lacks nothing, DiskFull (nothing
+        has changed) or OSError (the node must stop).
         """
         told = self._manifest
         if told.index < journal.first_index or journal.term_at(told.index) == told.term:
@@ -36,9 +36,9 @@ class ManifestOnly:
 
 
 def for_a_witness(chunk: bytes, cluster_id: str | None, own: Own) -> ManifestOnly | None:
-    """What a transfer's first chunk is to a node that its configuration calls a witness; None to any other.
+    """The receiver for a first chunk whose configuration lists this node as a witness, otherwise None.
 
-    Raises TransferRefused for a chunk that is none, or of another cluster.
+    Raises TransferRefused if the chunk is invalid or belongs to another cluster.
     """
     manifest = ChunkReader().read(chunk)
     if not isinstance(manifest, Manifest) or manifest.cluster_id != cluster_id:

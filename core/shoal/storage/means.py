@@ -1,4 +1,4 @@
-"""What a node takes from outside, so that tests can give it something else."""
+"""A node's external dependencies, which tests can replace."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Workers(Protocol):
 
 
 class Means:
-    """What a node takes from outside: clock, files, threads, randomness, hardware. The defaults are the real ones."""
+    """A node's clock, files, threads, randomness and hardware. The defaults are the real ones."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Who a board is whose data directory is made now."""
+"""Creates the identity of a board with a new data directory."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from shoal.storage.segment import Identity
 
 
 def new_identity(config: Config, draw: Callable[[int], bytes]) -> Identity:
-    """The names that the configuration gives, or made-up ones, and a new incarnation. `draw` gives random bytes."""
+    """Use the configured names or generate some, with a new incarnation. `draw` supplies random bytes."""
     return Identity(
         config.cluster_id or draw(8).hex(),
         config.node_id or f"{platform.node() or 'node'}-{draw(3).hex()}",

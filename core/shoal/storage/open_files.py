@@ -1,4 +1,4 @@
-"""How many files a process may have open. Whatever store was made has to be opened at every start from then on."""
+"""The limit on open files. It limits the number of stores, because every start must open all of them."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ import sys
 from typing import Final
 
 FILES_A_STORE: Final = 3
-"""Its database, and what SQLite keeps beside it."""
+"""A store needs its database and SQLite's two auxiliary files."""
 OTHER_FILES: Final = 64
-"""Of a node without stores and connections, and some to spare."""
+"""The files that a node needs apart from stores and connections, with a margin."""
 
 
 def allow_files(count: int) -> int:
-    """Raise the limit of this process to `count` files, as far as it may; the limit then."""
+    """Raise this process's limit to `count` files, as far as permitted. Returns the resulting limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= count:
         return count
@@ -23,6 +23,6 @@ def allow_files(count: int) -> int:
 
 
 def stores_that_fit() -> int:
-    """So many stores can be open at once."""
+    """How many stores can be open at once."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return sys.maxsize if soft == resource.RLIM_INFINITY else max(0, soft - OTHER_FILES) // FILES_A_STORE

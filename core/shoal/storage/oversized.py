@@ -1,8 +1,9 @@
-"""What SQLite cannot hold: a row has 1,000,000,000 bytes at most.
+"""Handles payloads that exceed SQLite's row limit of 1,000,000,000 bytes.
 
-Where limits were set above that, earlier releases acknowledged such events, and could never start again. Now only so
-much counts as can be stored. What a journal has already is kept in files beside the databases, and the event says
-where: so its place is taken, and everything after it is where its callers were told.
+With limits configured above that, earlier releases acknowledged such events and then could not start again.
+The limits are now capped at what can be stored. An oversized payload that is already in a journal is moved to
+a file next to the databases, and the event names that file. The event keeps its position, so later events
+also keep the positions that were acknowledged.
 """
 
 from __future__ import annotations
@@ -21,17 +22,17 @@ from shoal.storage.generation import write_whole
 from shoal.types import Limits
 
 MOST_BYTES: Final = 512 * 1024 * 1024
-"""Of an append or a snapshot: its names, tags and their escapes fit a row beside it, whatever else is configured."""
+"""The largest append or snapshot. It leaves space in a row for escaped names and tags under any configuration."""
 ROW_BYTES: Final = 999_000_000
 """What the payloads of a row may have: the rest of the row is small."""
 
 Payload = TypeVar("Payload", ProposedEvent, SaveSnapshot)
 Keep = Callable[[bytes], bytes]
-"""Puts a payload aside and gives what is stored in its place."""
+"""Saves a payload elsewhere and returns the placeholder to store instead."""
 
 
 def storable(limits: Limits) -> Limits:
-    """The limits as far as what they allow can be stored."""
+    """The limits, capped at what can be stored."""
     return replace(
         limits,
         body_bytes=min(limits.body_bytes, MOST_BYTES),
@@ -51,9 +52,10 @@ def notes_of(limits: Limits) -> list[str]:
 def without_oversized(
     proposal: Proposal, files: Files, directory: Path, index: int
 ) -> tuple[Proposal, list[str]]:
-    """An entry of the journal as it can be stored, its larger payloads in files below `directory`.
+    """Make a journal entry storable by moving its oversized payloads to files below `directory`.
 
-    And sentences for the operator. May be repeated: the files of entry `index` have the same names then.
+    Also returns messages for the operator. It is idempotent, because entry `index` always gets the same file
+    names.
     """
     notes: list[str] = []
 

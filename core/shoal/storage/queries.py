@@ -1,7 +1,7 @@
-"""Reads of a store's SQLite file: each is an index range, whatever the store's size.
+"""Queries on a store's SQLite file. Each is an index range scan, whatever the size of the store.
 
-Every function takes a connection and bounds that say which part of the store SQLite answers for; the
-rest is the in-memory tail's. Rows come in the field order of `shoal.types.Event`.
+Every function takes a connection, and bounds that delimit the part of the store that SQLite serves. The
+in-memory tail serves the rest. Rows have the field order of `shoal.types.Event`.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ def stream_rows(
 def _stream_rows(
     connection: apsw.Connection, stream_id: str, low: int, high: int, bounds: Bounds, span: Span | None
 ) -> tuple[list[Row], bool]:
-    """As `stream_rows`, those of the time; and whether there are too many bytes for all."""
+    """Like `stream_rows`, filtered by time. Also returns whether the byte limit cut the result short."""
     when, times = happened_in(connection, span)
     rows = connection.execute(
         f"SELECT ?, {fields(connection)} FROM event e JOIN type t ON t.id = e.type "  # noqa: S608 - constants
@@ -115,7 +115,7 @@ def _stream_rows(
 def stream_rows_within(
     connection: apsw.Connection, stream_id: str, low: int, high: int, bounds: Bounds, span: Span
 ) -> tuple[list[Row], int | None]:
-    """As `stream_rows`, those of the time `span`; and the version to read on from, None when all were looked at."""
+    """Like `stream_rows`, filtered by `span`. Also returns the version to continue from, or None at the end."""
     backward = bounds.direction == "backward"
 
     def after(position: int) -> int:
@@ -211,7 +211,7 @@ def _event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Bou
 
 
 def _page(rows: Iterable[Any], bounds: Bounds) -> tuple[list[Row], int]:
-    """As many rows as a page holds, and up to where there are no others."""
+    """One page of rows, and the position up to which the page is complete."""
     taken, full = take(rows, bounds.max_bytes)
     if full or len(taken) == bounds.limit:
         return taken, taken[-1][2]
@@ -241,9 +241,10 @@ def first_match(
 ) -> Hit | None:
     """The readable event of the lowest position from `low` to `high` that the query matches.
 
-    `hidden` says from which version on a stream can be read, for deletes that are not in the file. It looks at
-    ever wider ranges of positions, so that the cost goes by how far away the match is, for each item of the query.
-    Where nothing readable matches, it may be an event that was removed; `removed` is what is not in the file of that.
+    `hidden` gives the first readable version of streams whose deletes are not in the file yet. The search
+    covers ever wider ranges of positions, so for each query item the cost depends on the distance to the
+    match. If no readable event matches, a removed one may be returned; `removed` describes removals that are
+    not in the file.
     """
     selection = EventFilter(query=query, system=True)
     (last,) = connection.execute("SELECT max(position) FROM event").fetchone() or (None,)
@@ -336,7 +337,7 @@ def snapshots(
     version: int | None,
     latest: bool,  # noqa: FBT001 - called through a queue, by position
 ) -> list[Snapshot]:
-    """Snapshots of this life of a stream, ascending: all, the one of a version, or the latest up to it."""
+    """The snapshots since a stream was last created, ascending: all, the one at a version, or the latest up to it."""
     found = head(connection, stream_id)
     if found is not None and not found.live:
         return []
@@ -382,9 +383,9 @@ def covering_snapshot(connection: apsw.Connection, stream_id: str, last: int) ->
 def parked_rows(
     connection: apsw.Connection, name: str, after: int, count: int, max_bytes: int
 ) -> tuple[list[tuple[Row, str, int, bool]], bool]:
-    """What a subscription has parked after a position: readable events, why, after how many failures, if replaying.
+    """A subscription's readable parked events after a position, with reason, failure count and replay flag.
 
-    And whether there may be more than what is given.
+    Also returns whether there may be more.
     """
     rows = connection.execute(
         f"SELECT s.name, {fields(connection)}, p.reason, p.attempts, p.replaying "  # noqa: S608 - constants

@@ -1,4 +1,4 @@
-"""Reads off the loop: a pool of read-only connections per store, and the writer's connection.
+"""Runs reads outside the event loop, on a pool of read-only connections per store or on the writer's connection.
 
 A read that runs longer than the store's timeout is interrupted, so that no reader pins the WAL for long.
 """
@@ -30,9 +30,9 @@ T = TypeVar("T")
 READER_CACHE_BYTES = 512 * 1024
 BRIEF_MS = 25
 BRIEF_STEPS = 20_000
-"""Of SQLite's virtual machine, between two looks at the clock: about half a millisecond."""
+"""The number of SQLite virtual machine steps between clock checks, about half a millisecond."""
 LONG_STEPS = 4_000_000
-"""Between two looks at whether anybody still waits: about 100 ms. Each look has to wait for the interpreter."""
+"""The steps between checks of whether a caller still waits, about 100 ms. Each check must acquire the GIL."""
 
 
 class _Running:
@@ -117,7 +117,7 @@ class StoreReaders:
 
     @asynccontextmanager
     async def _in_time(self) -> AsyncIterator[_Running]:
-        """Waiting for a thread counts; a query that nobody waits for any more is ended. Raises Timeout."""
+        """Run a query with a timeout that includes queueing, and abort it if its caller has left. Raises Timeout."""
         running = _Running()
         try:
             async with asyncio.timeout(self._timeout_ms / 1_000):
@@ -135,7 +135,7 @@ class StoreReaders:
         try:
             result: T = await future
         except apsw.Error as error:
-            if self._closed or self._store() is None:  # and its files went while it was read
+            if self._closed or self._store() is None:  # its files were removed during the read
                 raise self._gone() from error
             if not is_corrupt(error):
                 raise
@@ -191,7 +191,7 @@ class StoreReaders:
     # -- connections -----------------------------------------------------------------------------
 
     def _take(self) -> tuple[apsw.Connection, list[apsw.Connection]]:
-        """A connection, and where it rests afterwards."""
+        """Take a connection, and the pool to return it to."""
         with self._lock:
             path, idle = self._path, self._idle
             if idle:
@@ -269,10 +269,10 @@ class _EngineFetch(Protocol):
 
 
 class ReadSetFetcher:
-    """See shoal.store.ports.Fetcher. `pool` and `conditions` are threads that no user's read is queued for.
+    """See shoal.store.ports.Fetcher. User reads are never queued on the threads of `pool` or `conditions`.
 
-    A condition is looked up on the one thread of `conditions` for `BRIEF_MS` at most. One that takes longer goes
-    to the store's readers, as the expensive read that it is: quick ones do not wait behind it.
+    A condition is evaluated on the single thread of `conditions` for at most `BRIEF_MS`. A slower one moves
+    to the store's readers like any expensive read, so that quick conditions do not wait behind it.
     """
 
     def __init__(

@@ -44,7 +44,7 @@ from shoal.system.ownership import prepare_file
 
 SUSPECT = "SUSPECT"
 DIVERGED = "DIVERGED"
-"""In a directory of databases: they are not what the leader's are, and are not to be served."""
+"""A marker file: the databases in its directory differ from the leader's and must not be served."""
 
 _log = logging.getLogger("shoal.node")
 _locked_here: set[Path] = set()
@@ -95,9 +95,10 @@ class Lock:
 
 
 class Opened(msgspec.Struct):
-    """A data directory, recovered; `notes` are sentences for the operator.
+    """A recovered data directory. `notes` are messages for the operator.
 
-    `witness`: the journal is all there is to be. `rebuilding`: the databases differed from the leader's, and come anew.
+    `witness` means that the node keeps only a journal. `rebuilding` means that its databases differed from
+    the leader's and are being copied again.
     """
 
     journal: Journal
@@ -110,12 +111,12 @@ class Opened(msgspec.Struct):
 
     @property
     def applied(self) -> int | None:
-        """Up to where the databases are; None where there are none."""
+        """The last entry applied to the databases, or None if there are no databases."""
         return None if self.witness or self.rebuilding else self.engine.applied_index
 
 
 def recover(config: Config, means: Means, places: Places, reserve: Reserve) -> Opened:
-    """Open a node's data directory, with the reserve's room if a full disk does not allow it without.
+    """Open a node's data directory, releasing the reserve if the disk is too full otherwise.
 
     Raises as `open_storage`, and DiskFull.
     """
@@ -187,7 +188,7 @@ def open_storage(
             f"{directory} was not what the leader had; it was set aside, and comes anew from the leader"
         )
     witness = _is_witness(journal)
-    if witness:  # what is there was applied before it heard what it was to be
+    if witness:  # any databases date from before the node learned that it is a witness
         _remove_databases(files, [directory, *places.others(generation)])
     try:
         _remove_cut_copy(files, places, generation, journal)  # first: it may have taken the last of the room
@@ -225,7 +226,7 @@ def open_storage(
 
 
 def _remove_cut_copy(files: Files, places: Places, generation: str, journal: Journal) -> None:
-    """Remove a copy that was being made when the board ended; one that comes from another board goes on."""
+    """Remove a local copy that was interrupted by a shutdown. A transfer from another board is resumed instead."""
     later = next_generation(generation)
     directory = places.directory(later)
     if _is_alone(journal) or not (directory / CATALOG).exists():
@@ -246,7 +247,7 @@ def _notes_of_level(journal: Journal, engine: Engine) -> list[str]:
 
 
 def _others_have_all(journal: Journal) -> bool:
-    """Whether other members vote and have databases: what is committed is there."""
+    """Whether other voters have databases, and therefore hold everything that is committed."""
     own = journal.identity.node_id
     return any(m.voter and not m.witness and m.node_id != own for m in journal.configuration.members)
 
@@ -311,9 +312,9 @@ def _catch_up(journal: Journal, engine: Engine, directory: Path, *, suspect: boo
 
 
 def _committed(journal: Journal, engine: Engine) -> int:
-    """The last entry that is surely committed: what a database has; of a board alone, what its journal has.
+    """The last entry known to be committed: the last in a database or, on a single board, in the journal.
 
-    In a cluster the rest waits for the leader's word.
+    In a cluster, later entries wait until the leader reports them as committed.
     """
     return journal.last_index if _is_alone(journal) else engine.newest_applied
 
@@ -325,7 +326,7 @@ def _is_alone(journal: Journal) -> bool:
 
 
 def _set_aside(files: Files, places: Places, generation: str) -> None:
-    """Put databases that diverged aside. Until a copy is installed the board has none: word of that goes first."""
+    """Quarantine diverged databases, after recording that the board has none until a copy is installed."""
     write_whole(files, places.root / HOLLOW, b"")
     _quarantine_all(files, places, generation)
 
@@ -347,17 +348,17 @@ def _quarantine(files: Files, directory: Path) -> None:
 
 
 def mark_suspect(directory: Path) -> None:
-    """Leave word for the next start that SQLite found the files damaged."""
+    """Record for the next start that SQLite found the files damaged."""
     (directory / SUSPECT).touch()
 
 
 def mark_diverged(files: Files, directory: Path) -> None:
-    """Leave word for the next start, durably, that these databases are not what the leader's are."""
+    """Record durably for the next start that these databases differ from the leader's."""
     write_whole(files, directory / DIVERGED, b"")
 
 
 def explained(error: BaseException, directory: Path) -> BaseException:
-    """What ended the node, in words that say what to do. Of a defect the log gets the place."""
+    """Explain the error that stopped the node, and what to do. For a bug, its location is logged."""
     if isinstance(error, ShoalError | OSError):
         return error
     if is_disk_full(error):

@@ -1,4 +1,4 @@
-"""Blocks kept aside, so that a disk filled by somebody else does not stop what frees space again."""
+"""Reserved disk space, so that operations which free space still work when another program fills the disk."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ NAME = "reserve"
 
 
 class Reserve:
-    """A preallocated file of `size` bytes; releasing it makes room, once. For any thread."""
+    """A preallocated file of `size` bytes, which can be released once to make space. It is thread-safe."""
 
     def __init__(self, files: Files, data_dir: Path, size: int) -> None:
         self._files = files
@@ -19,11 +19,11 @@ class Reserve:
         self._size = size
         self._lock = threading.Lock()
         self.reusable_bytes = 0
-        """Free in the databases: they can take so much before they grow."""
+        """The free space inside the databases, which they use before they grow."""
 
     @property
     def floor_bytes(self) -> int:
-        """What must stay free beside the reserve, for databases that grow: half as much again."""
+        """The free space needed for growing databases besides the reserve: half its size, minus `reusable_bytes`."""
         return max(0, self._size // 2 - self.reusable_bytes)
 
     @property

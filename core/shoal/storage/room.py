@@ -1,4 +1,4 @@
-"""Room on the disk: the reserve and the spare segment, and that nothing is appended while there is no reserve."""
+"""Maintains the disk reserve and the spare segment, and refuses appends while there is no reserve."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ _log = logging.getLogger(__name__)
 
 
 class Room:
-    """Watches over one node's disk; `refuse` gets why appends are refused from now on, None when they go on.
+    """Monitors one node's disk. `refuse` is called with the reason to refuse appends, or None when they resume.
 
-    Without the reserve SQLite could be the one to meet a full disk, with nothing left to give it. Where no reserve is
-    wanted, appends go on once `needed_bytes` are free, the size of a journal segment.
+    Without the reserve, SQLite could hit a full disk when there is no space left to release. If no reserve is
+    configured, appends resume once `needed_bytes`, the size of a journal segment, are free.
     """
 
     def __init__(
@@ -57,12 +57,12 @@ class Room:
         return 0 if self.full is not None else self._wanted_bytes // 2 + 2 * self._needed_bytes
 
     def keep(self) -> None:
-        """Set the reserve aside soon; if that cannot be, appends are refused until it can."""
+        """Schedule allocating the reserve. If that fails, appends are refused until it succeeds."""
         self._timer = None
         self._worker.submit(self._hold, self._on_reserve)
 
     def give(self) -> None:
-        """Give the reserve to what frees space, on any thread; appends wait until there is one again."""
+        """Release the reserve for an operation that frees space, on any thread. Appends wait until it is restored."""
         self._reserve.release()
         self._loop.call_soon_threadsafe(self.none)
 
@@ -78,7 +78,7 @@ class Room:
             self._timer = self._loop.call_later(RETRY_S, self.keep)
 
     def close(self) -> None:
-        """Try no more."""
+        """Stop retrying."""
         self._closed = True
         if self._timer is not None:
             self._timer.cancel()

@@ -166,7 +166,7 @@ class Schemas(NamedTuple):
 
 
 SCHEMAS: Final[Mapping[int, Schemas]] = {1: Schemas(1, 2), 2: Schemas(2, 4)}
-"""By feature level."""
+"""The migration counts for each feature level."""
 
 
 def schema_of(connection: apsw.Connection) -> int:

@@ -40,7 +40,7 @@ ALIGNMENT = 8
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True):
-    """Who wrote this: the cluster, the node, and the life of its data directory (128 random bits)."""
+    """The writer of a segment: cluster, node, and the incarnation of its data directory (128 random bits)."""
 
     cluster_id: str
     node_id: str
@@ -48,7 +48,7 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SegmentHead(msgspec.Struct, frozen=True, array_like=True):
-    """First thing in a segment: enough to start from when every older segment is gone; `size` is in bytes."""
+    """The segment header, which suffices to start without any older segment. `size` is in bytes."""
 
     identity: Identity
     sequence: int
@@ -201,7 +201,7 @@ def scan(data: bytes, *, last: bool) -> Scan:
 
 
 def standing(records: Iterable[Record]) -> list[Record]:
-    """The entries among records that none after them replaces."""
+    """The entries among the records that no later record overwrites."""
     entries: list[Record] = []
     for record in records:
         if not record.kind.is_entry:

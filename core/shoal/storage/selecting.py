@@ -1,4 +1,4 @@
-"""From what a read selects to SQL: each statement is led by one index range, whatever the store's size."""
+"""Translates a read's filter to SQL. One index range drives each statement, whatever the size of the store."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Branch = tuple[str, tuple[Any, ...]]
 
 
 def in_order(bounds: Bounds) -> str:
-    """The word of SQL for the order asked for."""
+    """The SQL keyword for the requested order."""
     return "DESC" if bounds.direction == "backward" else "ASC"
 
 

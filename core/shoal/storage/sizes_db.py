@@ -1,7 +1,7 @@
-"""How many bytes the events of a stream have, by blocks of versions: what retention goes by without looking at events.
+"""The sizes of a stream's events, summed per block of versions, so that retention need not read events.
 
-Sums are kept as events are stored, from feature level 2 on. Blocks from before then have none, and count as the file's
-average.
+From feature level 2 on, the sums are updated as events are stored. Older blocks have no sum and are estimated
+from the file's average.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ def _first_since(connection: apsw.Connection, stream: int, low: int, high: int, 
 
 
 class _Sizes:
-    """The bytes of a stream's events with versions `first` to `last`; within a block all count alike."""
+    """The sizes of a stream's events with versions `first` to `last`. Events in one block count as equal in size."""
 
     def __init__(self, connection: apsw.Connection, stream: int, first: int, last: int) -> None:
         self._first, self._last = first, last

@@ -1,4 +1,4 @@
-"""What decisions ask of a store's file: by the replay, and for entries that are about to be decided."""
+"""Reads the state that decisions need from a store's file, during replay and before new entries are decided."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from shoal.types import MAX_VERSION, Query
 
 
 class SqlView:
-    """A store as of the entry before, straight from the writer's connection.
+    """A store's state after the previous entry, read directly from the writer's connection.
 
-    That writes what was kept back, so it is asked for only where SQL is: settling needs none.
+    Getting that connection flushes buffered rows, so it is done only when SQL is needed. Settling needs no
+    SQL.
     """
 
     def __init__(self, store: StoreDb) -> None:

@@ -1,7 +1,7 @@
 """One store's SQLite file: applying decisions in order, and the reads of the writer's own connection.
 
-Everything here runs on the writer thread (or, during recovery, alone). Rows go in by statements of many
-rows: apsw gives up the interpreter's lock once per statement and not once per row, which decides
+Everything here runs on the writer thread, or without concurrency during recovery. Rows are inserted with
+multi-row statements, so apsw releases the GIL once per statement instead of once per row. That determines
 throughput when the event loop is busy on the other core.
 """
 
@@ -56,8 +56,7 @@ _EVENT_COLUMNS = (
     "metadata_type, tags, chain"
 )
 _BATCHES = (128, 64, 32, 16, 8, 4, 2, 1)
-"""Rows per statement: few statements for any count, since each one gives the interpreter's lock up and has to get
-it back."""
+"""Rows per statement. Any row count needs only a few statements, each of which releases and reacquires the GIL."""
 _ROW = "(" + ",".join("?" * len(_EVENT_COLUMNS.split())) + ")"
 _MANY_EVENTS = {
     n: f"INSERT INTO event ({_EVENT_COLUMNS}) VALUES {','.join([_ROW] * n)}"  # noqa: S608 - placeholders
@@ -103,7 +102,7 @@ class StoreDb:
         try:
             self.reclaiming = self._one("SELECT count(*) FROM reclaim") > 0
             self.lacks_blocks = lacks_blocks(self.db.connection, self.state.position)
-            """Whether it is still to be noted when older events happened (shoal.storage.clock_blocks)."""
+            """Whether older events are still missing from the time index (shoal.storage.clock_blocks)."""
             self._subscriptions = SubscriptionsDb(self.db)
         except BaseException:
             self.db.close()
@@ -185,7 +184,7 @@ class StoreDb:
         self.db.commit(index, term)
 
     def flush(self) -> None:
-        """Write what was kept back: a busy stream's row, or subscription's, is written once per commit."""
+        """Write the buffered rows. The row of a busy stream or subscription is written only once per commit."""
         if self._moved:
             self.db.connection.executemany(
                 "UPDATE stream SET version=?, chain=?, digest=? WHERE id=?",
@@ -255,9 +254,10 @@ class StoreDb:
         self.rows_inserted += len(rows)
 
     def _with_chain(self, changes: list[RowsAppended], rows: list[Row]) -> list[tuple[Any, ...]]:
-        """The rows of the event table: what was decided, names as numbers, each with its chain value.
+        """Build the rows of the event table: the decided values, names replaced by numbers, and the chain values.
 
-        Column by column, because building each row by itself is what the writer's thread would mostly do.
+        It works column by column, because building each row separately would dominate the writer thread's
+        time.
         """
         heads = dict(head for change in changes for head in change.heads)
         known = {stream_id: self._stream(stream_id, head) for stream_id, head in heads.items()}
@@ -369,7 +369,7 @@ class StoreDb:
             )
 
     def reclaim(self) -> None:
-        """Remove some rows of deleted streams, or ids that are forgotten: nobody sees them, so any pace will do."""
+        """Remove some rows of deleted streams, or expired ids. They are invisible, so this may be arbitrarily slow."""
         self.db.begin()
         found = self.db.connection.execute(
             "SELECT s.id, s.name FROM reclaim r JOIN stream s ON s.id = r.stream LIMIT 1"

@@ -1,4 +1,4 @@
-"""Files of stores that the catalogue does not know, which a start removes."""
+"""Orphaned store files, which the catalogue does not list and which are removed at startup."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from shoal.storage.files import Files
 
 
 def remove_strays(files: Files, engine: Engine, others: Iterable[Path] = ()) -> list[Path]:
-    """Remove them, and return their paths.
+    """Remove the orphaned files and return their paths.
 
     Such a store was dropped shortly before the node ended. Or it was created shortly before a power cut, which the
     catalogue had not committed yet: then the leader sends its entries again, and they must not find a file that holds

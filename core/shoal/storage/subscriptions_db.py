@@ -1,7 +1,7 @@
 """The subscriptions in a store's file: applying their changes, on the writer's connection.
 
-All states are in memory, so that a busy subscription's row is written once per commit and replay asks no SQL.
-What is parked is written at once: there may be more of it than fits memory.
+All subscription states are held in memory, so a busy subscription's row is written once per commit and replay
+needs no SQL. Parked events are written immediately, because they may not fit in memory.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class SubscriptionsDb:
                 self._count(name, -removed)
 
     def flush(self) -> None:
-        """Write the states that were kept back."""
+        """Write the buffered states."""
         if self._unwritten:
             self._db.connection.executemany(_PUT, [stored(row_of(each)) for each in self._unwritten.values()])
             self._unwritten.clear()

@@ -1,7 +1,8 @@
-"""Room that deleted rows and SQLite's logs have on the disk is given back, in steps behind the appends.
+"""Returns the disk space of deleted rows and of WALs to the file system, in small background steps.
 
-Rows of streams that were deleted for ever go first (`StoreDb.reclaim`), then the pages that they leave free
-(`Database.give_back`), some with each commit. Once nothing is appended for a while, the logs are emptied too.
+Each commit does some of the work: first the rows of tombstoned streams are removed (`StoreDb.reclaim`), then
+the freed pages are released (`Database.give_back`). After a period without appends, the WALs are truncated
+too.
 """
 
 from __future__ import annotations
@@ -26,12 +27,12 @@ def frees_much(engine: Engine) -> bool:
 
 
 def has_long_logs(engine: Engine) -> bool:
-    """Whether a log, or a file that it is to cut, keeps room that nobody needs."""
+    """Whether a WAL, or a database file that a checkpoint would truncate, occupies unneeded space."""
     return any(database.shrunk or database.wal_bytes() > IDLE_WAL_BYTES for database in _databases(engine))
 
 
 def empty_logs(engine: Engine) -> None:
-    """Commit, bring everything into the files, and cut the logs to nothing."""
+    """Commit, checkpoint and truncate the WALs."""
     engine.commit()
     for database in _databases(engine):
         database.shrink_wal()

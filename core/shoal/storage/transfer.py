@@ -1,4 +1,4 @@
-"""The wire form of a raft_snapshot: chunks, and the rows of a database as both sides read them. No files here.
+"""The wire format of a Raft snapshot: its chunks, and how both sides read rows. This module opens no files.
 
 A chunk is `SRSC`, its number (u32), a checksum (u64), then the msgpack of one of the structures below. The
 checksum is xxh3 of the body, seeded with xxh3 of number and magic, seeded with the checksum of the chunk before:
@@ -11,8 +11,8 @@ one that is changed, cut, left out or out of order does not verify. Little-endia
     Rows ... TableEnd ...             the catalogue's tables (store "")
     End
 
-`tagged` is not sent, since the events name their tags; `reclaim` comes empty out of it, since rows that wait to
-be removed are not taken over. Tables and columns are those of the file: a later migration needs nothing here.
+`tagged` is not sent, because the events contain their tags. `reclaim` ends up empty, because rows that await
+removal are not kept. Tables and columns are read from the file, so a new migration needs no change here.
 """
 
 from __future__ import annotations
@@ -40,18 +40,19 @@ _SUM = struct.Struct("<Q")
 HEAD_BYTES = _LEAD.size + _SUM.size
 _NOT_ROW_BY_ROW = ("event", "tagged")
 IDENTITY_KEYS = ("cluster_id", "incarnation", "digest")
-"""Of the meta tables: each node's own."""
+"""Keys of the meta tables whose values are specific to each node."""
 MEMBERS_KEYS = ("configuration", "configuration_index", TOKENS)
-"""Of the catalogue's meta table: who the members are and who may use them, which a backup does not say."""
+"""Keys of the catalogue's meta table for the members and for access to them. Backups omit them."""
 
 _encode = msgspec.msgpack.Encoder().encode
 encode_row = _encode
 
 
 class StoreAt(msgspec.Struct, frozen=True, array_like=True):
-    """A store by name and by the entry that created it; events up to position `after` are not sent.
+    """A store, identified by its name and creating entry. Events up to position `after` are not sent.
 
-    `mark` is the digest of the event there (of a cursor), `size_bytes` the size of the sender's file.
+    In a cursor, `mark` is the digest of the event at that position. `size_bytes` is the size of the sender's
+    file.
     """
 
     name: str
@@ -62,12 +63,12 @@ class StoreAt(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def key(self) -> tuple[str, int]:
-        """What tells it from a later store of the same name."""
+        """The key that distinguishes this store from a later one with the same name."""
         return self.name, self.created_index
 
 
 class Manifest(msgspec.Struct, frozen=True, array_like=True, tag=0):
-    """What will come: the state of entry `index` or a later one (`State` says which).
+    """Announces a transfer of the state at entry `index` or at a later one, which `State` names.
 
     In a backup both ids are empty, and the configuration has no members.
     """
@@ -95,7 +96,7 @@ class Events(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class State(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The entry that everything else is as of, and the stores there are then."""
+    """The log entry that the rest of the transfer reflects, and the stores that exist at that entry."""
 
     index: int
     term: int
@@ -184,7 +185,7 @@ def refused(why: str) -> TransferRefused:
 
 
 def mark_of(event: Sequence[Any]) -> bytes:
-    """Digest of a row of the event table; the same without columns that a later migration has added to it, empty."""
+    """The digest of an event row. Empty columns added by a later migration do not change it."""
     width = len(event)
     while event[width - 1] is None:
         width -= 1
@@ -192,12 +193,12 @@ def mark_of(event: Sequence[Any]) -> bytes:
 
 
 def encode_cursor(stores: Sequence[StoreAt]) -> bytes:
-    """Where a receiver is."""
+    """Encode a receiver's progress."""
     return _encode(tuple(stores))
 
 
 def decode_cursor(cursor: bytes | None) -> dict[tuple[str, int], StoreAt]:
-    """The inverse; nothing for None. Raises TransferRefused."""
+    """Decode a receiver's progress, which is empty for None. Raises TransferRefused."""
     if cursor is None:
         return {}
     try:
@@ -248,7 +249,7 @@ class TableDigest:
 
     @property
     def value(self) -> bytes:
-        """Of the rows so far."""
+        """The digest of the rows added so far."""
         return self._sum.digest()
 
 

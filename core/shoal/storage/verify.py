@@ -1,7 +1,8 @@
-"""Verification that every byte a reader could be given is the one that was stored.
+"""Verifies that every byte a reader can receive is the byte that was stored.
 
-The journal record by record and segment by segment, the catalogue of stores, each store's rows; finds where,
-not only that. What the journal has beyond the databases is no problem: the next start applies it.
+It checks the journal's records and segments, the catalogue and each store's rows, and reports where any
+damage is. A journal that is ahead of the databases is not a problem, because the next start applies those
+entries.
 """
 
 from __future__ import annotations
@@ -28,13 +29,13 @@ from shoal.storage.verify_store import StoreVerifier, Verification, check_meta, 
 __all__ = ["Verification", "verify", "verify_file"]
 
 Progress = Callable[[str, int], None]
-"""Gets what is counted, and how many there were so far; what it raises ends the verification."""
+"""Called with the kind of item and the count so far. An exception from it ends the verification."""
 
 _UNREADABLE = (apsw.CorruptError, apsw.NotADBError, apsw.CantOpenError)
 
 
 def _nobody(_what: str, _count: int) -> None:
-    """Nobody watches."""
+    """Ignore progress."""
 
 
 def verify(data_dir: Path, *, progress: Progress = _nobody) -> Verification:
@@ -84,7 +85,7 @@ def _verify_catalogue(path: Path, found: Verification) -> list[tuple[str, int]]:
             if kept is not None and kept[0] != row_digest(stores):
                 found.add("the catalogue", "the stores in it are not those that were made")
             return stores
-    except (*_UNREADABLE, ValueError, TypeError) as error:  # a number that is none any more
+    except (*_UNREADABLE, ValueError, TypeError) as error:  # a damaged value is no longer a number
         found.add(str(path), f"it cannot be read: {error}")
         return []
 
@@ -101,7 +102,7 @@ def _applied(directory: Path, stores: list[tuple[str, int]]) -> list[int]:
                 row = connection.execute("SELECT value FROM meta WHERE key='applied_index'").fetchone()
                 applied.append(max(begins_after, int(row[0]) if row else 0))
         except (*_UNREADABLE, apsw.SQLError, ValueError, TypeError):
-            continue  # whoever verifies the file tells
+            continue  # verifying the file reports this
     return applied
 
 
@@ -165,7 +166,7 @@ def _verify_journal(directory: Path, applied: list[int], found: Verification) ->
         first_index = first_index or read.head.first_index
         last_index = max([read.head.first_index - 1, *(each.index for each in read.records)])
         before = read if read.corrupt_at is None else None
-    if len(found.problems) == known:  # else what is missing has been told
+    if len(found.problems) == known:  # otherwise the gap has already been reported
         _compare(directory, (first_index, last_index), applied, found)
 
 

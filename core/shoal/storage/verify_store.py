@@ -1,7 +1,8 @@
 """Verification of one store's file: chains, digests, tags, counts and positions recomputed from its rows.
 
-It is read in slices, each in a snapshot of its own, so that a long look pins no WAL and can be ended between
-two of them. Appends may go on: rows never change, and what comes later is left to the next look.
+The file is read in slices, each in its own read transaction, so a long verification does not pin the WAL and
+can be cancelled between slices. Appends may continue: rows never change, and newer ones are left to the next
+verification.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ SLICE_ROWS = 10_000
 _SUMS = (1 << 64) - 1
 _STORED_HEAD = "(SELECT value FROM meta WHERE key = 'position')"
 _DAMAGED_VALUE = (UnicodeDecodeError, msgspec.MsgspecError, TypeError, ValueError)
-"""What a stored value raises that is not even a text, a number or a list."""
+"""The errors raised by a stored value that is no longer valid text, a number or a list."""
 
 
 class Problem(msgspec.Struct, frozen=True):
@@ -38,7 +39,7 @@ class Problem(msgspec.Struct, frozen=True):
 
 
 class Verification(msgspec.Struct):
-    """What was looked at, and what was wrong (at most MAX_PROBLEMS are kept); `pending` entries wait for a start."""
+    """What was checked, and up to MAX_PROBLEMS problems. `pending` entries will be applied at the next start."""
 
     segments: int = 0
     records: int = 0
@@ -57,7 +58,7 @@ class Verification(msgspec.Struct):
         return not self.problems
 
     def take_in(self, part: Verification) -> None:
-        """Count what was looked at in other stores, with what was wrong there."""
+        """Add the counts and problems from the verification of other stores."""
         self.stores += part.stores
         self.streams += part.streams
         self.events += part.events
@@ -73,7 +74,7 @@ class Verification(msgspec.Struct):
 
 
 class StoreVerifier:
-    """One look at a store. `pause` is called between slices; what it raises ends the look."""
+    """One verification of a store. `pause` is called between slices and may raise to cancel it."""
 
     def __init__(
         self, connection: apsw.Connection, where: str, found: Verification, pause: Callable[[], None]
@@ -87,7 +88,7 @@ class StoreVerifier:
         self._deletion = deletion_table(connection)
 
     def verify(self, *, structure: bool) -> None:
-        """Everything; `structure` has SQLite check its own pages too, which is one long read."""
+        """Run all checks. With `structure`, SQLite also checks its pages, which is one long read."""
         found = self._found
         found.stores += 1
         if structure:
@@ -268,7 +269,7 @@ class StoreVerifier:
                 self._found.events += 1
 
     def _times(self) -> None:
-        """No event lies outside of the time that its block is said to have: questions about time would miss it."""
+        """Check that every event lies in its block's time range, since queries by time would otherwise miss it."""
         block, rows = -1, [()] if has_times(self._connection) else []
         while rows:
             with self._snapshot() as execute:
@@ -284,7 +285,7 @@ class StoreVerifier:
                 self._tag_sum = self._tag_sum + _pair_hash(tag, position) & _SUMS
 
     def _tags(self) -> None:
-        """The index of tags holds the pairs that the events name: by a sum first, which is right nearly always."""
+        """Check the tag index against the events. Sums are compared first, and nearly always agree."""
         total = 0
         sql = (
             "SELECT x.tag, x.position, g.name FROM tagged x LEFT JOIN tag g ON g.id = x.tag "
@@ -298,7 +299,10 @@ class StoreVerifier:
             self._find_wrong_tags()
 
     def _find_wrong_tags(self) -> None:
-        """Pair by pair, both ways. Rows of tombstoned streams may be half removed, in both places alike."""
+        """Compare the pairs one by one in both directions.
+
+        Tombstoned streams may be partly removed, equally in both.
+        """
         events = "SELECT e.position, e.tags FROM event e WHERE e.position > ? AND e.tags IS NOT NULL ORDER BY 1 LIMIT ?"
         for rows in self._slices(events, (0,), 1):
             with self._snapshot() as execute:
@@ -325,7 +329,7 @@ class StoreVerifier:
         self._found.add(place, "the tag index does not agree with the event")
 
     def _has_subscriptions(self) -> bool:
-        """A file of an earlier release, which no node has opened since, has no tables of them."""
+        """Whether the subscription tables exist. An earlier release's file lacks them until a node opens it."""
         with self._snapshot() as execute:
             (schema,) = execute("PRAGMA user_version").fetchone()
         return int(schema) >= SUBSCRIPTIONS_SINCE
@@ -400,7 +404,7 @@ def _tags_of(raw: bytes | None) -> set[str]:
     try:
         return set() if raw is None else set(decode_tags(raw))
     except msgspec.MsgspecError:
-        return set()  # the chain has told
+        return set()  # the chain check has reported it
 
 
 def _pair_hash(tag: str | None, position: int) -> int:

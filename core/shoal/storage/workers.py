@@ -1,4 +1,4 @@
-"""Threads with a queue, as a port: a job runs off the loop, its callback on it.
+"""The port for worker threads: a queued job runs outside the event loop, and its callback runs on the loop.
 
 `InlineWorker` (shoal.testing) runs jobs at once, so that a test can replay a whole node in one thread.
 """

@@ -1,4 +1,4 @@
-"""The writer's queue: decided entries go into SQLite behind the answers, commits happen when they are due."""
+"""The writer's queue, which applies decided entries to SQLite in the background and commits when due."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from shoal.store.ports import ApplyEntry
 BACKLOG_LOW = 2_000
 ROW_BYTES = 1024
 STEP_PAUSE_S = 0.05
-"""Between two steps that remove deleted rows or give their room back."""
+"""The pause between two steps that remove deleted rows or release their space."""
 QUIET_S = 30.0
-"""With nothing applied: then SQLite's logs are emptied, which would keep their room for ever."""
+"""After this long without an applied entry the WALs are truncated; otherwise they would keep their space for ever."""
 
 
 class Writer:
@@ -65,11 +65,11 @@ class Writer:
         self._tidying: asyncio.TimerHandle | None = None
         self._broken: BaseException | None = None
         self._stopped = False
-        worker.submit(self._go_on_tidying)  # with what a life before has left
+        worker.submit(self._go_on_tidying)  # resume the work of the previous process
 
     @property
     def backlog(self) -> int:
-        """Rows taken and not in the transaction yet; large ones count as several, since all are in memory."""
+        """The rows queued but not yet in the transaction. Large rows count as several, because all are in memory."""
         return self._taken - self._done
 
     def apply(self, entries: Sequence[ApplyEntry]) -> None:
@@ -126,7 +126,8 @@ class Writer:
         if self._engine.commit_due:
             self._commit()
         elif any(map(_deletes, entries)) and frees_much(self._engine):
-            self._call(partial(self._later, STEP_PAUSE_S, self.commit))  # who deletes may need the room now
+            # the caller of a delete may need the space now
+            self._call(partial(self._later, STEP_PAUSE_S, self.commit))
 
     def _commit(self) -> None:
         if self._broken is not None:
@@ -161,7 +162,7 @@ class Writer:
             )
 
     def _read(self, job: Callable[[], object]) -> object:
-        """Rows kept back are written first: if the disk has no room for them, that is dealt with here."""
+        """Run a read after flushing the buffered rows, and handle a full disk during that flush."""
         if self._broken is None:
             self._guarded(self._engine.flush, self._engine.applied_index)
         return self._unless_broken(job)
@@ -172,9 +173,9 @@ class Writer:
         return job()
 
     def _guarded(self, job: Callable[[], object], index: int) -> bool:
-        """Run a job of entry `index`; when the disk is full, again from the journal with the reserve's room.
+        """Run a job for entry `index`. If the disk is full, release the reserve and replay from the journal.
 
-        False when the databases cannot go on.
+        Returns False if the databases cannot continue.
         """
         try:
             job()
