@@ -1,1 +1,1 @@
-"""Consensus, sans I/O: the vocabulary of the replicated log. The protocol itself comes with clusters."""
+"""The Raft consensus protocol and the types of the replicated log, without I/O."""

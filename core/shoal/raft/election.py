@@ -1,4 +1,4 @@
-"""Elections: pre-votes and votes, asked for and given (paper 5.2 and 5.4.1; thesis 4.2.3, 9.6)."""
+"""Leader election: requesting and granting pre-votes and votes (paper 5.2 and 5.4.1; thesis 4.2.3, 9.6)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ LOST_MS = 100
 
 
 class Election:
-    """Campaigns, and judges the campaigns of others. `won` is asked for by the node after each call."""
+    """Runs this node's campaigns and answers other candidates. The node checks `won` after each call."""
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -22,7 +22,7 @@ class Election:
     # -- campaigning -----------------------------------------------------------------------------
 
     def campaign(self, *, transfer: bool = False) -> None:
-        """Ask whether a vote would be given; with `transfer` ask for the vote itself."""
+        """Start a pre-vote or, with `transfer`, go directly to the real election."""
         state = self._state
         state.leader = None
         self.transfer = transfer
@@ -110,7 +110,7 @@ class Election:
         self.campaign(transfer=True)
 
     def leader_lost(self) -> None:
-        """The leader's process is known to be gone: do not wait for its silence to grow long."""
+        """Shorten the election timeout, because the leader's process is known to be gone."""
         state = self._state
         state.leader = None
         state.heard_leader_ms = state.now_ms - state.timeout_ms

@@ -1,7 +1,7 @@
-"""The core's view of the log: terms of all entries, the last ones themselves, and what is durable and committed.
+"""The in-memory view of the log: all terms, the latest entries, and the durable and commit indexes.
 
-The journal holds the entries; here are those that members still lack or that are not durable yet, within
-`CACHE_BYTES`, and the term of every other one as runs of equal terms.
+The journal holds the entries. This view caches those that a member still lacks or that are not durable yet,
+within `CACHE_BYTES`. Of the others it keeps only the terms, run-length encoded.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from shoal.raft.messages import CONFIGURATION, Entry
 
 CACHE_BYTES = 8 * 1024 * 1024
 MESSAGE_BYTES = 1024 * 1024
-"""Entries in one message, unless the first alone is larger."""
+"""The size limit for the entries in one message. A larger entry is sent alone."""
 
 NO_CONFIGURATION = Configuration()
 _decode_configuration = msgspec.msgpack.Decoder(Configuration).decode
@@ -26,12 +26,13 @@ encode_configuration = msgspec.msgpack.encode
 
 
 class LogStart(msgspec.Struct):
-    """What the journal tells of itself at start.
+    """The state of the log at startup, as read from the journal.
 
-    `terms` are (first index, term) of each run of equal terms from `first_index` on, `configurations` (index,
-    configuration) from the one in force at `applied` on. `entries` are the last ones, without a gap; `applied` is what
-    the databases hold: it is committed. Without a state machine it is what the journal no longer holds, and entries
-    need not follow it.
+    `terms` holds (first index, term) for each run of equal terms from `first_index` on. `configurations`
+    holds (index, configuration), starting with the one in force at `applied`. `entries` are the latest
+    entries, without gaps. `applied` is the last entry in the databases, which is known to be committed.
+    Without a state machine it is the last entry dropped from the journal, and `entries` need not follow it
+    directly.
     """
 
     first_index: int = 1
@@ -44,7 +45,10 @@ class LogStart(msgspec.Struct):
 
 
 class LogView:
-    """`durable` is synced in the own journal, `commit` agreed upon, `handed` given out to be applied."""
+    """The log, which is synced locally up to `durable`, committed up to `commit`, and passed on up to `handed`.
+
+    Entries are passed on to the driver, which applies them.
+    """
 
     def __init__(self, start: LogStart) -> None:
         self.first_index = start.first_index
@@ -88,17 +92,17 @@ class LogView:
 
     @property
     def configuration(self) -> Configuration:
-        """The last one in the log, committed or not (thesis 4.1)."""
+        """The latest configuration in the log, committed or not (thesis 4.1)."""
         return self._configurations[-1][1] if self._configurations else NO_CONFIGURATION
 
     @property
     def configuration_index(self) -> int:
-        """The entry that holds it."""
+        """The index of the latest configuration."""
         return self._configurations[-1][0] if self._configurations else 0
 
     @property
     def committed_configuration(self) -> Configuration:
-        """The last one that is committed: who is leaving is in it until the end."""
+        """The latest committed configuration. It includes a leaving member until the removal is committed."""
         committed = (found for index, found in reversed(self._configurations) if index <= self.commit)
         return next(committed, Configuration())
 
@@ -108,7 +112,7 @@ class LogView:
         return self.last_index - len(self._entries) + 1
 
     def from_index(self, index: int, max_bytes: int = MESSAGE_BYTES) -> list[Entry] | None:
-        """Entries from `index` on, at most so many bytes but one at least; None: the journal has to be asked."""
+        """Entries from `index` on, within the byte limit but at least one. None if they are only in the journal."""
         skipped = index - self.cached_from
         if skipped < 0:
             return None
@@ -173,7 +177,7 @@ class LogView:
     # -- disk ------------------------------------------------------------------------------------
 
     def take_unsaved(self) -> list[Entry]:
-        """What has not been given out to be made durable."""
+        """Take the entries that have not yet been given to the driver to persist."""
         if self._to_disk == self.last_index:
             return []
         unsaved = self._entries[self._to_disk + 1 - self.cached_from :]
@@ -181,16 +185,16 @@ class LogView:
         return unsaved
 
     def saved(self, entries: Sequence[Entry]) -> None:
-        """What was given out is durable; what has been replaced meanwhile does not count."""
+        """Mark the entries given to the driver as durable, except those replaced in the meantime."""
         for entry in reversed(entries):
             if self.term_at(entry.index) == entry.term:
                 self.durable = max(self.durable, entry.index)
                 return
 
     def take_committed(self, everywhere: int) -> list[Entry]:
-        """What is committed and durable here, and was not given out yet.
+        """Take the entries that are committed and locally durable and have not been taken yet.
 
-        Every member holds what is up to `everywhere`: nobody will ask for that again.
+        Every member holds the entries up to `everywhere`, so they will not be requested again.
         """
         through = min(self.commit, self.durable)
         if through <= self.handed:
@@ -202,7 +206,7 @@ class LogView:
         return entries
 
     def _trim(self, everywhere: int) -> None:
-        """Leave to the journal what is applied and durable, and either every member's or too much for memory."""
+        """Evict applied, durable entries from the cache if every member has them or the cache is too large."""
         through = min(self.handed, self.durable, self._to_disk)
         most = CACHE_BYTES // 2 if self._bytes > CACHE_BYTES else self._bytes
         dropped, index = 0, self.cached_from

@@ -1,4 +1,4 @@
-"""What ends a node rather than lets it go on wrongly, and what tells a caller to ask somebody else."""
+"""Raft's errors: fatal protocol violations, and refusals of a caller's request."""
 
 from __future__ import annotations
 
@@ -16,4 +16,4 @@ class NotLeader(Exception):
 
 
 class ChangeRefused(Exception):
-    """The configuration cannot be changed so, or not now; the sentence says why."""
+    """The configuration change is invalid or not possible at present. The message says why."""

@@ -1,4 +1,4 @@
-"""A follower's part: entries in, acknowledgements out (paper 5.3)."""
+"""The follower's side of log replication: it receives entries and acknowledges them (paper 5.3)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from shoal.raft.state import State
 
 
 class Following:
-    """Takes in what the leader sends. An acknowledgement speaks of what is verified *and* durable, never of more."""
+    """Handles the leader's messages. It acknowledges only entries that are both verified *and* durable."""
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -60,7 +60,7 @@ class Following:
 
     def _accept_leader(self, sender: str, timeout_ms: int) -> None:
         state = self._state
-        if state.leader not in (None, sender):  # the own one, on a leader
+        if state.leader not in (None, sender):  # on a leader, `state.leader` is the node itself
             raise ProtocolViolation(f"{sender} and {state.leader} both lead in term {state.term}")
         state.timeout_ms = timeout_ms
         state.follow(state.term, sender)

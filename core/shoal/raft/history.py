@@ -1,11 +1,11 @@
-"""The history of a group: which positions may be compared with which.
+"""The history of a Raft group, which determines whether two positions can be compared.
 
-A restored backup or a recovered cluster may lack events that were acknowledged, and gives their positions to others.
-So both begin a new history: they draw a random mark, which is part of the configuration from then on.
+A restored backup or a recovered cluster may lack acknowledged events and reuses their positions. Both
+therefore begin a new history by adding a random mark to the configuration.
 
-The mark stands among the configuration's retired keys, as one of 8 bytes that begins with four zeros. A field of its
-own would be clearer, but the first release drops fields that it does not know when it changes the configuration, and
-computes the checksum of a journal segment anew from what it has read of its head. Retired keys it keeps as they are.
+The mark is stored among the retired keys, as 8 bytes that begin with four zeros. A separate field would be
+clearer, but the first release drops unknown fields when it changes the configuration, and recomputes a
+journal segment's checksum from the header fields that it has read. It preserves retired keys unchanged.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def prefixes(retired: bytes) -> list[bytes]:
 
 
 def is_mark(prefix: bytes) -> bool:
-    """Whether an entry of `retired_keys` is the mark of a history. Of a key that is so once in 4 billion."""
+    """Whether an entry of `retired_keys` is a history mark. One real key in 4 billion looks like one."""
     return prefix.startswith(_LEAD)
 
 

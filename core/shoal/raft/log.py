@@ -1,7 +1,7 @@
-"""The words of the replicated log: record kinds, hard state, configuration (Raft paper, figure 2).
+"""The types of the replicated log: record kinds, hard state and configuration (Raft paper, figure 2).
 
-A store on one board is a group of one voter, whose journal speaks the same words: it becomes a cluster without a
-migration.
+A single board is a Raft group with one voter. Its journal has the same records, so it becomes a cluster
+without a migration.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ class HardState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
-    """A member of the configuration: a node is (id, incarnation), so that a wiped board is a stranger.
+    """A member, identified by id and incarnation, so that a board with erased data counts as a different node.
 
-    `key_hash` is the SHA-256 of its public key (DER); `addresses` are `HOST:PORT` where peers reach it, `url` is
-    where clients do. A learner has `voter` false, and becomes one when it has caught up unless
-    it `stays_learner`; a witness votes and keeps entries, but no state machine.
+    `key_hash` is the SHA-256 of its public key (DER). Peers reach it at `addresses` (`HOST:PORT`), and
+    clients at `url`. A learner has `voter` false and is promoted when it has caught up, unless
+    `stays_learner` is set. A witness votes and keeps entries but has no state machine.
     """
 
     node_id: str
@@ -53,17 +53,19 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True):
-    """Who votes and who learns, and which entries every member understands: no newer ones may be proposed."""
+    """The voters and learners, and the feature level that all understand. Newer entries may not be proposed."""
 
     members: tuple[Member, ...] = ()
     feature_level: int = 1
     retired_keys: bytes = b""
-    """The beginnings (8 bytes each) of the hashes of keys that members had before, or left with: nobody comes in with
-    one as a member again. One of them may be no key but the mark of the group's history (shoal.raft.history)."""
+    """The 8-byte hash prefixes of replaced keys and of former members' keys, which are never admitted again.
+
+    One of them may be the group's history mark instead of a key (shoal.raft.history).
+    """
 
     @property
     def quorum(self) -> int:
-        """Votes that commit."""
+        """The number of votes needed to commit."""
         return sum(member.voter for member in self.members) // 2 + 1
 
 

@@ -1,4 +1,4 @@
-"""Which keys count: those that members use, and none that a member had before or left with."""
+"""Decides which keys are valid: members' current keys are, but replaced keys and those of former members are not."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from shoal.raft.history import KEY_PREFIX_BYTES, is_mark, prefixes
 from shoal.raft.log import Configuration, Member
 
 RETIRED_MAX: Final = 128
-"""So many retired keys are remembered, of all nodes that are or were members."""
+"""How many retired keys are remembered, across all current and former members."""
 
 
 def holds_key(member: Member, key_hash: bytes) -> bool:
-    """Whether a member may use this key: that in the configuration, or the first one."""
+    """Whether a member may use this key: it is the one in the configuration, or none is recorded yet."""
     return member.key_hash in {b"", key_hash}
 
 
@@ -24,7 +24,7 @@ def is_retired(configuration: Configuration, key_hash: bytes) -> bool:
 
 
 def after_change(before: Configuration, after: Configuration) -> Configuration:
-    """The second with the keys retired that members had in the first only; a key that is in use is not.
+    """The new configuration, with every key retired that only the old one used. A key in use is never retired.
 
     The mark of the group's history stays, however many keys there are.
     """

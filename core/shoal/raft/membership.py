@@ -1,4 +1,4 @@
-"""Which change of the configuration is allowed: one voter at a time (thesis 4.1; the fix of 2015 to it)."""
+"""The rules for membership changes: one voter at a time (thesis 4.1, with its correction of 2015)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ MEMBERS_MAX = 9
 
 
 def check_change(before: Configuration, after: Configuration) -> None:
-    """At most one node may begin or cease to vote, and somebody must. Raises ChangeRefused."""
+    """Raises ChangeRefused if more than one voter is added or removed, or if no voter remains."""
     if after.feature_level < before.feature_level:
         raise ChangeRefused("the feature level never falls: entries of that level may be in the log")
     ids = [member.node_id for member in after.members]
@@ -57,7 +57,7 @@ def with_voter(before: Configuration, node_id: str) -> Configuration:
 
 
 def with_learner_again(before: Configuration, node_id: str) -> Configuration:
-    """A voter that has forgotten entries learns them again; it votes when it has caught up. Raises ChangeRefused."""
+    """Demote a voter that has lost entries to a learner until it has caught up. Raises ChangeRefused."""
     _require(before, node_id)
     members = (structs.replace(m, voter=m.voter and m.node_id != node_id) for m in before.members)
     return structs.replace(before, members=tuple(members))

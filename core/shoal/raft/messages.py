@@ -1,4 +1,4 @@
-"""What members say to each other, and what the core hands to its driver. Each message carries its sender's term.
+"""The messages between members, and the core's output for its driver. Each message carries its sender's term.
 
 All are msgpack- and CBOR-ready arrays: new fields go to the end, with a default; a new message takes a new tag.
 """
@@ -24,10 +24,10 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class AskVote(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """A candidate asks for a vote in `term`; with `pre` whether it would get one (thesis 9.6).
+    """RequestVote: a candidate asks for a vote in `term`, or with `pre` for a pre-vote (thesis 9.6).
 
-    `incarnation` is the voter's, as the candidate's configuration has it: a wiped voter is somebody else.
-    `transfer`: the leader itself asked for this election (thesis 3.10).
+    `incarnation` is the voter's according to the candidate's configuration, because a voter with erased data
+    is a different node. `transfer` means that the leader itself requested this election (thesis 3.10).
     """
 
     term: int
@@ -39,7 +39,7 @@ class AskVote(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 
 
 class Vote(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """The answer. A granted pre-vote names the term that was asked for, everything else the voter's own."""
+    """The reply to `AskVote`. A granted pre-vote carries the requested term, any other reply the voter's term."""
 
     term: int
     granted: bool
@@ -47,10 +47,10 @@ class Vote(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 
 
 class Append(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
-    """Entries that follow (`prev_index`, `prev_term`), or none: a heartbeat (paper, figure 2).
+    """AppendEntries: the entries after (`prev_index`, `prev_term`), or none for a heartbeat (paper, figure 2).
 
-    `read_round` numbers the leader's rounds of being confirmed; `timeout_ms` is the election timeout to use;
-    `everywhere` is the last entry that every member with a state machine holds.
+    `read_round` numbers the rounds in which the leader confirms its leadership. `timeout_ms` is the election
+    timeout to use. `everywhere` is the last entry that every member with a state machine holds.
     """
 
     term: int
@@ -64,11 +64,12 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
 
 
 class Appended(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """Everything up to `matched` is as the leader's *and durable* here.
+    """The reply to `Append`: the sender's log matches the leader's *and is durable* up to `matched`.
 
-    `rejected` is the `prev_index` that did not fit (0: it did); then (`hint_index`, `hint_term`) is the last place
-    where the logs may agree. `wish_ms` is the election timeout that this member's disk and links need. `incarnation`
-    is the sender's: one that was wiped has forgotten to which term it went, so it confirms nothing.
+    `rejected` is the `prev_index` that did not match, or 0. After a rejection, (`hint_index`, `hint_term`) is
+    the last entry at which the logs may agree. `wish_ms` is the election timeout that the sender's disk and
+    links need. `incarnation` is the sender's: a node with erased data has forgotten its term, so its replies
+    do not count.
     """
 
     term: int
@@ -82,7 +83,7 @@ class Appended(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
 
 
 class Behind(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
-    """A heartbeat for one that needs entries which the leader's log no longer has: it must take a raft_snapshot.
+    """A heartbeat for a member that must fetch a Raft snapshot, because the leader no longer has the entries it needs.
 
     The log begins at `first_index`; the entry before had `previous_term`.
     """
@@ -95,7 +96,7 @@ class Behind(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
 
 
 class AskRead(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """A follower asks how far it must have applied to read; `confirmed`: by one whom a quorum follows (thesis 6.4).
+    """A follower asks for the read index. With `confirmed`, a quorum must confirm the leader (thesis 6.4).
 
     `incarnation` is the sender's, as in `Appended`.
     """
@@ -107,7 +108,7 @@ class AskRead(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
 
 
 class ReadAt(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """The answer: an index, or -1 from one that cannot say."""
+    """The reply to `AskRead`: the read index, or -1 if the sender cannot provide one."""
 
     term: int
     read_id: int
@@ -131,13 +132,14 @@ class ReadState(msgspec.Struct, frozen=True, gc=False):
 
 
 class Ready(msgspec.Struct):
-    """Work for the driver, in this order.
+    """Work for the driver, which must be done in this order.
 
-    1. `messages` leave at once; `committed` is applied; `reads` are answered; `fetch` and `behind` are served.
-    2. `hard_state` and `entries` are made durable together (an entry replaces the log from its index on).
-    3. Only then `after` leaves, and `RaftNode.advance` is called with this very value.
+    1. Send `messages` at once, apply `committed`, answer `reads`, and serve `fetch` and `behind`.
+    2. Persist `hard_state` and `entries` together. An entry replaces the log from its index on.
+    3. Only then send `after`, and call `RaftNode.advance` with this same object.
 
-    A ready that has nothing for step 2 needs no `advance`. While one that has is not advanced, no other has.
+    A `Ready` with nothing to persist needs no `advance`. While one awaits `advance`, no other has anything to
+    persist.
     """
 
     hard_state: HardState | None
@@ -153,7 +155,7 @@ class Ready(msgspec.Struct):
 
     @property
     def must_persist(self) -> bool:
-        """Whether step 2 has anything."""
+        """Whether there is anything to persist in step 2."""
         return self.hard_state is not None or bool(self.entries)
 
 

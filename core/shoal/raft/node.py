@@ -1,8 +1,9 @@
-"""The sans-IO Raft core: messages and time in, work for a driver out. No clock, no thread, no file, no socket.
+"""The sans-IO Raft core, which turns messages and time into work for a driver.
 
-Whoever drives it calls, in any order, `step`, `handle_deadline`, `propose`, `read_index` and the rest, and after each
-takes `ready` until there is none. The order in which a `Ready` must be carried out stands at that class; it is what
-makes an acknowledgement a promise. Time is milliseconds of a monotonic clock, and only ever compared with itself.
+It uses no clock, thread, file or socket. The driver calls `step`, `handle_deadline`, `propose`, `read_index`
+and the other methods in any order, and after each calls `ready` until it returns None. Acknowledgements are
+only safe if the work is done in the order that `Ready` documents. Times are milliseconds of a monotonic clock
+and are only compared with each other.
 
 Sources: "paper" is Ongaro and Ousterhout, In Search of an Understandable Consensus Algorithm (extended version);
 "thesis" is Ongaro, Consensus: Bridging Theory and Practice.
@@ -38,7 +39,7 @@ from shoal.raft.state import NEVER_MS, TIMEOUT_MS_MAX, TIMEOUT_MS_MIN, Own, Rand
 
 
 class RaftNode:
-    """One member."""
+    """The Raft state and behaviour of one member."""
 
     def __init__(
         self, own: Own, start: LogStart, hard_state: HardState, *, random: RandomSource, now_ms: int
@@ -62,7 +63,7 @@ class RaftNode:
 
     @property
     def role(self) -> Role:
-        """What it does now."""
+        """The node's current role."""
         return self._state.role
 
     @property
@@ -77,7 +78,7 @@ class RaftNode:
 
     @property
     def log(self) -> LogView:
-        """The log; to look at only."""
+        """The log, which callers must not modify."""
         return self._state.log
 
     @property
@@ -92,7 +93,11 @@ class RaftNode:
 
     @property
     def serves(self) -> bool:
-        """Whether it leads with a state machine, has given out all that was committed before it did, and stays."""
+        """Whether this node is a leader that can serve requests.
+
+        It must have a state machine, have passed on all entries committed before its term, and not be about
+        to step down.
+        """
         leading = self._leading
         if leading is None or leading.target is not None or self.stateless:
             return False
@@ -100,7 +105,7 @@ class RaftNode:
 
     @property
     def abstains(self) -> bool:
-        """Whether it neither campaigns nor votes, as it may have forgotten what it confirmed. One that leads goes."""
+        """Whether it neither campaigns nor votes, because it may have lost acknowledged data. A leader steps down."""
         return self._state.abstains
 
     @abstains.setter
@@ -109,7 +114,7 @@ class RaftNode:
 
     @property
     def is_witness(self) -> bool:
-        """Whether the configuration in force says that it keeps the log alone."""
+        """Whether the configuration in force makes this node a witness, which keeps only the log."""
         member = self._state.member
         return member is not None and member.witness
 
@@ -134,7 +139,7 @@ class RaftNode:
         return max(self._state.log.commit, self._following.announced_commit)
 
     def followers(self) -> dict[str, tuple[int, int]]:
-        """Of each other member (matched index, ms since it was heard), on a leader; empty on others."""
+        """On a leader, (match index, ms since last contact) for each other member. It is empty on other nodes."""
         if self._leading is None:
             return {}
         now_ms = self._state.now_ms
@@ -172,7 +177,7 @@ class RaftNode:
         self._update()
 
     def _is_of_this_term(self, sender: str, message: Message) -> bool:
-        """Take over a higher term, answer a lower one (paper, 5.1). Whether the message is to be heard."""
+        """Adopt a higher term or reply to a lower one (paper, 5.1). Returns whether to process the message."""
         state = self._state
         if message.term > state.term:
             if isinstance(message, AskVote):
@@ -186,7 +191,7 @@ class RaftNode:
                 return True
             self._follow(message.term)
         elif message.term < state.term:
-            if isinstance(message, Append | Behind):  # a leader of old must hear that its time is over
+            if isinstance(message, Append | Behind):  # a stale leader must learn of the newer term
                 state.send(sender, Appended(state.term, 0, 0, state.wish_ms))
             elif isinstance(message, AskVote):
                 state.send(sender, Vote(state.term, granted=False, pre=message.pre))
@@ -224,7 +229,7 @@ class RaftNode:
         self._state.follow(term, None)
 
     def _update(self) -> None:
-        """What follows from a change, whatever caused it."""
+        """Apply the consequences of a state change, whatever caused it."""
         state = self._state
         if state.role == "leader" and self._leading is None:
             self._leading = Replication(state, self._round_confirmed)
@@ -259,7 +264,7 @@ class RaftNode:
             self._follow(state.term)
 
     def _transfer_if_stateless(self, leading: Replication) -> None:
-        """Who has no state machine brings a full member up to date and hands over."""
+        """A leader without a state machine brings a full member up to date and transfers leadership to it."""
         if self.stateless and leading.serves and leading.target is None:
             target = leading.best_target()
             if target is not None:
@@ -268,7 +273,7 @@ class RaftNode:
     # -- what is asked of it ---------------------------------------------------------------------
 
     def propose(self, data: bytes, now_ms: int) -> int:
-        """Add a command to the log; its index. With the term it names the entry for ever. Raises NotLeader."""
+        """Append a command and return its index, which with the term identifies it for ever. Raises NotLeader."""
         self._state.now_ms = now_ms
         return self._require_leading().propose(data)
 
@@ -299,16 +304,17 @@ class RaftNode:
         return leading
 
     def read_index(self, read_id: int, now_ms: int, *, confirmed: bool = True) -> None:
-        """Ask how far to have applied before reading: a ReadState with this id comes.
+        """Request the index that must be applied before a read. A ReadState with this id delivers it.
 
-        `confirmed`: linearizable, by a round of a quorum; without, what the leader believes to be committed.
+        With `confirmed`, a quorum round makes the read linearizable. Otherwise the leader's commit index is
+        trusted.
         """
         self._state.now_ms = now_ms
         self._reads.ask(read_id, self._leading, confirmed=confirmed)
         self._update()
 
     def transfer(self, target: str | None, now_ms: int) -> str:
-        """Hand leadership to `target`, or to the best there is; who it is. Raises NotLeader, ChangeRefused."""
+        """Transfer leadership to `target` or the best candidate, and return its id. Raises NotLeader, ChangeRefused."""
         self._state.now_ms = now_ms
         leading = self._require_leading()
         chosen = target or leading.best_target()
@@ -333,7 +339,7 @@ class RaftNode:
             self._update()
 
     def unreachable(self, node_id: str, now_ms: int) -> None:
-        """Messages to a member were lost: what was sent ahead is to be sent again."""
+        """Report that messages to a member were lost, so that the entries in flight are sent again."""
         self._state.now_ms = now_ms
         progress = None if self._leading is None else self._leading.progress.get(node_id)
         if progress is not None and progress.under_way:
@@ -380,7 +386,8 @@ class RaftNode:
         now_ms = state.now_ms
         given_up = leading.give_up_transfer()
         if self.stalled(now_ms) and leading.target is None and not self.is_alone:
-            # Heartbeats do not wait for the disk: they must not keep a hung card in power.
+            # Heartbeats do not wait for the disk, so a leader whose disk hangs must give up leadership
+            # itself.
             target = None if given_up else leading.best_target()
             if target is None:
                 self._follow(state.term)
@@ -401,7 +408,7 @@ class RaftNode:
         return self._leading is not None and self._leading.has_commit_to_announce
 
     def announce_commit(self, now_ms: int) -> None:
-        """On a leader: have the followers hear what is committed, if no entries have told them. No rule needs it."""
+        """On a leader, send followers the commit index if no entries have carried it. Raft does not require this."""
         self._state.now_ms = now_ms
         if self._leading is not None:
             self._leading.announce_commit()
@@ -439,7 +446,7 @@ class RaftNode:
         return ready
 
     def advance(self, ready: Ready, now_ms: int) -> None:
-        """`ready`'s hard state and entries are durable, and its `after` has left."""
+        """Report that the hard state and entries of `ready` are durable, and that its `after` messages were sent."""
         state = self._state
         state.now_ms = now_ms
         if ready is not self._unadvanced:

@@ -1,7 +1,8 @@
-"""What a leader knows of one member: how far it is, and how much is under way to it.
+"""The leader's record of one member's replication progress and in-flight messages.
 
-As in etcd-raft, a member is *probed* with one message at a time until the place where the logs agree is known, then
-entries are *replicated* to it ahead of its answers within limits, or it is *behind* what the log still holds.
+As in etcd-raft, a member is *probed* with one message at a time until the leader knows where their logs
+agree. Entries are then *replicated* in a bounded pipeline. A member is *behind* if it needs entries that the
+log no longer holds.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ class SendMode(Enum):
 
 
 class Progress:
-    """Of one member. `matched` is durable there and as here; `next_index` is what to send next."""
+    """One member's progress. Its log matches ours durably up to `matched`, and `next_index` is sent next."""
 
     def __init__(self, next_index: int, now_ms: int) -> None:
         self.mode = SendMode.PROBE
@@ -32,7 +33,7 @@ class Progress:
         """A probe is under way, or entries for it are being fetched."""
         self.heard_ms = now_ms
         self.moved_ms = now_ms
-        """When `matched` moved last, or something was sent to one with nothing under way."""
+        """When `matched` last advanced, or entries were sent while none were in flight."""
         self.wish_ms = 0
         self.read_round = 0
         self.announced_commit = 0
@@ -42,7 +43,7 @@ class Progress:
 
     @property
     def may_send(self) -> bool:
-        """Whether entries may leave now."""
+        """Whether entries may be sent now."""
         if self.mode is SendMode.REPLICATE:
             return len(self._in_flight) < IN_FLIGHT_MESSAGES and self._in_flight_bytes < IN_FLIGHT_BYTES
         return self.mode is SendMode.PROBE and not self.probing
@@ -53,7 +54,7 @@ class Progress:
         return bool(self._in_flight) or self.probing
 
     def sent(self, last_index: int, size: int, now_ms: int) -> None:
-        """A message with entries up to `last_index` left."""
+        """Record that entries up to `last_index` were sent."""
         if self.mode is not SendMode.REPLICATE:
             self.probing = True
             return
@@ -64,7 +65,7 @@ class Progress:
         self.next_index = last_index + 1
 
     def match(self, index: int, now_ms: int) -> bool:
-        """The member holds everything up to `index`. True if that is news."""
+        """Record that the member holds everything up to `index`. Returns whether `matched` advanced."""
         self.probing = False
         while self._in_flight and self._in_flight[0][0] <= index:
             self._in_flight_bytes -= self._in_flight.popleft()[1]

@@ -1,4 +1,4 @@
-"""Majorities: of whom, and what they agree on."""
+"""Quorum calculations over the voters of a configuration."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
 """ReadIndex: reads see everything acknowledged before them, without a clock (thesis 6.4).
 
-The leader notes its commit index, has a quorum confirm that it still leads, and answers with the index; many
-reads share a round. A follower asks the leader, and serves the read itself once it has applied that far. Its question
-is a confirmation already: where leader and follower are a quorum, there is no round (docs/design/raft.md says why).
+The leader notes its commit index, has a quorum confirm its leadership, and answers with that index. Many
+reads share one round. A follower asks the leader for the index and serves the read once it has applied that
+far. The request itself confirms the leader, so no round is needed if the two form a quorum
+(docs/design/raft.md says why).
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from shoal.raft.state import State
 
 
 class Reads:
-    """Reads under way: those to be confirmed here, and those asked of the leader."""
+    """Pending reads, which either await confirmation on this node or were forwarded to the leader."""
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -25,7 +26,7 @@ class Reads:
         self._round_index = 0
         self._asked: dict[int, tuple[str, int, int]] = {}
         """By the id on the wire: the leader that was asked, the id of the read, and when."""
-        self._next_id = state.random.getrandbits(62)  # an answer to an earlier life of this node fits no read
+        self._next_id = state.random.getrandbits(62)  # replies from before a restart must match no read
         self.states: list[ReadState] = []
 
     def ask(self, read_id: int, leading: Replication | None, *, confirmed: bool) -> None:
@@ -49,7 +50,7 @@ class Reads:
             self._take(sender, ask.read_id, leading, by_round=by_round)
 
     def _is_quorum(self, sender: str, ask: AskRead) -> bool:
-        """Whether this leader and a follower that asks it in this term are a quorum. A wiped one is nobody's."""
+        """Whether this leader and a follower asking in this term form a quorum. Another incarnation does not count."""
         state, member = self._state, self._state.find(sender)
         if member is None or member.incarnation != ask.incarnation:
             return False
@@ -63,7 +64,7 @@ class Reads:
         self.go_on(leading)
 
     def go_on(self, leading: Replication) -> None:
-        """Answer what the round under way has confirmed, and begin the next for what came since."""
+        """Answer the reads that the current round has confirmed, and start another round for newer ones."""
         if self._round and leading.confirmed_round >= self._round_number:
             served, self._round = self._round, []
             for member, read_id in served:
@@ -81,7 +82,7 @@ class Reads:
             self._state.send(member, ReadAt(self._state.term, read_id, index))
 
     def on_read_at(self, sender: str, answer: ReadAt) -> bool:
-        """The leader answers. Whether it was the one that was asked."""
+        """Handle a reply with a read index. Returns whether it came from the leader that was asked."""
         if answer.read_id in self._asked and self._asked[answer.read_id][0] == sender:
             _, read_id, _ = self._asked.pop(answer.read_id)
             self.states.append(ReadState(read_id, answer.index))

@@ -1,4 +1,4 @@
-"""A leader's part: entries out, acknowledgements in, what is committed (paper 5.3, 5.4.2; thesis 4.2.2, 6.2)."""
+"""The leader's side of log replication and commitment (paper 5.3, 5.4.2; thesis 4.2.2, 6.2)."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from shoal.raft.quorum import has_quorum, matched_by_quorum
 from shoal.raft.state import NEVER_MS, TIMEOUT_MS_MAX, TIMEOUT_MS_MIN, State
 
 HEARTBEATS = 4
-"""In one election timeout."""
+"""The number of heartbeats per election timeout."""
 
 
 class Replication:
-    """Leads: exists anew for each term. `confirmed` is called when a quorum has answered a read round."""
+    """The leader's state for one term. `confirmed` is called when a quorum has answered a read round."""
 
     def __init__(self, state: State, confirmed: Callable[[], None]) -> None:
         self._state = state
         self._confirmed = confirmed
         state.leader = state.own.node_id
         self.began = state.log.last_index + 1
-        """The no-op of this term: what is before it may be counted as committed only with it (5.4.2)."""
+        """The index of this term's no-op entry. Earlier entries count as committed only once it is (5.4.2)."""
         self.progress: dict[str, Progress] = {}
         self.read_round = 0
         self.confirmed_round = 0
@@ -78,7 +78,7 @@ class Replication:
     # -- entries out -----------------------------------------------------------------------------
 
     def send_entries(self) -> None:
-        """To everyone who lacks some and may be sent them."""
+        """Send entries to every member that lacks some, as far as flow control allows."""
         for node_id, progress in self.progress.items():
             while progress.next_index <= self._state.log.last_index and progress.may_send:
                 if not self._send_next(node_id, progress):
@@ -147,7 +147,7 @@ class Replication:
         return min(held, default=0)
 
     def heartbeat(self) -> None:
-        """Say to everyone that this node leads; to those being probed, from where."""
+        """Send a heartbeat to every member. For a member being probed, it carries the index to probe."""
         state = self._state
         self.heartbeat_ms = state.now_ms + max(1, state.timeout_ms // HEARTBEATS)
         for node_id, progress in self.progress.items():
@@ -157,7 +157,7 @@ class Replication:
             if progress.under_way and state.now_ms - progress.moved_ms > 2 * state.timeout_ms:
                 progress.resend()  # or its disk hangs
                 progress.moved_ms = state.now_ms
-            # From where the logs surely agree: entries on their way must not make a heartbeat look too new.
+            # Use an index known to match, so that entries still in flight do not cause a rejection.
             replicating = progress.mode is SendMode.REPLICATE
             prev_index = progress.matched if replicating else progress.next_index - 1
             if state.log.term_at(prev_index) is None:
@@ -177,7 +177,7 @@ class Replication:
         )
 
     def announce_commit(self) -> None:
-        """To those who are `has_commit_to_announce`."""
+        """Send the commit index to the members described in `has_commit_to_announce`."""
         for node_id, progress in self.progress.items():
             if self._misses_commit(progress):
                 self._send(node_id, progress, [], progress.matched)
@@ -190,7 +190,7 @@ class Replication:
     # -- acknowledgements in ---------------------------------------------------------------------
 
     def on_appended(self, sender: str, answer: Appended) -> None:
-        """How far a member is."""
+        """Update a member's progress from its reply."""
         progress, member = self.progress.get(sender), self._state.find(sender)
         if progress is None or member is None or member.incarnation != answer.incarnation:
             return  # removed meanwhile, or wiped
@@ -214,12 +214,12 @@ class Replication:
         if answer.rejected <= progress.matched or (
             progress.mode is SendMode.PROBE and answer.rejected != progress.next_index - 1
         ):
-            return  # it answers something older
+            return  # the reply is to an older message
         hint = log.last_of_term_at_most(min(answer.hint_index, answer.rejected - 1), answer.hint_term)
         progress.probe(hint + 1)
 
     def _matched(self) -> dict[str, int]:
-        """By node id; the leader itself counts with what its own journal has synced, no more."""
+        """The match index of each node. The leader counts only what its own journal has synced."""
         matched = {node_id: progress.matched for node_id, progress in self.progress.items()}
         matched[self._state.own.node_id] = self._state.log.durable
         return matched
@@ -270,7 +270,7 @@ class Replication:
     # -- handing over (thesis 3.10) --------------------------------------------------------------
 
     def best_target(self) -> str | None:
-        """The voter with a state machine that is furthest among those heard lately."""
+        """The most up-to-date voter with a state machine among those heard from recently."""
         state = self._state
         able = [
             (progress.matched, node_id)
@@ -283,7 +283,10 @@ class Replication:
         return max(able)[1] if able else None
 
     def transfer(self, target: str) -> None:
-        """Take nothing new, bring the target up to date, and let it campaign; given up after an election timeout."""
+        """Refuse proposals, bring the target up to date and let it campaign.
+
+        This is aborted after an election timeout.
+        """
         self.target = target
         self._target_told = False
         self._target_until_ms = self._state.now_ms + self._state.timeout_ms
@@ -299,7 +302,7 @@ class Replication:
             state.send(self.target, TimeoutNow(state.term))
 
     def give_up_transfer(self) -> bool:
-        """Lead on when the target has not taken over in time. Whether it was so."""
+        """Abort a leadership transfer that has timed out. Returns whether it was aborted."""
         if self.target is None or self._state.now_ms < self._target_until_ms:
             return False
         self.target, self._target_until_ms = None, NEVER_MS

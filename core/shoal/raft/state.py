@@ -1,7 +1,7 @@
-"""What all parts of the core share: term, vote, role, log, time, and the messages that are to leave.
+"""The state shared by all parts of the core: term, vote, role, log, time and outgoing messages.
 
-Terms and votes are promises: a message that tells of one leaves only when it is durable (paper, figure 2: "updated
-on stable storage before responding"), so whatever is sent while the hard state is not goes to `after`.
+A message that reveals a term or vote may be sent only once these are durable (paper, figure 2: "updated on
+stable storage before responding"). While the hard state is unsaved, messages are therefore queued in `after`.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from shoal.raft.messages import Message, Role
 TIMEOUT_MS_MIN = 300
 TIMEOUT_MS_MAX = 5_000
 TIMEOUT_MS_FIRST = 1_000
-"""Until round trips and the disk are measured."""
+"""The election timeout used until round trips and the disk have been measured."""
 NEVER_MS = 2**62
 
 
 class RandomSource(Protocol):
-    """Chance, as an argument."""
+    """A source of random numbers, supplied by the caller."""
 
     def randrange(self, stop: int, /) -> int:
         """From 0 to below `stop`."""
@@ -32,14 +32,14 @@ class RandomSource(Protocol):
 
 
 class Own(msgspec.Struct, frozen=True):
-    """This member: a node id, and the life of its data directory."""
+    """This member's node id and the incarnation of its data directory."""
 
     node_id: str
     incarnation: bytes
 
 
 class Roster:
-    """What is asked of a configuration with every message, worked out once."""
+    """Lookups in a configuration that every message needs, computed once."""
 
     def __init__(self, configuration: Configuration, own: Own) -> None:
         members = configuration.members
@@ -71,7 +71,7 @@ class State:
         self.timeout_ms = TIMEOUT_MS_FIRST
         """The cluster's election timeout."""
         self.wish_ms = TIMEOUT_MS_FIRST
-        """The one that this member's disk and links need."""
+        """The election timeout that this member's disk and links need."""
         self.election_ms = NEVER_MS
         self.messages: list[tuple[str, Message]] = []
         self.after: list[tuple[str, Message]] = []
@@ -85,12 +85,12 @@ class State:
 
     @property
     def configuration(self) -> Configuration:
-        """The one in force."""
+        """The configuration in force."""
         return self.log.configuration
 
     @property
     def roster(self) -> Roster:
-        """Who is in it."""
+        """The roster of the configuration in force."""
         configuration = self.log.configuration
         if self._roster.configuration is not configuration:
             self._roster = Roster(configuration, self.own)
@@ -128,7 +128,7 @@ class State:
         return self.term != saved.term or self.voted_for != saved.voted_for
 
     def take_unsaved(self) -> HardState | None:
-        """What has not been given out to be made durable."""
+        """Take the hard state if it has not yet been given to the driver to persist."""
         if not self.unsaved:
             return None
         state = self.hard_state
@@ -138,11 +138,11 @@ class State:
         return state
 
     def saved(self, state: HardState) -> None:
-        """What was given out is durable."""
+        """Mark the hard state given to the driver as durable."""
         self._saved, self._saving = state, None
 
     def send(self, node_id: str, message: Message) -> None:
-        """Let a message leave, once what it promises is durable."""
+        """Queue a message, to be sent once the current term and vote are durable."""
         (self.after if self.unsaved else self.messages).append((node_id, message))
 
     # -- changing --------------------------------------------------------------------------------
