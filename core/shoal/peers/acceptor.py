@@ -1,4 +1,4 @@
-"""The door of a node: accepts connections, and bounds what those cost that have not shown who they are."""
+"""Accepts connections from peers, and limits the resources that unauthenticated ones can use."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from shoal.peers.link import FAREWELL_S, Link
 from shoal.system.listening import take_address
 
 UNPROVEN_MAX: Final = 32
-"""Connections at once that are not trusted yet."""
+"""The limit on simultaneous connections that are not yet trusted."""
 UNPROVEN_PER_SECOND_MAX: Final = 20
-"""From one host; one that is trusted in the end does not count."""
+"""The rate limit for each host. Connections that become trusted do not count."""
 PAUSE_S: Final = 0.1
-"""After a connection could not be accepted, as when no file may be opened any more."""
+"""The pause after a failed accept, for example when file descriptors have run out."""
 _BACKLOG: Final = 128
 
 _log: Final = logging.getLogger("shoal.transport")
 
 
 class Acceptor:
-    """Listens, and makes a TLS connection for a `Link` of whatever comes."""
+    """Listens on the peer port and sets up TLS and a `Link` for each incoming connection."""
 
     def __init__(
         self,
@@ -47,7 +47,7 @@ class Acceptor:
         self._sockets: list[socket.socket] = []
 
     async def listen(self, address: str) -> tuple[str, int]:
-        """Listen on `HOST:PORT` until closed; the address that it is. Raises OSError, ValueError."""
+        """Listen on `HOST:PORT` until closed, and return the bound address. Raises OSError, ValueError."""
         taken = await take_address(address)
         self._sockets += taken
         for listening in taken:
@@ -57,7 +57,7 @@ class Acceptor:
         return bound[0], bound[1]
 
     def proven(self, link: Link) -> None:
-        """A connection is trusted, and counts no more."""
+        """Stop counting a connection against the limits, because it is now trusted."""
         source = self._unproven.pop(link, None)
         if source is not None:
             self._recent[source] -= 1
@@ -71,7 +71,7 @@ class Acceptor:
         self._recent.clear()
 
     async def close(self) -> None:
-        """Stop listening; connections that are there are others' matter."""
+        """Stop listening. Established connections are left to their owners."""
         for listening in self._sockets:
             asyncio.get_running_loop().remove_reader(listening)
             listening.close()
@@ -81,7 +81,7 @@ class Acceptor:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def _accept(self, listening: socket.socket) -> None:
-        """Somebody is at the door. Taken here and not in a task, which could be cancelled with a connection in hand."""
+        """Accept a connection. This is not done in a task, whose cancellation could leak the socket."""
         try:
             connection, place = listening.accept()
         except (BlockingIOError, InterruptedError, ConnectionAbortedError):
@@ -91,7 +91,7 @@ class Acceptor:
             asyncio.get_running_loop().remove_reader(listening)
             self._spawn(self._pause(listening))
             return
-        host, port = place[0].removeprefix("::ffff:"), place[1]  # so a socket for both writes IPv4
+        host, port = place[0].removeprefix("::ffff:"), place[1]  # a dual-stack socket prefixes IPv4 addresses
         if len(self._unproven) >= UNPROVEN_MAX or self._recent[host] >= UNPROVEN_PER_SECOND_MAX:
             connection.close()
             return
@@ -125,6 +125,6 @@ class Acceptor:
 
 
 def _close_if_cancelled(connection: socket.socket, handshake: asyncio.Task[None]) -> None:
-    """What was cancelled before its first step has closed nothing itself."""
+    """Close the socket of a cancelled task, which cannot do so itself if it never started."""
     if handshake.cancelled():
         connection.close()

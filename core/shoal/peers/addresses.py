@@ -12,7 +12,7 @@ import msgspec
 from shoal.base.address import is_loopback, join_address, split_address
 
 ADDRESSES_MAX: Final = 8
-"""Of one board, wherever they are told or kept."""
+"""The limit on one board's addresses, wherever they are announced or stored."""
 _IPV4: Final = 4
 _ROUTES: Final = Path("/proc/net/route")
 
@@ -48,9 +48,9 @@ def _interface_ips() -> list[tuple[str, str | tuple[str, int, int]]]:
 
 
 def reachable_addresses(host: str, port: int) -> tuple[str, ...]:
-    """What others are told of a socket that listens on `host`: of one on every interface, those of the LAN.
+    """The addresses to advertise for a socket that listens on `host`. For a wildcard, these are the LAN addresses.
 
-    A board without a LAN tells of its loopback, so that boards on one machine find each other.
+    A board without a LAN advertises its loopback address, so that boards on one machine find each other.
     """
     address = ipaddress.ip_address(host)
     if not address.is_unspecified:
@@ -70,7 +70,7 @@ def reachable_urls(url: str) -> list[str]:
 
 
 class Place(msgspec.Struct, frozen=True):
-    """Where this board is, as others are told: `addresses` for its peers, `url` for clients."""
+    """The addresses that this board advertises: `addresses` to peers and `url` to clients."""
 
     addresses: tuple[str, ...]
     url: str
@@ -84,7 +84,7 @@ class Place(msgspec.Struct, frozen=True):
 def own_place(
     peer: tuple[str, int], url: str, *, advertise: str | None = None, advertise_peer: str | None = None
 ) -> Place:
-    """Of a board that listens for peers at `peer`, for clients at `url`, unless it is to `advertise` something else."""
+    """The addresses of a board that listens at `peer` and, for clients, at `url`, unless `advertise` overrides them."""
     addresses = reachable_addresses(*peer) if advertise_peer is None else (advertise_peer,)
     if not url:
         return Place(addresses, "")

@@ -1,4 +1,4 @@
-"""Connections that this node keeps to one other: made, and made again when they break."""
+"""Opens this node's outgoing connections to one peer, and reconnects when they break."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from shoal.peers.link import FAREWELL_S, Link
 BACKOFF_S_MIN: Final = 0.05
 BACKOFF_S_MAX: Final = 2.0
 RTT_SAMPLES: Final = 16
-"""Of as many seconds: a network that was slow is not to slow elections for long."""
+"""One sample is taken per second. The window is short, so that past latency does not slow elections for long."""
 
 _log: Final = logging.getLogger("shoal.transport")
 
 
 class Backoff:
-    """How long to wait before the next try: doubling, each time less a random part of up to a half."""
+    """Exponential backoff with jitter: the delay doubles, and a random part of up to half is subtracted."""
 
     def __init__(self, source: random.Random) -> None:
         self._random = source
@@ -35,12 +35,12 @@ class Backoff:
         return wait_s
 
     def reset(self) -> None:
-        """It went well."""
+        """Return to the shortest delay after a success."""
         self._next_s = BACKOFF_S_MIN
 
 
 class RoundTrips:
-    """Round trip times of the last pings. One is under way at a time: a stall is to count once, however long."""
+    """The round-trip times of recent pings. Only one is measured at a time, so a stall of any length counts once."""
 
     def __init__(self) -> None:
         self._sent_ms: int | None = None
@@ -69,7 +69,7 @@ class RoundTrips:
         self._sent_ms = None
 
     def usual_ms(self) -> float | None:
-        """What three of four took at most: some stalls do not make the network a slow one."""
+        """The 75th percentile, so that a few stalls do not make the network seem slow."""
         ordered = sorted(self._samples_ms)
         return ordered[(len(ordered) - 1) * 3 // 4] if ordered else None
 
@@ -106,26 +106,26 @@ class Dialler:
         self._tasks = [asyncio.ensure_future(self._keep(bulk=bulk)) for bulk in (False, True)]
 
     def look_at(self, addresses: Sequence[str]) -> None:
-        """Connect there from now on, to the first before others."""
+        """Use these addresses from now on, preferring the first."""
         moved = tuple(addresses[:1]) != self._addresses[:1]
         self._addresses = tuple(addresses)
         if moved:
             self._good = ""
             for trying in self._trying:
-                trying.cancel()  # where it was, each try takes seconds
+                trying.cancel()  # each attempt at the old address takes seconds
 
     def rtt_ms(self) -> float | None:
         """See Transport.rtt_ms."""
         return self._round_trips.usual_ms()
 
     def tick(self) -> None:
-        """A second has passed: ask for signs of life."""
+        """Send pings. Called once a second."""
         for link in (self.control, self.bulk):
             if link is not None and link.ready:
                 link.ping(self._round_trips.sent(self._clock.monotonic_ms()) if link is self.control else 0)
 
     def answered(self, link: Link, number: int) -> int | None:
-        """A pong came in on one of the two; how long it took, if that was measured."""
+        """Handle a pong on either connection. Returns the round-trip time if it was measured."""
         if link is not self.control:
             return None
         return self._round_trips.answered(number, self._clock.monotonic_ms())
@@ -154,7 +154,7 @@ class Dialler:
                 broken = broken or link.was_ready
                 if link.was_ready and link.age_ticks:
                     backoff.reset()
-                    continue  # at once: if the process is gone, its port says so
+                    continue  # retry at once: a refused connection shows that the process is gone
             elif refused and broken:
                 broken = False
                 if not bulk:
@@ -198,9 +198,10 @@ class Dialler:
                 return trying.result()
 
     async def _try_each(self) -> tuple[Link | None, bool]:
-        """A connection to the first address that has one, the one that was good last before others.
+        """Connect to the first address that works, starting with the one that worked last.
 
-        The second part says whether the last good address refused, as a host does where the process is gone.
+        The second result says whether that last good address refused the connection, as it does if the
+        process is gone.
         """
         refused = False
         for address in sorted(self._addresses, key=lambda each: each != self._good):
@@ -218,7 +219,7 @@ async def open_link(link: Link, context: ssl.SSLContext, timeout_s: float) -> Li
     host, port = split_address(link.address)
     loop = asyncio.get_running_loop()
     async with asyncio.timeout(timeout_s):
-        # No name goes out: none is checked, and it would be readable on the wire.
+        # No server name is sent, because it is not checked and would be visible on the wire.
         await loop.create_connection(
             lambda: link, host, port, ssl=context, server_hostname="", ssl_shutdown_timeout=FAREWELL_S
         )

@@ -1,10 +1,10 @@
-"""Frames between peers: what travels inside TLS, cut into values again.
+"""The framing of messages between peers, inside TLS. This module does no I/O.
 
-A frame is 4 bytes of length (big-endian, of all that follows), a byte of flags, and a body: one CBOR item.
-Flag 1 says that the body is a block of LZ4 behind its size, flag 2 that the value is a word of the transport itself
-and not for whoever uses it, flag 4 that the body goes on in the next frame. Both ends are limited: in bytes, also of
-what LZ4 would make, and in depth; tags are refused, since decoding some of them costs without bound. Pure: bytes in,
-values out.
+A frame consists of a 4-byte big-endian length of the rest, a byte of flags, and one CBOR item as its body.
+Flag 1 means that the body is an LZ4 block preceded by its size. Flag 2 marks a control message of the
+transport, which is not delivered to its user. Flag 4 means that the body continues in the next frame. Both
+ends limit size, also after decompression, and nesting depth. CBOR tags are refused, because some have
+unbounded decoding cost.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ import lz4.block  # type: ignore[import-untyped] # it comes without types
 import msgspec
 
 FRAME_BYTES_MAX: Final = 32 * 1024 * 1024
-"""Of a frame, and of what LZ4 makes of one: an entry that a cluster takes fits."""
+"""The size limit of a frame, also after decompression. Every entry that a cluster accepts fits."""
 VALUE_BYTES_MAX: Final = 640 * 1024 * 1024
-"""Of a value in several frames: what a board stored while it was alone may be larger than what a cluster takes."""
+"""The size limit of a multi-frame value. A single board may have stored larger entries than a cluster accepts."""
 DEPTH_MAX: Final = 16
 COMPRESS_BYTES_MIN: Final = 4096
 
@@ -29,16 +29,16 @@ _LZ4, _WORD, _GOES_ON = 1, 2, 4
 _HEAD: Final = Struct(">IB")
 _SIZE: Final = Struct("<I")  # as python-lz4 puts it before a block
 _LZ4_RATIO_MAX: Final = 255
-"""No byte of a block stands for more (LZ4 block format): a larger claim only asks for memory."""
+"""The highest ratio that the LZ4 block format allows. A larger declared size would only waste memory."""
 _PAYS: Final = 7 / 8
 
 
 class FrameError(ValueError):
-    """The peer sent what is no frame within the limits, or asked to send such a one; the connection is at its end."""
+    """A frame that was received or is to be sent is invalid or exceeds the limits. The connection cannot continue."""
 
 
 class Word(NamedTuple):
-    """A value of the transport's own: hello, ping and the like."""
+    """A control message of the transport, such as a hello or a ping."""
 
     value: Any
 
@@ -91,9 +91,9 @@ def _pieces(body: bytes, flags: int) -> Iterator[bytes | memoryview]:
 
 
 class Decoder:
-    """Cuts a stream of bytes into values. `bytes_max` limits frames; it may be raised between them.
+    """Splits a byte stream into values. `bytes_max` limits the frame size and may be raised between frames.
 
-    Only who may send the largest ones may go on in another.
+    A value may span several frames only if frames of the maximum size are allowed.
     """
 
     def __init__(self, bytes_max: int = FRAME_BYTES_MAX) -> None:
@@ -110,11 +110,11 @@ class Decoder:
         return self._waiting_bytes > 0 or bool(self._begun)
 
     def feed(self, data: bytes) -> list[Any]:
-        """The values that `data` completes. Raises FrameError; nothing can be read behind one."""
+        """Return the values that `data` completes. Raises FrameError, after which nothing more can be read."""
         self._parts.append(data)
         self._waiting_bytes += len(data)
         if self._waiting_bytes < self._wanted_bytes:
-            return []  # joined once all is there, so that many small pieces do not cost their square
+            return []  # pieces are joined only when complete, to avoid quadratic cost
         whole = b"".join(self._parts) if len(self._parts) > 1 else data
         values, at = [], 0
         self._wanted_bytes = _HEAD.size
@@ -180,7 +180,7 @@ def _refuse(*_args: object) -> NoReturn:
 
 
 _NO_TAGS: Final[dict[str, Any]] = {
-    # The known ones do not come to the hook.
+    # Tags that the decoder knows do not reach the hook.
     "semantic_decoders": dict.fromkeys((*range(1100), 43000, 55799), _refuse),
     "tag_hook": _refuse,
 }

@@ -1,4 +1,4 @@
-"""What two nodes say to each other before and beside the messages they carry, and what a hello must be like."""
+"""The handshake and control messages between two nodes, and the validation of a hello."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _TEXT_MAX: Final = 256
 _INCARNATION_BYTES_MAX: Final = 64
 _RUN_BYTES_MAX: Final = 16
 STARTS_MAX: Final = 32
-"""Starts of a data directory that others are told."""
+"""How many starts of a data directory are reported to peers."""
 KNOWN_MAX: Final = 64
 """Addresses of other boards in a hello."""
 
@@ -34,14 +34,15 @@ COPIED: Final = "copied"
 MOVED: Final = "other-hardware"
 """Why a member is refused that runs on other hardware than before, until a person accepts that."""
 SAME_NAME: Final = "same-name"
-"""Why a node is refused that says to be the one it speaks to."""
+"""Why a node is refused that claims the name of the node it is connected to."""
 
 
 class Hardware(msgspec.Struct, frozen=True, array_like=True):
-    """On which machine a node runs: `digests` of its serial numbers (shoal.system.hardware), none in a container.
+    """Identifies a node's machine by `digests` of its serial numbers (shoal.system.hardware). A container has none.
 
-    A node that `waits` was told that it is on other hardware than before, and it is `accepted` there once a person
-    knows that. `accepts` are the digests of another node, of which a person has just said so to this one.
+    `waits` means that the node was told that its hardware has changed, and `accepted` that an operator has
+    confirmed the change. `accepts` holds the digests of another node, whose change an operator has just
+    confirmed on this one.
     """
 
     digests: tuple[bytes, ...] = ()
@@ -51,11 +52,11 @@ class Hardware(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Life(msgspec.Struct, frozen=True, array_like=True):
-    """Which process speaks for a node: a copy of a card has the name, the key and the incarnation of the original.
+    """Identifies a node's process, because a cloned card has the same name, key and incarnation as the original.
 
-    `run` are random bytes, drawn at each start, and `boot` counts the starts of a data directory. One that `forgot`
-    entries which it had confirmed says so until the cluster has made it a learner. `starts` are the last ones, each
-    with its `boot` and `run`. An earlier release says nothing of all this: its `boot` is 0.
+    `run` holds random bytes drawn at each start, and `boot` counts the starts of the data directory. A node
+    that lost acknowledged entries sets `forgot` until the cluster has made it a learner. `starts` lists the
+    `boot` and `run` of recent starts. An earlier release sends none of this, so its `boot` is 0.
     """
 
     run: bytes = b""
@@ -66,7 +67,7 @@ class Life(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
-    """The first word each way: who speaks, where it is reached, whether it is `empty` of data. New fields go last.
+    """The first message each way: the sender's identity, addresses and whether it is `empty`. New fields go last.
 
     `feature_level` is the latest that the release understands (shoal.model.levels). `known` are `HOST:PORT`s where
     other boards of the cluster may be reached: hints where to try. An earlier release neither says nor reads them.
@@ -85,7 +86,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag="welcome"):
-    """To the node that dialled: it is trusted, what it sends now is read."""
+    """Tells the dialling node that it is trusted and that its messages are read from now on."""
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag="refused"):
@@ -116,9 +117,10 @@ AnyWord: TypeAlias = Hello | Welcome | Refusal | Ping | Pong
 
 
 class PeerSeen(msgspec.Struct, frozen=True):
-    """A node that proved its id by its certificate: its hello, its key, and the `HOST:PORT` it was met at.
+    """A node authenticated by its certificate, with its hello, its key and the connection's `HOST:PORT`.
 
-    `reached` is where it answered this node, which may be another address than those it tells; empty if it never did.
+    `reached` is the address at which it answered this node, or empty if it never did. It may differ from the
+    addresses that the node advertises.
     """
 
     hello: Hello

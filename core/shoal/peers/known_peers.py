@@ -1,6 +1,7 @@
-"""What outlives a restart: where members were reached last, how often they had started, and how often this board has.
+"""Persists the members' last known addresses and boot counters, and this board's own boot counter.
 
-A file that cannot be read or written is a warning: the other methods find the boards again.
+A file that cannot be read or written only causes a warning, because other discovery methods find the boards
+again.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _log: Final = logging.getLogger("shoal.discovery")
 
 
 class KnownPeer(msgspec.Struct, frozen=True):
-    """A member whose handshake was complete once."""
+    """A member with which a handshake has succeeded before."""
 
     node_id: str
     addresses: tuple[str, ...]
@@ -40,7 +41,7 @@ class _File(msgspec.Struct, frozen=True):
 
 
 class KnownPeers:
-    """Them, in memory and bounded."""
+    """A bounded in-memory collection of known peers."""
 
     def __init__(self) -> None:
         self._peers: dict[str, KnownPeer] = {}  # the one remembered longest ago first
@@ -50,7 +51,7 @@ class KnownPeers:
         return tuple(self._peers[node_id] for node_id in sorted(self._peers))
 
     def restore(self, peers: Sequence[KnownPeer]) -> None:
-        """What an earlier start knew; what is remembered since wins."""
+        """Add the peers saved by an earlier process. Newer information takes precedence."""
         self._peers = {peer.node_id: peer for peer in peers[:PEERS_MAX]} | self._peers
 
     def remember(self, node_id: str, addresses: Sequence[str]) -> None:
@@ -62,7 +63,7 @@ class KnownPeers:
             del self._peers[next(iter(self._peers))]
 
     def count_boot(self, node_id: str, boot_counter: int) -> bool:
-        """A boot counter was heard of a node; whether it is news to keep. Of strangers nothing is kept."""
+        """Record a node's boot counter, and return whether it needs saving. Unknown nodes are ignored."""
         known = self._peers.get(node_id)
         if known is None or boot_counter <= known.boot_counter:
             return False

@@ -1,10 +1,10 @@
-"""One connection between two nodes: from the end of the TLS handshake to its own end.
+"""One connection between two nodes, from the completed TLS handshake until it closes.
 
     TLS -> hello each way -> both are checked, the dialled one says welcome -> messages, ping and pong -> end
 
-Nothing but TLS is parsed before the certificate is known to be of the cluster's authority, and until the hello is
-accepted a frame may have 64 KiB. Time is counted in ticks of the transport (one a second) and not on a clock: a
-process that was stopped for a minute finds its connections as old as when it was stopped.
+Only TLS is parsed until the certificate is verified against the cluster's authority, and frames are limited
+to 64 KiB until the hello is accepted. Timeouts count the transport's ticks (one per second) instead of clock
+time, so connections do not age while the process is suspended.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from shoal.security.identity import ENROLMENT, HTTP, PEERS
 
 HELLO_BYTES_MAX: Final = 64 * 1024
 BUFFER_BYTES_MAX: Final = 8 * 1024 * 1024
-"""What may wait to be sent; what would come behind it is dropped, and Raft sends it again."""
+"""The limit of the send buffer. Further messages are dropped, and Raft sends them again."""
 HELLO_TICKS: Final = 5
 ENROLMENT_TICKS: Final = 15
 SILENT_TICKS: Final = 5
 
 FAREWELL_S: Final = 1.0
-"""For so long the other side may take to end TLS. asyncio waits 30 s, and a board that closes with it."""
+"""The timeout for the TLS shutdown. With asyncio's default, a stopping board would wait 30 s."""
 
 
 class Owner(Protocol):
@@ -35,16 +35,16 @@ class Owner(Protocol):
 
     @property
     def cluster_id(self) -> str:
-        """Whose certificates are taken."""
+        """The cluster whose certificates are accepted."""
 
     def link_hello(self) -> Hello:
-        """The own first word."""
+        """This node's hello message."""
 
     def link_opened(self, link: Link) -> None:
         """TLS is done."""
 
     def link_greeted(self, link: Link, peer: PeerSeen) -> Refusal | None:
-        """The hello of a certified node came: why the link must end, or None. May end it itself."""
+        """Check an authenticated node's hello. Returns a reason to close the link, or None; it may also close it."""
 
     def link_ready(self, link: Link) -> None:
         """Both ends trust each other."""
@@ -62,19 +62,20 @@ class Owner(Protocol):
         """What takes over a connection that is not for frames; None to close it."""
 
     def link_refused(self, link: Link, refusal: Refusal) -> None:
-        """The other side will not have this node."""
+        """The peer has refused this node."""
 
     def link_closed(self, link: Link) -> None:
         """The connection is gone."""
 
     def link_trouble(self, link: Link, text: str) -> None:
-        """Something that a person should read, once."""
+        """Report a problem to the operator, once."""
 
 
 class Link(asyncio.Protocol):
     """A connection of `owner`.
 
-    `dialled` says which side began it, `wanted` whom it then must reach; one that `probes` ends with the hello.
+    `dialled` says whether this side opened it, and `wanted` which node it must then reach. With `probes`, the
+    connection closes after the hello.
     """
 
     def __init__(
@@ -117,7 +118,7 @@ class Link(asyncio.Protocol):
     # ------------------------------------------------------------------------------------ asyncio.Protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """TLS is done: see who is there and what for."""
+        """After the TLS handshake, determine the peer's identity and the purpose of the connection."""
         self._transport = cast("asyncio.Transport", transport)
         self._owner.link_opened(self)
         tls = transport.get_extra_info("ssl_object")
@@ -143,7 +144,7 @@ class Link(asyncio.Protocol):
             self.end(f"it is {known}" if self.dialled else f"it asks for {known}")
 
     def data_received(self, data: bytes) -> None:
-        """Bytes of the peer, of the cluster's authority since `connection_made`."""
+        """Handle bytes from the peer, whose certificate was checked in `connection_made`."""
         self._silent_ticks = 0
         try:
             for value in self._decoder.feed(data):
@@ -154,7 +155,7 @@ class Link(asyncio.Protocol):
             self.end(str(error))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The end, whoever wanted it."""
+        """Clean up after either side has closed the connection."""
         del exc
         self._ending, self.ready, self.handed_over = True, False, False
         self._out.clear()
@@ -183,9 +184,9 @@ class Link(asyncio.Protocol):
         if self._transport is None:
             return
         if self._transport.is_closing():
-            self._transport.abort()  # it had a second for its last words
+            self._transport.abort()  # it had a second to send its last frames
             if self.handed_over:
-                self.connection_lost(None)  # which only the protocol hears that it was handed to
+                self.connection_lost(None)  # asyncio notifies only the protocol that took over
         elif self._protocol == HTTP:
             pass  # HTTP has time limits of its own
         elif self._protocol == ENROLMENT:
@@ -216,7 +217,7 @@ class Link(asyncio.Protocol):
             self._transport.abort()
 
     def end(self, why: str = "") -> None:
-        """End the connection at once. `why`, if given, is for people here."""
+        """Close the connection immediately. `why`, if given, is for the local operator."""
         if why and not self._ending:
             self._owner.link_trouble(self, f"connection closed: {why}")
         self._ending, self.ready = True, False

@@ -1,4 +1,4 @@
-"""Who names a board's HTTP port where its peer port belongs is told so, and which one is right."""
+"""Detects that a board's HTTP port was given instead of its peer port, and suggests the right one."""
 
 from __future__ import annotations
 
