@@ -1,1 +1,1 @@
-"""Who may do what: certificates of nodes, and access tokens of clients."""
+"""Authentication and authorisation: certificates for nodes, and access tokens for clients."""

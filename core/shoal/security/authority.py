@@ -1,8 +1,9 @@
-"""A cluster's authority on disk: the certificates that nodes trust and the key that signs, and how both are replaced.
+"""Stores and rotates a cluster's certificate authority: the trusted certificates and the signing key.
 
-A directory with `ca.pem` and `ca-key.pem`: on the operator's machine, or in the directory of a node that is to enrol
-others. The key is not encrypted: whoever may read the directory may sign. To replace an authority takes three steps,
-between which `ca.pem` is brought to every node, so that at no time a node meets a certificate it does not trust:
+The files `ca.pem` and `ca-key.pem` are in a directory on the operator's machine, or on a node that enrols
+others. The key is not encrypted, so anyone who can read the directory can sign. Rotation takes three steps.
+`ca.pem` is distributed to every node between them, so that no node ever sees a certificate that it does not
+trust:
 
     begin    a new authority is trusted beside the old one, which still signs
     switch   the new one signs, the old one is still trusted: every node gets a new certificate
@@ -28,7 +29,7 @@ Step = Literal["begin", "switch", "finish"]
 
 
 class Authorities(NamedTuple):
-    """What a directory holds: who signs, who is trusted (PEM), and which step of a replacement may come now."""
+    """The contents of a directory: the signing authority, the trusted ones (PEM), and the next rotation step."""
 
     signing: Authority
     ca_pem: bytes
@@ -89,7 +90,7 @@ def rotate(directory: Path, step: Step) -> Authorities:
 
 
 def _next_step(directory: Path, ca_pem: bytes) -> Step:
-    """Which files are there says what was done, so that a power cut between two of them is a step not taken."""
+    """Derive the next step from the files that exist, so that a step interrupted by a power cut counts as not done."""
     if len(roots(ca_pem)) == 1:
         return "begin"
     try:

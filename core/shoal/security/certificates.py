@@ -1,9 +1,10 @@
-"""The certificates of a cluster: its own authority, and one for each node that names cluster and node.
+"""Creates and checks a cluster's certificates: that of its authority, and one for each node.
 
-A node's certificate carries `shoal://CLUSTER/NODE` as its one URI. None of them is judged by time, since boards have no
-clock, so all are valid from 2020 to the end of time (RFC 5280, 4.1.2.5): membership decides who is trusted. Keys are
-Ed25519. While an authority is replaced by another, `ca_pem` holds the certificates of both, one behind the other.
-Pure: bytes in, bytes out; randomness comes from the library of cryptography.
+A node's certificate has `shoal://CLUSTER/NODE` as its only URI. Boards have no reliable clock, so validity
+periods are not checked: every certificate is valid from 2020 with no expiry (RFC 5280, 4.1.2.5), and
+membership decides who is trusted. Keys are Ed25519. During a rotation, `ca_pem` holds the certificates of
+both authorities, concatenated. This module does no I/O, and its randomness comes from the cryptography
+library.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ ROOTS_MAX: Final = 4
 HOSTS_MAX: Final = 32
 """Names and addresses in a certificate."""
 _STATEMENT: Final = b"shoal statement\0"
-"""Before whatever `vouch` signs: no certificate begins like this, so neither passes for the other."""
+"""The prefix of everything that `vouch` signs. No certificate begins with it, so the two cannot be confused."""
 
 
 class CertificateError(ValueError):
@@ -53,7 +54,7 @@ class Authority(NamedTuple):
 
 
 class Subject(NamedTuple):
-    """Whom a certificate speaks of, and the SHA-256 of the public key that proves it."""
+    """The subject of a certificate, and the SHA-256 of its public key."""
 
     cluster_id: str
     node_id: str
@@ -120,7 +121,7 @@ def sign(authority: Authority, request: bytes, cluster_id: str, node_id: str) ->
 
 
 def subject_of(certificate: bytes) -> Subject:
-    """Whom a certificate (DER or PEM) speaks of; who signed it was checked elsewhere. Raises CertificateError."""
+    """The subject of a certificate (DER or PEM). The signature is checked elsewhere. Raises CertificateError."""
     parsed = _certificate(certificate)
     try:
         names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -189,7 +190,7 @@ def check_issued(certificate: bytes, ca_pem: bytes) -> None:
 
 
 def vouch(authority: Authority, statement: bytes) -> bytes:
-    """The authority's signature of a statement, which can be taken for no certificate. Raises CertificateError."""
+    """Sign a statement as the authority, so that it cannot be mistaken for a certificate. Raises CertificateError."""
     return _key(authority.key).sign(_STATEMENT + statement)
 
 

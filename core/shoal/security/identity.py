@@ -1,11 +1,11 @@
-"""Who a node is: its key and certificate on disk, and the TLS they make.
+"""A node's key and certificate on disk, and the TLS contexts built from them.
 
-A directory with `ca.pem`, `cert.pem` and `key.pem`. TLS is 1.3 only and mutual; the one root is the cluster's own
-authority (two while it is replaced by another); host names and validity times are not looked at, since boards move and
-have no clock.
+The directory holds `ca.pem`, `cert.pem` and `key.pem`. Connections use mutual TLS 1.3 only. The only trusted
+root is the cluster's authority, or two of them during a rotation. Host names and validity periods are not
+checked, because boards move and have no reliable clock.
 
-A key is renewed beside the old one, as `next-key.pem`, and takes its place once `cert.pem` is of it: one file decides,
-so power may be cut at any moment.
+A new key is written to `next-key.pem` and replaces the old one once `cert.pem` matches it. That one file
+decides which key is valid, so a power cut is safe at any moment.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ def load_identity(directory: Path) -> Identity:
 
 
 def joining_context() -> ssl.SSLContext:
-    """For a board that has no certificate yet and trusts nobody: what proves the other side is in enrolment.py."""
+    """The TLS context for a board without a certificate or trusted root. shoal.enrolment authenticates the peer."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -98,7 +98,7 @@ def joining_context() -> ssl.SSLContext:
 
 
 def write_identity(directory: Path, ca_pem: bytes, certificate: bytes) -> None:
-    """Keep what was signed for a key that is there already. Blocks. Durable on return; raises OSError."""
+    """Durably store the certificate issued for an existing key. Blocks. Raises OSError."""
     write_durably(directory / CA_FILE, ca_pem, mode=0o644)
     write_durably(directory / CERTIFICATE_FILE, certificate, mode=0o644)
     _settle(directory)
@@ -128,11 +128,11 @@ def issue(
     renew: bool = False,
     hosts: Sequence[str] = (),
 ) -> None:
-    """Make a node's whole identity beside the authority, for a board that is provisioned before it first starts.
+    """Create a node's complete identity where the authority is, to provision a board before its first start.
 
-    `ca_pem` are the authorities it is to trust, if there are more than this one. `hosts` are names and addresses under
-    which clients call it over HTTPS, beside its id and its own machine's. What is there is kept: the key, unless it is
-    to `renew`, and the names. Blocks. Raises OSError, CertificateError.
+    `ca_pem` holds the authorities to trust, if there are several. `hosts` are the names and addresses that
+    clients use over HTTPS, in addition to the node's id and its local ones. Existing names are kept, and so
+    is an existing key unless `renew` is set. Blocks. Raises OSError, CertificateError.
     """
     before = directory / CERTIFICATE_FILE
     known = hosts_of(before.read_bytes()) if before.exists() else ()
@@ -143,12 +143,12 @@ def issue(
 
 
 def own_hosts(node_id: str) -> tuple[str, ...]:
-    """Under which a node that is named like its board is called: from there, by the LAN's DNS, and by mDNS."""
+    """The host names of a node that is named after its board: the local ones, and those for the LAN's DNS and mDNS."""
     return ("localhost", "127.0.0.1", "::1", node_id, f"{node_id}.local")
 
 
 def _settle(directory: Path) -> None:
-    """Let the next key take its place if the certificate is of it."""
+    """Replace the key with the next key if the certificate matches that one."""
     try:
         key_hash = key_hash_of((directory / NEXT_KEY_FILE).read_bytes())
         if subject_of((directory / CERTIFICATE_FILE).read_bytes()).key_hash == key_hash:
@@ -161,7 +161,7 @@ def _context(directory: Path, ca_pem: bytes, accepts: bool) -> ssl.SSLContext:  
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if accepts else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
-    # A joiner has no certificate yet. Who has none is handed to enrolment or closed, see link.py.
+    # A joining board has no certificate yet. link.py passes such a connection to enrolment or closes it.
     context.verify_mode = ssl.CERT_OPTIONAL if accepts else ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VerifyFlags(NO_CHECK_TIME)
     context.load_verify_locations(cadata=ca_pem.decode("ascii"))

@@ -19,7 +19,7 @@ Stamp = tuple[tuple[int, int, int], ...]
 
 
 def stamp_of(files: Sequence[Path]) -> Stamp:
-    """What tells whether any of the files was replaced. Blocks."""
+    """A value that changes when any of the files is replaced. Blocks."""
     found = []
     for file in files:
         try:
@@ -31,11 +31,11 @@ def stamp_of(files: Sequence[Path]) -> Stamp:
 
 
 class KeyWatch(Generic[T]):
-    """Has `use` called with what `load` makes of the files, whenever these have changed and fit together.
+    """Calls `use` with the result of `load` whenever the files have changed and are consistent.
 
-    `load` runs in a thread. Both raise ConfigError for files that do not fit: that is told once, and what was loaded
-    before stays in use. `loaded` is the stamp of the files that are in use; without it, of those that are there when
-    `run` begins, which is a supervised task.
+    `load` runs in a thread. Both raise ConfigError for inconsistent files; the error is reported once, and
+    the previous result stays in use. `loaded` is the stamp of the files in use, and defaults to their stamp
+    when `run` starts. `run` is a supervised task.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class KeyWatch(Generic[T]):
         self._one_at_a_time = asyncio.Lock()
 
     async def run(self) -> None:
-        """Look until cancelled."""
+        """Poll the files until cancelled."""
         if self._loaded is None:
             self._loaded = await asyncio.to_thread(stamp_of, self._files)
         while True:
@@ -64,7 +64,7 @@ class KeyWatch(Generic[T]):
             await self.look()
 
     async def look(self) -> None:
-        """Look now."""
+        """Check the files now."""
         async with self._one_at_a_time:
             seen = await asyncio.to_thread(stamp_of, self._files)
             if seen != self._loaded and await self._take():

@@ -1,6 +1,7 @@
-"""What a board of a cluster remembers of its `tokens.json`: what was in it, and what the others know of it.
+"""Tracks what a board's `tokens.json` contained and which of its changes the cluster knows.
 
-The file `tokens-shared.json` beside it. Whoever changes tokens on this machine reads there how far a change has come.
+The record is `tokens-shared.json` in the same directory. Commands that change tokens on this machine read it
+to see how far a change has propagated.
 """
 
 from __future__ import annotations
@@ -19,20 +20,20 @@ _FORMAT: Final = 1
 
 
 class TokenRecord(msgspec.Struct, frozen=True):
-    """As of the entry `index` of the log that changed the cluster's tokens last; 0 before there were any."""
+    """The sharing state at log entry `index`, which last changed the cluster's tokens (0 if none has)."""
 
     format: int = _FORMAT
     shared: bool = False
     """Whether the boards of the cluster share their tokens: from feature level 2 on."""
     index: int = 0
     seen: tuple[str, ...] = ()
-    """Ids of the tokens that were in `tokens.json`; of one that was revoked here, until the cluster knows."""
+    """The ids of the tokens seen in `tokens.json`. A locally revoked one stays until the cluster knows of that."""
     unshared: tuple[str, ...] = ()
     """Ids of tokens that were made or revoked here, which the cluster does not know yet."""
     waits_for: tuple[str, ...] = ()
     """Boards whose `tokens.json` may still be as it was before."""
     incarnation: str = ""
-    """Of the board's data: with other data it is another member, and `index` says nothing."""
+    """The incarnation of the board's data. With another one it is a different member, and `index` is meaningless."""
 
 
 def load_record(data_dir: Path) -> TokenRecord | None:
@@ -52,7 +53,7 @@ def load_record(data_dir: Path) -> TokenRecord | None:
 
 
 def stand_alone(data_dir: Path) -> None:
-    """The board runs by itself, so nobody brings its changes to others. Blocks. Raises ConfigError."""
+    """Record that the board runs alone, so that its changes are not shared. Blocks. Raises ConfigError."""
     record = load_record(data_dir)
     if record is not None and record.shared:
         save_record(data_dir, msgspec.structs.replace(record, shared=False, waits_for=()))

@@ -73,7 +73,7 @@ def make_token(
 
 
 def check_sendable(text: str) -> None:
-    """Raises ConfigError for a text that no HTTP header can carry, so that it can be no token."""
+    """Raises ConfigError if the text cannot be a token, because an HTTP header cannot carry it."""
     if not (text.isascii() and text.isprintable()):
         raise ConfigError(
             "token", "it holds a character that cannot be sent; write it as `shoal tokens create` printed it"
@@ -81,7 +81,7 @@ def check_sendable(text: str) -> None:
 
 
 def find(tokens: Sequence[Token], text: str) -> Token | None:
-    """The token of that text. Every digest is compared in full, so that time tells nothing."""
+    """Find the token with this text. Every digest is compared in full, to prevent timing attacks."""
     digest = _digest(text)
     found = None
     for token in tokens:
@@ -91,7 +91,7 @@ def find(tokens: Sequence[Token], text: str) -> Token | None:
 
 
 class Shared(NamedTuple):
-    """What a board's file is to hold (None: as it is), and what is to be remembered of it.
+    """The new contents of a board's token file (None if unchanged), and the record to save with it.
 
     `made` and `revoked` are changes of the file that the cluster does not know yet.
     """
@@ -113,7 +113,7 @@ class TokenFile:
     def tokens(self) -> tuple[Token, ...]:
         """All tokens, read again if the file changed. Raises ConfigError when it cannot be used.
 
-        A file that went bad while the server runs must not open the door: the error is for every caller.
+        If the file becomes invalid while the server runs, access fails closed: every caller gets the error.
         """
         seen = self._stamp()
         if seen != self._seen:
@@ -122,9 +122,10 @@ class TokenFile:
         return self._tokens
 
     def guards(self) -> bool:
-        """Whether a token is needed: from the first one on, also when the last one is revoked.
+        """Whether a token is required. It is once the first has been created, even if all are revoked later.
 
-        Only who removes the file opens the board again, and nobody if its cluster has had tokens. Raises ConfigError.
+        Only removing the file opens the board again, and not if its cluster has ever had tokens. Raises
+        ConfigError.
         """
         if self._stamp() is not None:
             return True
@@ -153,9 +154,9 @@ class TokenFile:
             raise NotFound(f"no token has the id {token_id!r}", token=token_id)
 
     def share(self, step: Callable[[Sequence[Token] | None, TokenRecord], Shared]) -> Shared:
-        """Have `step` bring these tokens together with those of the cluster, and keep what it makes of them, durably.
+        """Merge these tokens with the cluster's by calling `step`, and store the result durably.
 
-        It gets None where there is no file. Raises ConfigError.
+        `step` receives None if there is no file. Raises ConfigError.
         """
         with self._alone():
             held = None if self._stamp() is None else self.tokens()
@@ -163,20 +164,24 @@ class TokenFile:
             after = step(held, before)
             if after.tokens is not None and (held is None or set(after.tokens) != set(held)):
                 self._write(after.tokens)
-            if after.record != before:  # last: what it says of the file must be so
+            if after.record != before:  # written last, because it describes the file
                 save_record(self.path.parent, after.record)
             return after
 
     @contextmanager
     def _changing(self) -> Iterator[list[Token]]:
-        """The tokens, to be changed; written when nothing was raised."""
+        """Yield the tokens for modification, and write them unless an exception is raised."""
         with self._alone():
             tokens = [] if self._stamp() is None else list(self._read())
             yield tokens
             self._write(tokens)
 
     def _note_revoked(self, token_id: str) -> None:
-        """The cluster is to know, also if a power cut has lost that the token was here, or the file is removed."""
+        """Record a revocation for the cluster.
+
+        It must be shared even if a power cut lost the record that the token was here, or if the file is
+        removed.
+        """
         record = load_record(self.path.parent)
         if record is not None:
             seen, unshared = (
@@ -190,7 +195,7 @@ class TokenFile:
 
     @contextmanager
     def _alone(self) -> Iterator[None]:
-        """No other process changes the file meanwhile. Raises ConfigError."""
+        """Lock the file against changes by other processes. Raises ConfigError."""
         try:
             with locked(self.path.parent):
                 yield
