@@ -1,8 +1,8 @@
-"""The side of enrolment that asks: a board with a join token gets its certificate.
+"""The client side of enrolment, in which a board with a join token obtains its certificate.
 
-The board looks at no certificate of TLS. What proves the other side is the authority's own signature of the TLS key
-that this connection is made with, and the authority is the one whose fingerprint is in the token: a node of the cluster
-that does not hold the authority's key cannot stand in between.
+The board does not verify the TLS certificate. Instead, the server presents the authority's signature of the
+TLS key of this connection, and the token contains that authority's fingerprint. A node of the cluster that
+lacks the authority's key therefore cannot act as a man in the middle.
 """
 
 from __future__ import annotations
@@ -83,10 +83,10 @@ async def enrol(
 ) -> Subject:
     """Get this board's certificate from the first of the `HOST:PORT`s that gives it one, and keep it in `directory`.
 
-    Without `node_id` it is named after its key; with `renew` a node that has a certificate gets one for another key.
-    Repeat it after any failure: the key stays the same, so the token stays good. Raises ConfigError for a token that
-    is none and for a directory with a certificate, EnrolmentRefused when the cluster said no, Unreachable when nobody
-    that proved to be of the cluster answered, OSError.
+    Without `node_id`, the node is named after its key. With `renew`, a node that has a certificate gets one
+    for a new key. Retrying after any failure is safe: the key stays the same, so the token remains valid.
+    Raises ConfigError if the token is malformed or the directory already has a certificate, EnrolmentRefused
+    if the cluster refuses, Unreachable if no authenticated node of the cluster answers, and OSError.
     """
     text = read_token(token)
     request = await asyncio.to_thread(_request, directory, node_id, renew=renew)

@@ -1,13 +1,15 @@
-"""One-time tokens with which a board without a certificate asks for one.
+"""One-time tokens with which a board requests its certificate.
 
-A token is the fingerprint of the authority, by which the board knows the cluster before it says anything, and a secret,
-by which the cluster knows the board. Only the secret's SHA-256 is kept, in `join-tokens.json` beside the key that
-signs; it has 128 random bits, so there is nothing to guess.
+A token has two parts. The authority's fingerprint lets the board authenticate the cluster before it sends
+anything, and a secret lets the cluster authenticate the board. Only the secret's SHA-256 is stored, in
+`join-tokens.json` next to the signing key. The secret has 128 random bits, so it cannot be guessed.
 
-Boards have no clock. A token's time is the running time of what answers for it: each minute is taken from its life
-before it begins, so no restart adds any. Where the clock is known to be right it counts too; the first to end it does.
+Boards have no reliable clock, so a token's lifetime is measured in the signer's running time. Each minute is
+deducted in advance, so that a restart never extends it. If the wall clock is known to be right, it applies
+too, and the earlier expiry wins.
 
-One-time means for one key of one node: the same board may ask again when an answer was lost, no other ever.
+A token is valid for one key of one node. The same board may retry after a lost reply, but no other board can
+use it.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ _FORMAT: Final = 1
 
 
 class JoinToken(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A token as kept. `node_id` is whom it is for, empty for any; the `used_` fields, who has used it."""
+    """A stored token. `node_id` restricts it to one node unless empty, and the `used_` fields record who used it."""
 
     id: str
     sha256: str
@@ -65,7 +67,7 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class TokenText(NamedTuple):
-    """What a token says."""
+    """The decoded contents of a token."""
 
     fingerprint: bytes
     secret: bytes
@@ -126,7 +128,10 @@ class JoinTokens:
         created_us: int,
         random_bytes: Callable[[int], bytes] = secrets.token_bytes,
     ) -> tuple[bytes, JoinToken]:
-        """Make a token: its secret, which is not kept, and what is. Raises ConfigError when there are too many."""
+        """Create a token.
+
+        Returns its secret, which is not stored, and its record. Raises ConfigError if too many exist.
+        """
         secret = random_bytes(SECRET_BYTES)
         digest = _digest(secret)
         made = JoinToken(digest[:12], digest, node_id, lifetime_s, lifetime_s, created_us)
@@ -148,7 +153,7 @@ class JoinTokens:
         raise NotFound(f"no join token has the id {token_id!r}", token=token_id)
 
     def age(self, seconds: int, wall_us: int | None) -> None:
-        """Take time from each, and drop those whose time is over."""
+        """Deduct time from each token's lifetime, and drop the expired ones."""
         if not self.tokens():
             return  # nothing is written while there are none
         with self._changing() as tokens:
@@ -159,7 +164,7 @@ class JoinTokens:
             ]
 
     def find(self, secret: bytes, wall_us: int | None) -> JoinToken:
-        """The token of that secret. Raises EnrolmentRefused. All are compared in full, so that time tells nothing."""
+        """Find the token with this secret, comparing all in full to prevent timing attacks. Raises EnrolmentRefused."""
         digest, found = _digest(secret), None
         for token in self.tokens():
             if hmac.compare_digest(token.sha256, digest) and token.lives(wall_us):
@@ -183,7 +188,7 @@ class JoinTokens:
 
     @contextmanager
     def _changing(self) -> Iterator[list[JoinToken]]:
-        """The tokens, to be changed; written if they were and nothing was raised. No other process is between."""
+        """Yield the tokens under a lock between processes, and write any changes unless an exception is raised."""
         try:
             with locked(self.path.parent):
                 before = self.tokens()

@@ -1,11 +1,12 @@
-"""What a board that wants a certificate and a node that signs say to each other, one word each in turn.
+"""The messages of enrolment, which a signing node and a joining board send in turn.
 
     node   Offer      the authorities' certificates, and their key's signature of them and of the node's own TLS key
     board  Join       the token's secret and a signing request
     node   Enrolled   the certificate; or Denied, and why
 
-Each is one frame of a few KiB. The board says nothing before the offer is known to be of the authority in its token,
-and the node signs nothing before the secret is known to be of a token that lives.
+Each message is one frame of a few KiB. The board sends nothing until it has verified that the offer comes
+from the authority in its token. The node signs nothing until it has verified that the secret belongs to a
+valid token.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ T = TypeVar("T")
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True, tag="offer"):
-    """Who would sign; `voucher` is the signing authority's signature of `offered`."""
+    """The signer's opening message. `voucher` is the signing authority's signature of `offered`."""
 
     version: int
     ca_pem: bytes
@@ -52,24 +53,24 @@ class Enrolled(msgspec.Struct, frozen=True, array_like=True, tag="enrolled"):
 
 
 class Denied(msgspec.Struct, frozen=True, array_like=True, tag="denied"):
-    """There is none: a code such as `used-token`, and a sentence for a person."""
+    """A refusal to issue a certificate, with a code such as `used-token` and a readable explanation."""
 
     reason: str
     detail: str
 
 
 def offered(tls_key_hash: bytes, ca_pem: bytes) -> bytes:
-    """What an authority vouches for: that who holds this TLS key signs for it, and whom nodes are to trust."""
+    """The statement that an authority signs: which TLS key's holder may sign for it, and which roots to trust."""
     return b"enrols" + tls_key_hash + hashlib.sha256(ca_pem).digest()
 
 
 def say(writer: asyncio.StreamWriter, word: Offer | Join | Enrolled | Denied) -> None:
-    """Send a word."""
+    """Send a message."""
     writer.write(encode(Word(pack(word))))
 
 
 async def hear(reader: asyncio.StreamReader, kind: Any) -> Any:
-    """The next word, of a `kind`: the other side says nothing behind it before it is answered. Raises FrameError."""
+    """Receive a message of type `kind`. The peer must send nothing more until it is answered. Raises FrameError."""
     decoder = Decoder(WORD_BYTES_MAX)
     while True:
         data = await reader.read(_READ_BYTES)

@@ -1,4 +1,4 @@
-"""The side of enrolment that signs: a node, or the operator's machine, with the authority's key in its directory."""
+"""The server side of enrolment, which runs on a node or an operator's machine that has the authority's key."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ from shoal.security.authority import CA_KEY_FILE, Authorities, load_authority
 from shoal.security.certificates import CertificateError, request_key_hash, sign, vouch
 
 AGE_S: Final = 60
-"""How much is taken from the life of the tokens at a time."""
+"""How much time is deducted from the tokens' lifetime in one step."""
 AT_ONCE_MAX: Final = 8
 AT_ONCE_PER_HOST_MAX: Final = 2
 FAILED_PER_HOST_MAX: Final = 5
-"""Before the minute is over; then who comes from there is sent away."""
+"""After this many failures, a host is refused for the rest of the minute."""
 HOSTS_MAX: Final = 1024
 _BUFFER_BYTES: Final = 16 * 1024
 
@@ -47,10 +47,11 @@ def can_enrol(directory: Path) -> bool:
 
 
 class Enroller:
-    """Answers boards with a join token; `protocol` makes what serves one connection (see Transport's `enrol`).
+    """Serves boards that have a join token. `protocol` creates a connection's handler (see Transport's `enrol`).
 
-    `key_hash` is that of the TLS key which the port shows now; `taken` says whether a node id is a member's with
-    another key. All calls belong to the thread of the event loop; `close` when done. Files are read for each board.
+    `key_hash` identifies the TLS key that the port currently presents. `taken` says whether a node id belongs
+    to a member with a different key. Use it only on the event loop's thread, and call `close` when done. The
+    files are read again for each board.
     """
 
     def __init__(
@@ -76,7 +77,7 @@ class Enroller:
         self._ageing = asyncio.ensure_future(self._age())
 
     def protocol(self) -> asyncio.Protocol:
-        """What serves one connection, over TLS already."""
+        """Create the handler for one established TLS connection."""
         reader = asyncio.StreamReader(limit=_BUFFER_BYTES)
         return asyncio.StreamReaderProtocol(reader, self._begin)
 
@@ -100,7 +101,7 @@ class Enroller:
             writer.transport.abort()
             return
         self._now[host] += 1
-        self._failed[host] += 1  # until it went well
+        self._failed[host] += 1  # counted as a failure until it succeeds
         try:
             async with asyncio.timeout(self._timeout_s):
                 if await self._answer(reader, writer, host):
@@ -153,7 +154,7 @@ class Enroller:
         return Offer(ENROLMENT_VERSION, authorities.ca_pem, voucher)
 
     async def _enrol(self, authorities: Authorities, join: Join) -> tuple[JoinToken, bytes]:
-        """Look at the token first, at nothing else of who has none. Raises EnrolmentRefused, ConfigError."""
+        """Check the token before anything else in the request. Raises EnrolmentRefused, ConfigError."""
         wall_us = self._wall_us()
         token = await asyncio.to_thread(self._tokens.find, join.secret, wall_us)
         try:
