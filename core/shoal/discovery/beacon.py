@@ -1,8 +1,9 @@
-"""Beacons: what one board says of itself on the LAN, signed; and what a board remembers of the others.
+"""Beacons, the signed announcements that boards send on the LAN, and the table of boards heard.
 
-A datagram is `SHB1`, a 32-byte HMAC-SHA256 over magic and body, and the body as msgpack. The secret never
-travels, and nothing is parsed before the signature holds. Order comes from the sender's boot counter and a
-sequence number within the boot, not from clocks, which boards do not have. Pure: bytes and times are arguments.
+A datagram consists of `SHB1`, a 32-byte HMAC-SHA256 over magic and body, and the msgpack body. The secret is
+never sent, and nothing is parsed until the signature is verified. Boards have no reliable clock, so beacons
+are ordered by the sender's boot counter and a sequence number within that boot. This module does no I/O and
+reads no clock.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ TEXT_MAX: Final = 128
 
 
 class Beacon(msgspec.Struct, frozen=True, array_like=True):
-    """One board's word. `addresses` are `HOST:PORT`, where peers reach it; new fields go to the end."""
+    """One board's announcement. Peers reach it at `addresses` (`HOST:PORT`). New fields go at the end."""
 
     cluster_id: str
     node_id: str
@@ -34,7 +35,7 @@ class Beacon(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Peer(msgspec.Struct, frozen=True):
-    """A board heard of: a hint where to try, never a proof of who is there."""
+    """A discovered board. It is only a hint about where to connect and proves no identity."""
 
     cluster_id: str
     node_id: str
@@ -57,7 +58,7 @@ def encode(beacon: Beacon, secret: bytes) -> bytes:
 
 
 def decode(datagram: bytes, secret: bytes) -> Beacon | None:
-    """The beacon, or None for anything that somebody with the secret did not make, or made too large."""
+    """Decode a beacon. Returns None if it was not made with the secret or is too large."""
     body = datagram[len(MAGIC) + _MAC_BYTES :]
     if len(datagram) > DATAGRAM_BYTES_MAX or not body or not datagram.startswith(MAGIC):
         return None
@@ -86,11 +87,11 @@ def _sane(beacon: Beacon) -> bool:
 
 
 class Peers:
-    """Who was heard of lately.
+    """The boards from which beacons were received recently.
 
-    A beacon counts only if its (boot counter, sequence) is above the highest of its node, so a recorded
-    datagram sent again changes nothing. That memory outlives the peer's expiry, until `NODES_MAX` nodes are
-    known and room is needed; with that many alive, further ones are not heard: memory stays flat.
+    A beacon counts only if its (boot counter, sequence) exceeds the highest seen from its node, so replaying
+    a datagram has no effect. That value is kept after the peer expires, until `NODES_MAX` nodes are known and
+    space is needed. While that many are alive, further nodes are ignored, which bounds memory.
     """
 
     def __init__(self, own_node_id: str, expire_ms: int) -> None:
@@ -100,7 +101,7 @@ class Peers:
         self._least_boots: dict[str, int] = {}
 
     def expect_boots(self, boots: dict[str, int]) -> None:
-        """Of these nodes, only beacons of that boot or a later one count: what an earlier start of ours has seen."""
+        """Ignore these nodes' beacons from before the given boots, which this board saw before it restarted."""
         self._least_boots = dict(boots)
 
     def boot_of(self, node_id: str) -> int:

@@ -1,7 +1,7 @@
-"""Boards of a cluster find each other by several methods side by side; in single mode nothing is opened or sent.
+"""Finds the boards of a cluster by several methods in parallel. In single mode nothing is opened or sent.
 
-What is heard is a hint where to try, never trusted. A network that is missing, or comes later, is a warning and
-another try at the next turn: discovery ends no node.
+The results are untrusted hints about where to connect. If the network is missing or not up yet, discovery
+logs a warning and retries in the next round. It never stops the node.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from shoal.system.text_files import without_mark
 
 SECRET_BYTES_MIN: Final = 16
 _EXPIRE_BEACONS: Final = 3.5
-"""Three lost beacons are bad luck, a fourth is an absence."""
+"""A peer expires after four missed beacons; three are tolerated as packet loss."""
 
 _log: Final = logging.getLogger("shoal.discovery")
 
 
 class Method(Protocol):
-    """One way to find boards: a turn every interval, which returns what is wrong, or nothing."""
+    """A discovery method. It runs once per interval and returns a description of the problem, if there is one."""
 
     name: str
 
@@ -63,9 +63,10 @@ def read_secret(config: DiscoveryConfig) -> bytes:
 
 
 class Discovery:
-    """Says `own` every `interval_ms` while `run` runs, and remembers who else speaks; without `own` it only listens.
+    """Announces `own` every `interval_ms` during `run` and records other boards. Without `own` it only listens.
 
-    `own.sequence` is counted here. `on_peer` hears of each peer that is new, back, or changed.
+    This class increments `own.sequence`. `on_peer` is called for each peer that is new, has returned or has
+    changed.
     """
 
     def __init__(
@@ -103,26 +104,27 @@ class Discovery:
         self._trouble: dict[str, str] = {}
 
     def peers(self) -> list[Peer]:
-        """The boards heard of lately, by node id; of two words of one board the signed one counts."""
+        """The recently discovered boards by node id. A board's signed announcement overrides its unsigned one."""
         heard = {peer.node_id: peer for peer in self.mdns.peers()}
         heard |= {peer.node_id: peer for peer in self._peers.alive(self._clock.monotonic_ms())}
         return [heard[node_id] for node_id in sorted(heard)]
 
     def strangers(self) -> list[Peer]:
-        """Those of them that are of another cluster."""
+        """The discovered boards that belong to another cluster."""
         return [peer for peer in self.peers() if self._is_stranger(peer)]
 
     def addresses(self) -> list[str]:
-        """Where to try: seeds, what boards of no other cluster said of themselves, the DNS, and where members were.
+        """The addresses to try: seeds, announcements not from other clusters, DNS results and members' last addresses.
 
-        Where somebody has the name of this board, TLS will tell who that is: most often a copy of its card.
+        If another board uses this board's name, TLS will identify it. Usually it runs from a clone of this
+        card.
         """
         heard = [each for peer in self.peers() if not self._is_stranger(peer) for each in peer.addresses]
         known = [address for peer in self._known.all() for address in peer.addresses]
         return list(dict.fromkeys([*self._seeds, *heard, *self._namesakes, *self.k8s.addresses(), *known]))
 
     def remember(self, node_id: str, addresses: Sequence[str]) -> None:
-        """The TLS handshake with a member succeeded: where it is outlives a restart."""
+        """Persist a member's address after a successful TLS handshake."""
         self._known.remember(node_id, addresses)
         self._known_changed.set()
 
@@ -156,7 +158,7 @@ class Discovery:
             self._heard_of(peer)
 
     def _hear_namesake(self, told: tuple[str, ...], own: tuple[str, ...]) -> None:
-        """This board hears itself, and whoever else has its name."""
+        """Handle a beacon with this board's name, which is either its own or that of a board with the same name."""
         now_ms = self._clock.monotonic_ms()
         alive = {address: at for address, at in self._namesakes.items() if now_ms - at <= self._expire_ms}
         others = [address for address in told if address not in own]
@@ -188,7 +190,7 @@ class Discovery:
         return encode(self._own, self._secret)
 
     async def _keep(self, method: Method) -> None:
-        """Turn after turn of one method; the others do not wait for it."""
+        """Run one method repeatedly, independently of the others."""
         try:
             while True:
                 try:
@@ -233,6 +235,6 @@ class Discovery:
 
 
 def _reachable(address: str, sender: str) -> str:
-    """An address that stands for "all of mine" is where the datagram came from."""
+    """Replace a wildcard address with the datagram's source address."""
     host, colon, port = address.rpartition(":")
     return f"{sender}{colon}{port}" if sender and host in {"0.0.0.0", "[::]"} else address  # noqa: S104 - recognised

@@ -22,7 +22,7 @@ async def resolve_by_loop(host: str, port: int) -> list[tuple[Any, ...]]:
 
 
 class K8s:
-    """Asks each turn; an answer counts for `expire_ms`, so that a DNS that is away for a moment loses nobody."""
+    """Queries the DNS in each round. Answers are valid for `expire_ms`, so that a brief outage loses no peers."""
 
     name = "k8s"
 
@@ -42,7 +42,7 @@ class K8s:
         return list(self._found) if self._clock.monotonic_ms() - self._found_ms <= self._expire_ms else []
 
     async def turn(self) -> str:
-        """Ask the DNS; what is wrong, or nothing."""
+        """Query the DNS. Returns a description of the problem, if there is one."""
         try:
             answers = await self._resolve(self._service, self._port)
         except (OSError, UnicodeError) as error:

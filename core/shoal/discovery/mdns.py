@@ -1,7 +1,7 @@
-"""Multicast DNS: this board as a service of `_shoal._tcp.local.`, and the others that are announced there.
+"""Discovery by multicast DNS: announces this board as a `_shoal._tcp.local.` service and browses for others.
 
-Nothing is signed here: what is found is a hint where to try, as any beacon is. The zeroconf package does the protocol
-and is loaded only where the method is on.
+The records are unsigned and, like beacons, only hints about where to connect. The zeroconf package implements
+the protocol and is imported only if this method is enabled.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _log: Final = logging.getLogger("shoal.discovery")
 
 
 class Mdns:
-    """`own` is what this board says, or None to listen only; `on_peer` hears of each that is new or changed."""
+    """Announces `own`, or only listens if that is None. `on_peer` is called for each new or changed peer."""
 
     name = "mdns"
 
@@ -58,7 +58,7 @@ class Mdns:
         return sorted(self._found.values(), key=lambda peer: peer.node_id)
 
     async def turn(self) -> str:
-        """Open, or open anew where networks have changed; say what changed of this board; what is wrong, or nothing."""
+        """Open mDNS, or reopen it if the networks changed, and announce this board's changes. Returns any problem."""
         hosts = await asyncio.to_thread(self.hosts)
         if hosts != self._opened:
             await self.close()
@@ -70,7 +70,7 @@ class Mdns:
         return ""
 
     async def close(self) -> None:
-        """Say goodbye, and end what asks."""
+        """Withdraw the announcement and stop all queries."""
         for task in self._asking.values():
             task.cancel()
         self._asking.clear()

@@ -1,7 +1,8 @@
-"""The UDP socket of beacons: one datagram a turn on every network interface, and an ear on each.
+"""The UDP socket for beacons, which listens on every network interface and sends one datagram on each per round.
 
-The kernel lets one socket join a group on some twenty interfaces only (igmp_max_memberships), but gives it what any
-socket of the machine has joined. So others join for it, as many as it takes.
+The kernel lets a socket join a group on only about twenty interfaces (igmp_max_memberships), but delivers to
+it the traffic that any socket on the machine has joined. As many extra sockets as needed therefore hold the
+memberships.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ _log = logging.getLogger("shoal.discovery")
 
 
 class Multicast:
-    """`say` gives the next datagram, or None to listen only; `heard` takes what comes in and the host it came from."""
+    """Sends the datagrams from `say` (None to only listen), and calls `heard` with each one received and its source."""
 
     name = "multicast"
 
@@ -44,7 +45,7 @@ class Multicast:
         self._not_joined = ""
 
     async def turn(self) -> str:
-        """Open what is not open, and say one beacon on every network there is; what is wrong, or nothing."""
+        """Open the socket if necessary and send one beacon on every network. Returns any problem."""
         try:
             opened = self._socket or await self._open()
         except OSError as error:
@@ -71,7 +72,7 @@ class Multicast:
         return opened
 
     def _send(self, opened: socket.socket, datagram: bytes | None) -> str:
-        """Say it on each interface, if there is one to say, and listen there; what is wrong if none works."""
+        """Listen on each interface and send the beacon there, if there is one. Returns the problem if all fail."""
         group = (self._config.multicast_addr, self._config.port)
         errors, sent, deaf = [], False, []
         interfaces = list(self.interfaces())
@@ -114,13 +115,13 @@ class Multicast:
         except OSError as error:
             if error.errno in {errno.ENOBUFS, errno.ENOMEM}:
                 return False
-            if error.errno != errno.EADDRINUSE:  # it was there all the time
+            if error.errno != errno.EADDRINUSE:  # the group was already joined
                 raise
         self._joined[index] = joining
         return True
 
     def _leave(self, indexes: Iterable[int]) -> None:
-        """Interfaces are gone, or do not work: make room for others."""
+        """Leave the group on missing or broken interfaces, to free memberships for others."""
         for index in indexes:
             joined = self._joined.pop(index, None)
             if joined is not None:
@@ -128,7 +129,7 @@ class Multicast:
                     joined.setsockopt(socket.IPPROTO_IP, socket.IP_DROP_MEMBERSHIP, self._request(index))
 
     def _tell_deaf(self, names: Sequence[str]) -> None:
-        """Once, where boards cannot be heard."""
+        """Report once on which interfaces beacons cannot be received."""
         text = ", ".join(names)
         if text and text != self._not_joined:
             _log.warning(
@@ -148,7 +149,7 @@ class Multicast:
 
 
 class _Listener(asyncio.DatagramProtocol):
-    """Hands on what comes in; errors of single datagrams mean nothing on UDP."""
+    """Forwards incoming datagrams. Errors of single UDP datagrams are ignored."""
 
     def __init__(self, heard: Callable[[bytes, str], None]) -> None:
         self._heard = heard
