@@ -1,1 +1,1 @@
-"""What shoal needs of the operating system and of the machine."""
+"""Access to the operating system and the hardware."""

@@ -1,6 +1,6 @@
-"""What a control group (cgroups(7)) leaves a process of its machine: a container may have less than all.
+"""The memory and CPU limits that control groups (cgroups(7)) put on this process, for example in a container.
 
-Versions 1 and 2 count. A group's parents limit it too, as far as they can be seen. Every call blocks, shortly.
+Versions 1 and 2 are supported, and the limits of visible parent groups apply too. Every call blocks briefly.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from typing import NamedTuple
 
 
 class Memory(NamedTuple):
-    """Bytes that there are, and that can still be used."""
+    """Total and available memory in bytes."""
 
     total: int
     available: int
 
 
 def limit_memory(machine: Memory, root: Path = Path("/")) -> Memory:
-    """What is there for this process, of what the machine has. What only caches files counts as available."""
+    """Reduce the machine's memory to what this process may use. The file cache counts as available."""
     total, available = machine
     for group in _groups(root, "memory"):
         limits = [_number(group / name) for name in ("memory.max", "memory.high", "memory.limit_in_bytes")]

@@ -1,4 +1,4 @@
-"""Small files that must be there, whole, after power was cut. Every call blocks."""
+"""Writes small files atomically and durably, so that they survive a power cut. Every call blocks."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from shoal.system.ownership import give_to_owner, make_directories
 
 @contextmanager
 def locked(directory: Path) -> Iterator[None]:
-    """Keep out others who change files of a directory within `locked`; it is made if need be. Raises OSError."""
+    """Hold an exclusive advisory lock for a directory, which is created if necessary. Raises OSError."""
     make_directories(directory)
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -28,7 +28,7 @@ def write_durably(path: Path, content: bytes, *, mode: int = 0o600) -> None:
     """Replace `path` in one step; it and its directory are on the disk when this returns. Raises OSError."""
     make_directories(path.parent)
     partial = path.with_name(f"{path.name}.new")
-    partial.unlink(missing_ok=True)  # what a cut left of the last try
+    partial.unlink(missing_ok=True)  # left over from an interrupted attempt
     descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
     with os.fdopen(descriptor, "wb") as file:
         give_to_owner(descriptor, path.parent)

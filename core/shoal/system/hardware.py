@@ -49,9 +49,10 @@ def _is_container(root: Path) -> bool:
 
 
 def _permanent_addresses(root: Path) -> list[str]:
-    """MAC addresses that the makers gave to interfaces which are neither virtual nor on USB.
+    """The factory MAC addresses of the interfaces that are neither virtual nor on USB.
 
-    None where one of them has another address just now, as WLANs often do: what is left may be a dock of many laptops.
+    There are none if one interface currently uses another address, as Wi-Fi often does, because the remaining
+    ones may belong to a dock that many laptops share.
     """
     try:
         devices = [(each, each / "device") for each in (root / "sys/class/net").iterdir()]

@@ -1,8 +1,8 @@
-"""The C library's heap, held to what a small board can spare. Without glibc (musl, macOS) nothing here does anything.
+"""Keeps the C heap small enough for a small board. It has no effect without glibc (musl, macOS).
 
-Answers of many megabytes leave free memory between what is still used. By default glibc keeps it for the process, and
-takes ever larger blocks from there. So large blocks are mapped and unmapped one by one here, and when the last large
-answer is some seconds old, the pages that nobody uses go back to the system.
+Responses of many megabytes fragment the heap. By default glibc keeps the free memory and serves ever larger
+blocks from it. This module makes glibc map and unmap large blocks individually, and returns unused pages to
+the system a few seconds after the last large response.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ LARGE_BYTES: Final = 256 * 1024
 QUIET_S: Final = 3.0
 
 _MAP_BYTES: Final = 1024 * 1024
-"""From this size on a block is mapped by itself. With less, appends of a megabyte cost half as much again."""
+"""Blocks of at least this size are mapped individually. A lower value makes 1 MB appends cost 50% more."""
 _TRIM_BYTES: Final = 8 * 1024 * 1024
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3

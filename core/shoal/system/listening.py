@@ -1,4 +1,4 @@
-"""Takes the address to listen on, also one that this machine has not got yet: DHCP and Wi-Fi come after the start."""
+"""Binds listening sockets, even to an address not yet assigned, since DHCP and Wi-Fi may come up after the start."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def take_address(address: str) -> list[socket.socket]:
 
 
 def _take(places: Sequence[_Place], *, missing: bool) -> list[socket.socket]:
-    """Those of the addresses that the machine has; all of them if they may be `missing`."""
+    """Bind the addresses that the machine has or, with `missing`, all of them."""
     taken: list[socket.socket] = []
     try:
         for family, place in places:

@@ -1,4 +1,4 @@
-"""Which event loop a thread works for. Such a thread must never wait for that loop: the loop may wait for it."""
+"""Records which event loop a thread works for. The thread must never wait for that loop, or they may deadlock."""
 
 from __future__ import annotations
 
@@ -14,5 +14,5 @@ def work_for(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def works_for(loop: asyncio.AbstractEventLoop) -> bool:
-    """Whether this thread does."""
+    """Whether this thread works for the given loop."""
     return getattr(_here, "loop", None) is loop

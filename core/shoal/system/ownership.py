@@ -1,7 +1,7 @@
-"""Whom files belong to that root makes in somebody's directory: to the one who is to use them.
+"""Gives files that root creates in another user's directory to that user.
 
-`sudo shoal tokens create` writes into the directory of a board that runs as a user of its own. That user must be able
-to read, and to replace, what it finds there.
+`sudo shoal tokens create` writes into the directory of a board that runs as its own user. That user must be
+able to read and replace the files.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from pathlib import Path
 
 
 def give_to_owner(descriptor: int, directory: Path) -> None:
-    """Give a file or directory that was just made in `directory` the owner and group of that. Only root does so.
+    """Give a new file or directory the owner and group of `directory`. It has an effect only when run as root.
 
-    A directory of root's that is open to another group is that of a service in this group, which may then do with the
-    file what it may with the directory.
+    A directory that root owns and another group can access belongs to a service in that group. The group then
+    gets the same permissions on the file as on the directory.
     """
     if os.geteuid() != 0:
         return
@@ -47,7 +47,7 @@ def make_directories(path: Path, mode: int = 0o700) -> None:
 
 
 def prepare_file(path: Path) -> None:
-    """Have an empty file there, as `give_to_owner` says, for a library that would make it root's."""
+    """Create an empty file and apply `give_to_owner`, before a library creates it with root as its owner."""
     if os.geteuid() != 0:
         return
     with suppress(FileExistsError):

@@ -1,7 +1,7 @@
-"""What a process prints, so that nobody who reads it can end the process or hold it up.
+"""Writes to stdout and stderr in such a way that their reader can neither stop nor block the process.
 
-A terminal may be closed, a disk full, a pipe without a reader, or with one that has stopped to read. What cannot be
-printed then is lost, and the process goes on.
+A terminal may be closed, a disk may be full, and a pipe's reader may have exited or stalled. The output is
+then dropped, and the process continues.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def _takes_more(stream: TextIO) -> bool:
     try:
         descriptor = stream.fileno()
     except OSError:
-        return True  # it is no file of the system's
+        return True  # the stream has no file descriptor
     poll = select.poll()
     poll.register(descriptor, select.POLLOUT)
     return bool(poll.poll(PATIENCE_MS))
@@ -58,7 +58,7 @@ def print_ready(line: str) -> None:
 
 
 def forget_unprinted() -> None:
-    """Call it last of all: what Python still holds and cannot print changes no exit code."""
+    """Discard buffered output that cannot be written, so that it does not change the exit code. Call this last."""
     for stream in (sys.stdout, sys.stderr):
         try:
             if stream is not None:
@@ -70,9 +70,9 @@ def forget_unprinted() -> None:
 
 
 class LogFiles:
-    """The files that stdout and stderr are redirected to, by the names that they have when this is made.
+    """The files to which stdout and stderr are redirected, under the paths that they have at construction.
 
-    Lines are added at the end of a file from then on, also after somebody has made it shorter.
+    From then on, lines are always appended at the end, even after a file has been truncated.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""What a log says again and again, since it lasts or is tried again, is left out more and more."""
+"""Rate-limits log messages that repeat because a condition persists or an operation is retried."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from typing import Final, Generic, TypeVar
 T = TypeVar("T")
 
 FREE: Final = 3
-"""So often a line may come without a pause."""
+"""How often a message may be logged before it is rate-limited."""
 PAUSE_S_MIN: Final = 60.0
 PAUSE_S_MAX: Final = 86_400.0
 QUIET_S: Final = 600.0
-"""A line that did not come for so long is a new one."""
+"""A message that has not occurred for this long counts as new."""
 CALM_S: Final = 60.0
-"""So long after the last of those that were left out, it is said after all: what flapped for an hour is up, or down."""
+"""The last suppressed message is logged after this delay, so that the log shows the final state after flapping."""
 REMEMBERED_MAX: Final = 512
 
 _NUMBERS: Final = re.compile(r"(?<![\w-])[0-9]+(?![\w-])")
-"""Those that stand alone: `board-1` and `board-2` are not the same."""
+"""Matches only standalone numbers, so that `board-1` and `board-2` remain different."""
 
 
 @dataclass(slots=True)
@@ -34,9 +34,9 @@ class _Said(Generic[T]):
 
 
 class Repeats(Generic[T]):
-    """Decides about lines that differ in their numbers at most: ports, times and counts change while a state lasts.
+    """Suppresses repeated messages. Numbers are ignored, since ports, times and counts vary while a state lasts.
 
-    The first three are said, then one a minute, after two minutes, four, and so on up to a day.
+    The first three are logged. After that the interval is one minute, and doubles up to a day.
     """
 
     def __init__(self, now_s: Callable[[], float]) -> None:
@@ -44,9 +44,9 @@ class Repeats(Generic[T]):
         self._said: OrderedDict[str, _Said[T]] = OrderedDict()
 
     def count(self, line: str, what: T) -> int | None:
-        """How many like this one were left out since the last; None if this one is to be left out as well.
+        """How many similar messages were suppressed since one was logged, or None if this one is suppressed too.
 
-        `what` is given back by `calm`, if it comes to that.
+        `calm` returns `what` if this turns out to be the last suppressed message.
         """
         now_s, kind = self._now_s(), _NUMBERS.sub("0", line)
         said = self._said.pop(kind, None)
@@ -68,11 +68,11 @@ class Repeats(Generic[T]):
 
     @property
     def leaves_out(self) -> bool:
-        """Whether a line was left out since one like it was said."""
+        """Whether a message has been suppressed since a similar one was logged."""
         return any(said.last is not None for said in self._said.values())
 
     def calm(self) -> list[tuple[T, int]]:
-        """The last of each kind that was left out and does not come any more, and how many others were."""
+        """For each kind of message that has stopped: the last suppressed one, and how many others were suppressed."""
         found = []
         for said in self._said.values():
             if said.last is not None and self._now_s() - said.last_s >= CALM_S:

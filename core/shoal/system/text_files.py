@@ -1,7 +1,7 @@
-"""Text files as people and their programs save them.
+"""Reads text files saved by any editor or operating system.
 
-A byte-order mark and the line ends of another system say nothing about the content, so they are left out. Any other
-encoding than UTF-8 is refused with the line and the remedy: it could only be guessed, and a wrong guess changes names.
+A byte-order mark is dropped and line endings are normalised. Encodings other than UTF-8 are refused with the
+line number and a remedy, because they could only be guessed, and a wrong guess would change names.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def read_text(raw: bytes) -> str:
 
 
 def beginning_of_text(beginning: bytes) -> bytes:
-    """What begins a text file, without its byte-order mark. Raises ValueError for what is no text in UTF-8."""
+    """The start of a text file without its byte-order mark. Raises ValueError if it is not UTF-8 text."""
     for signature, advice in _NO_TEXT.items():
         if beginning.startswith(signature):
             raise ValueError(f"line 1 {advice}")
@@ -38,7 +38,7 @@ def beginning_of_text(beginning: bytes) -> bytes:
 
 
 def without_mark(beginning: bytes) -> bytes:
-    """What begins a file that may hold any bytes, without a mark of UTF-8. Raises ValueError for any other mark."""
+    """The start of a possibly binary file without a UTF-8 byte-order mark. Raises ValueError for any other mark."""
     for mark, encoding in _OTHER_MARKS.items():
         if beginning.startswith(mark):
             raise ValueError(f"line 1 is {encoding}: save the file as UTF-8")
@@ -54,7 +54,7 @@ def not_utf8(error: UnicodeDecodeError) -> str:
 
 
 def foreign_character(character: str) -> str:
-    """A remark that names a character which people do not see or take for another one; empty for one of ASCII."""
+    """A remark that names an invisible or easily confused character. It is empty for ASCII characters."""
     if character.isascii():
         return ""
     name = unicodedata.name(character, "a character without a name").lower().replace("_", " ")
