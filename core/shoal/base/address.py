@@ -1,4 +1,4 @@
-"""Addresses as they are written in the configuration: HOST:PORT, and who reaches such a host."""
+"""Parses and formats `HOST:PORT` addresses, and recognises loopback hosts."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def split_address(text: str) -> tuple[str, int]:
 
 
 def join_address(host: str, port: int) -> str:
-    """The inverse: an IPv6 host in brackets."""
+    """Format `HOST:PORT`, with an IPv6 host in brackets."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 

@@ -10,10 +10,10 @@ from typing import Final, Literal, NamedTuple, Protocol
 Quality = Literal["ntp", "rtc", "unknown"]
 
 BUILD_EPOCH_US: Final = 1_793_491_200_000_000
-"""2026-11-01, when this release was young: no right clock reads earlier."""
+"""2026-11-01, around the time of this release. A clock that reads earlier is wrong."""
 
 UNSYNCHRONISED_US: Final = 16_000_000
-"""The maximum error of a clock that nothing keeps right: at boot, and again nine hours after NTP was lost."""
+"""The maximum error reported for an unsynchronised clock: at boot, and again nine hours after NTP was lost."""
 
 
 class WallReading(NamedTuple):
@@ -24,13 +24,13 @@ class WallReading(NamedTuple):
 
 
 class Clock(Protocol):
-    """Time as an argument: everything that waits or stamps takes one of these."""
+    """The source of time, passed to everything that waits or creates timestamps."""
 
     def monotonic_ms(self) -> int:
         """Milliseconds that never go back; only differences mean anything."""
 
     def wall(self) -> WallReading:
-        """The wall clock, judged."""
+        """The wall clock time and its quality."""
 
     def epoch_ms(self) -> int:
         """The wall clock as it is, in milliseconds since 1970; for ids, whose order is not promised."""
@@ -39,8 +39,8 @@ class Clock(Protocol):
 class SystemClock:
     """The machine's clocks.
 
-    Quality is `ntp` while the kernel knows that something keeps its clock right, else `rtc` if the machine has
-    a clock that runs without power, else `unknown`. It is asked for once a second at most.
+    The quality is `ntp` while the kernel reports a synchronised clock, otherwise `rtc` if the machine has a
+    hardware clock that runs without power, and otherwise `unknown`. It is queried at most once a second.
     """
 
     def __init__(self) -> None:
@@ -49,7 +49,7 @@ class SystemClock:
         self._quality_until_ms = -1
 
     def monotonic_ms(self) -> int:
-        """Milliseconds since boot, sleep included: a board that slept over the weekend has not jumped."""
+        """Milliseconds since boot, including suspension, so that a long sleep does not look like a clock jump."""
         return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
 
     def epoch_ms(self) -> int:
@@ -86,9 +86,9 @@ class _Timex(ctypes.Structure):
 
 
 def kernel_synchronised() -> bool:
-    """Whether something keeps the kernel's clock right; no where the call is missing or forbidden.
+    """Whether the kernel's clock is synchronised. False if the system call is missing or forbidden.
 
-    That is what the maximum error tells. The flag STA_UNSYNC does not: chrony leaves it set unless it has `rtcsync`.
+    This is judged by the maximum error, because chrony leaves STA_UNSYNC set unless `rtcsync` is configured.
     """
     call = getattr(ctypes.CDLL(None), "adjtimex", None)
     if call is None:

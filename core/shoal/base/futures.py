@@ -1,4 +1,4 @@
-"""Futures whose result comes from elsewhere, when whoever waited may have gone."""
+"""Completes futures whose waiter may have been cancelled."""
 
 from __future__ import annotations
 

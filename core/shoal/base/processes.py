@@ -1,6 +1,6 @@
-"""Forked children: they have their parent's objects, but not the threads that serve them, and share its files.
+"""Fork safety. A child inherits its parent's objects and open files, but not the threads that serve them.
 
-Whatever must not be used there is told so, in each child, before anything else runs in it.
+Objects that must not be used in a child are notified there before anything else runs.
 """
 
 from __future__ import annotations
@@ -13,22 +13,22 @@ from shoal.errors import OtherProcess
 
 
 class Owned(Protocol):
-    """Belongs to the process that made it."""
+    """An object that belongs to the process that created it."""
 
     def inherited(self) -> None:
-        """This process is a forked child of that one. Must neither wait nor raise."""
+        """Called in a forked child of the owning process. It must neither block nor raise."""
 
 
 _owned: WeakSet[Owned] = WeakSet()
 
 
 def own(thing: Owned) -> None:
-    """Have `thing` told in every child that is forked from now on."""
+    """Call `thing.inherited` in every child that is forked from now on."""
     _owned.add(thing)
 
 
 def not_ours(what: str) -> OtherProcess:
-    """The error for whoever uses it in a child."""
+    """The error to raise when a child uses an object of its parent."""
     return OtherProcess(
         f"{what} was opened before this process was forked, and belongs to its parent: open or connect a store here, "
         "after the fork"

@@ -1,4 +1,4 @@
-"""What aggregation is made of: which fields an item has, the tags their values may carry, adding up.
+"""The building blocks of aggregation: an item's fields, the tags on their values, and addition.
 
 A tag says how a field of an event changes the field of the state it is folded into. In JSON and CBOR
 tags travel as `{"$sum": n}` and `{"$overwrite": value}`. `model.aggregates` and `accel.aggregate` share
@@ -60,7 +60,7 @@ def is_number(value: Any) -> bool:
 
 
 def add(left: float | Decimal, right: float | Decimal) -> int | float:
-    """The sum of two numbers, decimals as doubles; whole, and so a number in JSON, where doubles would overflow."""
+    """Add two numbers, treating decimals as doubles. On overflow the sum is an integer, so that it is valid JSON."""
     left, right = (float(number) if isinstance(number, Decimal) else number for number in (left, right))
     try:
         finite = isfinite(left + right)
