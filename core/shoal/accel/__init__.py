@@ -1,4 +1,4 @@
-"""Accelerated primitives: one interface each, pure Python always there, a native backend where one is importable.
+"""Accelerated primitives. Each has a pure Python implementation and uses a native one if that can be imported.
 
-Both give the same values, byte for byte: what a board has installed never changes an answer.
+Both produce identical values, so the packages installed on a board never change a result.
 """

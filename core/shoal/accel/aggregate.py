@@ -1,4 +1,4 @@
-"""Counting over many events' data, without folding them: sums, counts, statistics.
+"""Sums, counts and statistics over the data of many events, computed without folding them.
 
 An item is what the aggregator folds (`shoal.base.tagged.fields_of`). Whole numbers stay exact however large;
 the reference's native code sums in doubles.
@@ -13,7 +13,7 @@ from shoal.base.tagged import Sum, add, fields_of, is_number, read_tag
 
 
 class AggregationStats(NamedTuple):
-    """How many items, how many of them with fields, and how many different field names."""
+    """The number of items, of items that have fields, and of distinct field names."""
 
     total_events: int
     events_with_data: int
@@ -21,12 +21,12 @@ class AggregationStats(NamedTuple):
 
 
 def is_native() -> bool:
-    """Never so far: no package that we depend on does this faster than Python."""
+    """Always false, because none of our dependencies does this faster than Python."""
     return False
 
 
 def implementation() -> Literal["native", "python"]:
-    """Which one it is."""
+    """The name of the implementation in use."""
     return "native" if is_native() else "python"
 
 
@@ -53,7 +53,7 @@ def count_where(events: Iterable[Any], field: str, value: Any) -> int:
 
 
 def aggregation_stats(events: Iterable[Any]) -> AggregationStats:
-    """What there is to aggregate."""
+    """Count the items and their fields."""
     items = list(events)
     with_data = list(_fields(items))
     names = {name for fields in with_data for name in fields}

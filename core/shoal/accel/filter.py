@@ -1,7 +1,7 @@
-"""Filters over many texts: wildcards, prefixes, suffixes, regular expressions. Case counts, order is kept.
+"""Filters texts by wildcard, prefix, suffix or regular expression. Matching is case-sensitive and keeps the order.
 
-A wildcard's time is bounded (see `shoal.base.wildcard`). A regular expression's is not: never take one from
-a stranger.
+A wildcard matches in bounded time (see `shoal.base.wildcard`). A regular expression does not, so never accept
+one from an untrusted source.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ __all__ = [
 
 
 def is_native() -> bool:
-    """Never so far: the matching itself is the C code of `re` and `str` already."""
+    """Always false, because the matching already runs in the C code of `re` and `str`."""
     return False
 
 
 def implementation() -> Literal["native", "python"]:
-    """Which one it is."""
+    """The name of the implementation in use."""
     return "native" if is_native() else "python"
 
 
@@ -58,12 +58,12 @@ def is_valid_regex(pattern: str) -> bool:
 
 
 def has_prefix(text: str, prefix: str) -> bool:
-    """Whether the text begins so."""
+    """Whether the text starts with the prefix."""
     return text.startswith(prefix)
 
 
 def has_suffix(text: str, suffix: str) -> bool:
-    """Whether the text ends so."""
+    """Whether the text ends with the suffix."""
     return text.endswith(suffix)
 
 
@@ -79,17 +79,17 @@ def filter_by_regex(texts: Iterable[str], pattern: str) -> list[str]:
 
 
 def filter_by_prefix(texts: Iterable[str], prefix: str) -> list[str]:
-    """The texts that begin so."""
+    """The texts that start with the prefix."""
     return [text for text in texts if text.startswith(prefix)]
 
 
 def filter_by_suffix(texts: Iterable[str], suffix: str) -> list[str]:
-    """The texts that end so."""
+    """The texts that end with the suffix."""
     return [text for text in texts if text.endswith(suffix)]
 
 
 def match_indices(texts: Iterable[str], pattern: str) -> list[int]:
-    """Where the texts are that match the wildcard, from 0."""
+    """The zero-based indices of the texts that match the wildcard."""
     matches = compile_wildcard(pattern)
     return [index for index, text in enumerate(texts) if matches(text)]
 

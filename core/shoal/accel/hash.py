@@ -1,7 +1,7 @@
-"""Hashes that are no cryptography: XXH3 for checksums and partitions, FNV-1a for those who expect it.
+"""Non-cryptographic hashes: XXH3 for checksums and partitions, and FNV-1a for callers that expect it.
 
-XXH3 is the xxhash package's where that is importable, else `accel.xxh3`; the values are equal, so a key
-keeps its partition and a journal its checksums on every board.
+XXH3 comes from the xxhash package if that can be imported, and otherwise from `accel.xxh3`. Both give the
+same values, so partitions and journal checksums are the same on every board.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def is_native() -> bool:
 
 
 def implementation() -> Literal["native", "python"]:
-    """Which XXH3 it is."""
+    """The name of the XXH3 implementation in use."""
     return "native" if is_native() else "python"
 
 
@@ -62,5 +62,5 @@ def partition_hash(data: Data, partitions: int) -> int:
 
 
 def stream_partition(store: str, stream_id: str, partitions: int) -> int:
-    """The partition of a stream; all its events go to the same."""
+    """The partition of a stream, which all its events share."""
     return partition_hash(f"{store}\0{stream_id}".encode(), partitions)
