@@ -1,10 +1,12 @@
-"""Metrics for Prometheus: what telemetry events say, what a node counts itself, what the kernel counts.
+"""Prometheus metrics, collected from telemetry events, a node's own counters and the kernel.
 
-`METRICS` names every metric with its kind and help. A node's `stats()` gives plain numbers under these names
-without the prefix, `name`, `name:label` or `name:label:label` (the last label may hold colons), and what it counts
-itself is not also counted from events; a name that is not listed is shown too, as a counter if it ends in `_total`,
-else as a gauge. Both `shoal_bytes_written_total` and `shoal_event_bytes_total` count since the process began, so that
-their quotient is the measured write amplification.
+`METRICS` lists every metric with its type and help text. A node's `stats()` returns plain numbers under these
+names without the prefix, as `name`, `name:label` or `name:label:label` (the last label may contain colons).
+Whatever the node counts itself is not counted again from events. An unlisted name is exported too, as a
+counter if it ends in `_total` and otherwise as a gauge.
+
+`shoal_bytes_written_total` and `shoal_event_bytes_total` both count from the start of the process, so their
+ratio is the measured write amplification.
 """
 
 from __future__ import annotations
@@ -109,7 +111,7 @@ def bytes_written() -> int | None:
 
 
 class Histogram:
-    """Counts by upper bound, in seconds; written by one thread, read by any."""
+    """A histogram of durations with upper bounds in seconds. One thread writes it, and any thread may read it."""
 
     def __init__(self) -> None:
         self._counts = [0] * (len(_BOUNDS_NS) + 1)
@@ -135,7 +137,7 @@ class Histogram:
 
 
 class _OfStore:
-    """Counts of one store's appends and reads: attributes, since these grow with every one of them."""
+    """One store's append and read counters. They are plain attributes, because every operation updates them."""
 
     __slots__ = ("appends_total", "events_appended_total", "events_read_total", "reads_total")
 
@@ -147,7 +149,7 @@ class _OfStore:
 
 
 class Metrics:
-    """Listens while attached; `render` gives the page for a scrape."""
+    """Counts telemetry events while attached. `render` produces the response to a scrape."""
 
     def __init__(
         self,
@@ -188,8 +190,8 @@ class Metrics:
     ) -> tuple[bytes, str]:
         """The metrics as text, and its content type. Any thread may call it.
 
-        `stats` is what the node and its HTTP count, read where they count. Without `names`, metrics whose labels name
-        stores or subscriptions are left out.
+        `stats` holds the counters of the node and its HTTP server, read where they are updated. Without
+        `names`, metrics whose labels name stores or subscriptions are omitted.
         """
         # Imported at the first scrape: it takes 1.2 MB, and a board that nobody scrapes does not need it.
         from prometheus_client import (
@@ -251,9 +253,9 @@ class Metrics:
         self._counts["telemetry_handlers_failed_total", ""] += measurements["count"]
 
     def _heard_numbers(self) -> dict[str, dict[str, float]]:
-        """What events said, but for histograms: metric -> labels' values, with colons between them -> number."""
+        """The values counted from events, except histograms: metric -> colon-separated label values -> number."""
         numbers: dict[str, dict[str, float]] = {}
-        for (name, label), count in dict(self._counts).items():  # other threads count on meanwhile
+        for (name, label), count in dict(self._counts).items():  # other threads keep counting
             numbers.setdefault(name, {})[label] = count
         for label, of_store in dict(self._stores).items():
             for name in _OfStore.__slots__:
@@ -292,7 +294,7 @@ class Metrics:
 
 
 class _Collector:
-    """What prometheus_client asks for: something to collect from."""
+    """The collector interface that prometheus_client requires."""
 
     def __init__(self, families: Callable[[], Iterator[Any]]) -> None:
         self.collect = families

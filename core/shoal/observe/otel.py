@@ -1,8 +1,9 @@
-"""OpenTelemetry: telemetry events as spans and metrics, by OTLP over HTTP; needs the extra `shoal[otel]`.
+"""Exports telemetry events as OpenTelemetry spans and metrics, by OTLP over HTTP. Needs the extra `shoal[otel]`.
 
-Where to send is said by OpenTelemetry's own variables (`OTEL_EXPORTER_OTLP_ENDPOINT`, `OTEL_SERVICE_NAME`, ...).
-An event with a duration becomes a span that ends when the event comes, and a histogram in seconds; counts and
-sizes become counters. Only the store is an attribute of a metric: a stream for each would never end.
+OpenTelemetry's own variables configure the export (`OTEL_EXPORTER_OTLP_ENDPOINT`, `OTEL_SERVICE_NAME`, ...).
+An event with a duration becomes a span that ends when the event arrives, and a histogram in seconds. Counts
+and sizes become counters. The store is the only attribute of a metric, because streams would make the
+cardinality unbounded.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class OtelHandler:
 
     def _span(self, event: EventName, measurements: Values, metadata: Values) -> None:
         if event[-1] == "start":
-            return  # its stop or error brings the whole span
+            return  # the span is created from the stop or error event
         from opentelemetry.trace import Status, StatusCode
 
         end_ns = self._now_ns()
@@ -101,7 +102,7 @@ def attach_opentelemetry(node_id: str) -> Export:
 
 
 def _name(event: EventName) -> str:
-    """`shoal.stream.write` for its stop: a span is named for the operation, not for its end."""
+    """The span name, such as `shoal.stream.write`: it names the operation and omits the event's stop suffix."""
     return ".".join(event[:-1] if event[-1] == "stop" else event)
 
 
