@@ -1,4 +1,4 @@
-"""Fakes that ship with shoal and keep the contracts of what they stand for. Imported by tests only."""
+"""Fakes that ship with shoal and satisfy the same contracts as the real components. Only tests import them."""
 
 from shoal.testing.power_cut import PowerCutDisk, RecordingFiles, scratch_root
 from shoal.testing.power_cut_images import Image, build_image, images

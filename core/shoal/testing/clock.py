@@ -11,7 +11,7 @@ START_US: Final = 1_798_761_600_000_000
 
 
 class FakeClock:
-    """Both clocks by hand: `advance` moves them together, `set_wall` the wall clock alone."""
+    """A manual monotonic clock and wall clock. `advance` moves both, and `set_wall` only the wall clock."""
 
     def __init__(self, epoch_us: int = START_US, quality: Quality = "ntp", monotonic_ms: int = 0) -> None:
         self.quality: Quality = quality

@@ -1,4 +1,4 @@
-"""Judges of what a subscription to all events delivered, as a `History` has it. See `shoal.testing.history_checks`."""
+"""Checks a `History` for what a subscription to all events delivered. See `shoal.testing.history_checks`."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ from shoal.testing.history import DRAIN, History, Operation
 
 
 def check_deliveries(history: History) -> list[str]:
-    """What was delivered is in the store; once all is drained nothing was left out, and nothing settled came again.
+    """Check that delivered events exist and, after draining, that none was missed or redelivered once settled.
 
-    While nodes fail, an event may come twice: a leader that was overthrown, and does not know it yet, delivers too.
+    While nodes fail, an event may arrive twice, because a deposed leader delivers until it learns of its
+    successor.
     """
     pulls = [each for each in history.operations if each.kind == "pull" and each.applied]
     delivered: set[str] = set()

@@ -1,4 +1,4 @@
-"""What a disk holds at some place of a `WriteLog`: what is durable, and what is not yet."""
+"""The state of a disk at one point of a `WriteLog`, divided into durable and unsynced data."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ Tree = dict[int, dict[str, int]]
 
 
 class DiskState:
-    """Moves forward over a log, entry by entry."""
+    """Replays a write log entry by entry."""
 
     def __init__(self) -> None:
         self.contents: dict[int, bytearray] = {}
@@ -100,5 +100,5 @@ def resize(content: bytearray, size: int) -> None:
 
 
 def _directories(change: Change) -> tuple[int, ...]:
-    """Where a sync makes the change durable; a move between directories is one transaction of both."""
+    """The directories whose sync makes the change durable. A move between two is one transaction of both."""
     return (change.parent, change.to_parent) if isinstance(change, Rename) else (change.parent,)

@@ -1,7 +1,7 @@
-"""What becomes of changes that were not synced when the power went: drawn from a seeded generator. Pure.
+"""Decides with a seeded generator which unsynced changes survive a power cut. This module does no I/O.
 
-A fate is drawn for each file and each directory by itself, because the faults worth finding are those
-where one file survived wholly and another not at all.
+The outcome is drawn independently for each file and directory, because the interesting bugs appear when one
+file survives completely and another not at all.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from shoal.testing.disk_state import put, resize
 from shoal.testing.write_log import SECTOR, Resize, Write
 
 Fate = Literal["lost", "kept", "prefix", "writes", "sectors"]
-"""What survives: nothing, all, what came first (the next write torn), each write or sector by itself."""
+"""What survives: nothing, everything, a prefix and then a torn write, or each write or sector independently."""
 
 FATES: Final[tuple[Fate, ...]] = ("lost", "kept", "prefix", "writes", "sectors")
 _WHOLE: Final = -1

@@ -1,4 +1,4 @@
-"""Files on a disk that is slow, stalls, is full or fails, as it is told from outside while the node runs."""
+"""File operations with fault injection: the disk can be made slow, stalled, full or failing while a node runs."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ CALLS: Final = ("create", "allocate", "write", "sync_data", "sync_dir", "replace
 
 
 class DiskFaults(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What is wrong with a disk; nothing, as made.
+    """The faults of a disk. By default there are none.
 
-    Each sync takes `sync_delay_ms` longer. The first one after a new `stall` number also hangs for `stall_ms`.
-    `fails` gives calls the error they fail with. A `full` disk has no free bytes, and no room for a new file or
-    segment: what was allocated before can be written, as on ext4.
+    Each sync takes `sync_delay_ms` longer. The first sync after `stall` changes also hangs for `stall_ms`.
+    `fails` maps calls to the error that they raise. A `full` disk has no free bytes and no space for a new
+    file or segment, but space that is already allocated can be written, as on ext4.
     """
 
     sync_delay_ms: float = 0
@@ -41,7 +41,7 @@ class DiskFaults(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class FaultyFiles:
-    """`Files` over others, with the faults that `faults` tells at each call. See `DiskFaults`."""
+    """Wraps another `Files` and injects the faults that `faults` returns at each call. See `DiskFaults`."""
 
     def __init__(
         self,
@@ -126,7 +126,7 @@ class FaultyFiles:
 
 
 class FaultFile:
-    """`DiskFaults` from a JSON file, looked at again at each call; no file means no faults."""
+    """Reads `DiskFaults` from a JSON file, which is checked at each call. A missing file means no faults."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -146,7 +146,7 @@ class FaultFile:
         return self._faults
 
     def tell(self, faults: DiskFaults) -> None:
-        """Write the file anew, in one step."""
+        """Replace the file atomically."""
         partial = self._path.with_suffix(".new")
         partial.write_bytes(msgspec.json.encode(faults))
         partial.replace(self._path)

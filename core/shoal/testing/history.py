@@ -1,7 +1,7 @@
-"""What clients did and saw, and what the store held at the end: a history, to be judged by `history_checks`.
+"""A history of client operations and the store's final contents, which `history_checks` verifies.
 
-An operation is one call, one answer. Whoever repeats a call records another operation, with the same event ids.
-Times are microseconds of one monotonic clock; `completed_us` is None for a call whose answer never came.
+An operation is one call and its answer. A retry is recorded as another operation with the same event ids.
+Times are microseconds of one monotonic clock, and `completed_us` is None if the answer never arrived.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ Kind = Literal["append", "read", "read_all", "delete", "subscribe", "pull", "ack
 Consistency = Literal["local", "leader", "linearizable"]
 
 DRAIN = "drain"
-"""The client who takes what a subscription has left, when all is healed."""
+"""The client that drains the subscription after all faults are healed."""
 
 CONFLICT = "wrong-expected-version"
 """The `error` of an append whose answer told the stream's version."""
 
 
 class Placed(msgspec.Struct, frozen=True):
-    """An event and its place; version -1 and position 0 where the place is not known."""
+    """An event with its version and position, which are -1 and 0 if unknown."""
 
     stream_id: str
     event_id: str
@@ -37,12 +37,13 @@ class Placed(msgspec.Struct, frozen=True):
 
 
 class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One call.
+    """One call and its answer.
 
-    `events` are what an append sent (placed, once answered), what a read or a pull returned, or what an ack settles.
-    `version` is the stream's head as the answer told it: after an append, by a read, or as the actual one of a
-    conflict; None without. `position` is that of an append's last event, or the head that a `read_all` told. `after`
-    is where a read began: the first version of a `read`, the position before the first of a `read_all`.
+    `events` are those that an append sent (with positions once answered), that a read or pull returned, or
+    that an ack settles. `version` is the stream's version reported by an append, a read or a conflict, and
+    None if none was reported. `position` is that of an append's last event, or the head reported by
+    `read_all`. `after` is where a read began: the first version for `read`, and the position before the first
+    event for `read_all`.
     """
 
     number: int
@@ -88,7 +89,7 @@ def placed(events: Sequence[Placed], first_version: int, position: int) -> tuple
 
 
 class Sent:
-    """What all operations that sent one event id say of it together."""
+    """The combined information from all operations that sent one event id."""
 
     def __init__(self, operations: Sequence[Operation]) -> None:
         self.operations = operations
@@ -99,7 +100,7 @@ class Sent:
 
 
 class History:
-    """Operations and the final store, its events in the order in which they were read, with what follows from both."""
+    """The operations, the store's final events in the order read, and lookups derived from both."""
 
     def __init__(self, operations: Iterable[Operation], final: Iterable[Placed]) -> None:
         self.operations = sorted(operations, key=lambda operation: (operation.invoked_us, operation.number))
@@ -112,7 +113,7 @@ class History:
 
     @cached_property
     def sent(self) -> dict[str, Sent]:
-        """By event id."""
+        """What is known about each sent event, by event id."""
         found: defaultdict[str, list[Operation]] = defaultdict(list)
         for operation in self.appends:
             for event in operation.events:

@@ -1,8 +1,9 @@
-"""Judges of a `History`. Each gives its violations, a sentence each that names the operations; none is none.
+"""Consistency checkers for a `History`. Each returns one sentence per violation, naming the operations involved.
 
-The store is one log, so linearizability needs no search (Herlihy and Wing, 1990, ask for some order that keeps real
-time; here the positions are that order). An event's point in the order is its position; a read or a conflict that told
-a head stands right behind it. What was complete before another began must not have a later point.
+Linearizability requires some order that respects real time (Herlihy and Wing, 1990). The store is a single
+log whose positions are that order, so no search is needed. An event's linearization point is its position,
+and a read or conflict that reported a head comes directly after that head. An operation that completed before
+another began must not have a later point.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from shoal.testing.history import History, Operation, Placed
 from shoal.types import ANY_VERSION, NO_STREAM, STREAM_EXISTS
 
 _SHOWN: Final = 20
-"""Violations told of one kind: a store that lost a thousand events has one fault."""
+"""The limit on reported violations of one kind, since a thousand lost events are a single fault."""
 
 
 def check(history: History) -> list[str]:
@@ -35,7 +36,7 @@ def check(history: History) -> list[str]:
 
 
 def check_kept(history: History) -> list[str]:
-    """Acknowledged is never lost: each event is there, where its ack said, as it was sent."""
+    """Check that every acknowledged event is stored unchanged, at the place that was acknowledged."""
     found = []
     for operation in history.appends:
         if not operation.applied:
@@ -53,7 +54,7 @@ def check_kept(history: History) -> list[str]:
 
 
 def check_unique(history: History) -> list[str]:
-    """No event twice, none that nobody sent or that was answered as not applied, no append by halves."""
+    """Check that no event is duplicated, invented or stored despite a refusal, and that no append is partial."""
     counts = Counter(event.event_id for event in history.final)
     found = [
         f"event {event_id} is there {count} times, sent by {_senders(history, event_id)}"
@@ -109,7 +110,7 @@ def check_order(history: History) -> list[str]:
 
 
 def check_expected(history: History) -> list[str]:
-    """What was appended at an expected version stands right behind it."""
+    """Check that an append with an expected version directly follows that version."""
     found = []
     for operation in history.appends:
         if operation.expected_version == ANY_VERSION or operation.outcome == "not-applied":
@@ -170,7 +171,7 @@ def check_linearizable(history: History) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class _Point:
-    """Where an operation may stand in the order: 2 * position for an event, odd in between."""
+    """An operation's possible linearization points: 2 * position for an event, and odd numbers between events."""
 
     operation: Operation
     low: int
@@ -235,7 +236,7 @@ def _contradictions(points: Iterable[_Point]) -> Iterator[tuple[_Point, _Point]]
 
 
 def _gaps(history: History) -> Iterator[str]:
-    """Positions that nothing has, and no event of a deleted stream can have had."""
+    """The missing positions that events of deleted streams cannot explain."""
     if not history.final:
         return
     gone = {

@@ -1,4 +1,4 @@
-"""A worker without threads: a whole node in one, so that the same inputs always write the same log."""
+"""A worker that lets a whole node run in one thread, so that the same inputs always write the same log."""
 
 from __future__ import annotations
 

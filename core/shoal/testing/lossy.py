@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 class LossyLink:
-    """Between a client and a store; `loss` is how likely each of the three accidents is, drawn from `rng`."""
+    """A link between a client and a store. Each of the three faults has the probability `loss`, drawn from `rng`."""
 
     def __init__(self, rng: random.Random, loss: float) -> None:
         self._rng = rng

@@ -1,4 +1,4 @@
-"""A node of stores in memory, as HTTP serves it."""
+"""A node with in-memory stores that the HTTP server can serve."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from shoal.types import Limits
 
 
 class Unharmed(msgspec.Struct):
-    """What a verification finds where nothing is on a disk."""
+    """The verification result of an in-memory node, which has no disk that could be damaged."""
 
     stores: int
     streams: int
@@ -28,7 +28,7 @@ class Unharmed(msgspec.Struct):
 
 
 class MemoryFeatureLevel:
-    """The feature level of a node in memory; a test may say what is `confirmed`, and who is waited for."""
+    """An in-memory node's feature level. A test can set what is `confirmed` and which nodes are awaited."""
 
     def __init__(self) -> None:
         self.confirmed = LATEST_LEVEL
@@ -56,14 +56,14 @@ class MemoryNode:
         self.stores: dict[str, MemoryStore] = {name: MemoryStore(name, clock, limits) for name in stores}
 
     def store(self, name: str) -> MemoryStore:
-        """Raises NotFound."""
+        """Return the named store. Raises NotFound."""
         try:
             return self.stores[name]
         except KeyError:
             raise NotFound(f"there is no store {name!r}", store=name) from None
 
     async def look_for(self, name: str) -> None:
-        """All are here."""
+        """There is nothing to wait for, because all stores are local."""
 
     async def create_store(self, name: str) -> MemoryStore:
         """The store, made if need be."""
@@ -74,7 +74,7 @@ class MemoryNode:
         self.stores.pop(name, None)
 
     def info(self) -> dict[str, Any]:
-        """A lone leader."""
+        """Describe the node as a leader without peers."""
         head = max((store.head for store in self.stores.values()), default=0)
         return {
             "node_id": "memory",

@@ -148,7 +148,7 @@ class Memory:
 
 
 class MemoryCorrections:
-    """As shoal.store.correcting.LocalCorrections."""
+    """The in-memory counterpart of shoal.store.correcting.LocalCorrections."""
 
     def __init__(self, memory: Memory) -> None:
         self._memory = memory

@@ -1,7 +1,8 @@
-"""A store in memory: the real state machine over plain lists, no journal, no database.
+"""An in-memory store that runs the real state machine over plain lists, without a journal or database.
 
-It keeps the promises of `shoal.store.api` except durability, and offers what the HTTP layer needs beside them, so
-that HTTP can be tested without a disk. Every read is a scan: for hundreds of events, not millions.
+It gives all guarantees of `shoal.store.api` except durability, and also offers what the HTTP layer needs, so
+that HTTP can be tested without a disk. Every read is a full scan, which suits hundreds of events but not
+millions.
 """
 
 from __future__ import annotations
@@ -374,9 +375,9 @@ class MemorySnapshots:
 
 
 class MemoryStore:
-    """`shoal.store.api.Store` in memory. It has no `subscriptions` but those that a test gives it.
+    """An in-memory `shoal.store.api.Store`. It has `subscriptions` only if a test provides them.
 
-    A test that changes `history` has a store that was restored.
+    A test can change `history` to simulate a restored store.
     """
 
     subscriptions: ServedSubscriptions
@@ -405,7 +406,7 @@ class MemoryStore:
         self._memory.history = history
 
     async def require_history(self, history: str) -> None:
-        """Raises OtherHistory where positions of that history are none of this store."""
+        """Raises OtherHistory if positions from the given history do not apply to this store."""
         self._memory.require(history, 0)
 
     async def require_reached(self, position: int, pointer: str) -> None:
@@ -422,7 +423,7 @@ class MemoryStore:
             raise Timeout(f"position {position} did not come within {timeout_ms} ms") from None
 
     async def settle_reads(self, consistency: Consistency | None) -> None:
-        """Everything is here."""
+        """There is nothing to wait for, because reads are always up to date."""
 
     async def aggregate(
         self,

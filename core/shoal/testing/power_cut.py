@@ -47,7 +47,7 @@ class RecordingFiles:
             self._real.close(fd)
 
     def close_all(self) -> None:
-        """Close what a killed user has left open."""
+        """Close the files that a killed process has left open."""
         for fd in list(self._open):
             self.close(fd)
 
@@ -146,7 +146,7 @@ class PowerCutDisk:
             self._recorder.mark(value)
 
     def unrecorded(self) -> list[str]:
-        """Files that are not what the log says, so somebody wrote past it. `-shm` never counts."""
+        """The files that differ from the log, because something bypassed the recording. `-shm` files are ignored."""
         logged = dict(self._recorder.files())
         actual = {
             path: path.read_bytes()

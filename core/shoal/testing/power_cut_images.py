@@ -1,8 +1,7 @@
 """The directories that a power cut may leave behind, built from a `WriteLog`.
 
-For a cut, everything synced before it is there; what was not synced meets the fate that the image's
-seed decides. Files of the image before are overwritten in place, which is what makes thousands of
-images a second possible.
+An image contains everything synced before the cut, and its seed decides which unsynced changes survive. The
+files of the previous image are overwritten in place, which allows thousands of images per second.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from shoal.testing.write_log import ROOT, Entry, Write, WriteLog
 
 
 class Decision(NamedTuple):
-    """What became of a file's or a directory's (size None) un-synced changes: `kept` of `total`."""
+    """How many unsynced changes survived (`kept` of `total`) in a file, or in a directory if the size is None."""
 
     path: str
     fate: Fate
@@ -33,7 +32,7 @@ class Decision(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Image:
-    """One directory as found after the power came back, lying at `path`; `marks` are those before the cut."""
+    """A directory at `path` in its state after a power cut. `marks` are those recorded before the cut."""
 
     path: Path
     cut: int
@@ -54,7 +53,7 @@ class Image:
 def images(log: WriteLog, target: Path, count: int, seed: int) -> Iterator[Image]:
     """Build `count` images in `target`, one after another, at cuts spread over the whole log.
 
-    Each lies there until the next is asked for; whoever opened it must have closed its files by then.
+    Each image exists until the next is requested, and the caller must have closed its files by then.
     """
     cuts = log.cuts()
     rng = random.Random(seed)  # noqa: S311 - must repeat

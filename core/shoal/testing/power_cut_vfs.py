@@ -1,9 +1,9 @@
-"""An apsw VFS that does what the unix VFS does and records it in the journal's log.
+"""An apsw VFS that behaves like the unix VFS and records its operations in the same write log as the journal.
 
-What SQLite makes durable beyond the bytes of a file follows its unix VFS: the first sync of a newly
-made journal or WAL syncs the directory too (`UNIXFILE_DIRSYNC` in os_unix.c), and so does a deletion
-that asks for it. The database file's own name gets durable along with those. The wal-index (`-shm`)
-is no file to recover from and is not recorded; neither are nameless temporary files.
+Directory syncs follow SQLite's unix VFS: the first sync of a new journal or WAL also syncs the directory
+(`UNIXFILE_DIRSYNC` in os_unix.c), and so does a deletion that requests it. These syncs make the database
+file's name durable too. The wal-index (`-shm`), which recovery does not use, and unnamed temporary files are
+not recorded.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _DIRECTORY_SYNCED_WITH = apsw.SQLITE_OPEN_WAL | apsw.SQLITE_OPEN_MAIN_JOURNAL | 
 
 
 class RecordingVFS(apsw.VFS):
-    """Registered under a name of its own; unregistered when the last reference goes."""
+    """The recording VFS. It is registered under a unique name until its last reference is dropped."""
 
     def __init__(self, recorder: Recorder) -> None:
         self.name = f"shoal-power-cut-{next(_names)}"
@@ -67,7 +67,7 @@ class RecordingFile(apsw.VFSFile):
         self._directory = directory
 
     def xLock(self, level: int) -> None:  # noqa: N802
-        """As the default VFS. A reader that is the last to close cannot lock, which SQLite takes, and apsw raises."""
+        """Lock like the default VFS. The last reader to close cannot lock; SQLite tolerates that, but apsw raises."""
         try:
             super().xLock(level)
         except apsw.IOError as error:

@@ -1,8 +1,8 @@
-"""An event loop whose time is an argument: it jumps to the next thing that is due, so a minute takes milliseconds.
+"""An event loop with virtual time. It jumps to the next due callback, so a simulated minute takes milliseconds.
 
-Everything of one simulated process runs in a `Life`: its tasks, timers and callbacks carry it in their context, so that
-a process can be killed in the midst of things (nothing of it runs again) or stopped (everything runs later). Nothing
-waits for the real world; when nothing is left to happen, `Stuck` says so.
+The tasks, timers and callbacks of a simulated process carry its `Life` in their context. The process can
+therefore be killed at any point (none of them runs again) or paused (they run later). Nothing waits for real
+time or I/O, and `Stuck` is raised when nothing is left to run.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Any, Final
 from unittest import mock
 
 TURNS_MAX: Final = 200_000
-"""Callbacks at one moment: more is a loop that does not end."""
+"""More callbacks than this without time advancing count as an infinite loop."""
 LATE_S: Final = 0.0005
 """How much later than asked a timer fires, at most: never earlier, as with a real one."""
 START_S: Final = 1_000.0
@@ -28,11 +28,11 @@ _life: ContextVar[Life | None] = ContextVar("life", default=None)
 
 
 class Stuck(Exception):
-    """Nothing is left to happen, or it never stops happening at one moment, and what is awaited has not come."""
+    """The awaited result cannot arrive: either nothing is left to run, or callbacks run endlessly at one instant."""
 
 
 class Life:
-    """One life of a simulated process, from its start to its end."""
+    """One run of a simulated process, from its start to its exit."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -45,7 +45,7 @@ class Life:
 
 
 class SimLoop(asyncio.BaseEventLoop):
-    """The loop. `errors` has what callbacks and forgotten tasks of the living have raised."""
+    """The simulated loop. `errors` collects exceptions from callbacks and unawaited tasks of running processes."""
 
     def __init__(self, rng: random.Random) -> None:
         super().__init__()
@@ -67,28 +67,28 @@ class SimLoop(asyncio.BaseEventLoop):
         return self._now_s
 
     def thread_time(self) -> float:
-        """Simulated seconds as the thread has it that runs now."""
+        """The simulated time in seconds, as seen by the currently running thread."""
         return self._now_s + self.spent_s
 
     # -- lives -----------------------------------------------------------------------------------
 
     def spawn(self, life: Life, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
-        """A task of that life."""
+        """Start a task in the given process."""
         task = self.create_task(work, context=life.context)
         life.tasks.append(task)
         return task
 
     def kill(self, life: Life) -> None:
-        """Nothing of it ever runs again."""
+        """Kill a process, so that none of its callbacks runs again."""
         life.dead = True
         life.held.clear()
 
     def stop_life(self, life: Life) -> None:
-        """SIGSTOP: what comes due waits."""
+        """Pause a process like SIGSTOP. Its due callbacks are held back."""
         life.stopped = True
 
     def go_on(self, life: Life) -> None:
-        """SIGCONT: what came due runs, late."""
+        """Resume a process like SIGCONT. The callbacks held back now run."""
         life.stopped = False
         self._next.extend(life.held)
         life.held.clear()
@@ -98,7 +98,7 @@ class SimLoop(asyncio.BaseEventLoop):
     def call_soon(  # type: ignore[override]  # less precise about arguments than typeshed
         self, callback: Any, *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
-        """In the order of the calls."""
+        """Schedule a callback. Callbacks run in the order of these calls."""
         handle = asyncio.Handle(callback, args, self, context)
         self._next.append(handle)
         return handle
@@ -106,7 +106,7 @@ class SimLoop(asyncio.BaseEventLoop):
     def call_soon_threadsafe(  # type: ignore[override]  # less precise about arguments than typeshed
         self, callback: Any, *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
-        """There is one thread."""
+        """The same as `call_soon`, because there is only one thread."""
         return self.call_soon(callback, *args, context=context)
 
     def call_later(  # type: ignore[override]  # less precise about arguments than typeshed
@@ -118,7 +118,7 @@ class SimLoop(asyncio.BaseEventLoop):
     def call_at(  # type: ignore[override]  # less precise about arguments than typeshed
         self, when: float, callback: Any, *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
-        """A little later than asked, as the seed has it."""
+        """Schedule a callback, with a small extra delay determined by the seed."""
         when = max(when, self._now_s) + self._rng.random() * LATE_S
         handle = asyncio.TimerHandle(when, callback, args, self, context)
         self._number += 1
@@ -128,7 +128,7 @@ class SimLoop(asyncio.BaseEventLoop):
     def run_in_executor(  # type: ignore[override]  # less precise about arguments than typeshed
         self, _executor: Any, func: Callable[..., Any], *args: Any
     ) -> Any:
-        """In place: threads of their own are not simulated."""
+        """Run the function inline, because executor threads are not simulated."""
         future = self.create_future()
         try:
             future.set_result(func(*args))
@@ -157,13 +157,13 @@ class SimLoop(asyncio.BaseEventLoop):
         handle._run()  # noqa: SLF001 - as every loop does
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """It is left where it is, and passed over."""
+        """Do nothing. A cancelled timer stays in the queue and is skipped."""
 
     def _write_to_self(self) -> None:
         """Nothing sleeps that must be woken."""
 
     def _process_events(self, event_list: object) -> None:
-        """There are none."""
+        """Do nothing, because there are no I/O events."""
 
     def _on_error(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         handle = context.get("handle")
@@ -180,7 +180,7 @@ def _life_of(handle: asyncio.Handle) -> Life | None:
 
 @contextmanager
 def virtual_time(loop: SimLoop) -> Iterator[None]:
-    """Whoever measures how long something took gets the loop's time."""
+    """Make code that measures durations use the loop's virtual time."""
 
     def seconds() -> float:
         return loop.thread_time()

@@ -1,8 +1,9 @@
-"""A simulated network: each node dials each other one, as the transport does, and sends over what it has dialled.
+"""A simulated network. As in the real transport, each node dials every other and sends on its outgoing connections.
 
-A line is two TCP connections, control and bulk. What goes over one arrives in order and once, as long as it stands;
-when it breaks, some end of what was under way is lost, and what was not may arrive after what the next one brings. An
-unruly network (`repeats`, `drops`) is worse than TCP: the core promises to bear that too.
+A line is a pair of TCP connections, one for control and one for bulk data. Each delivers in order and exactly
+once while it is up. When it breaks, a suffix of the frames in flight is lost, and the rest may arrive after
+frames of the next connection. `repeats` and `drops` make the network worse than TCP, which the Raft core must
+also tolerate.
 """
 
 from __future__ import annotations
@@ -19,14 +20,14 @@ BULK_BYTES_S = 10e6
 
 
 class Host(Protocol):
-    """A node on the network. What it is told runs in its life."""
+    """A node on the network. Its callbacks run in the context of its current process."""
 
     @property
     def listening(self) -> Life | None:
         """The process that takes connections now."""
 
     def connected(self, peer: str) -> None:
-        """A line to the peer stands."""
+        """A line to the peer is established."""
 
     def broken(self, peer: str) -> None:
         """The line to the peer broke."""
@@ -39,7 +40,7 @@ class Host(Protocol):
 
 
 class _Line:
-    """From one life of a node to another node."""
+    """The connections from one process of a node to another node."""
 
     def __init__(self, life: Life, peer_life: Life) -> None:
         self.life = life
@@ -52,7 +53,7 @@ class _Line:
 
 
 class SimNetwork:
-    """The network of `hosts`. `cuts` are (from, to) that nothing passes."""
+    """The network between `hosts`. `cuts` holds the (from, to) pairs whose traffic is blocked."""
 
     def __init__(self, loop: SimLoop, rng: random.Random) -> None:
         self._loop = loop
@@ -64,14 +65,14 @@ class SimNetwork:
         """How likely a frame takes up to 200 ms."""
         self.repeats = self.drops = 0.0
         self.sent: Callable[[str, str, bytes], None] = _nobody
-        """Hears of every frame."""
+        """Called for every frame."""
         self._lines: dict[tuple[str, str], _Line] = {}
         self._loop.call_later(0.1, self._look)
 
     # -- what nodes do ---------------------------------------------------------------------------
 
     def send(self, life: Life, peer: str, frame: bytes, *, bulk: bool) -> bool:
-        """Over the line of that life; False where there is none."""
+        """Send a frame on the given process's line. Returns False if it has none."""
         line = self._lines.get((life.name, peer))
         if line is None or line.life is not life or not line.up or life.dead:
             return False
@@ -87,7 +88,7 @@ class SimNetwork:
         return True
 
     def rest_s(self) -> float:
-        """What one frame takes."""
+        """The latency of one frame."""
         low, high = self.delay_s
         return self._rng.uniform(low, high) + (
             self._rng.random() * 0.2 if self._rng.random() < self.slow else 0
@@ -136,7 +137,7 @@ class SimNetwork:
             self._in_life(line.life, host.broken, name[1])
 
     def _look(self) -> None:
-        """Each tenth of a second: lines are taken as broken, go on, are made."""
+        """Break, resume and establish lines. This runs every tenth of a second."""
         for name in [(a, b) for a in self.hosts for b in self.hosts if a != b]:
             self._look_at(name)
         self._loop.call_later(0.1, self._look)
@@ -181,4 +182,4 @@ class SimNetwork:
 
 
 def _nobody(_sender: str, _peer: str, _frame: bytes) -> None:
-    """Nobody listens in."""
+    """The default observer, which does nothing."""

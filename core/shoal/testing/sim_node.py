@@ -1,7 +1,7 @@
-"""A whole node in a simulation: it can lose its power, be stopped, have a bad disk and a wrong clock.
+"""A complete simulated node, which can lose power, be paused, and have a faulty disk or a wrong clock.
 
-Its disk is a `PowerCutDisk`: journal and SQLite are the real ones, on real files in memory, and when the power goes
-what was not synced is lost or kept as the seed says (docs/design/testing.md). Then the node starts on what is left.
+Its disk is a `PowerCutDisk`: the real journal and SQLite work on real files in memory. At a power cut, the
+seed decides which unsynced data survives (docs/design/testing.md), and the node restarts on the result.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ from shoal.testing.sim_worker import SimWorker
 from shoal.testing.write_log import WriteLog
 
 CUT_WITHIN = ("journal", "writer")
-"""Threads whose job may be cut in its midst: nobody reads what it writes before it has ended."""
+"""The threads whose jobs a power cut may interrupt, because nothing reads their writes before the job ends."""
 
 
 class SimClock:
-    """Of one board. `wall_us` is what its wall clock is off, `rate` how fast its crystal runs."""
+    """One board's clock. `wall_us` is the offset of its wall clock, and `rate` the speed of its oscillator."""
 
     def __init__(self, loop: SimLoop, rng: random.Random) -> None:
         self._loop = loop
@@ -65,13 +65,13 @@ class SimClock:
 
 
 class _Means(Means):
-    """As given, and `node` once it is made."""
+    """The given dependencies, and the `node` once it has been created."""
 
     node: _Kept | None = None
 
 
 class _Kept(Node):
-    """A node that can be had before it is open."""
+    """A node that is accessible before it has finished opening."""
 
     def __init__(self, config: Config, means: Means) -> None:
         super().__init__(config, means)
@@ -84,9 +84,9 @@ class _Kept(Node):
 
 
 class SimNode:
-    """One board, over all its lives. `node` is there while it is open.
+    """One board across all its restarts. `node` is set while the node is open.
 
-    Each life has a directory of its own; of a store that has another directory in `config`, only the name counts.
+    Each run has its own directory. If `config` gives a store another directory, only the name is used.
     """
 
     def __init__(
@@ -105,7 +105,7 @@ class SimNode:
         self.clock = SimClock(loop, rng)
         self.usual = DiskFaults(sync_delay_ms=rng.choice((0.05, 1, 10, 40)))
         self.faults = self.usual
-        """How its disk is now; `usual` where nothing is wrong with it."""
+        """The disk's current faults, which equal `usual` while it is healthy."""
         self.life: Life | None = None
         self.node: Node | None = None
         self.opening = False
@@ -113,7 +113,7 @@ class SimNode:
         """Hears of each node that has opened."""
         self.lives = 0
         self.hears_of_breaks = rng.random() < 0.5
-        """Whether the core is told of broken connections: it must do without."""
+        """Whether the Raft core is notified of broken connections. It must also work without that."""
         self.failure: BaseException | None = None
         """Why the last life ended by itself."""
         self._loop = loop
@@ -151,7 +151,7 @@ class SimNode:
         return self._place / str(self.lives)
 
     def start(self) -> None:
-        """Begin a life. It can be used once `node` is there; `failure` says when it could not."""
+        """Start the process. It is usable once `node` is set, and `failure` is set if it could not start."""
         life = self.life = Life(self.name)
         self.opening, self.failure = True, None
         self._disk = PowerCutDisk(self._directory())
@@ -264,7 +264,7 @@ class SimNode:
         return [entry for entry in left if entry is not None]
 
     async def stop(self) -> None:
-        """End as a person has it end: hand over, answer, commit. To be awaited in the life of the node."""
+        """Shut down gracefully: hand over, answer and commit. Await this in the node's `Life`."""
         if self.node is not None:
             await self.node.driver.hand_over(2.0)
             await self.node.close()
@@ -288,7 +288,7 @@ class SimNode:
         if self._disk is not None:
             self._disk.files.close_all()
             self._disk.close()
-        # Kept, so that nothing of it is collected, and runs to its end, in the midst of another life.
+        # Keep a reference, so that garbage collection does not run this process's cleanup during a later one.
         self._graves.append((self.life, self._means, self._workers))
         self.life = self.node = self._disk = self._means = None
         self.opening = False
@@ -306,4 +306,4 @@ class _Wire:
 
 
 def _nobody(_host: SimNode, _node: Node) -> None:
-    """Nobody wants to know."""
+    """The default observer, which does nothing."""

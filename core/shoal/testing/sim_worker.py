@@ -1,4 +1,4 @@
-"""Simulated threads: a job runs in one piece when its thread is free, and ends as much later as its disk took."""
+"""Simulated threads. A job runs atomically when its thread is free, and completes after its simulated disk time."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ JOB_S_MAX: Final = 0.0003
 
 
 class SimWorker:
-    """A worker of `threads` threads. `written` is how much of the disk's log there is.
+    """A worker with `threads` simulated threads. `written` gives the current length of the disk's write log.
 
-    `running` has, for each job under way, from where to where it wrote the log: a power cut leaves some of that.
+    `running` holds the range of the log that each unfinished job wrote. A power cut keeps only part of that
+    range.
     """
 
     def __init__(

@@ -1,9 +1,9 @@
-"""One ordered log of what was done to a directory: what a power cut may leave of it is built from this.
+"""An ordered log of all operations on a directory, from which its possible states after a power cut are built.
 
-A file is a node: its bytes and its names live apart, as on a real file system. `sync` makes a node's
-bytes and size durable, `sync_dir` a directory's names. Writes are kept as the whole sectors they left
-in the page cache, because a disk replaces a sector wholly or not at all: a sector found later is one
-of the versions it had, never the bytes of one write without those of an earlier one beside them.
+A file is a node, like an inode: its contents and its names are separate. `sync` makes a node's contents and
+size durable, and `sync_dir` a directory's names. Writes are recorded as the whole sectors that they left in
+the page cache, because a disk writes a sector atomically. A recovered sector is thus one of its past
+versions, and never contains a write without the earlier writes to the same sector.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class SyncDir(NamedTuple):
 
 
 class Mark(NamedTuple):
-    """Something the test noted: an acknowledgement, a question it asked."""
+    """A note made by the test, such as an acknowledgement received or a request sent."""
 
     value: object
 
@@ -90,7 +90,7 @@ class WriteLog:
     start: int = 0
 
     def cuts(self) -> list[int]:
-        """Counts of entries before a cut: each state of the disk once, with all the marks made in it."""
+        """The cut points, as entry counts: one for each state of the disk, including all marks made in that state."""
         end = len(self.entries)
         return [k for k in range(self.start, end) if not isinstance(self.entries[k], Mark)] + [end]
 
