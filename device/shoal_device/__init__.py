@@ -1,1 +1,1 @@
-"""What runs beside the store on a Linux board: the agent that reads the machine."""
+"""The agent that runs alongside the store on a Linux board and records the machine's readings."""

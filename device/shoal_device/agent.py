@@ -1,7 +1,7 @@
-"""`python -m shoal_device.agent`: this machine's readings, once a second, into the stream `board-<node>`.
+"""`python -m shoal_device.agent` appends this machine's readings to the stream `board-<node>` once a second.
 
-A summary of each minute goes to `board-<node>-minutes`. The agent is a process of its own beside `shoald`, which it
-knows only as a client: either can restart without the other.
+A summary of each minute goes to `board-<node>-minutes`. The agent is a separate process and an ordinary
+client of `shoald`, so either can restart without the other.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ async def _run(arguments: argparse.Namespace) -> None:
 
 
 async def run_with(main: Coroutine[Any, Any, None], beside: Coroutine[Any, Any, None]) -> None:
-    """Run `main` to its end. What runs `beside` it may end before, ends with it, and its error ends both."""
+    """Run `main` to completion. The `beside` task may finish earlier, ends with `main`, and ends both if it fails."""
     tasks = asyncio.create_task(main), asyncio.create_task(beside)
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

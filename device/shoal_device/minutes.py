@@ -1,8 +1,8 @@
-"""From readings to one summary per minute (pure).
+"""Reduces readings to one summary per minute. This module does no I/O.
 
-A summary has flat fields: of a gauge the last value under its own name, of a counter the growth, and of both the
-lowest, the highest and the sum of the minute. Growth and sums are tagged `$sum`, so that folding summaries gives the
-same totals as folding the readings they were made of.
+A summary has flat fields: a gauge's last value under its own name, a counter's increase, and for both the
+minimum, maximum and sum of the minute. Increases and sums are tagged `$sum`, so folding the summaries gives
+the same totals as folding their readings.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from shoal_device.readings import COUNTERS, GAUGES, LAST_VALUES, MEASURED
 SUMMARISED: Final = "board_minute_summarised"
 MINUTE_US: Final = 60_000_000
 MOST_READINGS: Final = 600
-"""What a minute has at the shortest interval; a clock that stands still does not gather more."""
+"""The readings per minute at the shortest interval. This limit also holds if the clock stands still."""
 
 Reading = Mapping[str, Any]
 
 
 class Minutes:
-    """Takes the readings of a stream in order, and gives each minute when the next one begins.
+    """Consumes a stream's readings in order, and returns each minute's summary when the next minute begins.
 
-    The same readings always give the same summaries with the same ids, also to an agent that was started again.
+    The same readings always produce the same summaries with the same ids, even after the agent restarts.
     """
 
     def __init__(self, stream_id: str) -> None:
@@ -37,7 +37,7 @@ class Minutes:
         self._occurred_us: int | None = None
 
     def add(self, event: Event) -> NewEvent | None:
-        """Take the next event of the stream; the result is the minute that is over with it, if one is."""
+        """Process the stream's next event. Returns the summary of the minute that it completes, if any."""
         if event.event_type != MEASURED or not isinstance(event.data, dict):
             return None
         measured_us = event.data.get("measured_epoch_us")
@@ -54,7 +54,10 @@ class Minutes:
         return over
 
     def _summary(self) -> NewEvent:
-        """It happened when its last reading did, if that says so itself; else corrections are for both of them."""
+        """Build the summary, with the last reading's own time if it has one.
+
+        Otherwise time corrections apply to both.
+        """
         data = {
             "minute_epoch_us": self._minute * MINUTE_US,
             "through_version": self._last,
@@ -80,7 +83,7 @@ def through_version(summary: Event) -> int | None:
 
 
 def summarised(readings: Sequence[Reading]) -> dict[str, Any]:
-    """What at least one reading's data come to."""
+    """Summarise the data of one or more readings."""
     last = readings[-1]
     data: dict[str, Any] = {"measurements": {"$sum": len(readings)}}
     dropped = sum(_growths(readings, "measurements_dropped"))

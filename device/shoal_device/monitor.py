@@ -1,7 +1,8 @@
-"""Reading the board and appending what was read, for as long as the store takes to answer.
+"""Takes the board's readings and appends them, retrying until the store answers.
 
-Two tasks share an `Outbox`: one fills it on a fixed grid of time, the other empties it as the store
-answers. Neither waits for the other, so a store that restarts costs no reading until memory is full.
+Two tasks share an `Outbox`. One fills it at fixed intervals, and the other empties it as the store
+acknowledges. Neither waits for the other, so a restart of the store loses no readings unless the outbox fills
+up.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from shoal_device.own_times import OwnTimes
 from shoal_device.readings import MEASURED, STARTED, Board, measured
 
 HOPELESS = (InvalidRequest, Unauthorized, Forbidden, NotFound, StreamTombstoned, EventIdReused)
-"""Answers that the same batch will always get: the agent ends, its supervisor and a person decide."""
+"""Errors that retrying the batch cannot fix. The agent exits and leaves the decision to supervisor and operator."""
 
 BACKOFF_FIRST_S = 0.25
 BACKOFF_MOST_S = 10.0
@@ -37,15 +38,15 @@ FAREWELL_S = 2.0
 
 
 class Sink(Protocol):
-    """The one thing the agent needs of a store's streams."""
+    """The only stream operation that the agent needs."""
 
     async def append(self, stream_id: str, expected_version: int, events: Sequence[NewEvent]) -> int:
-        """Append durably; the same batch again is success without a second copy."""
+        """Append durably. Repeating a batch succeeds without storing it twice."""
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """What to do how often."""
+    """The agent's settings: what it does, and how often."""
 
     node: str
     interval_s: float = 1.0
@@ -60,7 +61,7 @@ class Settings:
 
 @dataclass(frozen=True, slots=True)
 class Surroundings:
-    """Everything the agent does not decide: time, chance, the machine, and where it reports to."""
+    """The agent's external dependencies: time, randomness, the machine, and where it reports to."""
 
     board: Board
     clock: Clock
@@ -87,7 +88,7 @@ class Monitor:
         self._stopping.set()
 
     async def run(self) -> None:
-        """Run until `stop`. Raises the store's answer when it is one that waiting cannot change."""
+        """Run until `stop`. Raises an error from the store if retrying cannot fix it."""
         described = self._around.board.describe() | {"interval_s": self._settings.interval_s}
         self._put(STARTED, described, self._around.clock.wall())
         sampling = asyncio.create_task(self._sample(), name="agent-sample")
@@ -114,9 +115,9 @@ class Monitor:
             self._around.report(f"{len(self._outbox)} readings were not stored: the store did not answer")
 
     async def _sample(self) -> None:
-        """One reading per interval on a fixed grid; turns that a sleeping board missed are left out.
+        """Take readings at fixed intervals, skipping those missed while the board was suspended.
 
-        The first one, from which growth is counted, is not an event.
+        The first reading is only the baseline for the counters and does not become an event.
         """
         interval_ms = round(self._settings.interval_s * 1000)
         clock, board = self._around.clock, self._around.board
@@ -132,7 +133,7 @@ class Monitor:
             before = now
 
     def _put(self, event_type: str, data: dict[str, Any], wall: WallReading) -> None:
-        """Only a synchronised clock says when it happened: a time that an event brings is never corrected."""
+        """Queue an event. It gets its own time only from a synchronised clock, because that time is never corrected."""
         occurred_at = wall.epoch_us if wall.quality == "ntp" else None
         self._outbox.put(NewEvent(event_type, data, event_id=self._around.new_id(), occurred_at=occurred_at))
         self._news.set()
@@ -167,7 +168,7 @@ class Monitor:
         self._failures = 0
 
     async def _wait_after(self, error: ShoalError) -> None:
-        """Exponential, with jitter so that the agents of a whole site do not return in step."""
+        """Exponential backoff, with jitter so that the agents of a site do not all retry at once."""
         if not self._failures:
             self._around.report(f"the store does not take readings, keeping them meanwhile: {error}")
         longest = min(BACKOFF_MOST_S, BACKOFF_FIRST_S * 2**self._failures)

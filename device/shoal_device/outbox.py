@@ -1,8 +1,8 @@
-"""Readings on their way to the store: bounded memory, in order, none twice.
+"""A bounded queue that delivers readings to the store in order and without duplicates.
 
-The store recognises a repeated append by its event ids only when it is the same batch: part of an old
-batch with something new is refused as a reused id. So a batch that was tried stays as it is until the
-store has answered for it.
+The store recognises a retried append by its event ids only if the batch is identical. It refuses a mix of old
+and new events as a reuse of ids. A batch that has been sent therefore stays unchanged until the store
+answers.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from shoal.types import NewEvent
 
 
 class Outbox:
-    """A queue of events. Over `capacity` the oldest that was never tried is dropped.
+    """A queue of events. When it exceeds `capacity`, the oldest event that was never sent is dropped.
 
     The event after such a gap says how many are missing: `measurements_dropped`, tagged `$sum`.
     """
@@ -35,7 +35,7 @@ class Outbox:
         return len(self._batch) + len(self._waiting)
 
     def put(self, event: NewEvent) -> None:
-        """Hold `event` until it is settled, at the price of the oldest waiting one when full."""
+        """Hold `event` until it is settled. If the queue is full, the oldest waiting event is dropped."""
         if len(self) >= self._capacity:
             self._waiting.popleft()
             self._dropped += 1
@@ -49,7 +49,7 @@ class Outbox:
         return self._batch
 
     def settle(self) -> None:
-        """The store has the batch."""
+        """Remove the current batch, because the store has it."""
         self._batch = ()
 
     def _take(self) -> NewEvent:

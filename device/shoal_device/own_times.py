@@ -1,4 +1,4 @@
-"""Sends events with the time when they happened, and without it to a store that does not take it yet."""
+"""Sends events with `occurred_at`, and omits it for a store that does not accept it yet."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ASK_AGAIN_MS: Final = 3_600_000
 
 
 class OwnTimes:
-    """A sink before another one. A batch that was sent without times stays so: the store would not know it again."""
+    """Wraps a sink. A batch once sent without times is retried without them, so that the store recognises it."""
 
     def __init__(self, sink: Sink, clock: Clock) -> None:
         self._sink = sink
@@ -28,7 +28,7 @@ class OwnTimes:
         self._sent_without: str | None = None
 
     async def append(self, stream_id: str, expected_version: int, events: Sequence[NewEvent]) -> int:
-        """As the sink behind it."""
+        """Append through the wrapped sink."""
         first, now_ms = events[0].event_id, self._clock.monotonic_ms()
         refuses = self._without_until_ms is not None and now_ms < self._without_until_ms
         if not refuses and first != self._sent_without:

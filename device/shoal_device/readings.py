@@ -1,7 +1,7 @@
-"""What a board can tell about itself: raw readings by psutil, and the event made of two of them.
+"""Reads the board's state with psutil, and builds an event from two consecutive readings.
 
-The fields of the event are flat and tagged for `shoal aggregate`: gauges replace each other, counters are
-differences tagged `$sum`, so that folding a board's stream gives its present state and its totals.
+The event's fields are flat and tagged for `shoal aggregate`. Gauges overwrite earlier values and counters are
+differences tagged `$sum`, so folding a board's stream gives its current state and its totals.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ LAST_VALUES = ("memory_total_bytes", "memory_available_bytes", "disks", "measure
 """Fields of which a minute's last value is enough."""
 
 _SEALED = frozenset({"squashfs", "erofs", "cramfs", "iso9660"})
-"""File systems that are made full and stay full: how full says nothing."""
+"""Read-only file systems that are always full, so that their usage is meaningless."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ class Space:
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """One look at the board. Byte counters run since boot; `temperatures_celsius` may be empty."""
+    """One sample of the board's state. Byte counters count from boot, and `temperatures_celsius` may be empty."""
 
     cpu_percent: float
     load_1m: float
@@ -65,7 +65,7 @@ class Board(Protocol):
     """Where readings come from."""
 
     async def read(self) -> Reading:
-        """Look now, without holding up the event loop."""
+        """Take a reading without blocking the event loop."""
 
     def describe(self) -> dict[str, Any]:
         """What does not change while the board is up."""
@@ -117,7 +117,7 @@ class PsutilBoard:
         psutil.cpu_percent(interval=None)
 
     async def read(self) -> Reading:
-        """Look now: some milliseconds in a thread, more where a disk is slow to answer."""
+        """Take a reading in a thread. It takes a few milliseconds, or longer with a slow disk."""
         return await asyncio.to_thread(self._read)
 
     def _read(self) -> Reading:

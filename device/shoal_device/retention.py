@@ -1,4 +1,4 @@
-"""The retention that the agent gives its own streams once, so that no card fills: a user may change or remove it."""
+"""The default retention that keeps the agent from filling the card. It is set once; users may change or remove it."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from shoal.store.api import Store
 from shoal.types import ANY_VERSION, NewEvent
 
 KEPT_BYTES: Final = 1_000_000_000
-"""Of each stream: two weeks of readings at one a second, and more than a year of minutes."""
+"""The limit per stream: two weeks of readings at one per second, or more than a year of summaries."""
 LARGE_EVENT_BYTES: Final = 2_000
-"""A stream that has more events than there is room for at this size could lose some at once: a person decides that."""
+"""A stream that would exceed the limit at this event size could lose events at once, so the operator must decide."""
 TURNS_AFTER_REFUSAL: Final = 60
 
 RETENTION_SET: Final = "board_retention_set"
 MARK: Final = "default_retention_bytes"
-"""The field by which the readings' aggregate says for ever that the default was set once."""
+"""The field of the readings' aggregate that permanently records that the default has been set."""
 
 
 class DefaultRetention:
-    """Sets a policy for each of `stream_ids`, unless that was done before or somebody else has decided.
+    """Sets a policy for each of `stream_ids`, unless that was done before or a user has already decided.
 
-    The first of them remembers it: its aggregate outlives the removal of its events.
+    The fact is recorded in the first stream, whose aggregate outlives the removal of its events.
     """
 
     def __init__(
@@ -42,7 +42,7 @@ class DefaultRetention:
         self._turns_to_wait = 0
 
     async def ensure(self) -> None:
-        """Do it if it is not done. What is refused is told once, and tried again after many calls."""
+        """Set the default if necessary. A refusal is reported once, and the attempt is repeated many calls later."""
         self._turns_to_wait -= 1
         if self._done or self._turns_to_wait > 0:
             return
@@ -53,7 +53,7 @@ class DefaultRetention:
             Forbidden,
             InvalidRequest,
             NotFound,
-        ) as error:  # no right to, an older board, an update not confirmed
+        ) as error:  # no permission, an older board, or an unconfirmed update
             self._tell(str(error))
 
     async def _set(self) -> bool:
@@ -61,7 +61,7 @@ class DefaultRetention:
         try:
             if MARK in (await self._store.aggregate(readings)).state:
                 return True
-        except BeginningRemoved:  # by a person: the default leaves what no snapshot covers for weeks
+        except BeginningRemoved:  # a user did this: the default keeps events without a snapshot for weeks
             return True
         patterns = [compile_wildcard(policy.pattern) for policy in await self._store.retention.list()]
         free = [each for each in self._stream_ids if not any(matches(each) for matches in patterns)]

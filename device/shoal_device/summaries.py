@@ -1,7 +1,7 @@
-"""Keeps a summary of each minute in the stream `board-<node>-minutes`, and states that readings can be cut behind.
+"""Writes each minute's summary to `board-<node>-minutes`, and saves snapshots so that old readings can be removed.
 
-It reads what the store has of the board's readings, not what the agent remembers: after a restart or an outage each
-minute still comes once, with every reading that was stored.
+It works from the stored readings instead of the agent's memory. After a restart or an outage, each minute is
+therefore still summarised once, with every reading that was stored.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from shoal_device.retention import KEPT_BYTES, DefaultRetention
 
 LOOK_S: Final = 60.0
 PAUSE_S: Final = 1.0
-"""Between two pages of an old stream, so that a small board has time for others."""
+"""The pause between pages of a backlog, which leaves a small board time for other work."""
 PAGE_EVENTS: Final = 1_000
 READINGS_A_STATE: Final = 3_600
 SUMMARIES_A_STATE: Final = 1_440
 
 REFUSED: Final = (InvalidRequest, Unauthorized, Forbidden, NotFound, StreamTombstoned)
-"""Answers that do not change by waiting: the board's readings go on without summaries."""
+"""Errors that retrying cannot fix. Readings then continue without summaries."""
 
 
 def minutes_stream(stream_id: str) -> str:
@@ -43,7 +43,7 @@ def minutes_stream(stream_id: str) -> str:
 
 
 class SavedStates:
-    """Saves a stream's aggregate every `every` events: folding starts there, and what is before it can be cut."""
+    """Saves a snapshot of a stream every `every` events. Folding starts there, and earlier events can be removed."""
 
     def __init__(self, store: Store, stream_id: str, every: int) -> None:
         self._store = store
@@ -52,9 +52,10 @@ class SavedStates:
         self._last: int | None = None
 
     async def advance(self, version: int) -> None:
-        """Save what is due up to `version`, each from the state before, so that no fold is long.
+        """Save the snapshots due up to `version`, each computed from the previous one to keep folds short.
 
-        Where events were removed that no state covers, there is none to save: whoever folds the stream is told so.
+        None can be saved if events were removed that no snapshot covers. Anyone who folds the stream is told
+        so.
         """
         if self._last is None:
             self._last = await self._find()
@@ -115,7 +116,7 @@ class Summaries:
                 self._report(f"minutes are not summarised: {error}")
                 return
             except ShoalError as error:
-                # That the store is away is told by whoever appends the readings.
+                # The task that appends the readings already reports that the store is unavailable.
                 if not (self._failing or isinstance(error, Unavailable)):
                     self._report(f"minutes will be summarised later: {error}")
                     self._failing = True
@@ -157,7 +158,10 @@ class Summaries:
         return next((version + 1 for version in covered if version is not None), 0)
 
     async def _append(self, summaries: Sequence[NewEvent]) -> int | None:
-        """The stream's version after it; None if all were deleted before, and stay so."""
+        """Append and return the stream's new version.
+
+        Returns None if all these events were deleted before and stay deleted.
+        """
         try:
             return await self._store.streams.append(self._minutes_id, ANY_VERSION, summaries)
         except EventDeleted:
