@@ -1,1 +1,1 @@
-"""`shoal lab`: real nodes, faults, a workload, and judges of what clients saw."""
+"""`shoal lab` runs a workload against real nodes, injects faults, and checks what the clients observed."""

@@ -1,4 +1,4 @@
-"""One call of the lab to a node over HTTP, recorded as it went: an operation of the history."""
+"""Makes the lab's HTTP calls to nodes, and records each as an operation of the history."""
 
 from __future__ import annotations
 
@@ -30,9 +30,10 @@ def name_of(client: str, number: int) -> str:
 
 
 def placed_event(event: dict[str, Any]) -> Placed:
-    """From an event as HTTP gives it."""
+    """Convert an event from its HTTP representation."""
     name, data = event["event_id"], event["data"]
-    if not name.startswith("client-") and "client" in data:  # the store's id: known by what is in it
+    # the store chose the id, so identify the event by its data
+    if not name.startswith("client-") and "client" in data:
         name = name_of(data["client"], data["n"])
     return Placed(
         event["stream_id"],
@@ -45,7 +46,7 @@ def placed_event(event: dict[str, Any]) -> Placed:
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """Who calls, of which nodes, and who takes it down."""
+    """A client's identity, the nodes that it calls, and the recorder of its calls."""
 
     name: str
     rng: random.Random
@@ -82,7 +83,7 @@ class Call:
             raise
 
     def end(self, outcome: Outcome, **fields: Any) -> None:
-        """Record it."""
+        """Record the operation."""
         completed_us = self._recorder.now_us()
         operation = Operation(
             number=self._number,
@@ -113,7 +114,7 @@ class Call:
 
 
 class NotSent(ShoalError):
-    """No connection: the node has seen nothing of it."""
+    """The connection could not be made, so the node never saw the request."""
 
     code = "not-connected"
     title = "No connection"

@@ -23,7 +23,7 @@ _STOP_S: Final = 10.0
 _POLL_S: Final = 0.05
 _LAB_TOKEN: Final = "shoal lab"  # noqa: S105 - its name, not its text
 
-# Small, so that what happens at their limits happens all the time.
+# The limits are small, so that the behaviour at the limits is exercised constantly.
 _STORAGE: Final = {
     "SHOAL_STORAGE_SEGMENT_BYTES": str(128 * 1024),
     "SHOAL_STORAGE_RESERVE_BYTES": str(1024 * 1024),
@@ -32,7 +32,7 @@ _STORAGE: Final = {
 
 
 class LabNode:
-    """One node. `died` hears when it ends without having been told to."""
+    """One node's process. `died` is called if it exits unexpectedly."""
 
     def __init__(
         self,
@@ -105,7 +105,7 @@ class LabNode:
             await self._child.ended()
 
     async def stop(self) -> None:
-        """SIGTERM; SIGKILL for one that does not go."""
+        """Send SIGTERM, and SIGKILL if the process does not exit."""
         self._told_to_end = True
         if self._child is not None:
             self.resume()
@@ -226,7 +226,7 @@ class LabCluster:
 
 
 def _environ(environ: Mapping[str, str]) -> dict[str, str]:
-    """Without what would configure the nodes otherwise."""
+    """The environment without the variables that would change the nodes' configuration."""
     return {name: value for name, value in environ.items() if not name.startswith("SHOAL_")} | _STORAGE
 
 

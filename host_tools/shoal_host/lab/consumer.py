@@ -1,4 +1,4 @@
-"""Consumers of one subscription to all events: they pull, acknowledge most, and let the rest come again."""
+"""Consumers of one subscription to all events. They acknowledge most events and let the rest be redelivered."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _PAUSE_AFTER_ERROR_S: Final = 0.1
 
 
 class Consumer:
-    """One consumer. It makes the subscription, as each does: they are the same."""
+    """One consumer. Every consumer creates the subscription, with an identical definition."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
@@ -32,7 +32,7 @@ class Consumer:
 
     @property
     def name(self) -> str:
-        """Whose operations they are."""
+        """The client name under which its operations are recorded."""
         return self._caller.name
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -42,7 +42,7 @@ class Consumer:
                 await asyncio.sleep(_PAUSE_AFTER_ERROR_S)
 
     async def take(self) -> list[dict[str, Any]] | None:
-        """The events of one pull, acknowledged mostly; None when it failed."""
+        """Pull once and acknowledge most of the events. Returns them, or None if the pull failed."""
         if not self._made:
             made = self._caller.begin("subscribe")
             if await _answer(made, "PUT", _PATH, _DEFINITION) is None:

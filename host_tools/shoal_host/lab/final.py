@@ -1,4 +1,4 @@
-"""What every node holds once all is healed, and whether it is the same."""
+"""Reads every node's events after all faults are healed, and compares them."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ async def read_final(nodes: Sequence[LabNode]) -> tuple[list[Placed], list[str]]
 
 
 def digest(events: Sequence[Placed]) -> str:
-    """Of all events at their places."""
+    """A digest of all events and their places."""
     return hashlib.sha256(msgspec.json.encode(events)).hexdigest()
 
 
 async def _converge(nodes: Sequence[LabNode]) -> list[str]:
-    """Wait until all nodes tell the same head; progress once healed is a property of its own."""
+    """Wait until all nodes report the same head. Progress after healing is itself a property under test."""
     heads: list[int | None] = []
     try:
         async with asyncio.timeout(CONVERGE_S):

@@ -1,4 +1,4 @@
-"""Makes faults of the schedule happen, and undoes them."""
+"""Injects the scheduled faults and reverts them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from shoal_host.lab.schedule import Fault
 
 
 class Injector:
-    """Works on one cluster. `tell` hears what is done."""
+    """Injects faults into one cluster, and reports each action to `tell`."""
 
     def __init__(self, cluster: LabCluster, tell: Callable[[str], None]) -> None:
         self._cluster = cluster
@@ -20,7 +20,7 @@ class Injector:
         self._begun: list[tuple[Fault, int]] = []
 
     async def begin(self, faults: tuple[Fault, ...]) -> list[str]:
-        """Let them come; the result names the nodes they came to."""
+        """Inject the faults. The result names the affected nodes."""
         taken = {fault.target for fault in faults}
         for fault in faults:
             target = fault.target

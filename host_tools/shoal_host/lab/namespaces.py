@@ -1,10 +1,10 @@
-"""A network namespace for each node, a bridge between them, made and removed with iproute2. Needs root.
+"""Uses iproute2 to create and remove a network namespace per node and a bridge between them. Needs root.
 
-A cut gives a node a wrong hardware address of another (ip-neighbour(8)): what it sends there goes to nobody, silently
-and in one direction only, and no kernel module is needed. A delay needs `netem` (tc-netem(8)).
+To cut a link, a node is given a wrong MAC address for its peer (ip-neighbour(8)). That drops packets
+silently, in one direction only, and needs no kernel module. A delay needs `netem` (tc-netem(8)).
 
-All names hold the process id of the lab that made them. A lab that was killed leaves its own behind; the next one
-removes what belongs to no running process.
+All names contain the process id of the lab that created them. A killed lab leaves its namespaces behind, and
+the next lab removes those whose process no longer runs.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from shoal_host.exits import Failure
 
 _NOBODY: Final = "02:00:00:00:00:00"
 _NET: Final = "198.18"
-"""For measuring networks (RFC 2544): no real network has it."""
+"""This range is reserved for benchmarks (RFC 2544), so no real network uses it."""
 _NAMESPACE: Final = re.compile(r"shoal-lab-(\d+)-\d+")
 _LINK: Final = re.compile(r"shl(\d+)(?:b|n\d+)")
 

@@ -1,4 +1,4 @@
-"""What lies between the nodes, as a port: the proxies of one process, or namespaces of the kernel."""
+"""The port for the network between the nodes, implemented by in-process proxies or by kernel namespaces."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from shoal_host.lab.proxy import Proxy, Way
 
 
 class Network(Protocol):
-    """The network between nodes 0 to n-1. A way leads from one node to one other."""
+    """The network between nodes 0 to n-1. A way is one direction between two nodes."""
 
     name: str
     """What a report calls it."""
 
     async def start(self) -> None:
-        """Make it."""
+        """Create the network."""
 
     async def close(self) -> None:
-        """Take it away, whatever state it is in."""
+        """Remove the network, whatever state it is in."""
 
     def host(self, node: int) -> str:
         """The address of a node."""
@@ -28,7 +28,7 @@ class Network(Protocol):
         """Options of `shoal_host.lab.node` that put a node into this network."""
 
     async def cut(self, source: int, target: int) -> None:
-        """Let nothing pass on one way."""
+        """Block the traffic in one direction between two nodes."""
 
     async def delay(self, node: int, delay_ms: int) -> None:
         """Let all that a node sends to others arrive later."""

@@ -33,7 +33,7 @@ Address = tuple[str, int]
 
 
 class DetouringLoop(asyncio.SelectorEventLoop):
-    """Dials some addresses by others, and does not tell who asks."""
+    """An event loop that transparently redirects connections to certain addresses."""
 
     def __init__(self, detours: Mapping[Address, Address]) -> None:
         super().__init__()
@@ -42,7 +42,7 @@ class DetouringLoop(asyncio.SelectorEventLoop):
     async def create_connection(
         self, protocol_factory: Any, host: Any = None, port: Any = None, **options: Any
     ) -> Any:
-        """As asyncio's, by the detour where there is one."""
+        """Connect like asyncio, but to the redirected address if there is one."""
         if (host, port) in self._detours:
             if options.get("ssl") and options.get("server_hostname") is None:
                 options["server_hostname"] = host
@@ -69,7 +69,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def detour(text: str) -> tuple[Address, Address]:
-    """From `HOST:PORT=HOST:PORT`. Raises ValueError."""
+    """Parse a redirection written as `HOST:PORT=HOST:PORT`. Raises ValueError."""
     asked, _, instead = text.partition("=")
     return split_address(asked), split_address(instead)
 

@@ -1,7 +1,7 @@
-"""A TCP proxy between two nodes, in one process with the lab: what a network does to them, without a network's rights.
+"""A TCP proxy in the lab's process, which injects network faults between two nodes without needing privileges.
 
-There is one for each dialling node and each node dialled, so that it is known who speaks; nodes are told of it by
-`shoal_host.lab.node`. A cut holds bytes back, as TCP does that sends again and again.
+Each pair of dialling and dialled node has its own proxy, so the sender is always known. `shoal_host.lab.node`
+redirects the nodes to it. A cut holds bytes back instead of losing them, as TCP retransmission does.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _WAITING_CHUNKS: Final = 64
 
 
 class Way:
-    """One direction between two nodes; all connections share its fate."""
+    """One direction between two nodes. Its faults affect all their connections."""
 
     def __init__(self) -> None:
         self.delay_s = 0.0
@@ -45,7 +45,7 @@ class Way:
 
 
 class Proxy:
-    """Listens where one node dials another. `out` is the way of the dialling node, `back` that of the answers."""
+    """Forwards one node's connections to another. `out` is the direction from the dialling node, `back` the reverse."""
 
     def __init__(self, host: str, port: int, out: Way, back: Way) -> None:
         self._target = (host, port)
@@ -77,7 +77,7 @@ class Proxy:
         assert task is not None  # noqa: S101 - a coroutine of a task
         self._tasks.add(task)
         try:
-            with suppress(asyncio.CancelledError):  # the end that `drop` gives it, told to nobody
+            with suppress(asyncio.CancelledError):  # `drop` cancels it, which needs no report
                 await self._connect(reader, writer)
         finally:
             self._tasks.discard(task)

@@ -1,4 +1,4 @@
-"""The history of a run, kept in memory and in a file of one JSON document a line, for `shoal lab --check`."""
+"""Records the history of a run in memory and in a JSON Lines file for `shoal lab --check`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from shoal.testing.history import Operation, Placed
 
 
 class Began(msgspec.Struct, frozen=True, tag_field="line", tag="run"):
-    """What was run."""
+    """The parameters of the run."""
 
     seed: int
     nodes: int
@@ -25,13 +25,13 @@ class Began(msgspec.Struct, frozen=True, tag_field="line", tag="run"):
 
 
 class Did(msgspec.Struct, frozen=True, tag_field="line", tag="operation"):
-    """What a client did."""
+    """One client operation."""
 
     operation: Operation
 
 
 class Stayed(msgspec.Struct, frozen=True, tag_field="line", tag="fault"):
-    """A fault: from `begin_us` to `end_us`, its traces gone by `over_us`."""
+    """A fault that was active from `begin_us` to `end_us`, and whose effects were gone by `over_us`."""
 
     fault: str
     node: str
@@ -48,9 +48,9 @@ class Kept(msgspec.Struct, frozen=True, tag_field="line", tag="final"):
 
 
 class Found(msgspec.Struct, frozen=True, tag_field="line", tag="found"):
-    """Something wrong that no checker can see again in the file, such as a node that died.
+    """A problem that the checkers cannot derive from the file, such as a node that crashed.
 
-    `fatal`: the run could not go on, and what the store held at the end is not known.
+    `fatal` means that the run could not continue, so the store's final contents are unknown.
     """
 
     what: str
@@ -61,7 +61,7 @@ Line = Began | Did | Stayed | Kept | Found
 
 
 class Recorder:
-    """Takes lines as they come. Use as `with`; time starts with it."""
+    """Records lines as they arrive. Use it as a context manager; its clock starts with it."""
 
     def __init__(self, path: Path, *, monotonic_ns: Callable[[], int] = time.monotonic_ns) -> None:
         self._path = path
@@ -82,7 +82,7 @@ class Recorder:
         return (self._monotonic_ns() - self._origin_ns) // 1_000
 
     def number(self) -> int:
-        """The next operation's."""
+        """The number of the next operation."""
         return next(self._numbers)
 
     def add(self, line: Line) -> None:

@@ -1,4 +1,4 @@
-"""From a run's lines to what is told of it: what each fault met, how long nothing went, and what is wrong. Pure."""
+"""Builds a run's report from its recorded lines, without I/O: operations per fault, outages and violations."""
 
 from __future__ import annotations
 
@@ -16,16 +16,17 @@ from shoal_host.lab.recorder import Began, Did, Found, Kept, Line, Stayed
 from shoal_host.lab.schedule import NONE
 
 QUORUM_FROM: Final = 3
-"""Nodes from which a store goes on while one node is at fault."""
+"""The smallest cluster that stays available while one node is faulty."""
 ELECTED_MS: Final = 10_000
-"""After which another leads for sure: the longest election timeout twice. Shorter faults may end before."""
+"""Twice the longest election timeout, after which a new leader is certain. Shorter faults may end before that."""
 
 
 class FaultRow(msgspec.Struct, frozen=True):
     """What happened under one kind of fault.
 
-    Operations that began, and appends acknowledged, from its coming until its traces were gone; `acked_during` while it
-    stayed, `stayed_ms` in all; `longest_gap_ms` without an acknowledgement while no second node was at fault.
+    Started operations and acknowledged appends are counted from the injection until the effects were gone.
+    `acked_during` counts only while the fault was active, which was `stayed_ms` in total. `longest_gap_ms` is
+    the longest time without an acknowledgement while no second node was faulty.
     """
 
     fault: str
@@ -38,7 +39,7 @@ class FaultRow(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True):
-    """A run in numbers; `violations` empty means that nothing was found."""
+    """The statistics of a run. If `violations` is empty, no problem was found."""
 
     seed: int
     nodes: int
@@ -55,7 +56,7 @@ class Report(msgspec.Struct, frozen=True):
 
 
 def judge(lines: Sequence[Line], *, elections: int | None = None, history: str = "") -> Report:
-    """Count, and let the checkers look."""
+    """Compute the statistics and run the checkers."""
     began = next((line for line in lines if isinstance(line, Began)), Began(0, 0, 0, (), ""))
     operations = [line.operation for line in lines if isinstance(line, Did)]
     final = [line.event for line in lines if isinstance(line, Kept)]
@@ -121,7 +122,7 @@ def idle(rows: Iterable[FaultRow], nodes: int) -> list[str]:
 
 
 def _longest_gap_us(acks_us: Sequence[int], stay: Stayed) -> int:
-    """The longest time without an acknowledgement that begins or ends within the stay."""
+    """The longest time without an acknowledgement that begins or ends while the fault is active."""
     first, last = bisect_left(acks_us, stay.begin_us), bisect_left(acks_us, stay.over_us)
     after = acks_us[last] if last < len(acks_us) else stay.over_us
     marks = [stay.begin_us, *acks_us[first:last], after]
@@ -138,6 +139,6 @@ def _outcome(operation: Operation) -> str:
 
 
 def fields(report: Report) -> dict[str, Any]:
-    """For JSON."""
+    """The report's fields for JSON output."""
     value: dict[str, Any] = msgspec.to_builtins(report)
     return {"ok": not report.violations} | value

@@ -41,11 +41,11 @@ class Plan:
     network: NetworkName = "auto"
     clients: int = 8
     asked: bool = False
-    """Whether just these kinds are wanted: none may be left out."""
+    """Whether these kinds of fault were explicitly requested, so that none may be skipped."""
 
 
 async def run(plan_: Plan, tell: Callable[[str], None]) -> Report:
-    """Run it; `tell` hears of the progress. Raises ShoalError when the nodes or their network cannot be had."""
+    """Run the plan and report progress to `tell`. Raises ShoalError if the nodes or network cannot be set up."""
     plan_ = await _without_what_cannot_be(plan_, tell)
     episodes = plan(plan_.seed, plan_.nodes, plan_.seconds, plan_.kinds)
     require_empty(plan_.data_dir)
@@ -81,7 +81,7 @@ async def _torment(
     recorder: Recorder,
     tell: Callable[[str], None],
 ) -> None:
-    """All episodes under load. What comes late delays the rest: an episode keeps its length."""
+    """Run all episodes under load. A late episode keeps its length and delays the following ones."""
     injector = Injector(cluster, lambda what: tell(f"{recorder.now_us() / 1e6:6.1f} s  {what}"))
     async with Workload(plan_.clients, plan_.seed, cluster.nodes, recorder, consumers=CONSUMERS) as workload:
         begin_us = recorder.now_us()
@@ -105,7 +105,7 @@ async def _torment(
 
 
 async def _look(cluster: LabCluster, plan_: Plan, recorder: Recorder) -> None:
-    """At what the store holds in the end, and at what its subscription has left."""
+    """Read the store's final contents and drain its subscription."""
     final, differences = await read_final(cluster.nodes)
     await drain_all(plan_.seed, cluster.nodes, recorder)
     for what in differences:
@@ -115,7 +115,7 @@ async def _look(cluster: LabCluster, plan_: Plan, recorder: Recorder) -> None:
 
 
 async def _restart_all(cluster: LabCluster) -> None:
-    """Kill all at once: what was acknowledged must be on disks, not in memories."""
+    """Kill all nodes at once, to check that acknowledged events are on disk and not only in memory."""
     await asyncio.gather(*(node.kill() for node in cluster.nodes))
     await cluster.start_all()
 
@@ -148,7 +148,7 @@ async def _place(plan_: Plan) -> tuple[Network, list[Place]]:
 
 
 async def _without_what_cannot_be(plan_: Plan, tell: Callable[[str], None]) -> Plan:
-    """Without delays where namespaces are wanted and the kernel cannot delay; unless they were asked for."""
+    """Drop delay faults if namespaces are wanted and the kernel cannot delay, unless they were requested."""
     if plan_.network != "namespaces" or plan_.asked or "delay" not in plan_.kinds:
         return plan_
     if await namespaces.why_not(delays=False) or not await namespaces.why_not(delays=True):

@@ -1,4 +1,4 @@
-"""Which fault comes when: drawn from a seed. Pure."""
+"""Generates the fault schedule from a seed. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -26,8 +26,9 @@ _BEFORE_S: Final = 2.0
 class Fault(msgspec.Struct, frozen=True):
     """One fault of one node.
 
-    `target` is the node's number, or None for whoever leads when it comes. `outwards` is the way that a one-way cut
-    takes away; `amount_ms` how much later the network or the disk is, or for how long the disk hangs `once`.
+    `target` is the node's number, or None for the leader at the time of injection. `outwards` selects the
+    direction that a one-way cut blocks. `amount_ms` is the added network or disk latency or, with `once`, the
+    length of a single disk stall.
     """
 
     kind: Kind
@@ -47,7 +48,7 @@ class Fault(msgspec.Struct, frozen=True):
 
 
 class Episode(msgspec.Struct, frozen=True):
-    """Faults that come together after a run's `begin_s`, stay for `hold_s`, and are over until `end_s`."""
+    """Faults that are injected together at `begin_s` into the run, last for `hold_s`, and are over by `end_s`."""
 
     begin_s: float
     hold_s: float

@@ -1,7 +1,7 @@
 """Clients that append and read over HTTP, at any node, and record what they did and saw.
 
-Nothing is tried again behind the recorder's back: an append of unknown outcome that is sent again, with the same event
-ids, is another operation.
+There are no hidden retries. If an append with an unknown outcome is sent again with the same event ids, it is
+recorded as another operation.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from shoal_host.lab.consumer import Consumer, drain
 from shoal_host.lab.recorder import Recorder
 
 TIMEOUT_S: Final = 2.0
-"""How long a client waits for an answer; then it cannot know."""
+"""How long a client waits for an answer before the outcome counts as unknown."""
 DRAIN_S: Final = 20.0
 _SHARED: Final = ("shared-1", "shared-2", "shared-3")
 _CONSISTENCIES: Final[tuple[Consistency, ...]] = ("linearizable", "linearizable", "leader", "local")
@@ -32,7 +32,7 @@ _PAUSE_AFTER_ERROR_S: Final = 0.1
 
 
 class Client:
-    """One client: it does one thing after another."""
+    """One client, which performs its operations sequentially."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
@@ -46,7 +46,7 @@ class Client:
 
     @property
     def name(self) -> str:
-        """Whose operations they are."""
+        """The client name under which its operations are recorded."""
         return self._name
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -70,13 +70,13 @@ class Client:
         return await choose()
 
     async def _append_own(self) -> bool:
-        """To a stream that only this client writes, at the version it must have."""
+        """Append to a stream that only this client writes, expecting its exact version."""
         if self._own_version is None:
             return await self._read(self._name, "linearizable")
         return await self._append(self._name, self._events(), self._own_version)
 
     async def _append_shared(self) -> bool:
-        """To a stream that all write, at any version or at the one seen last."""
+        """Append to a stream that all clients write, expecting any version or the one last seen."""
         stream_id = self._rng.choice(_SHARED)
         expected = self._rng.choice((ANY_VERSION, self._seen.get(stream_id, NO_STREAM)))
         return await self._append(stream_id, self._events(), expected)
@@ -85,7 +85,7 @@ class Client:
         return await self._read(self._rng.choice((self._name, *_SHARED)), self._rng.choice(_CONSISTENCIES))
 
     def _events(self) -> list[dict[str, Any]]:
-        """One or some, mostly with ids of their own: by those the store knows what comes twice."""
+        """Create one or more events. Most have client-chosen ids, by which the store detects duplicates."""
         made: list[dict[str, Any]] = []
         own_ids = self._rng.random() < 0.7
         for _ in range(self._rng.choice((1, 1, 1, 2, 5))):
@@ -123,7 +123,7 @@ class Client:
         if isinstance(error, WrongExpectedVersion):
             self._saw(stream_id, error.actual)
         elif error.outcome == "unknown":
-            if "event_id" in events[0]:  # others must not be sent again
+            if "event_id" in events[0]:  # events without ids must not be retried
                 self._in_doubt = stream_id, events, expected
             if stream_id == self._name:
                 self._own_version = None
@@ -165,7 +165,7 @@ class Client:
 
 
 class Workload:
-    """Clients at work, as `async with`; at its end those under way finish."""
+    """Runs the clients inside `async with`. On exit, operations in progress are allowed to finish."""
 
     def __init__(
         self, clients: int, seed: int, nodes: Sequence[LabNode], recorder: Recorder, *, consumers: int = 0
