@@ -1,4 +1,4 @@
-"""`shoal bench`: measures this machine's disk, the store on it, and others beside it."""
+"""`shoal bench` measures this machine's disk, shoal on that disk, and other stores for comparison."""
 
 from __future__ import annotations
 

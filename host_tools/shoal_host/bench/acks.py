@@ -1,4 +1,4 @@
-"""Settling events: acks per second, and what each costs in the journal."""
+"""Measures acknowledgements per second, and the journal bytes that each one costs."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def _subscriptions(way: Way) -> int:
 
 
 async def _ack(node: Node, way: Way, seconds: float) -> tuple[list[float], float]:
-    """What each call took, and what the journal grew by until all was stored."""
+    """Measure each call's latency, and the journal's growth until everything is stored."""
     store = node.store("main")
     names = [f"acks-{way}-{number}" for number in range(_subscriptions(way))]
     for name in names:
@@ -113,7 +113,7 @@ async def _ack(node: Node, way: Way, seconds: float) -> tuple[list[float], float
 
 
 async def _ack_all(store: LocalStore, names: list[str], size: int, seconds: float) -> list[float]:
-    """What each ack took. Leasing is not counted: all have leased enough before the first ack."""
+    """Measure each ack's latency. Leasing is excluded, because all consumers lease before the first ack."""
     leased = [await _leases(store, name) for name in names]
     end = time.perf_counter() + seconds
     took: list[float] = []

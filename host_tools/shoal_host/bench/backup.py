@@ -1,4 +1,4 @@
-"""Backups of the large store: against copying its files, and what appends take meanwhile."""
+"""Compares backing up the large store with copying its files, and measures append latency during backups."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ def _beside(name: str, took_s: list[float], alone_s: list[float]) -> Row:
 
 
 async def _p99_s(port: int, seconds: float, stream: str, name: str) -> float:
-    """Of appends, while backups are read in that way."""
+    """The p99 latency of appends while backups are read in the given way."""
     appending = call(load.Load, load.run_load, port, _CONNECTIONS, seconds, stream)
     if name == "alone":
         return (await appending).p99_s

@@ -1,4 +1,4 @@
-"""What scenarios are given: where to write, how much to measure, somebody to tell, and the large store."""
+"""The context of a scenario: its directory, its sizes, progress reporting, and the shared large store."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ QUICK: Final = Sizes(
 
 
 class Large(msgspec.Struct, frozen=True):
-    """The large store, built by appending to a running `shoald`; memory is that process's."""
+    """The large store, built by appending to a running `shoald`, and the memory use of that process."""
 
     data_dir: Path
     events: int

@@ -55,4 +55,4 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
     )
 }
 CLUSTER: Final = tuple(name for name in SCENARIOS if name.partition("-")[0] == "cluster")
-"""Those of three nodes."""
+"""The scenarios that use three nodes."""

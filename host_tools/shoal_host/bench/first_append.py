@@ -1,4 +1,4 @@
-"""The least program that appends: opens the store named, appends one event, says so, closes."""
+"""A minimal program that opens the given store, appends one event, prints a line and closes the store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Appending over HTTP, against the same server answering an empty 201."""
+"""Compares appends over HTTP with the same HTTP server returning an empty 201."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ _CONNECTIONS: Final = 64
 
 
 def shoald(data_dir: Path, port: int) -> AbstractAsyncContextManager[int]:
-    """The real thing, in a process of its own; the value is its process id."""
+    """Run the real `shoald` in its own process, and yield the process id."""
     arguments = ["-m", "shoal", "--data-dir", str(data_dir), "--listen", f"127.0.0.1:{port}"]
     return server(arguments, port, data_dir.with_name(f"{data_dir.name}.log"))
 
 
 def empty_server(directory: Path, port: int) -> AbstractAsyncContextManager[int]:
-    """Nothing but aiohttp, on the loop that shoald takes."""
+    """Run a bare aiohttp server on the event loop that shoald uses."""
     arguments = ["-m", "shoal_host.bench.job", __name__, "serve_empty", f"[{port}]"]
     return server(arguments, port, directory / "empty.log")
 

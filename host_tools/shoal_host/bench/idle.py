@@ -1,4 +1,4 @@
-"""What subscriptions cost that wait for events which do not come: appending beside them, and memory."""
+"""Measures what idle subscriptions cost in append throughput and memory."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ _WAIT_MS: Final = 600_000
 _MB: Final = 1_000_000
 _WARM_UP_S: Final = 0.3
 _SETTLE_S: Final = 0.3
-"""What was made a moment ago is still being written to the database: then appends go on unmeasured."""
+"""Appends are not measured for this long, while what was just created is still being written to the database."""
 
 
 class Idle(msgspec.Struct, frozen=True):
-    """Appends per second of neighbouring slices; the garbage collector's share of time before and then; more memory."""
+    """Append rates of adjacent time slices, the garbage collector's time share before and after, and added memory."""
 
     alone: list[float]
     beside: list[float]
@@ -44,7 +44,7 @@ class Idle(msgspec.Struct, frozen=True):
 
 
 async def idle(bench: Bench) -> list[Row]:
-    """64 writers of a store whose 1,000 subscriptions wait, in turns with one that has none."""
+    """Run 64 writers alternately on a store with 1,000 idle subscriptions and on one with none."""
     directory, sizes = bench.fresh("idle"), bench.sizes
     found = await call(Idle, idle_phases, str(directory), sizes.idle_pairs)
     bench.done_with(directory)
@@ -87,7 +87,7 @@ def _error_of_median(values: list[float]) -> float:
 
 
 def selections() -> list[tuple[SubscriptionType, Any]]:
-    """1,000 that select nothing of what is appended."""
+    """The selections of 1,000 subscriptions that match none of the appended events."""
     return [
         *(("stream", f"quiet-{number}") for number in range(500)),
         *(("event_type", f"quiet-type-{number}") for number in range(300)),
@@ -97,9 +97,10 @@ def selections() -> list[tuple[SubscriptionType, Any]]:
 
 
 async def idle_phases(directory: str, pairs: int) -> Idle:
-    """Job: two stores, one with subscriptions that wait, appended to in turns so short that both meet the same machine.
+    """Job: append to a store with idle subscriptions and one without, alternating quickly for equal conditions.
 
-    What these subscriptions cost the garbage collector both pay: its time is compared with what it took before.
+    Both stores bear the subscriptions' garbage collection cost, so the collector's time is compared with its
+    earlier time.
     """
     import shoal
 
@@ -151,7 +152,7 @@ async def _begin_measured(store: LocalStore) -> tuple[int, list[asyncio.Task[Any
 
 
 async def _slice_rate(store: LocalStore, prefix: str) -> float:
-    """Events per second of a few appends by each writer: a number of them, since a short time may pass without any."""
+    """The event rate over a fixed number of appends per writer, since a short fixed time might contain none."""
 
     async def write(stream_id: str) -> None:
         for number in range(_ROUNDS):

@@ -1,4 +1,4 @@
-"""An HTTP client that costs little: one request under way per keep-alive connection, as many as it takes.
+"""A lightweight HTTP load generator with any number of keep-alive connections and one request in flight on each.
 
 It runs in a process of its own, so that it shares no interpreter lock with the server it measures.
 """
@@ -23,7 +23,7 @@ _CREATED: Final = b"HTTP/1.1 201"
 
 
 class Load(msgspec.Struct, frozen=True):
-    """What the client saw, and how busy it was itself (1.0: a whole core, it was the limit)."""
+    """The client's results and its own CPU use. At 1.0 it used a whole core and was the bottleneck."""
 
     requests: int
     rate: float
@@ -81,7 +81,7 @@ class Connection(asyncio.Protocol):
 
 
 def content_length(head: bytes) -> int:
-    """Of an answer's head; 0 where it says nothing."""
+    """The content length in a response's headers, or 0 if there is none."""
     for line in head.split(b"\r\n"):
         name, _, value = line.partition(b":")
         if name.lower() == b"content-length":

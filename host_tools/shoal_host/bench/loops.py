@@ -1,4 +1,4 @@
-"""Which event loop runs what: asyncio's own, or uvloop where it is installed, as shoald does."""
+"""Selects the event loop as shoald does: uvloop if it is installed, and otherwise asyncio's own."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Loop = Literal["asyncio", "uvloop"]
 
 
 def best_loop() -> Loop:
-    """The one that shoald takes."""
+    """The event loop that shoald uses."""
     return "uvloop" if find_spec("uvloop") else "asyncio"
 
 

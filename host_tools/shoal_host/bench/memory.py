@@ -20,7 +20,7 @@ _IDLE_LIMIT_MB: Final = 60
 
 
 async def build_large(bench: Bench) -> Large:
-    """Start shoald on nothing, look at its memory, append to it, look again, let it leave."""
+    """Start shoald on an empty directory, measure its memory before and after appending, and stop it."""
     directory, sizes = bench.fresh("large"), bench.sizes
     port = free_port()
     arguments = (sizes.large_events, sizes.rare_events, LONG_STREAM, sizes.long_stream_events)

@@ -1,8 +1,8 @@
-"""Other stores that pip installs, doing the same durable appends: `eventsourcing` on SQLite, and `umadb`.
+"""Runs the same durable appends on other pip-installable stores: `eventsourcing` on SQLite, and `umadb`.
 
-Both are called from threads, a writer each, since their interfaces block; each append checks that its stream
-is where the writer left it, as ours does. `eventsourcing` is given one pooled connection, which is its best:
-more of them only wait for SQLite's lock. UmaDB's server, from the same wheel, runs in its own process.
+Their interfaces block, so each writer has a thread. Every append checks the stream's expected version, as in
+shoal's benchmark. `eventsourcing` gets one pooled connection, its fastest setting, since more would only wait
+for SQLite's lock. UmaDB's server, from the same wheel, runs in its own process.
 """
 
 from __future__ import annotations

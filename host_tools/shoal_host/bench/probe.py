@@ -1,4 +1,4 @@
-"""What this disk and this machine can do by themselves: fdatasync, the device's counters, names and versions."""
+"""Measures the baseline of the disk and machine: fdatasync speed, device counters, names and versions."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def probe_disk(directory: Path, seconds: float) -> Disk:
 
 
 def mean_disk(before: Disk, after: Disk) -> Disk:
-    """The disk during what lay between two probes."""
+    """Estimate the disk's speed between two probes as their mean."""
     return Disk((before.rate + after.rate) / 2, (before.p50_s + after.p50_s) / 2)
 
 
@@ -74,7 +74,7 @@ class Device:
 
     @contextmanager
     def counting(self, quiet_s: float) -> Iterator[Counted]:
-        """Count what is written meanwhile; what others write is judged by watching for `quiet_s` first."""
+        """Count the bytes written during the block. Background writes are estimated by watching for `quiet_s` first."""
         counted = Counted()
         os.sync()
         began, before = time.monotonic(), self.written()
@@ -89,7 +89,7 @@ class Device:
 
 
 class Counted:
-    """What a device wrote, less what others would have; both None where there are no counters."""
+    """The bytes a device wrote, minus estimated background writes. Both values are None without counters."""
 
     written: float | None = None
     others_per_s: float | None = None
@@ -109,7 +109,7 @@ class Counted:
 
 
 def machine(directory: Path) -> dict[str, Any]:
-    """What a figure means nothing without; `busy_percent` is what others took of all cores just before."""
+    """Describe the machine. `busy_percent` is the share of all cores that other processes used just before."""
     import apsw
     import psutil
 

@@ -1,4 +1,4 @@
-"""Processes of a run: jobs that give a result, servers that live as long as a block, nothing left at the end."""
+"""Runs and cleans up a benchmark's processes: jobs that return a result, and servers that last for a block."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _LAST_BYTES: Final = 4_000
 
 
 class JobFailed(Exception):
-    """A process of the benchmark failed; says which and with what last words."""
+    """A benchmark process failed. The message names it and includes its last output."""
 
 
 async def call(kind: type[T], function: Callable[..., Any], *arguments: Any) -> T:
@@ -89,7 +89,7 @@ def free_port() -> int:
 
 
 async def _start(*command: str, stdout: int = DEVNULL, stderr: int = PIPE) -> Process:
-    """On a leash, so that nothing outlives a benchmark that is killed; in a session of its own for Ctrl-C."""
+    """Start a process that ends if the benchmark is killed. Its own session shields it from Ctrl-C."""
     leashed = ("-I", "-S", leash.__file__, str(os.getpid()))
     return await asyncio.create_subprocess_exec(
         *(sys.executable, *leashed, *command),

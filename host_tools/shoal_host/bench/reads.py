@@ -1,4 +1,4 @@
-"""Reading, and appending where much is stored already: costs must not grow with the store."""
+"""Measures reads and appends on a large store, whose cost must not grow with the store's size."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _BLOCK: Final = 1_000
 
 
 class Reads(msgspec.Struct, frozen=True):
-    """Events per second of each phase: pages as they come, with `data` touched, and SQLite alone."""
+    """Events per second in each phase: reading pages, also accessing `data`, and reading from SQLite directly."""
 
     plain: list[float]
     touched: list[float]
@@ -125,7 +125,7 @@ class ByType(msgspec.Struct, frozen=True):
 
 
 async def by_type(bench: Bench) -> list[Row]:
-    """Events of a type among few, and among many."""
+    """Read the events of one type from a small store and from a large one."""
     large = await bench.large()
     directory, sizes = bench.fresh("small"), bench.sizes
     await call(type(None), fill_mixed, str(directory), sizes.small_events, sizes.rare_events)
@@ -225,7 +225,7 @@ async def long_phases(directory: str, appends: int) -> LongStream:
             versions = dict(zip(took, (at, -1), strict=True))
             turns = list(took.items())
             for number in range(appends):
-                turns.reverse()  # what recurs every so many appends, as the writer's turn does, meets both alike
+                turns.reverse()  # so that periodic work, such as the writer's, affects both equally
                 for stream_id, times in turns:
                     began = time.perf_counter()
                     versions[stream_id] = int(

@@ -52,7 +52,7 @@ def as_text(rows: Sequence[Row], found: dict[str, Any]) -> str:
 
 
 def _busy(percent: float) -> str:
-    """Said where others disturbed the run: a blocked thread then waits for its turn, not for the disk."""
+    """A note if other processes disturbed the run, since blocked threads then wait for a CPU instead of the disk."""
     if percent < _BUSY_PERCENT:
         return ""
     return f"The machine was {percent:.0f} % busy with other things: rates are low and ratios mean little.\n"
@@ -77,7 +77,7 @@ def _lines(row: Row) -> list[tuple[str, ...]]:
 
 
 def number(value: float) -> str:
-    """Three digits that mean something."""
+    """Format a number with three significant digits."""
     if abs(value) >= 1_000:
         return f"{value:,.0f}"
     return f"{value:.0f}" if abs(value) >= 100 else f"{value:.1f}" if abs(value) >= 10 else f"{value:.3f}"

@@ -1,4 +1,4 @@
-"""What a benchmark says: rows with a measured value, what it is held against, and whether a target is met."""
+"""Benchmark results: rows with a measured value, its baseline, and whether a target is met."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Spread(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, values: Iterable[float]) -> Self:
-        """Of at least one value."""
+        """Compute the spread of one or more values."""
         ordered = sorted(values)
         return cls(statistics.median(ordered), ordered[0], ordered[-1])
 
@@ -51,7 +51,7 @@ class Ratio(msgspec.Struct, frozen=True):
 
 
 class Row(msgspec.Struct, frozen=True):
-    """One line of the table; without targets it is there to compare with, with `problem` nothing was measured."""
+    """One row of the table. A row without targets is only for comparison, and one with `problem` has no measurement."""
 
     name: str
     what: str
@@ -71,6 +71,6 @@ class Row(msgspec.Struct, frozen=True):
 
 
 def percentile(values: list[float], percent: float) -> float:
-    """Of values that need not be sorted; at least one."""
+    """A percentile of one or more values, which need not be sorted."""
     ordered = sorted(values)
     return ordered[min(len(ordered) - 1, int(len(ordered) * percent / 100))]

@@ -1,4 +1,4 @@
-"""One run: scenarios one after another, progress on stderr, the report on stdout, nothing left behind."""
+"""Runs the scenarios in sequence, prints progress to stderr and the report to stdout, and cleans up."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ async def _measure_all(bench: Bench, scenarios: list[Scenario]) -> list[Row]:
 
 
 async def _rows(bench: Bench, scenario: Scenario) -> list[Row]:
-    """Of one scenario; one that cannot be measured does not end the others."""
+    """The rows of one scenario. If it cannot be measured, the others still run."""
     try:
         return await scenario.measure(bench)
     except (JobFailed, OSError) as error:

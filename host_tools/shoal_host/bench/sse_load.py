@@ -1,4 +1,4 @@
-"""Clients of a live push that cost little: a producer that keeps a pace, and a reader that counts and acks.
+"""Lightweight clients for live delivery: a producer with a fixed rate, and a reader that counts and acks.
 
 Each runs in a process of its own, so that it shares no interpreter lock with the server it measures.
 """
@@ -36,7 +36,7 @@ class Produced(msgspec.Struct, frozen=True):
 
 
 class Arrived(msgspec.Struct, frozen=True):
-    """What came within the time, how many acks were answered, and how busy the reader was itself."""
+    """What arrived during the measurement, how many acks were answered, and the reader's own CPU use."""
 
     rate: float
     acks: int
@@ -51,7 +51,7 @@ class Wire:
 
     @classmethod
     async def open(cls, port: int) -> Self:
-        """To a server on this machine."""
+        """Connect to a server on this machine."""
         return cls(*await asyncio.open_connection("127.0.0.1", port))
 
     async def ask(self, request: bytes) -> bytes:
@@ -64,7 +64,7 @@ class Wire:
         return body
 
     async def close(self) -> None:
-        """Done."""
+        """Close the connection."""
         self._writer.close()
         await self._writer.wait_closed()
 
@@ -112,7 +112,7 @@ async def _consumer_there(port: int, subscription: str) -> None:
 
 
 async def _append(port: int, stream_id: str, seconds: float, rate: float, batch: int) -> int:
-    """Who is late catches up as fast as it goes."""
+    """Append on schedule, and catch up at full speed after falling behind."""
     wire = await Wire.open(port)
     began, appended = time.perf_counter(), 0
     while (now := time.perf_counter()) - began < seconds:
@@ -158,7 +158,7 @@ async def _read(port: int, subscription: str, seconds: float, ack_every: int) ->
 
 
 class Pushed(asyncio.Protocol):
-    """Counts the events of an answer; `position` is that of the last whole one. It looks at no more than it must."""
+    """Counts the events in a response with minimal parsing. `position` is that of the last complete event."""
 
     def __init__(self) -> None:
         self.events = 0
@@ -174,11 +174,11 @@ class Pushed(asyncio.Protocol):
         self._transport = transport
 
     def send(self, request: bytes) -> None:
-        """Ask."""
+        """Send the request."""
         self._transport.write(request)
 
     def close(self) -> None:
-        """Go."""
+        """Close the connection."""
         self._transport.close()
 
     async def reached(self, events: int, seconds: float) -> bool:
@@ -218,7 +218,7 @@ class Pushed(asyncio.Protocol):
             self._reached.set_result(None)
 
     def _begin(self, data: bytes) -> bytes:
-        """What is left behind the head."""
+        """The data that follows the response headers."""
         head_end = data.find(_HEAD_END)
         if head_end < 0:
             return data
@@ -228,7 +228,7 @@ class Pushed(asyncio.Protocol):
         return data[head_end + len(_HEAD_END) - 1 :]
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """A push has no end of its own."""
+        """Handle a lost connection, which is never the normal end of a push."""
         self._fail(exc or ConnectionError("the server closed the connection"))
 
     def _fail(self, error: Exception) -> None:

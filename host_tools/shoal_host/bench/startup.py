@@ -1,4 +1,4 @@
-"""From starting a process to its first durable append: on nothing, and on a large store."""
+"""Measures the time from process start to the first durable append, on an empty directory and on a large store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Delivering to consumers of an embedded store: how soon what is appended comes out, and how fast a backlog goes."""
+"""Measures delivery to consumers of an embedded store: the latency of new events, and catch-up throughput."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _OF_EACH: Final = 25
 
 
 class Latency(msgspec.Struct, frozen=True):
-    """One phase: percentiles of what passed from before an append, and of an ack; the disk around it."""
+    """One phase: latency percentiles from the start of an append and for an ack, and the disk's speed at the time."""
 
     p50_s: float
     p99_s: float
@@ -42,7 +42,7 @@ class Latency(msgspec.Struct, frozen=True):
 
 
 async def latency(bench: Bench) -> list[Row]:
-    """An append until its event comes out of the iterator of a consumer that waits."""
+    """Measure the time from an append until a waiting consumer's iterator yields the event."""
     found: list[Latency] = []
     sizes = bench.sizes
     for _ in range(PHASES):
@@ -127,7 +127,7 @@ async def _delivered_s(
 
 
 class CatchUp(msgspec.Struct, frozen=True):
-    """Events per second of each phase: read in pages, and delivered and acked by whom."""
+    """Events per second in each phase: read in pages, and delivered and acked for each kind of consumer."""
 
     pages: list[float]
     every: list[float]
@@ -136,7 +136,7 @@ class CatchUp(msgspec.Struct, frozen=True):
 
 
 class Selection(msgspec.Struct, frozen=True):
-    """What one subscription takes, and how many events that is."""
+    """What one subscription selects, and how many events match."""
 
     type: SubscriptionType
     selector: Any
@@ -200,7 +200,7 @@ def _selections(events: int) -> list[Selection]:
 
 
 async def catch_up_phases(directory: str, events: int) -> CatchUp:
-    """Job: pages, all, a type and fifty in turns."""
+    """Job: alternate between reading pages, subscribing to all events, to one type, and with fifty subscriptions."""
     import shoal
 
     result = CatchUp([], [], [], [])

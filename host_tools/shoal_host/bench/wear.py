@@ -1,4 +1,4 @@
-"""Bytes that reach the disk per event: what wears flash out."""
+"""Measures the bytes written to disk per event, which determine flash wear."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _STREAMS: Final = 10
 
 
 class Wear(msgspec.Struct, frozen=True):
-    """What a process wrote from opening to closed, as the metric counts it, for how much payload."""
+    """The bytes that a process wrote from open to close according to the metric, and the size of the payload."""
 
     events: int
     written_bytes: int
@@ -119,7 +119,7 @@ def sqlite_counting(directory: str, events: int, batch: int) -> int:
 
 
 class FakeTimeLoop(asyncio.SelectorEventLoop):
-    """An event loop whose timers go by a FakeClock: an hour passes when the clock is told so."""
+    """An event loop whose timers follow a FakeClock, so that time passes only when the clock is advanced."""
 
     def __init__(self, clock: FakeClock) -> None:
         self._fake = clock

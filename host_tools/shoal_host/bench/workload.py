@@ -42,7 +42,7 @@ def new_events(start: int, count: int, event_type: str = COMMON_TYPE) -> list[Ne
 
 
 class Appends(msgspec.Struct):
-    """What a phase of appending came to."""
+    """The results of one phase of appending."""
 
     events: int
     seconds: float

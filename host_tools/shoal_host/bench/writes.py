@@ -1,4 +1,4 @@
-"""Appending to the embedded store: one writer, many, batches; beside raw SQLite doing the same inserts."""
+"""Measures appends to the embedded store by one writer, many writers and batches, compared with raw SQLite inserts."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _ROW: Final = "(?,?,?,?,?,?,?,?,?,?,?,?,?,?)"
 
 
 class Phase(msgspec.Struct, frozen=True):
-    """One phase of durable appends, with the disk before and after it. `sustained` counts closing, too."""
+    """One phase of durable appends, with disk probes before and after. `sustained` includes the time to close."""
 
     rate: float
     sustained: float
@@ -138,7 +138,7 @@ async def _batched(bench: Bench, batch: int, must: float) -> Row:
     """The ratio is of sustained rates: SQLite's commits are in both."""
     found: list[Phase] = []
     raw: list[float] = []
-    for _ in range(PHASES):  # in turns, so that both see the same machine
+    for _ in range(PHASES):  # alternating, so that both run under the same conditions
         raw.append(await _raw(bench, 1))
         directory = bench.fresh("append")
         sizes = bench.sizes

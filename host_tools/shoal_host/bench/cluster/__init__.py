@@ -1,1 +1,1 @@
-"""Three processes on loopback: what a cluster of shoald does, and etcd and NATS beside it."""
+"""Benchmarks of three-node clusters on loopback: shoald, compared with etcd and NATS."""

@@ -1,6 +1,6 @@
-"""Disks that are slow, stall, or hang, by the lab's nodes: what the cluster makes of them, in elections and seconds.
+"""Measures elections and outages in a cluster of lab nodes whose disks are slow, stall or hang.
 
-The lab's nodes keep small journals, so that beginning a segment, which syncs more than once, happens often.
+The lab's nodes have small journals, so they often start a new segment, which takes more than one sync.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _SETTLE_S: Final = 2.0
 
 
 async def slow(bench: Bench) -> list[Row]:
-    """30 ms more for each sync, and a follower's disk that stalls for 3 s once a minute: nobody may be elected."""
+    """Add 30 ms to each sync and stall a follower's disk for 3 s every minute. No election may result."""
     directory, seconds = bench.fresh("slow"), bench.sizes.slow_disk_s
     async with _lab(directory) as lab:
         urls = [node.url for node in lab.nodes]
@@ -52,7 +52,7 @@ async def slow(bench: Bench) -> list[Row]:
 
 
 def slow_row(elections: int, seconds: float, stalls: int, answered: int, longest_s: float) -> Row:
-    """Terms that began count, whether or not somebody won."""
+    """Build the result row. Every new term counts, whether or not it elected a leader."""
     found = Spread.of([elections])
     return Row(
         "cluster-slow-disk",
@@ -78,7 +78,7 @@ async def _stall_now_and_then(lab: LabCluster, follower: int, seconds: float) ->
 
 
 async def hung(bench: Bench) -> list[Row]:
-    """A sync of the leader that takes 10 s: how long nobody is answered."""
+    """Measure the outage when one sync of the leader takes 10 s."""
     directory = bench.fresh("hung")
     outages: list[float] = []
     async with _lab(directory) as lab:
@@ -96,7 +96,7 @@ async def hung(bench: Bench) -> list[Row]:
 
 
 def hung_row(outages: list[float], errors: list[str]) -> Row:
-    """The worst trial must be good enough."""
+    """Build the result row. The worst trial must meet the target."""
     found = Spread.of(outages)
     return Row(
         "cluster-hung-disk",
@@ -126,7 +126,7 @@ async def _lab(directory: Path) -> AsyncIterator[LabCluster]:
 
 
 async def _leader(lab: LabCluster) -> int:
-    """Wait for one. Raises JobFailed."""
+    """Wait for a leader. Raises JobFailed."""
     end = time.monotonic() + _MINUTE_S
     while time.monotonic() < end:
         leader = await lab.leader()

@@ -1,4 +1,4 @@
-"""Writers that each await one append before the next: the same load for every store that has a Python client."""
+"""A closed-loop load for every store with a Python client: each writer awaits one append before the next."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def drive(appends: Sequence[Append], seconds: float) -> Load:
 
 
 async def _run(appends: Sequence[Append], seconds: float) -> list[float]:
-    """What each append took."""
+    """Run the writers and return the latency of each append."""
     took: list[float] = []
     end = time.perf_counter() + seconds
 

@@ -1,4 +1,4 @@
-"""A member embedded in the benchmark's own process, beside two `shoald`: on the leader, and through a follower."""
+"""Measures a member embedded in the benchmark process, with two `shoald` peers, as leader and as follower."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _READS: Final = 300
 
 
 class Shape(msgspec.Struct, frozen=True):
-    """A row of appends: where, how many writers, how many events each time; what must be reached."""
+    """One append workload: where it runs, its writers, its batch size and its target."""
 
     name: str
     side: Side
@@ -44,7 +44,7 @@ class Shape(msgspec.Struct, frozen=True):
 
     @property
     def what(self) -> str:
-        """For the table."""
+        """The label in the table."""
         side = "on the leader" if self.side == "leader" else "through a follower"
         writers = f"{self.writers} writer{'' if self.writers == 1 else 's'}"
         return (
@@ -63,7 +63,7 @@ SIDES: Final[dict[Side, float]] = {"leader": 1.3, "follower": 2.3}
 
 
 class Done(msgspec.Struct, frozen=True):
-    """One phase of appends, with the disk around it."""
+    """The result of one append phase, with the disk's speed around that time."""
 
     rate: float
     p50_s: float
@@ -72,7 +72,7 @@ class Done(msgspec.Struct, frozen=True):
 
 
 class Reads(msgspec.Struct, frozen=True):
-    """Of one phase: what a linearizable read and a round trip took."""
+    """The latencies of a linearizable read and of a round trip in one phase."""
 
     p50_s: float
     p99_s: float
@@ -80,7 +80,7 @@ class Reads(msgspec.Struct, frozen=True):
 
 
 class Found(msgspec.Struct, frozen=True):
-    """All that one phase found: appends by shape, reads by side."""
+    """The results of one phase: appends by workload, and reads by leader or follower."""
 
     appends: dict[str, Done]
     reads: dict[Side, Reads]
@@ -99,7 +99,7 @@ async def rows(bench: Bench) -> list[Row]:
 
 
 def appends_row(shape: Shape, found: list[Done]) -> Row:
-    """Of one shape."""
+    """The result row for one append workload."""
     rate = Spread.of(one.rate for one in found)
     ratio = Spread.of(one.rate / one.disk_rate for one in found)
     targets: list[Target] = []
@@ -120,7 +120,7 @@ def appends_row(shape: Shape, found: list[Done]) -> Row:
 
 
 def reads_row(side: Side, found: list[Reads]) -> Row:
-    """Of one side: p50, held against the round trip of the same phase."""
+    """The result row for the leader or a follower: the p50, compared with the round trip in the same phase."""
     where = "on the leader" if side == "leader" else "on a follower"
     trips = Spread.of(one.p50_s / one.trip_s for one in found)
     must = SIDES[side]
@@ -161,7 +161,7 @@ async def _phase(directory: Path, seconds: float, probe_s: float) -> Found:
 
 
 async def measure_appends(store: LocalStore, shape: Shape, seconds: float, probe: Callable[[], Disk]) -> Done:
-    """Of an opened store, wherever it is in its cluster."""
+    """Measure appends to an open store, whatever its role in the cluster."""
     before = probe()
     await append_for(store, _WARM_UP_S, writers=shape.writers, batch=shape.batch, prefix=f"warm-{shape.name}")
     done = await append_for(store, seconds, writers=shape.writers, batch=shape.batch, prefix=shape.name)
@@ -171,7 +171,7 @@ async def measure_appends(store: LocalStore, shape: Shape, seconds: float, probe
 
 
 async def measure_reads(store: LocalStore, peer: pings.Peer) -> Reads:
-    """Reads and round trips in turns, one at a time, so that both see the same machine."""
+    """Alternate single reads and round trips, so that both run under the same conditions."""
     took: list[float] = []
     trips: list[float] = []
     for _ in range(_READS):
@@ -184,7 +184,7 @@ async def measure_reads(store: LocalStore, peer: pings.Peer) -> Reads:
 
 @asynccontextmanager
 async def member_beside(where: list[Place]) -> AsyncIterator[tuple[ClusterNode, LocalStore]]:
-    """The first place in this process, the others as `shoald`."""
+    """Run the first member in this process and the others as `shoald`."""
     from shoal.cluster.cluster_node import ClusterNode
     from shoal.config import load
     from shoal_host.commands.up_cluster import LocalCluster

@@ -1,9 +1,9 @@
-"""Three etcd on loopback, by `aetcd`, its client for asyncio; the server is Debian's `etcd-server`.
+"""A three-node etcd cluster on loopback, using Debian's `etcd-server` and the asyncio client `aetcd`.
 
-`etcd3`, which `aetcd` comes from, is of 2020 and cannot be imported beside the protobuf of today.
+`aetcd` derives from `etcd3`, which dates from 2020 and cannot be imported with current versions of protobuf.
 
-Each append is a transaction: the key must be new, as an expected version says here. etcd syncs its log before a
-member counts for the majority, which is its default.
+Each append is a transaction that requires the key to be new, which corresponds to an expected version in
+shoal. By default, etcd syncs a member's log before that member counts towards the majority.
 """
 
 from __future__ import annotations

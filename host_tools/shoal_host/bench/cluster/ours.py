@@ -1,4 +1,4 @@
-"""Three `shoald` on loopback, and loads on them: by HTTP, and by `shoal.connect`."""
+"""A three-node `shoald` cluster on loopback, with loads over plain HTTP and through `shoal.connect`."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def places(directory: Path, nodes: int = NODES) -> list[Place]:
 
 @asynccontextmanager
 async def boards(where: list[Place]) -> AsyncIterator[LocalCluster]:
-    """They run, lead and have their store while the block runs. Raises JobFailed."""
+    """Run the boards, with an elected leader and their store, for the duration of the block. Raises JobFailed."""
     from shoal_host.commands.up_cluster import LocalCluster
 
     running = LocalCluster(where, _ignore)

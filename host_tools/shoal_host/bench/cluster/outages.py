@@ -1,4 +1,4 @@
-"""The leader killed, and the leader paused, while clients append: how long until they go on."""
+"""Measures how long appends are interrupted when the leader is killed or paused."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def paused_row(gaps: list[float], hung: int, errors: list[str]) -> Row:
 
 
 async def _leader(boards: LocalCluster, where: list[Place]) -> int:
-    """Its number as `obey` wants it, from 1. Raises Unavailable."""
+    """The leader's number, counted from 1 as `obey` expects. Raises Unavailable."""
     name = await boards.until_led()
     return [place.node_id for place in where].index(name) + 1
 

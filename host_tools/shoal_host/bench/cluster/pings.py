@@ -1,6 +1,6 @@
-"""A peer's round trip: a ping and its pong over the connection on which Raft's own messages travel.
+"""Measures the round trip to a peer with a ping on the connection that carries Raft's messages.
 
-Framing, TLS, both event loops and the way through the transport are in it, the disk and Raft are not.
+The time includes framing, TLS, both event loops and the transport. It excludes the disk and Raft.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""64 connections spread over three nodes, in turns: shoald by HTTP and by its client, etcd and NATS by theirs."""
+"""Compares clusters under 64 connections spread over three nodes.
+
+The runs alternate between shoald, over plain HTTP and through its client, and etcd and NATS through their
+clients.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ CONNECTIONS: Final = 64
 
 
 class Rival(msgspec.Struct, frozen=True):
-    """A store to compare with: its servers, the job that loads them, what to do when it is not there."""
+    """A store to compare with: its servers, the job that generates load, and advice if it is not installed."""
 
     name: str
     about: str

@@ -1,4 +1,4 @@
-"""Clients that append without a pause while something is done to their boards, and when each was answered."""
+"""Clients that append continuously while faults are injected, and record when each append is answered."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from shoal.client import RemoteStore
 
 _BETWEEN_S: Final = 0.005
-"""So that clients on the same machine leave the boards their cores."""
+"""The pause between appends, so that clients on the same machine leave CPU time for the boards."""
 
 
 class Answer(msgspec.Struct, frozen=True):
