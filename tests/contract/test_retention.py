@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shoal.errors import InvalidRequest, NotFound
+from shoal.model import policies
 from shoal.types import NO_STREAM, NewEvent, RetentionPolicy
 
 
@@ -18,6 +19,20 @@ async def test_a_policy_says_what_it_removes(any_store):
     plan = await any_store.retention.set("other", name="all", max_bytes=5 * plan.bytes // 6)
     assert (plan.streams, plan.events) == (1, pytest.approx(5, abs=1))
     assert [policy.name for policy in await any_store.retention.list()] == ["all", "board-*"]
+
+
+async def test_a_count_stops_at_a_recent_snapshot_and_bytes_do_not(any_store):
+    await any_store.streams.append("s", NO_STREAM, [NewEvent("e", n) for n in range(10)])
+    await any_store.snapshots.save("s", 2, {})
+    assert (await any_store.retention.set("s", max_count=4)).events == 3
+    assert (await any_store.retention.set("s", max_count=4, max_bytes=1)).events > 3
+
+
+async def test_a_snapshot_that_is_far_behind_keeps_no_events(any_store, monkeypatch):
+    monkeypatch.setattr(policies, "KEPT_AFTER_SNAPSHOT", 6)
+    await any_store.streams.append("s", NO_STREAM, [NewEvent("e", n) for n in range(10)])
+    await any_store.snapshots.save("s", 2, {})
+    assert (await any_store.retention.set("s", max_count=4)).events == 6
 
 
 async def test_a_policy_is_replaced_and_removed_by_its_name(any_store):

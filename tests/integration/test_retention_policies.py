@@ -11,11 +11,12 @@ import pytest
 from node_kit import events, opened, small
 
 from shoal.errors import DiskFull
+from shoal.model.corrections import Correction
 from shoal.model.steady_time import STEADY_MS
 from shoal.node.node import Means, Node
 from shoal.store import retention
 from shoal.testing.clock import FakeClock
-from shoal.types import ANY_VERSION
+from shoal.types import ANY_VERSION, MAX_VERSION, NewEvent
 
 DAY_MS = 86_400_000
 
@@ -115,6 +116,50 @@ async def test_events_go_by_age_once_time_is_certain(tmp_path: Path) -> None:
         await until_first(node, 20)
         await looks(node)
         assert len(await store.streams.read("s")) == 20
+
+
+async def test_age_is_counted_from_the_corrected_time(tmp_path: Path) -> None:
+    clock = FakeClock()
+    async with opened(small(tmp_path), Means(clock=clock)) as node:
+        store = node.store("main")
+        await store.streams.append("s", ANY_VERSION, events(20))
+        clock.set_wall((clock.epoch_ms() + 365 * DAY_MS) * 1000)
+        await store.corrections.add(Correction("a-year-behind", 6, 20, 365 * DAY_MS * 1000))
+        await store.retention.set("s", max_age_ms=90 * DAY_MS)
+        clock.advance(STEADY_MS)
+        await until_first(node, 5)
+        await looks(node)
+        assert len(await store.streams.read("s")) == 15
+
+
+async def test_events_grow_old_after_a_clock_was_far_ahead(tmp_path: Path) -> None:
+    clock = FakeClock()
+    right_ms = clock.epoch_ms()
+    clock.set_wall((right_ms + 400 * DAY_MS) * 1000)
+    async with opened(small(tmp_path), Means(clock=clock)) as node:
+        store = node.store("main")
+        await store.streams.append("other", ANY_VERSION, events(1))
+        clock.set_wall(right_ms * 1000)
+        await store.streams.append("s", ANY_VERSION, events(20))
+        await store.retention.set("s", max_age_ms=MAX_VERSION)
+        clock.advance(2 * DAY_MS)
+        assert (await store.retention.get("s")).events == 0
+        await store.retention.set("s", max_age_ms=DAY_MS)
+        await looks(node)
+        assert len(await store.streams.read("s")) == 1
+
+
+async def test_a_board_that_is_off_for_longer_than_the_age_limit_keeps_its_totals(tmp_path: Path) -> None:
+    clock = FakeClock()
+    async with opened(small(tmp_path), Means(clock=clock)) as node:
+        store = node.store("main")
+        await store.streams.append("s", ANY_VERSION, [NewEvent("e", {"n": {"$sum": 1}}) for _ in range(20)])
+        await store.snapshots.save("s", 9, (await store.aggregate("s", at=9, finalize=False)).state)
+        await store.retention.set("s", max_age_ms=90 * DAY_MS)
+        clock.advance(100 * DAY_MS)
+        await until_first(node, 10)
+        await looks(node)
+        assert (await store.aggregate("s")).state == {"n": 20}
 
 
 async def test_a_subscription_that_stands_still_holds_events_for_so_long_and_no_longer(

@@ -7,10 +7,12 @@ from typing import Any, Final
 from shoal.errors import InvalidRequest, NotFound
 from shoal.model.definitions import check_subscription_name
 from shoal.model.names import check_text
-from shoal.types import MAX_VERSION, Limits, RetentionPolicy
+from shoal.types import MAX_VERSION, Limits, RetentionPolicy, Snapshot
 
 MOST: Final = 100
 """The highest number of policies in one store."""
+KEPT_AFTER_SNAPSHOT: Final = 10_000
+"""How many events may follow a snapshot that still keeps them. One that nobody renews must not fill the disk."""
 
 
 def check_policy(policy: RetentionPolicy, limits: Limits) -> RetentionPolicy:
@@ -29,6 +31,16 @@ def check_policy(policy: RetentionPolicy, limits: Limits) -> RetentionPolicy:
 def _check_limit(name: str, limit: Any) -> None:
     if type(limit) is not int or not 1 <= limit <= MAX_VERSION:
         raise InvalidRequest(f"{name} must be a whole number from 1 to {MAX_VERSION}", pointer=name)
+
+
+def end_behind_snapshot(latest: Snapshot | None, first: int, end: int, last: int) -> int:
+    """The first version to keep of those from `first` to `last`, if age or count would remove all before `end`.
+
+    The events after a recent snapshot stay, because the stream could never be aggregated again without them.
+    """
+    if latest is None or latest.version + 1 < first or last - latest.version > KEPT_AFTER_SNAPSHOT:
+        return end
+    return min(end, latest.version + 1)
 
 
 def with_policy(

@@ -40,6 +40,7 @@ def surplus(
     max_count: int | None,
     before_us: int | None,
     max_bytes: int | None,
+    before_version: int = 0,
 ) -> Surplus:
     """See shoal.store.ports.Queries."""
     found = connection.execute(
@@ -49,7 +50,7 @@ def surplus(
     if found is None:
         return Surplus(0, 0, 0, 0)
     number, version, first = (int(value) for value in found)
-    end = first
+    end = max(first, before_version)
     if max_count is not None:
         end = max(end, version + 1 - max_count)
     if before_us is not None:

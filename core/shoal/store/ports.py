@@ -216,8 +216,9 @@ class Queries(Protocol):
         max_count: int | None,
         before_us: int | None,
         max_bytes: int | None,
+        before_version: int = 0,
     ) -> Surplus:
-        """The first events that are older than `before_us`, or exceed the count or the bytes to keep."""
+        """The first events that were recorded before a time or a version, or exceed the count or the bytes to keep."""
 
     def version_after(self, connection: Any, stream_id: str, position: int) -> int | None:
         """The version of the stream's first event after a position, or else its next version. None if it is unknown."""

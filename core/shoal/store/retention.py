@@ -16,11 +16,12 @@ from typing import Final
 from shoal.errors import InvalidRequest, NotFound, ShoalError, StreamNotFound, StreamTombstoned
 from shoal.model.commands import RemoveRetention, SetRetention
 from shoal.model.levels import CUTS
-from shoal.model.policies import check_policy
+from shoal.model.moments import EARLIEST_US
+from shoal.model.policies import check_policy, end_behind_snapshot
 from shoal.store.context import StoreContext
 from shoal.store.ports import Surplus
 from shoal.store.streams import LocalStreams
-from shoal.types import RetentionPlan, RetentionPolicy
+from shoal.types import RetentionPlan, RetentionPolicy, StreamInfo
 
 INTERVAL_S: Final = 10.0
 REST: Final = 20
@@ -110,23 +111,37 @@ class LocalRetention:
         """The streams with events that the policy removes."""
         context, after = self._context, None
         now_us = context.steady_us()
-        before_us = (
-            None if policy.max_age_ms is None or now_us is None else now_us - policy.max_age_ms * 1_000
-        )
+        before_us = None
+        if policy.max_age_ms is not None and now_us is not None:
+            before_us = max(EARLIEST_US, now_us - policy.max_age_ms * 1_000)
         system = policy.pattern.startswith("$")
         while True:
             page = await self._streams.list_page(
                 "", policy.pattern, after, context.limits.page_events, system=system, consistency="local"
             )
             for stream in page.streams:
-                found = await context.read_applied(
-                    context.queries.surplus, stream.stream_id, policy.max_count, before_us, policy.max_bytes
-                )
+                try:
+                    found = await self._surplus(policy, stream, before_us)
+                except (StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
+                    continue
                 if found.end > found.first:
                     yield stream.stream_id, found
             if page.next is None:
                 return
             after = page.next
+
+    async def _surplus(self, policy: RetentionPolicy, stream: StreamInfo, before_us: int | None) -> Surplus:
+        """What the policy removes of one stream. Raises StreamNotFound, StreamTombstoned."""
+        context, stream_id, last = self._context, stream.stream_id, stream.version
+        end = min(last, await self._streams.first_since(stream_id, before_us) or 0)
+        if policy.max_count is not None:
+            end = max(end, last + 1 - policy.max_count)
+        if end > 0 and end > (first := (await self._streams.live_head(stream_id)).visible_from):
+            latest = await context.read_applied(context.queries.covering_snapshot, stream_id, last)
+            end = end_behind_snapshot(latest, first, end, last)
+        return await context.read_applied(
+            context.queries.surplus, stream_id, None, None, policy.max_bytes, end
+        )
 
     # -- automatic removal -----------------------------------------------------------------------
 

@@ -74,6 +74,9 @@ class Retention(Protocol):
 
         The result says what that removes now. The removal begins within seconds. A policy with the same `name`
         (default: the pattern) is replaced. Raises InvalidRequest.
+
+        Age is counted from `Event.clock_time`. Age and number leave the events after a stream's latest snapshot, if
+        they are 10,000 at most, so that the stream can still be aggregated. The size applies regardless of snapshots.
         """
 
     async def get(self, name: str) -> RetentionPlan:

@@ -7,7 +7,7 @@ import builtins
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import NotFound
 from shoal.model.commands import RemoveRetention, SetRetention
-from shoal.model.policies import check_policy
+from shoal.model.policies import check_policy, end_behind_snapshot
 from shoal.model.sizes import EVENT_ROOM, row_bytes
 from shoal.testing.memory_state import Memory
 from shoal.types import Limits, RetentionPlan, RetentionPolicy
@@ -49,13 +49,15 @@ class MemoryRetention:
     def _plan(self, policy: RetentionPolicy) -> RetentionPlan:
         """By count and bytes only: a fake clock is never synchronised."""
         matches, streams, events, size = compile_wildcard(policy.pattern), 0, 0, 0
-        for name in self._memory.heads:
+        for name, head in self._memory.heads.items():
             sizes = [row_bytes(row) + EVENT_ROOM for row in self._memory.readable() if row[0] == name]
             count = left = len(sizes)
             if not count or not matches(name):
                 continue
             if policy.max_count is not None:
-                left = min(left, policy.max_count)
+                latest = self._memory.covering(name, head.version)
+                end = head.version + 1 - min(left, policy.max_count)
+                left = head.version + 1 - end_behind_snapshot(latest, head.visible_from, end, head.version)
             while policy.max_bytes is not None and left > 1 and sum(sizes[count - left :]) > policy.max_bytes:
                 left -= 1
             streams += left < count
