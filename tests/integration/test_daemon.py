@@ -77,7 +77,7 @@ async def test_a_log_file_that_was_moved_away_is_opened_again_at_sighup(tmp_path
         before = moved.read_text()
         assert "ready on" in before
         assert await board.stop() == 0
-        assert "leaving" in board.log
+        assert "shutting down" in board.log
         assert moved.read_text() == before
     finally:
         await board.close()
@@ -90,7 +90,7 @@ async def test_a_log_file_that_was_cut_has_no_hole(tmp_path: Path) -> None:
         async with shoald(tmp_path, output) as (process, _):
             os.truncate(log, 0)
             assert await left(process) == 0
-    assert b"leaving" in log.read_bytes()
+    assert b"shutting down" in log.read_bytes()
     assert b"\0" not in log.read_bytes()
 
 
@@ -193,7 +193,7 @@ async def test_a_second_signal_ends_it_at_once(tmp_path: Path, first: bool) -> N
     with (tmp_path / "log").open("wb") as output:
         async with shoald(tmp_path, output, code=code) as (process, url):
             writer = await stuck(process, url)
-            await until(lambda: "leaving" in (tmp_path / "log").read_text())
+            await until(lambda: "shutting down" in (tmp_path / "log").read_text())
             process.terminate()
             assert await asyncio.wait_for(process.wait(), 5) == (128 + 15 if first else -15)
             writer.close()
@@ -214,7 +214,7 @@ async def test_in_a_container_a_second_signal_ends_it(tmp_path: Path) -> None:
             os.kill(int(inside), signal.SIGHUP)
             writer = await stuck(outside, url)
             os.kill(int(inside), signal.SIGTERM)
-            await until(lambda: "leaving" in (tmp_path / "log").read_text())
+            await until(lambda: "shutting down" in (tmp_path / "log").read_text())
             os.kill(int(inside), signal.SIGTERM)
             await asyncio.wait_for(outside.wait(), 5)
             writer.close()
