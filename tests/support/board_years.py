@@ -31,7 +31,7 @@ from shoal.types import ANY_VERSION, NewEvent
 from shoal_device.monitor import Settings
 from shoal_device.readings import COUNTERS, MEASURED, Reading, Space, measured
 from shoal_device.retention import KEPT_BYTES, MARK
-from shoal_device.summaries import Summaries, minutes_stream
+from shoal_device.summaries import LOOK_S, Summaries, minutes_stream
 from shoal_host.bench.wear import FakeTimeLoop
 
 HOUR_S: Final = 3_600
@@ -137,7 +137,7 @@ async def _live(plan: Plan, data_dir: Path, clock: FakeClock, heard: Callable[[M
         lasting = asyncio.all_tasks()
         for day in range(plan.days):
             if day % plan.month_days == 0:
-                written_a_day = await _one_by_one(store, readings, HOUR_S // plan.interval_s) * 24
+                written_a_day = await _one_by_one(store, readings, summaries, plan.interval_s) * 24
             left = (23 if day % plan.month_days == 0 else 24) * HOUR_S // plan.interval_s
             while left:
                 count = min(left, HOUR_S // plan.interval_s, AT_ONCE)
@@ -156,11 +156,13 @@ async def _quiet(lasting: set[asyncio.Task[Any]]) -> None:
         await asyncio.wait(working)
 
 
-async def _one_by_one(store: Store, readings: Readings, count: int) -> int:
-    """Store readings as a board does; the bytes that reached the disk."""
+async def _one_by_one(store: Store, readings: Readings, summaries: Summaries, interval_s: int) -> int:
+    """Store an hour of readings and summaries as a board does. Returns the bytes that reached the disk."""
     before = bytes_written() or 0
-    for _ in range(count):
+    for passed_s in range(interval_s, HOUR_S + 1, interval_s):
         await store.streams.append(STREAM, ANY_VERSION, readings.take(1))
+        if passed_s % LOOK_S < interval_s:
+            await summaries.look()
     return (bytes_written() or 0) - before
 
 
@@ -207,9 +209,10 @@ def main() -> None:
     parser.add_argument(
         "--kept-bytes", type=int, default=Plan.kept_bytes, help="what retention leaves of each stream"
     )
+    parser.add_argument("--month-days", type=int, default=Plan.month_days, help="days between two lines")
     options = parser.parse_args()
 
-    plan = Plan(options.days, options.interval, kept_bytes=options.kept_bytes)
+    plan = Plan(options.days, options.interval, options.month_days, options.kept_bytes)
 
     def show(month: Month) -> None:
         sys.stdout.write(
