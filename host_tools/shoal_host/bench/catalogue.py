@@ -14,6 +14,7 @@ from shoal_host.bench import (
     peers,
     push,
     reads,
+    removal,
     startup,
     subscriptions,
     wear,
@@ -51,6 +52,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         Scenario("cluster-slow-disk", "three nodes on slow disks that stall: no election", disks.slow),
         Scenario("cluster-hung-disk", "three nodes: a sync of the leader hangs for 10 s", disks.hung),
         Scenario("backup", "backups, and appends meanwhile", backup.rows),
+        Scenario("removal", "appends while many old events are removed", removal.rows),
         Scenario("peers", "the same appends in eventsourcing and umadb", peers.others),
     )
 }

@@ -77,6 +77,8 @@ class Reads(msgspec.Struct, frozen=True):
     p50_s: float
     p99_s: float
     trip_s: float
+    unconfirmed_s: float
+    """The median with `consistency="leader"`, which asks no quorum."""
 
 
 class Found(msgspec.Struct, frozen=True):
@@ -131,7 +133,11 @@ def reads_row(side: Side, found: list[Reads]) -> Row:
         Spread.of(one.p50_s * 1000 for one in found),
         Ratio(trips.median, "peer round trips (ms)", Spread.of(one.trip_s * 1000 for one in found).median),
         (at_most(f"{must:g} peer round trips", trips.median, must),),
-        {"round_trips": trips, "p99_ms": Spread.of(one.p99_s * 1000 for one in found)},
+        {
+            "round_trips": trips,
+            "p99_ms": Spread.of(one.p99_s * 1000 for one in found),
+            "without_quorum_p50_ms": Spread.of(one.unconfirmed_s * 1000 for one in found),
+        },
     )
 
 
@@ -174,12 +180,18 @@ async def measure_reads(store: LocalStore, peer: pings.Peer) -> Reads:
     """Alternate single reads and round trips, so that both run under the same conditions."""
     took: list[float] = []
     trips: list[float] = []
+    unconfirmed: list[float] = []
     for _ in range(_READS):
         trips.append(await peer.round_trip())
         began = time.perf_counter()
         await store.streams.get_version("nobody", consistency="linearizable")
         took.append(time.perf_counter() - began)
-    return Reads(percentile(took, 50), percentile(took, 99), percentile(trips, 50))
+        began = time.perf_counter()
+        await store.streams.get_version("nobody", consistency="leader")
+        unconfirmed.append(time.perf_counter() - began)
+    return Reads(
+        percentile(took, 50), percentile(took, 99), percentile(trips, 50), percentile(unconfirmed, 50)
+    )
 
 
 @asynccontextmanager

@@ -88,6 +88,15 @@ def test_a_name_that_is_not_known_is_refused_with_those_that_are(tmp_path: Path)
     assert all(name in err for name in ("nonsense", *SCENARIOS))
 
 
+@pytest.mark.soak
+def test_a_removal_is_measured_until_its_space_is_given_back(tmp_path: Path) -> None:
+    run = bench(tmp_path, "--quick", "--json", "--only", "removal")
+    out, err = run.communicate(timeout=100)
+    assert run.returncode == 0, err
+    (found,) = json.loads(out)["rows"]
+    assert found["details"]["bytes_after"] < found["details"]["bytes_before"] / 2
+
+
 def row(measured: float, limit: float) -> Row:
     ratio = Ratio(measured, "the disk", 1.0)
     return Row("x", "a thing", "s", Spread.of([3, 1, measured]), ratio, (at_most("limit", measured, limit),))

@@ -161,7 +161,8 @@ def test_an_appends_row_is_held_to_what_its_shape_must_reach() -> None:
 
 @pytest.mark.parametrize(("side", "met"), [("leader", False), ("follower", True)])
 def test_a_read_is_held_against_the_round_trip_of_its_phase(side: embedded.Side, met: bool) -> None:
-    row = embedded.reads_row(side, [embedded.Reads(0.002, 0.003, 0.001)] * 3)
+    row = embedded.reads_row(side, [embedded.Reads(0.002, 0.003, 0.001, 0.0005)] * 3)
+    assert row.details["without_quorum_p50_ms"].median == 0.5
     assert row.met is met
     assert row.ratio is not None
     assert (row.ratio.value, row.ratio.reference) == (2, 1)
