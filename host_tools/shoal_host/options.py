@@ -97,7 +97,7 @@ _TARGET_OPTIONS: Final = (
         envvar="SHOAL_TOKEN",
         show_envvar=True,
         metavar="TEXT",
-        help="Token. Everybody on this machine can see it here with `ps`: use --token-file, or the environment.",
+        help="Access token. Other users can see options with `ps`, so prefer --token-file or the environment.",
     ),
     click.option(
         "--token-file",
@@ -105,7 +105,7 @@ _TARGET_OPTIONS: Final = (
         envvar="SHOAL_TOKEN_FILE",
         show_envvar=True,
         metavar="FILE",
-        help="File with the token, for when none is given.",
+        help="File that contains the access token; --token takes precedence.",
     ),
     click.option(
         "--ca-file",
@@ -113,7 +113,7 @@ _TARGET_OPTIONS: Final = (
         envvar="SHOAL_CA_FILE",
         show_envvar=True,
         metavar="FILE",
-        help="Authority that https is checked by, such as the ca.pem of a cluster.",
+        help="Certificate authority to trust for HTTPS, such as the ca.pem of a cluster.",
     ),
     click.option(
         "--url",
@@ -124,7 +124,7 @@ _TARGET_OPTIONS: Final = (
         show_default=True,
         metavar="URL",
         callback=_addresses,
-        help="Address of a board. Repeat it for several, which take turns; in SHOAL_URL put spaces between.",
+        help="Address of a board. Repeat it to name several; in SHOAL_URL, separate them with spaces.",
     ),
 )
 
@@ -167,7 +167,9 @@ def json_option(command: Callable[..., Any]) -> Callable[..., Any]:
         ctx.meta[_JSON] = value
         return value
 
-    option = click.option("--json", "as_json", is_flag=True, help="JSON for programs.", callback=remember)
+    option = click.option(
+        "--json", "as_json", is_flag=True, help="Print JSON, for programs.", callback=remember
+    )
     return option(command)
 
 

@@ -35,7 +35,7 @@ Examples:
     type=click.Choice(("left", "right")),
     default="left",
     show_default=True,
-    help="First or last first.",
+    help="left folds from oldest to newest, right from newest to oldest.",
 )
 @click.option("--tagged", is_flag=True, help='Keep the tags: {"$sum": n}, {"$overwrite": v}.')
 @target_options
@@ -49,9 +49,11 @@ def aggregate(
     tagged: bool,
     as_json: bool,
 ) -> None:
-    """Fold the data of STREAM's events into one state, from its latest snapshot on.
+    """Fold the data of STREAM's events into one state, starting from its latest snapshot.
 
-    Fields tagged {"$sum": n} add up, all others replace. With --json one document: {"version", "state"}.
+    A field written as {"$sum": n} is added up. Any other field replaces its earlier value.
+
+    With --json one document: {"version", "state"}.
     """
     if at is not None and until is not None:
         raise click.UsageError("give --at or --until, not both")

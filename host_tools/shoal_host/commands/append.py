@@ -64,7 +64,10 @@ Examples:
     help="Version the stream must have: any, none (no stream), exists, or a number.",
 )
 @click.option(
-    "--event-id", type=NAME, metavar="ID", help="Id of the event: the same one again stores nothing twice."
+    "--event-id",
+    type=NAME,
+    metavar="ID",
+    help="Id of the event, so that a repeated append is stored only once.",
 )
 @click.option("--metadata", metavar="JSON", help="Metadata of the event, a JSON object.")
 @click.option(
@@ -81,7 +84,7 @@ Examples:
     type=click.IntRange(1, 10_000),
     default=500,
     show_default=True,
-    help="Most events per append, from a file or standard input.",
+    help="Maximum number of events per append, from a file or standard input.",
 )
 @click.option("--file", type=click.File("rb", lazy=True), help="Read the events from this file.")
 @click.option(

@@ -43,13 +43,17 @@ class _Unanswered(Failure):
 
 @click.group()
 def ca() -> None:
-    """Make and renew the keys of a cluster: its authority, its nodes' certificates, join tokens.
+    """Create and renew the keys of a cluster: its authority, its boards' certificates, and join tokens.
 
-    The authority (`ca.pem`, `ca-key.pem`) says which boards belong together. Its directory stays with you: whoever has
-    ca-key.pem can make a certificate for any node. A node's directory (shoald's --tls-dir) has ca.pem, cert.pem and
-    key.pem. Either write that directory for each board before it starts (`issue`), or let the board make its own key
-    and ask for a certificate with a join token (`join-tokens`, `serve`, `enrol`). Certificates do not expire, since
-    boards have no clock: a board is shut out by `shoal cluster remove`.
+    The certificate authority (ca.pem and ca-key.pem) decides which boards belong together. Keep its directory
+    safe: whoever has ca-key.pem can make a certificate for any board.
+
+    Each board needs a directory with ca.pem, cert.pem and key.pem (shoald's --tls-dir). Either write it before
+    the board starts (`issue`), or let the board make its own key and request a certificate with a join token
+    (`join-tokens`, `serve`, `enrol`).
+
+    Certificates do not expire, because boards may not know the time. To shut a board out, use `shoal cluster
+    remove`.
     """
 
 
@@ -65,7 +69,9 @@ Example:
   shoal ca init --cluster-id reef
 """
 )
-@click.option("--cluster-id", required=True, metavar="ID", help="The cluster's name, for good.")
+@click.option(
+    "--cluster-id", required=True, metavar="ID", help="Name of the cluster. It cannot be changed later."
+)
 @ca_dir_option
 @json_option
 def init(*, cluster_id: str, ca_dir: Path, as_json: bool) -> None:
@@ -101,8 +107,8 @@ Examples:
     metavar="NAME",
     help="Name or address in URLs of the board, for HTTPS; may be repeated. NODE_ID and localhost are known.",
 )
-@click.option("--new-key", is_flag=True, help="Also another key, where there is one already.")
-@click.option("--enrols", is_flag=True, help="Also ca-key.pem: the node answers join tokens itself.")
+@click.option("--new-key", is_flag=True, help="Replace the existing key too.")
+@click.option("--enrols", is_flag=True, help="Include ca-key.pem, so that this board can accept join tokens.")
 @ca_dir_option
 @json_option
 def issue(
@@ -117,10 +123,11 @@ def issue(
 ) -> None:
     """Write a board's key and certificate into a directory.
 
-    That may be one on the board's SD card.
+    The directory may be on the board's SD card.
 
-    Again on the same directory it renews the certificate; a running shoald uses it within ten seconds. With --new-key
-    the former key is shut out as soon as the leader has seen the new one. --enrols counts after a restart.
+    If the directory has a certificate already, it is renewed, and a running shoald uses the new one within ten
+    seconds. With --new-key the old key is refused as soon as the leader has seen the new one. --enrols takes
+    effect after a restart.
     """
     from shoal.security import identity
     from shoal.security.authority import copy_authority, load_authority
@@ -162,11 +169,11 @@ Example:
 @ca_dir_option
 @json_option
 def rename(node_id: str, *, directory: Path, data_dir: Path, ca_dir: Path, as_json: bool) -> None:
-    """Make a copied card that of another board, NODE_ID. Its shoald must be stopped.
+    """Give a copied card its own identity, NODE_ID.
 
-    Boards with copies of one card have one identity, and only one of them can be in a cluster. The copy gets a name, a
-    key and a certificate of its own. Events that it has are put aside in its data directory, since they belong to the
-    original; access tokens stay.
+    Boards with copies of one card have the same identity, so only one of them can be in a cluster. Stop the
+    copy's shoald first. The copy gets its own name, key and certificate, and keeps its access tokens. Its
+    events belong to the original, so they are moved aside within its data directory.
     """
     from shoal.security import identity
     from shoal.security.authority import load_authority
@@ -219,8 +226,9 @@ Example:
 def rotate(step: Step, *, ca_dir: Path, as_json: bool) -> None:
     """Replace the authority in three steps, without downtime.
 
-    begin: the new one is trusted too. switch: it signs, both are trusted. finish: the old one is trusted no more.
-    After each the command says what to bring to the nodes before the next.
+    After `begin`, the old and the new authority are both trusted. After `switch`, the new one signs
+    certificates. After `finish`, the old one is no longer trusted. Each step says what to copy to the boards
+    before the next.
     """
     from shoal.security import authority
 
@@ -237,13 +245,17 @@ Example:
   shoal ca serve --listen 0.0.0.0:4591
 """
 )
-@click.option("--listen", default="0.0.0.0:4591", show_default=True, metavar="HOST:PORT", help="Where.")
+@click.option(
+    "--listen", default="0.0.0.0:4591", show_default=True, metavar="HOST:PORT", help="Address to listen on."
+)
 @ca_dir_option
 @json_option
 def serve(*, listen: str, ca_dir: Path, as_json: bool) -> None:
-    """Answer boards that come with a join token, until Ctrl-C. No board needs ca-key.pem then.
+    """Issue certificates to boards that have a join token.
 
-    With --json the first line is {"listen": "HOST:PORT"}; who was enrolled, and who was not, is told on stderr.
+    It runs until Ctrl-C. This way no board needs a copy of ca-key.pem.
+
+    Accepted and refused requests are logged to stderr. With --json the first line is {"listen": "HOST:PORT"}.
     """
     from shoal_host.enrolment_desk import answer_boards
 
@@ -276,7 +288,7 @@ Examples:
     multiple=True,
     required=True,
     metavar="HOST:PORT",
-    help="Who may answer; repeat it.",
+    help="Address of `shoal ca serve` or of a board that enrols; may be repeated.",
 )
 @click.option(
     "--token-file",

@@ -19,7 +19,7 @@ def ca_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
         type=click.Path(file_okay=False, path_type=Path),
         default="./shoal-ca",
         show_default=True,
-        help="The authority's directory; a node's own if that holds ca-key.pem.",
+        help="The authority's directory, or a board's --tls-dir with ca-key.pem.",
     )
     return option(command)
 

@@ -30,9 +30,9 @@ _COLUMNS: Final = ("id", "role", "url", "alive", "lag")
 
 @click.group()
 def cluster() -> None:
-    """Look at a cluster and change who is in it.
+    """Show the state of a cluster and change its members.
 
-    Any board may be asked: changes find the leader by themselves, and need a token of role admin.
+    You can ask any board: changes are forwarded to the leader. They need a token with the role admin.
     """
 
 
@@ -50,9 +50,11 @@ Examples:
 def status(*, target: Target, as_json: bool) -> None:
     """Show the members, and what to do if something is wrong.
 
-    The boards named are asked, and those that they name. Exit code 0 when the cluster takes writes, 5 when it does not
-    or two boards lead. With --json one document: {"ok", "cluster", "boards": [{"url", "view", "error"}], "findings":
-    [{"level", "what", "do"}]}; `cluster` is the leader's view.
+    It asks the boards at --url and all members that they know. The exit code is 0 if the cluster accepts
+    writes, and 5 if it does not or if there are two leaders.
+
+    With --json one document: {"ok", "cluster", "boards": [{"url", "view", "error"}], "findings": [{"level",
+    "what", "do"}]}; `cluster` is the leader's view.
     """
     asked = with_boards(target, lambda boards: boards.ask_all())
     found = views(asked)
@@ -82,7 +84,10 @@ Examples:
 @click.argument("node", metavar="[NODE]", type=NAME, required=False)
 @target_options
 def transfer_leader(node: str | None, *, target: Target, as_json: bool) -> None:
-    """Hand leadership to NODE, or to the member that is furthest. Nothing is lost, writes wait for a moment."""
+    """Make another board the leader.
+
+    Without NODE, the most up-to-date member is chosen. Writes wait for a moment, and nothing is lost.
+    """
     view = _change(target, "transfer-leader", {"node_id": node}, lambda view: node in {None, view["leader"]})
     _done(view, f"{view['leader'] or node or 'another board'} leads now", as_json=as_json)
 
@@ -113,15 +118,16 @@ Examples:
 def add(board: str, *, role: str, adopt: Path | None, target: Target, as_json: bool) -> None:
     """Add an empty board. It votes when it has caught up.
 
-    Name it by its node id or by its peer address.
+    Name it by its node id or by its peer address. It must run with --mode cluster and a certificate of this
+    cluster. A wiped board replaces the member of the same name.
 
-    It must run with mode = cluster and a certificate of this cluster. A board that was wiped takes the place of what
-    it was. One that holds data is refused: --adopt appends its events to the cluster's streams (event ids make that
-    safe to repeat), compares a digest, and moves the directory aside; then start the board, and it is added. Adoption
-    keeps streams, versions, events and snapshots; positions and times become those of the cluster, and subscriptions
-    are not taken along. Streams that the cluster has with other events stop it before anything is written. Where one
-    goes on where the other ends, as on a board that was removed, or after an adoption that broke off, what is missing
-    is added; a snapshot that the cluster has stays.
+    A board that has events is refused. To keep them, stop it and use --adopt, which appends them to the
+    cluster's streams, verifies the copy, and moves the data directory aside. Then start the board, and it is
+    added. It is safe to repeat an interrupted adoption.
+
+    Adoption keeps streams, versions, events and snapshots, but not subscriptions. The cluster assigns new
+    positions and times, and keeps the snapshots that it has already. If it has the beginning of a stream, the
+    rest is appended. If it has different events in a stream of the same name, nothing is written.
     """
     body: dict[str, Any] = {"role": role, "address" if _ADDRESS.fullmatch(board) else "node_id": board}
     if adopt is None:
@@ -188,7 +194,7 @@ Example:
 @click.argument("node", metavar="NODE", type=NAME)
 @target_options
 def promote(node: str, *, target: Target, as_json: bool) -> None:
-    """Make a member vote that was added with --role learner."""
+    """Turn a learner into a voting member."""
     view = _change(target, "promote", {"node_id": node}, lambda view: node in _names(view, voting=True))
     _done(view, f"{node} votes", as_json=as_json)
 
@@ -224,7 +230,7 @@ Examples:
 @click.option(
     "--confirm",
     metavar="NODE@CLUSTER",
-    help="What would be typed: the board that goes on, and its cluster. For scripts.",
+    help="Confirm without being asked: the surviving board and its cluster. For scripts.",
 )
 @target_options
 def recover(confirm: str | None, *, target: Target, as_json: bool) -> None:
@@ -232,9 +238,9 @@ def recover(confirm: str | None, *, target: Target, as_json: bool) -> None:
 
     Acknowledged events that only the destroyed boards had are lost.
 
-    The board at --url becomes a cluster of one, with all it has; what the destroyed boards had acknowledged and it
-    lacks is lost. Refused while a quorum is alive. None of the other boards may ever run again with its old data: two
-    histories would go on. Name the survivor with the highest entry, wipe the others, and add them.
+    The board at --url becomes a cluster of one and keeps all its data. Choose the survivor with the highest log
+    entry. Then wipe the other boards and add them again. They must never run with their old data, or there
+    would be two diverging stores. The command is refused while a majority is alive.
     """
     if len(target.urls) != 1:
         raise ConfigError("--url", "name one board, the one that goes on")

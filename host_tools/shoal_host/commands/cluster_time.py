@@ -38,16 +38,17 @@ Examples:
     "--events-of",
     type=TimeSpan(),
     metavar="TIME..TIME",
-    help="Correct the events that say that they happened then.",
+    help="Correct the events whose times are in this range.",
 )
+@click.option("--from-position", type=click.IntRange(1), metavar="N", help="First position to correct.")
 @click.option(
-    "--from-position", type=click.IntRange(1), metavar="N", help="Correct the events from there on."
+    "--to-position",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Last position to correct; by default the latest.",
 )
-@click.option(
-    "--to-position", type=click.IntRange(1), metavar="N", help="The last one to correct, if not the latest."
-)
-@click.option("--shift", type=Shift(), metavar="SHIFT", help="By how much, such as -400d or +1h30m.")
-@click.option("--take-back", type=NAME, metavar="ID", help="Take a correction back.")
+@click.option("--shift", type=Shift(), metavar="SHIFT", help="Time to add, such as -400d or +1h30m.")
+@click.option("--take-back", type=NAME, metavar="ID", help="Undo a correction.")
 @click.option("--yes", is_flag=True, help="Do not ask. For scripts.")
 @target_options
 def time(

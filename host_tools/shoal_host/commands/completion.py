@@ -26,8 +26,8 @@ Examples:
 @click.argument("shell", type=click.Choice(list(_SHELLS)))
 @click.pass_context
 def completion(ctx: click.Context, shell: str) -> None:
-    """Print what makes the Tab key complete commands and options in bash, zsh or fish.
+    """Print the Tab completion script for bash, zsh or fish.
 
-    The shell asks the installed `shoal` at each Tab, so that the script stays right after an update.
+    The script asks the installed `shoal` each time, so it stays correct after an upgrade.
     """
     click.echo(_SHELLS[shell](ctx.find_root().command, {}, "shoal", "_SHOAL_COMPLETE").source())

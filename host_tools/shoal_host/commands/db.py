@@ -45,10 +45,11 @@ _store_option = click.option(
 
 @click.group()
 def db() -> None:
-    """Look into the SQLite file of a store on this machine, without changing it.
+    """Inspect the SQLite file of a store on this machine, without changing it.
 
-    For looking only: events not yet committed to it stand in the journal. While shoald runs, `shoal read` and
-    `shoal query` show everything. The view `events` joins what the tables keep apart.
+    The newest events may be missing, because they are only in the journal until SQLite commits. `shoal read`
+    and `shoal query` show all events of a running board. The view `events` joins the tables into one row per
+    event.
     """
 
 
@@ -98,9 +99,11 @@ Examples:
 """
 )
 @click.argument("table")
-@click.option("--count", type=click.IntRange(1), default=20, show_default=True, help="Most rows to show.")
+@click.option(
+    "--count", type=click.IntRange(1), default=20, show_default=True, help="Maximum number of rows."
+)
 @former_option("--limit", now="--count")
-@click.option("--offset", type=click.IntRange(0), default=0, help="Rows to leave out first.")
+@click.option("--offset", type=click.IntRange(0), default=0, help="Number of rows to skip.")
 @_store_option
 @data_dir_option
 @json_option
@@ -120,7 +123,9 @@ Example:
 """
 )
 @click.argument("sql")
-@click.option("--count", type=click.IntRange(1), default=1_000, show_default=True, help="Most rows to show.")
+@click.option(
+    "--count", type=click.IntRange(1), default=1_000, show_default=True, help="Maximum number of rows."
+)
 @former_option("--limit", now="--count")
 @_store_option
 @data_dir_option

@@ -22,7 +22,7 @@ Examples:
 """
 )
 @click.argument("stream_id", metavar="STREAM", type=NAME)
-@click.option("--hard", is_flag=True, help="For ever: the id can never be used again.")
+@click.option("--hard", is_flag=True, help="Also forbid the stream's id, so that it can never be used again.")
 @click.option(
     "--expected-version",
     type=ExpectedVersion(),
@@ -35,13 +35,14 @@ Examples:
 def delete(
     target: Target, stream_id: str, *, hard: bool, expected_version: int, yes: bool, as_json: bool
 ) -> None:
-    """Delete STREAM: it reads as missing, and an append opens it again with its numbering going on.
+    """Delete STREAM and all its events.
 
-    Its events are removed from the disk and cannot be brought back.
+    The events are removed from the disk and cannot be brought back. Unless --hard is given, a later append
+    creates the stream again and continues its version numbers. Deleting a stream that does not exist is not an
+    error.
 
-    Deleting a stream that is not there is success. With --json one document: {"stream_id", "deleted", "existed"}, where
-    "deleted" is "soft", or "hard" for a stream that is gone for ever, from now on or since an earlier delete, and
-    "existed" says whether there was anything to delete.
+    With --json one document: {"stream_id", "deleted", "existed"}. "deleted" is "hard" if this or an earlier
+    delete was permanent, otherwise "soft". "existed" says whether there was anything to delete.
     """
     if hard and not yes:
         if not sys.stdin.isatty():

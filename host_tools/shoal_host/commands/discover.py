@@ -53,11 +53,13 @@ def discover(
     listen_s: float | None,
     as_json: bool,
 ) -> None:
-    """Listen for boards and show them by cluster. Nothing is sent but questions to mDNS and the DNS.
+    """Find boards on the network and list them by cluster.
 
-    Boards that use multicast sign what they say: to hear them, give their secret. Every setting is also a
-    SHOAL_DISCOVERY_... variable. With --json one document: {"clusters": [{"cluster_id", "boards": [{"node_id",
-    "addresses", "method"}]}], "addresses"}; `addresses` are those without a board's name.
+    It sends nothing except mDNS and DNS queries. Multicast announcements are signed, so give the cluster's
+    secret to see them. The SHOAL_DISCOVERY_... variables of shoald apply here too.
+
+    With --json one document: {"clusters": [{"cluster_id", "boards": [{"node_id", "addresses", "method"}]}],
+    "addresses"}. The outer `addresses` are those whose board is not known by name.
     """
     from shoal.__main__ import read_config
     from shoal.discovery.discovery import read_secret

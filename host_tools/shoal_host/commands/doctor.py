@@ -47,15 +47,16 @@ Examples:
     metavar="FILE",
     envvar="SHOAL_CONFIG",
     show_envvar=True,
-    help="On a board: its TOML file. Then keys and the secret are looked at, and other boards called.",
+    help="The TOML file of this board, to check its keys, its secret and its connections to other boards.",
 )
 @target_options
 def doctor(config: str | None, *, target: Target, as_json: bool) -> None:
-    """Look at each step: address, token, disk, time, discovery, TLS, quorum. Say which fails, and what to do.
+    """Check address, token, disk, time, discovery, TLS and quorum, and say how to fix what fails.
 
-    What cannot be seen from here is left out: keys and TLS need --config on a board (or its SHOAL_ variables). Exit
-    code 0 when no step fails, 1 when one does. With --json one document: {"ok", "steps": [{"step", "result", "what",
-    "do"}]}.
+    To check keys and TLS too, run it on a board with that board's --config or SHOAL_ variables. The exit code
+    is 1 if a check fails, otherwise 0.
+
+    With --json one document: {"ok", "steps": [{"step", "result", "what", "do"}]}.
     """
     rows = asyncio.run(_examine(config, target))
     good = all(row[1] != "FAILS" for row in rows)

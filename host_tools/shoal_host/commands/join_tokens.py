@@ -20,10 +20,8 @@ _MINUTES: Final = click.IntRange(5, LIFETIME_S_MAX // 60)
 def join_tokens() -> None:
     """Make, list and revoke tokens that let new boards join.
 
-    With a join token a board without a certificate gets one.
-
-    A join token is for a board that joins the cluster, and is used once. What programs and people send with their
-    requests are access tokens: `shoal tokens`.
+    A new board uses a join token once, to get its certificate. Clients need access tokens instead: see `shoal
+    tokens`.
     """
 
 
@@ -40,14 +38,15 @@ Examples:
     type=_MINUTES,
     default=LIFETIME_S // 60,
     show_default=True,
-    help="How long it lives, in running time of what answers for it.",
+    help="How long it is valid, counted while the server that accepts it runs.",
 )
 @ca_dir_option
 @json_option
 def create(node_id: str, *, minutes: int, ca_dir: Path, as_json: bool) -> None:
-    """Make a join token, for one board, and print it. It is shown this once.
+    """Create a join token for one board. It is shown only once.
 
-    Answered by whatever runs on this directory: `shoal ca serve`, or the shoald whose --tls-dir it is.
+    The board presents it to `shoal ca serve` running on the same --ca-dir, or to the shoald whose --tls-dir is
+    that directory.
     """
     from shoal.enrolment.join_tokens import TokenText, write_token
     from shoal.security.authority import load_authority
@@ -76,7 +75,7 @@ Example:
 @ca_dir_option
 @json_option
 def list_(*, ca_dir: Path, as_json: bool) -> None:
-    """List the join tokens that still live, without their texts."""
+    """List the valid join tokens, without their secrets."""
     found = JoinTokens(ca_dir).tokens()
     if as_json:
         print_json({"tokens": [_token_fields(kept) for kept in found]})
@@ -106,7 +105,10 @@ Example:
 @ca_dir_option
 @json_option
 def revoke(token_id: str, *, ca_dir: Path, as_json: bool) -> None:
-    """Take the join token ID away. A board that used it keeps its certificate."""
+    """Revoke the join token ID.
+
+    A board that has already used it keeps its certificate.
+    """
     kept = JoinTokens(ca_dir).revoke(token_id)
     if as_json:
         print_json(_token_fields(kept))

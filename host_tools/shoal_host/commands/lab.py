@@ -43,7 +43,7 @@ Examples:
     help="kill,pause,cut,one-way,delay,slow-disk,full-disk, or some of them. [default: all there can be]",
 )
 @click.option(
-    "--clients", type=click.IntRange(1, 200), default=8, show_default=True, help="Who append and read."
+    "--clients", type=click.IntRange(1, 200), default=8, show_default=True, help="Number of clients."
 )
 @click.option(
     "--network",
@@ -61,7 +61,7 @@ Examples:
     "--check",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Judge the history of an earlier run again, and run nothing.",
+    help="Only check the history file of an earlier run.",
 )
 @json_option
 def lab(
@@ -78,15 +78,17 @@ def lab(
 ) -> None:
     """Run real nodes under faults, and check that the store keeps its promises.
 
-    Nodes are killed, paused, cut off in one way or both, delayed, given slow and full disks, while clients append
-    at expected versions, read with each consistency and consume a subscription, at all of them. In the end all
-    nodes are killed at once and started again, and it is judged: nothing acknowledged is lost, nothing is there
-    twice, versions and positions have no gaps, reads are linearizable, every event was delivered, and nothing
-    settled comes again.
+    Nodes are killed, paused, disconnected in one or both directions, delayed, and given slow or full disks.
+    Meanwhile clients of all nodes append with expected versions, read with each consistency, and consume a
+    subscription. Finally all nodes are killed at once and restarted.
 
-    The report has a row for each fault: how often it came, what it met, and the longest time without an
-    acknowledgement while no second node was at fault. Exit code 1 says that something is wrong, or that a fault
-    met no traffic. The same --seed gives the same faults and the same clients, though not the same moments.
+    The command then checks that no acknowledged event is lost or stored twice, versions and positions have no
+    gaps, reads are linearizable, and every event was delivered, but never again after its consumer acknowledged
+    it.
+
+    For each fault the report shows how often it was injected, which traffic it hit, and the longest time
+    without an acknowledgement while no other node had a fault. The exit code is 1 if a check fails or a fault
+    hit no traffic. The same --seed repeats the faults and clients, but not their exact timing.
     """
     from shoal_host.lab.recorder import read_lines
     from shoal_host.lab.report import judge

@@ -39,8 +39,8 @@ Examples:
     metavar="POSITION",
     help="Events after this position (backward: before it).",
 )
-@click.option("--count", type=click.IntRange(1), help="Most events to show.  [default: 100]")
-@click.option("--backward", is_flag=True, help="From new to old.")
+@click.option("--count", type=click.IntRange(1), help="Maximum number of events.  [default: 100]")
+@click.option("--backward", is_flag=True, help="Show the newest first.")
 @click.option(
     "--csv",
     "as_csv",
@@ -61,8 +61,10 @@ def query(
 ) -> None:
     """Show events of all streams, in the order of their positions.
 
-    Types are alternatives, tags must all be there (--any-tag: one of them). Without any option: all events.
-    With --json one document: {"events", "head", "next"}; "next" is what to pass as --after.
+    An event must have one of the given types and all of the given tags (one is enough with --any-tag). Without
+    options, every event matches.
+
+    With --json one document: {"events", "head", "next"}; pass "next" as --after to get the next page.
     """
     if as_csv and as_json:
         raise click.UsageError("--csv and --json exclude each other")

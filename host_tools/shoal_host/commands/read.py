@@ -37,10 +37,10 @@ Examples:
     "start",
     type=click.IntRange(0, MAX_VERSION),
     metavar="VERSION",
-    help="Version to start at; default the first, backward the last.",
+    help="Version to start at; by default the first, or the last with --backward.",
 )
-@click.option("--count", type=click.IntRange(1), help="Most events to show.  [default: 100]")
-@click.option("--backward", is_flag=True, help="From new to old.")
+@click.option("--count", type=click.IntRange(1), help="Maximum number of events.  [default: 100]")
+@click.option("--backward", is_flag=True, help="Show the newest first.")
 @since_option
 @until_option
 @click.option(

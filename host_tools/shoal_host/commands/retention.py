@@ -50,7 +50,7 @@ class _Amount(click.ParamType[int]):
 
 @click.group()
 def retention() -> None:
-    """Have old events removed by themselves, so that the disk never fills."""
+    """Remove old events automatically, so that the disk does not fill up."""
 
 
 @retention.command(
@@ -83,9 +83,9 @@ def set_(
 
     In PATTERN `*` stands for any characters and `?` for one.
 
-    The limits are for each stream by itself, and the last event of a stream always stays. The answer says what is
-    removed now; it begins within seconds. Age counts once the board's clock has been synchronised for 24 hours: give
-    --max-bytes as well for boards without a network.
+    The limits apply to each stream separately, and its last event always stays. The command shows what will be
+    removed, and removal begins within seconds. --max-age applies only after the board's clock has been
+    synchronised for 24 hours, so give --max-bytes too for boards without a network.
     """
     if max_age is None and max_count is None and max_bytes is None:
         raise click.UsageError("say what may stay: --max-age, --max-count or --max-bytes")

@@ -43,8 +43,8 @@ Examples:
 @click.option(
     "--keep-versions", type=click.IntRange(1, MAX_VERSION), help="Keep at least so many of the last events."
 )
-@click.option("--no-snapshot", is_flag=True, help="Also where no snapshot covers what is removed.")
-@click.option("--force", is_flag=True, help="Also what subscriptions have not settled.")
+@click.option("--no-snapshot", is_flag=True, help="Remove events even if no snapshot covers them.")
+@click.option("--force", is_flag=True, help="Remove events even if a subscription has not processed them.")
 @click.option("--dry-run", is_flag=True, help="Only say what would be removed.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @target_options
@@ -62,17 +62,17 @@ def scavenge(
     yes: bool,
     as_json: bool,
 ) -> None:
-    """Remove the oldest events of STREAM, or of all streams that --pattern matches, for ever, to free disk space.
+    """Permanently remove the oldest events of STREAM, or of all streams that match --pattern.
 
-    The numbers of the other events stay as they are, and the last event of a stream always stays. `shoal aggregate`
-    goes on from a snapshot then, so one must cover what is removed (`shoal snapshot save`), unless --no-snapshot is
-    given.
+    This frees disk space. The other events keep their versions and positions, and the last event of a stream
+    always stays. A snapshot must cover the removed events (`shoal snapshot save`) so that `shoal aggregate`
+    still works, unless --no-snapshot is given.
 
-    What a subscription has not settled stays, for 30 days or as long as its retention_hold_max_ms says, unless --force
-    is given.
+    Events that a subscription has not processed are kept for its retention_hold_max_ms (30 days by default),
+    unless --force is given.
 
-    With --json one document: {"stream_id", "first_version", "events", "bytes", "left", "dry_run", "held_by"}; with
-    --pattern {"streams": [such documents], "uncovered": [streams that lack a snapshot], "next"}.
+    With --json one document: {"stream_id", "first_version", "events", "bytes", "left", "dry_run", "held_by"};
+    with --pattern {"streams": [such documents], "uncovered": [streams that lack a snapshot], "next"}.
     """
     if (stream_id is None) == (pattern is None):
         raise click.UsageError("say which streams: either STREAM or --pattern")

@@ -26,14 +26,24 @@ class _Query(msgspec.Struct, forbid_unknown_fields=True):
 
 
 type_option = click.option(
-    "--type", "types", type=NAME, multiple=True, metavar="TYPE", help="Of this type; several: any of them."
+    "--type",
+    "types",
+    type=NAME,
+    multiple=True,
+    metavar="TYPE",
+    help="Only events of this type; repeat it to allow several.",
 )
 tag_option = click.option(
-    "--tag", "tags", type=NAME, multiple=True, metavar="TAG", help="With this tag; several: all of them."
+    "--tag",
+    "tags",
+    type=NAME,
+    multiple=True,
+    metavar="TAG",
+    help="Only events with this tag; repeat it to require several.",
 )
 any_tag_option = click.option("--any-tag", is_flag=True, help="One of the tags is enough.")
 pattern_option = click.option(
-    "--pattern", type=NAME, metavar="PATTERN", help="Streams whose id matches; * any run, ? one character."
+    "--pattern", type=NAME, metavar="PATTERN", help="Only streams that match; * is any text, ? one character."
 )
 
 

@@ -24,9 +24,13 @@ Examples:
 @pattern_option
 @click.option("--after", type=NAME, metavar="STREAM", help="Streams after this one.")
 @click.option(
-    "--count", type=click.IntRange(1, 10_000), default=1_000, show_default=True, help="Most streams to show."
+    "--count",
+    type=click.IntRange(1, 10_000),
+    default=1_000,
+    show_default=True,
+    help="Maximum number of streams.",
 )
-@click.option("--system", is_flag=True, help="The store's own streams as well.")
+@click.option("--system", is_flag=True, help="Include the store's internal streams.")
 @target_options
 def streams(
     target: Target,

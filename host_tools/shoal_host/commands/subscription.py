@@ -124,7 +124,10 @@ Example:
 @click.argument("name", metavar="NAME", type=NAME)
 @target_options
 def delete(target: Target, name: str, *, as_json: bool) -> None:
-    """Delete NAME with what it has parked. Its consumers end; no event of a stream is touched."""
+    """Delete the subscription NAME.
+
+    Its consumers stop, and its list of parked events is dropped. All events stay in their streams.
+    """
     with_store(target, lambda store: store.subscriptions.unsubscribe(name))
     if as_json:
         print_json({"name": name})
@@ -143,12 +146,16 @@ Example:
     "--after", type=click.IntRange(0), default=0, metavar="POSITION", help="Events after this position."
 )
 @click.option(
-    "--count", type=click.IntRange(1, 10_000), default=100, show_default=True, help="Most events to show."
+    "--count",
+    type=click.IntRange(1, 10_000),
+    default=100,
+    show_default=True,
+    help="Maximum number of events.",
 )
 @former_option("--limit", now="--count")
 @target_options
 def parked(target: Target, name: str, *, after: int, count: int, as_json: bool) -> None:
-    """List the events that NAME has put aside, and why."""
+    """List the parked events of NAME, with the reasons."""
 
     async def listed(store: Store) -> ParkedPage:
         """As many as were asked for, in as many pages as the board makes of them."""
@@ -178,13 +185,14 @@ Examples:
 """
 )
 @click.argument("name", metavar="NAME", type=NAME)
-@click.option(
-    "--count", type=click.IntRange(1), help="Most events to replay, the oldest first; without it all."
-)
+@click.option("--count", type=click.IntRange(1), help="Replay only this many events, the oldest first.")
 @former_option("--limit", now="--count")
 @target_options
 def replay(target: Target, name: str, *, count: int | None, as_json: bool) -> None:
-    """Have parked events of NAME delivered again. The checkpoint stays where it is."""
+    """Deliver the parked events of NAME again.
+
+    The checkpoint stays where it is.
+    """
     replayed = with_store(target, lambda store: store.subscriptions.replay_parked(name, count))
     if as_json:
         print_json({"replayed": replayed})
@@ -206,7 +214,7 @@ Examples:
 def reset(target: Target, name: str, to: Any, *, as_json: bool) -> None:
     """Continue NAME at the beginning, the end, or a position.
 
-    Every event after that comes again; what is parked after it is forgotten.
+    TO is `beginning`, `end` or a position. Every later event is delivered again, and is no longer parked.
     """
     changed = with_store(target, lambda store: store.subscriptions.reset(name, to))
     if as_json:

@@ -28,7 +28,11 @@ Examples:
 @click.argument("stream_id", metavar="[STREAM]", type=NAME, required=False)
 @selection_options
 @click.option(
-    "--last", type=click.IntRange(0, 10_000), default=10, show_default=True, help="Events to begin with."
+    "--last",
+    type=click.IntRange(0, 10_000),
+    default=10,
+    show_default=True,
+    help="Number of past events to show first.",
 )
 @click.option(
     "--after",
@@ -36,7 +40,7 @@ Examples:
     metavar="POSITION",
     help="Begin after this position instead; 0 shows everything.",
 )
-@click.option("--count", type=click.IntRange(1), help="End after so many events.")
+@click.option("--count", type=click.IntRange(1), help="Stop after this many events.")
 @target_options
 def tail(
     target: Target,
@@ -48,10 +52,10 @@ def tail(
     count: int | None,
     as_json: bool,
 ) -> None:
-    """Show the last events, or those since a time, then new ones as they come, until Ctrl-C.
+    """Show the latest events, then follow new ones until Ctrl-C.
 
-    Of STREAM, or of all streams. With --json one event per line (NDJSON). A board that is lost is waited
-    for; stderr says so, without --json.
+    Without STREAM it follows all streams. If the board stops answering, the command waits for it, and says so
+    on stderr unless --json is given. With --json one event per line (NDJSON).
     """
     if stream_id is not None and selection != EventFilter(
         tags_match=selection.tags_match, since=selection.since

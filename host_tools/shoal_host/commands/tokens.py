@@ -35,9 +35,10 @@ _OWN_TOKENS = "each board has its own tokens until `shoal cluster confirm`"
 def tokens() -> None:
     """Make, list and revoke access tokens, which say who may use a board.
 
-    They are kept as hashes in the data directory of a board on this machine; a running shoald sees a change at once.
-    The boards of a cluster have their tokens in common: make or revoke one on any of them. What lets a new board into a
-    cluster is a join token: `shoal ca join-tokens`.
+    Run these commands on the board itself: tokens are stored as hashes in its data directory, and a running
+    shoald sees a change at once. The boards of a cluster share their tokens, so any of them will do.
+
+    A new board that joins a cluster needs a join token instead: see `shoal ca join-tokens`.
     """
 
 
@@ -48,8 +49,13 @@ Examples:
   SHOAL_TOKEN=$(shoal tokens create --role admin)
 """
 )
-@click.option("--role", type=_ROLES, required=True, help="Each includes the one before it.")
-@click.option("--name", default="", metavar="TEXT", help="Whose it is, for the list.")
+@click.option(
+    "--role",
+    type=_ROLES,
+    required=True,
+    help="What the token permits; each role includes the ones before it.",
+)
+@click.option("--name", default="", metavar="TEXT", help="A label that `shoal tokens list` shows.")
 @click.option(
     "--stream",
     "streams",
@@ -63,9 +69,9 @@ Examples:
 def create(
     role: Role, *, name: str, streams: tuple[str, ...], patience_s: float, data_dir: Path, as_json: bool
 ) -> None:
-    """Make a token and print it. It is shown this once and kept nowhere.
+    """Create an access token. It is shown only once.
 
-    This board takes it at once, the others of its cluster as soon as they have heard of it.
+    This board accepts it at once, and the other boards of its cluster as soon as it has reached them.
     """
     file = _file_in(data_dir)
     text, token = make_token(role, name=name, streams=streams, created_us=time.time_ns() // 1000)
@@ -97,7 +103,7 @@ Example:
 @data_dir_option
 @json_option
 def list_(data_dir: Path, *, as_json: bool) -> None:
-    """List the tokens, without their texts."""
+    """List the tokens, without their secrets."""
     found = _file_in(data_dir).tokens()
     if as_json:
         print_json({"tokens": [_fields(token) for token in found]})
@@ -128,10 +134,11 @@ Example:
 @data_dir_option
 @json_option
 def revoke(token_id: str, *, patience_s: float, data_dir: Path, as_json: bool) -> None:
-    """Take the token ID away; this board refuses it from now on, for ever.
+    """Revoke the token ID permanently.
 
-    The other boards of its cluster do as soon as they have heard of it. The command names those that have not, and ends
-    when all have; with exit code 5 when some have not in time: they refuse the token as soon as they are reached.
+    This board refuses the token at once. The command waits until the other boards of the cluster do too. If
+    some cannot be reached in time, it names them and ends with exit code 5; they refuse the token as soon as
+    they are connected again.
     """
     file = _file_in(data_dir)
     token = file.remove(token_id)

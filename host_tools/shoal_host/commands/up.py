@@ -80,11 +80,13 @@ def up(
     from_make: bool,
     as_json: bool,
 ) -> None:
-    """Start a board on this machine, or a cluster of several, and keep it until Ctrl-C.
+    """Run a board or a cluster on this machine until Ctrl-C.
+
+    The data stays in --data-dir, so the same command brings the boards back. Several boards use consecutive
+    ports, starting with that of --listen. At a terminal, type k2 and Enter to kill board 2, s2 to start it
+    again, p2 to pause it, and c2 to let it continue.
 
     With --json the first line, once all are ready, is {"nodes": [{"id", "url", "pid", "data_dir"}]}.
-    The data stays in --data-dir: the same command brings the boards back. Several take the ports from that of
-    --listen on. At a terminal, k2 and Enter kill board 2, s2 starts it again, p2 pauses it, c2 lets it go on.
     """
     there = boards_in(data_dir)
     if there not in {0, nodes}:

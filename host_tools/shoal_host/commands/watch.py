@@ -33,7 +33,7 @@ Examples:
 @click.argument("name", metavar="NAME", type=NAME)
 @from_option
 @after_option
-@click.option("--count", type=click.IntRange(1), help="End after so many events.")
+@click.option("--count", type=click.IntRange(1), help="Stop after this many events.")
 @target_options
 def watch(
     target: Target,
@@ -44,10 +44,10 @@ def watch(
     count: int | None,
     as_json: bool,
 ) -> None:
-    """Show what NAME selects, and new events until Ctrl-C.
+    """Show the events of NAME without acknowledging them.
 
-    Nothing is settled: each event still goes to the consumers of NAME, as if nobody watched. Without --from or --after
-    it begins where the subscription stands. With --json one event per line (NDJSON).
+    It runs until Ctrl-C, and the consumers of NAME still get every event. Without --from or --after it begins
+    where the subscription stands. With --json one event per line (NDJSON).
     """
     begin = start(start_from, after)
 
