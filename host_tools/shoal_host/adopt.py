@@ -1,4 +1,4 @@
-"""`shoal cluster add --adopt`: the events of a board that was alone become those of a cluster.
+"""`shoal cluster add --adopt`: copy the events of a standalone board into a cluster.
 
 The directory is locked while it is read, so that nothing is added meanwhile. Events keep their ids, so that whatever is
 repeated after a failure is not stored twice; every event is read back from the cluster and compared by digest before
@@ -48,7 +48,7 @@ class Adopted:
     moved_to: str
 
     def fields(self) -> dict[str, Any]:
-        """For programs."""
+        """The fields that --json prints."""
         return asdict(self)
 
 
@@ -83,7 +83,7 @@ async def adopt(data_dir: Path, target: Target) -> Adopted:
 
 
 async def _require_no_member(node: Node, target: Target) -> None:
-    """The data of a member that is down is its own: it starts with it. Raises InvalidRequest."""
+    """Raise InvalidRequest if the directory belongs to a member, which only needs to be started again."""
     info = node.info()
     async with boards_of(target) as boards:
         view = best_view(views(await boards.ask_all()))
@@ -98,7 +98,7 @@ async def _require_no_member(node: Node, target: Target) -> None:
 
 
 def _tell_unconfirmed(node: Node) -> None:
-    """What a leader has not confirmed to it may never have been."""
+    """Warn about log entries that this board does not know to be committed."""
     unconfirmed = node.driver.core.log.last_index - node.sequencer.applied_index
     if unconfirmed > 0 and not node.driver.core.is_alone:
         note(
@@ -107,7 +107,7 @@ def _tell_unconfirmed(node: Node) -> None:
 
 
 def _require_free(taken: Sequence[str]) -> None:
-    """Raises AlreadyExists, with all that is in the way."""
+    """Raise AlreadyExists, naming the conflicting streams, if there are any."""
     if taken:
         named = ", ".join(taken[:TAKEN_SHOWN]) + (", ..." if len(taken) > TAKEN_SHOWN else "")
         raise AlreadyExists(
@@ -119,7 +119,7 @@ def _require_free(taken: Sequence[str]) -> None:
 
 
 class _Moving:
-    """One store on its way."""
+    """Copies one store into the cluster."""
 
     def __init__(self, name: str, local: Store, remote: Store, work: LongWork) -> None:
         self._name = name
@@ -144,7 +144,7 @@ class _Moving:
         return taken
 
     async def _goes_on(self, stream: str) -> bool:
-        """Whether one of the two streams is how the other begins: they are the same where the shorter one ends."""
+        """Whether one stream continues the other, judged by the event at which the shorter one ends."""
         theirs = await self._remote.streams.get_version(stream)
         last = max(0, min(theirs, await self._local.streams.get_version(stream, consistency="local")))
         try:
@@ -159,7 +159,7 @@ class _Moving:
         ]
 
     async def run(self, digest: Any) -> tuple[int, int, int]:
-        """Streams, events and snapshots that are there now. `digest` is carried on."""
+        """Copy the store, update `digest`, and return the numbers of streams, events and snapshots."""
         streams = events = snapshots = 0
         async for stream in _streams(self._local):
             count = await self._copy(stream)
@@ -178,7 +178,7 @@ class _Moving:
         return streams, events, snapshots
 
     async def _copy(self, stream: str) -> int:
-        """Add what is missing there; how many events there are here."""
+        """Append the events that the cluster lacks, and return how many the local stream has."""
         there = await self._remote.streams.get_version(stream)
         last = await self._local.streams.get_version(stream, consistency="local")
         if there < last:
@@ -209,7 +209,7 @@ class _Moving:
         await self._remote.streams.append(stream, page[0].version - 1, events)
 
     async def _copy_snapshots(self, stream: str) -> int:
-        """Those that the cluster lacks: what it has made of the same events since is newer."""
+        """Copy only the snapshots that the cluster lacks, because its own are newer."""
         found = await self._local.snapshots.list(stream, consistency="local")
         there = {snapshot.version for snapshot in await self._remote.snapshots.list(stream)}
         missing = [snapshot for snapshot in found if snapshot.version not in there]
@@ -220,7 +220,7 @@ class _Moving:
 
     @staticmethod
     async def _digest(store: Store, stream: str, count: int, consistency: Consistency) -> bytes:
-        """Over all that was to be kept, of the first `count` events."""
+        """A digest of the first `count` events, over the fields that adoption preserves."""
         digest = hashlib.sha256(stream.encode())
         async for page in _pages(store, stream, consistency):
             for event in page:
@@ -231,7 +231,7 @@ class _Moving:
 
 
 async def _streams(store: Store) -> AsyncIterator[str]:
-    """All but the store's own."""
+    """The store's streams, without its internal ones."""
     after: str | None = None
     while True:
         page = await store.streams.list_page(count=PAGE, after=after, consistency="local")
@@ -267,12 +267,12 @@ def _kept(event: Event) -> tuple[Any, ...]:
 
 
 def _metadata(of: Event | Snapshot) -> dict[str, Any] | None:
-    """With all digits of their numbers."""
+    """Decode metadata without rounding its numbers."""
     return None if of.metadata_raw is None else exact_value(of.metadata_raw, of.metadata_type)
 
 
 def _new(event: Event) -> NewEvent:
-    """The same event to append: its payload as the bytes that it is."""
+    """Turn a recorded event into one to append, keeping its payload byte for byte."""
     return NewEvent(
         event.event_type,
         event.data_raw,

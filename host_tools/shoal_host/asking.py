@@ -8,7 +8,7 @@ import click
 
 
 def agreed(question: str) -> bool:
-    """Whether a person says yes; nobody does where there is none."""
+    """Ask for confirmation. Input that ends without an answer means no."""
     try:
         return click.confirm(question, err=True)
     except click.Abort:

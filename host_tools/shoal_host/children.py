@@ -17,7 +17,7 @@ _LINE_BYTES: Final = 64 * 1024
 
 
 class Child:
-    """A process in a group of its own, so that Ctrl-C reaches only who started it."""
+    """A child process in its own process group, so that Ctrl-C reaches only its parent."""
 
     def __init__(self, name: str, process: Process, heard: Callable[[str], None]) -> None:
         self.name = name
@@ -60,7 +60,7 @@ class Child:
         return code
 
     async def stop(self, grace_s: float) -> None:
-        """SIGTERM, then SIGKILL for one that does not go in time."""
+        """Send SIGTERM, then SIGKILL if the process does not end in time."""
         if self.running:
             self.process.terminate()
             try:

@@ -1,4 +1,4 @@
-"""What `shoal cluster` and `shoal doctor` ask boards: each one for itself, and the leader for changes."""
+"""The requests of `shoal cluster` and `shoal doctor`: each board's view, and changes through the leader."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """A board, with what `GET /v1/cluster` says there, or why nothing does."""
+    """A board with its answer to `GET /v1/cluster`, or the error in its place."""
 
     url: str
     view: View | None = None
@@ -80,7 +80,7 @@ class ClusterClient:
             yield response.content.iter_any()
 
     async def ask_all(self) -> list[Asked]:
-        """The boards named, then all others that these name as members."""
+        """Ask the given boards, then all other members that they know."""
         asked = list(await asyncio.gather(*(self._ask(url) for url in self.urls)))
         known = {each.view["node_id"] for each in asked if each.view is not None}
         others: dict[str, str] = {}
@@ -138,7 +138,7 @@ class ClusterClient:
         return msgspec.json.decode(await self.by_leader(outgoing), type=dict[str, Any])
 
     async def by_leader(self, outgoing: Outgoing) -> bytes:
-        """Send it to a board, which passes it on; what is only not possible yet is tried again. Raises ShoalError."""
+        """Send a request to the leader through any board, retrying temporary refusals. Raises ShoalError."""
         urls = list(self.urls)
         last: ShoalError | None = None
         for _ in range(TRIES):
@@ -169,11 +169,11 @@ class ClusterClient:
         return msgspec.json.decode(await self.by_leader(outgoing), type=dict[str, Any])
 
     async def take_back(self, store: str, correction_id: str) -> None:
-        """Take a correction back; fine when it is not there. Raises ShoalError."""
+        """Undo a correction. It is no error if it does not exist. Raises ShoalError."""
         await self.by_leader(Outgoing("DELETE", f"{_corrections(store)}/{quote(correction_id, safe='')}"))
 
     async def post(self, url: str, what: str, body: dict[str, Any]) -> View:
-        """A change at one board. Raises ShoalError."""
+        """Send a POST request to one board. Raises ShoalError."""
         outgoing = Outgoing("POST", f"/v1/cluster/{what}", body=msgspec.json.encode(body))
         reply = await self._exchange.send(url, outgoing, CHANGE_MS, CONNECT_MS)
         return msgspec.json.decode(reply.body, type=dict[str, Any])
@@ -184,7 +184,7 @@ def _corrections(store: str) -> str:
 
 
 def _may_try_again(error: ShoalError, *, alone: bool) -> bool:
-    """Whether nothing was done, and another moment or another board may do it."""
+    """Whether the request was not applied and may succeed later or at another board."""
     if isinstance(error, Unreachable):
         return error.outcome == "not-applied" and not alone
     return isinstance(error, NoLeader) or type(error) is Unavailable
@@ -213,7 +213,7 @@ def with_boards(target: Target, use: Callable[[ClusterClient], Awaitable[T]]) ->
 
 
 def views(asked: Sequence[Asked]) -> list[View]:
-    """Of those that answered. Raises the first error when none did."""
+    """The views of the boards that answered. Raises the first error if none did."""
     found = [each.view for each in asked if each.view is not None]
     if not found:
         raise next(each.error for each in asked if each.error is not None)

@@ -1,4 +1,4 @@
-"""`shoal ca rename`: a copied card becomes that of another board.
+"""`shoal ca rename`: give a copied card an identity of its own.
 
 A copy has the name, the key and the data of its original. The key and the name are replaced; the data is moved aside,
 since it belongs to the original, and two boards with one history of votes and acknowledgements lose events. All other
@@ -27,7 +27,7 @@ _KEYS: Final = (identity.CERTIFICATE_FILE, identity.KEY_FILE, identity.NEXT_KEY_
 
 
 def rename_card(authorities: Authorities, node_id: str, tls_dir: Path, data_dir: Path) -> Path | None:
-    """Make a stopped board's directories those of a new board; where its data is now, None if it had no entry.
+    """Give a stopped board a new identity. Returns where its data was moved, or None if its log was empty.
 
     When it was interrupted it may be called again. Raises ConfigError, DataDirLocked, CertificateError, OSError.
     """

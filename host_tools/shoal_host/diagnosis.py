@@ -1,4 +1,4 @@
-"""What is wrong with a cluster, in words, from what its boards say: pure, for `shoal cluster status` and `doctor`."""
+"""Pure functions that turn the boards' views into findings for `shoal cluster status` and `shoal doctor`."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ class Finding:
     todo: str
 
     def fields(self) -> dict[str, str]:
-        """For programs."""
+        """The fields that --json prints."""
         return {"level": self.level, "what": self.what, "do": self.todo}
 
 
 def best_view(found: Sequence[View]) -> View:
-    """The leader's, of two leaders the later one's; without one that of whoever knows most."""
+    """The view of the latest leader or, without a leader, of the most up-to-date board."""
     return max(found, key=lambda view: (view["role"] == "leader", view["term"], view["last_index"]))
 
 
@@ -59,7 +59,7 @@ def diagnose(asked: Sequence[Asked]) -> list[Finding]:
 
 
 def takes_writes(findings: Iterable[Finding]) -> bool:
-    """Whether nothing was found that keeps the cluster from taking writes, or that makes two of it."""
+    """Whether no finding says that the cluster refuses writes or is split."""
     return all(finding.level != "error" for finding in findings)
 
 
@@ -88,7 +88,7 @@ def _leaders(found: Sequence[View]) -> Iterator[Finding]:
 
 
 def _conflicts(found: Sequence[View]) -> Iterator[Finding]:
-    """Boards that are one and the same for others; an earlier release does not tell of them."""
+    """Findings about boards that share an identity. Earlier releases do not report these."""
     for view in found:
         what, _, todo = view.get("conflict", "").partition(". ")
         if what:

@@ -1,4 +1,4 @@
-"""Signals that end a command in order: Ctrl-C, SIGTERM, and a terminal that closes, unless `nohup` keeps that away."""
+"""Signals that end a command cleanly: SIGINT, SIGTERM, and SIGHUP unless it runs under `nohup`."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ T = TypeVar("T")
 
 
 def ending_signals() -> list[signal.Signals]:
-    """Those that end a command which was started as this one was."""
+    """The signals that should end this process, depending on how it was started."""
     ignores_hangup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
     return [signal.SIGINT, signal.SIGTERM, *([] if ignores_hangup else [signal.SIGHUP])]
 
 
 def run_until_told(work: Coroutine[Any, Any, T]) -> T:
-    """As `asyncio.run`, but all of them end the work as Ctrl-C does: it tidies up first. Raises KeyboardInterrupt."""
+    """Like `asyncio.run`, but each ending signal cancels the work and lets it clean up. Raises KeyboardInterrupt."""
 
     async def cancelled_when_told() -> T:
         working = asyncio.ensure_future(work)

@@ -1,4 +1,4 @@
-"""The operator's machine as what answers boards with a join token, so that no board needs the authority's key."""
+"""Enrol boards from the operator's machine, so that no board needs the authority's key."""
 
 from __future__ import annotations
 

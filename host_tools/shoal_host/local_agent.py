@@ -31,7 +31,7 @@ class LocalAgent:
         self._child: Child | None = None
 
     async def start(self) -> None:
-        """Start it with the token that there is now."""
+        """Start the agent with the current token."""
         self._shown = self._node.token.text
         urls = " ".join((self._node.url, *self._node.others))
         arguments = ["-m", "shoal_device.agent", "--url", urls, "--node", self._node.node_id]
@@ -44,7 +44,7 @@ class LocalAgent:
         )
 
     async def keep(self) -> None:
-        """An agent that ends is reported; one that only lacked the board's first token begins again with one."""
+        """Report an agent that ends, or restart it with a token if the board has begun to require one."""
         while self._child is not None:
             code = await self._child.ended()
             if not await _renewed(self._node, self._shown):
@@ -54,7 +54,7 @@ class LocalAgent:
             await self.start()
 
     async def stop(self) -> None:
-        """Stop it; it hands in first what it read."""
+        """Stop the agent, which first appends its remaining readings."""
         if self._child is not None:
             await self._child.stop(STOP_S)
 
@@ -90,7 +90,7 @@ async def _readings(node: LocalNode, after: int | None) -> AsyncIterator[Event |
 
 
 async def _renewed(node: LocalNode, shown: str | None) -> bool:
-    """Whether there is another token than the one `shown`, made now if the board wants one."""
+    """Whether a token other than `shown` is available, after creating one if the board requires it."""
     try:
         node.token.renew()
     except ConfigError as error:

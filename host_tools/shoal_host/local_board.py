@@ -51,7 +51,7 @@ class LocalNode:
 
 
 class Died(Failure):
-    """A child ended on its own; the detail ends with what it said last, in lines of their own."""
+    """A child process ended unexpectedly. The detail ends with its last lines of output."""
 
     code = "process-ended"
     title = "A process ended"
@@ -126,7 +126,7 @@ async def start_node(
 
 
 async def _code_of_opening(data_dir: Path) -> int:
-    """The exit code for what keeps `shoald` from opening its directory, of which it only says that it failed.
+    """The exit code for the error that kept `shoald` from opening its directory.
 
     Opens it once more in this process, and so hears the error itself.
     """

@@ -1,4 +1,4 @@
-"""Boards of one cluster on this machine: where each is, and what its `shoald` is told."""
+"""The addresses, directories and `shoald` options of a cluster on this machine."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ class Place:
 
 
 def shoald_options(place: Place, places: Sequence[Place]) -> list[str]:
-    """All that one board's `shoald` is told."""
+    """All options for one board's `shoald`."""
     return ["--data-dir", str(place.data_dir), "--listen", place.listen, *cluster_options(place, places)]
 
 
 def cluster_options(place: Place, places: Sequence[Place]) -> list[str]:
-    """What makes it one of these; one place alone is a single board."""
+    """The options that make a board a member of this cluster. With only one place it runs alone."""
     options = ["--node-id", place.node_id]
     if len(places) == 1:
         return options

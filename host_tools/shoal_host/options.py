@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 
 def _ignore(_change: ShoalError | None) -> None:
-    """Nobody wants to know."""
+    """Ignore the notification."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ class Environment:
 
 
 class Name(click.ParamType[str]):
-    """A text that is not empty; how long it may be, the board knows."""
+    """A text that is not empty. The board checks its length."""
 
     name = "TEXT"
 
@@ -72,7 +72,7 @@ NAME: Final = Name()
 
 
 def _addresses(ctx: click.Context, param: click.Parameter, urls: tuple[str, ...]) -> tuple[str, ...]:
-    """What is not yet an address is told how to become one; the rest is for `shoal.connect` to judge."""
+    """Explain how to complete an address that is not a URL. `shoal.connect` checks everything else."""
     for url in urls:
         if "," in url:
             raise click.BadParameter(f"{url!r}: for several boards repeat --url", ctx, param)
@@ -152,7 +152,7 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _token_in(file: Path) -> str:
-    """Raises ConfigError."""
+    """Read a token from a file. Raises ConfigError."""
     try:
         return read_text(file.read_bytes()).strip()
     except (OSError, ValueError) as error:

@@ -1,4 +1,4 @@
-"""The token that `shoal up` shows its own board, when the board asks for one."""
+"""The token with which `shoal up` reaches its own board, if the board requires one."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class OwnToken:
         self._made: set[str] = set()
 
     def begin(self) -> None:
-        """Take away what a run that was killed has left, and make one if it is wanted already.
+        """Revoke tokens left by a run that was killed, and create one if the board requires it.
 
         Only for who has the data directory to himself: another run would lose its token. What this run has made stays,
         since the agent goes on with it when a board is started again.
@@ -42,7 +42,7 @@ class OwnToken:
         self.renew()
 
     def renew(self) -> None:
-        """Make one if the board wants one and does not know the one there is. What was given stays."""
+        """Create a token if the board requires one and does not know the current one. A given token is kept."""
         if self._given or not self._file.guards():
             return
         if self.text is not None and find(self._file.tokens(), self.text) is not None:
@@ -54,7 +54,7 @@ class OwnToken:
         self._file.keep(made)
 
     def revoke(self) -> None:
-        """Take away what this run made."""
+        """Revoke the tokens that this run created."""
         for token in self._file.tokens():
             if token.id in self._made:
                 self._file.remove(token.id)

@@ -43,7 +43,7 @@ def _with(data: Mapping[str, Any], key: str, form: str) -> str:
 
 
 def _disk(disks: Any) -> str:
-    """The fullest one."""
+    """Describe the fullest disk."""
     if not isinstance(disks, dict) or not disks:
         return ""
     mount, space = max(disks.items(), key=lambda entry: float(entry[1]["used_percent"]))

@@ -80,7 +80,7 @@ class Stretch:
     last: Event
 
     def told(self, store: str, shift_us: int) -> str:
-        """What the correction does to it."""
+        """Describe how the correction changes these events."""
         first, last = self.first, self.last
         return (
             f"events {first.position} to {last.position} of store {store}: "
@@ -99,7 +99,7 @@ async def at_positions(store: Store, first: int, last: int | None) -> Stretch:
 
 
 async def of_time(store: Store, since_us: int, until_us: int) -> Stretch:
-    """The events that say that they happened then. Raises InvalidRequest if others are among them."""
+    """The events whose times are in the span. Raises InvalidRequest if other events lie between them."""
     streams = store.streams
     begin = await streams.read_all(None, 1, since=since_us, until=until_us)
     end = await streams.read_all(None, 1, "backward", since=since_us, until=until_us)

@@ -1,4 +1,4 @@
-"""How far a change of tokens has come in the cluster of the board on whose directory it was made."""
+"""Follow a new or revoked token as the change spreads through a cluster."""
 
 from __future__ import annotations
 

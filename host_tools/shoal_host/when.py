@@ -1,4 +1,4 @@
-"""Times as people type them: `yesterday`, `2h`, `2026-12-12 18:00`. Those without a zone are of the viewer's."""
+"""Times as people type them: `yesterday`, `2h`, `2026-12-12 18:00`. Without a zone they are local times."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def read_time(text: str, edge: Edge, now: datetime, zone: tzinfo | None = None) 
 
 
 def _of_local(day: str | None, clock: str | None, edge: Edge, today: date, zone: tzinfo | None) -> int:
-    """The moment of a day, or of a time on it. If clocks show it twice or never, what lets more in counts."""
+    """Resolve a local date or time. If it is ambiguous or skipped, choose the moment that widens the range."""
     if day == "yesterday":
         on = today - timedelta(days=1)
     else:
@@ -94,5 +94,5 @@ until_option: Final = click.option(
     "--until",
     type=When("until"),
     metavar="TIME",
-    help="Events that happened then or before; a day counts whole.",
+    help="Events that happened then or before; a date includes the whole day.",
 )

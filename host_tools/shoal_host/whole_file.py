@@ -1,4 +1,4 @@
-"""A file that is there as a whole, and durably, or not at all."""
+"""Write a file atomically and durably."""
 
 from __future__ import annotations
 

@@ -84,9 +84,7 @@ def init(*, cluster_id: str, ca_dir: Path, as_json: bool) -> None:
         print_json(_authority_fields(ca_dir, made))
         return
     click.echo(f"made the authority of cluster {cluster_id} in {ca_dir}")
-    note(
-        "keep ca-key.pem from others, and a copy of it; next: shoal ca issue, or shoal ca join-tokens create"
-    )
+    note("keep ca-key.pem secret, and back it up; next: shoal ca issue, or shoal ca join-tokens create")
 
 
 @ca.command(
@@ -153,8 +151,12 @@ def issue(
         print_json(_identity_fields(made, directory))
     else:
         click.echo(f"{directory} is node {node_id} of cluster {made.cluster_id}")
-        note(f"its key is {made.key_hash.hex()[:12]}. On the board: shoald --mode cluster --tls-dir DIR")
-        note("with --bootstrap-expect 3 where three empty boards begin, with 0 where it is to be added")
+        note(
+            f"its key has the fingerprint {made.key_hash.hex()[:12]}. On the board: shoald --mode cluster --tls-dir DIR"
+        )
+        note(
+            "add --bootstrap-expect 3 for a new cluster of three, or --bootstrap-expect 0 to join an existing one"
+        )
 
 
 @ca.command(

@@ -173,7 +173,7 @@ def _how_to_open(file: TokenFile, *, shared: bool) -> str:
 
 def _open_no_more(first: Token, *, asks: bool) -> None:
     """Say what the first token means for everybody else; with `asks`, go on only if that is wanted."""
-    note("this is the board's first token: from now on, whoever has none is refused")
+    note("this is the board's first token: from now on, requests without a token are refused")
     if first.role == "admin" and not first.streams:
         return
     note(

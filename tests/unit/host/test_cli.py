@@ -299,7 +299,7 @@ def test_the_first_token_says_whom_it_locks_out(
     tmp_path: Path, options: tuple[str, ...], warns: bool
 ) -> None:
     first = run("tokens", "create", *options, "--data-dir", str(tmp_path))
-    assert "whoever has none is refused" in first.stderr
+    assert "requests without a token are refused" in first.stderr
     assert ("--role admin" in first.stderr) is warns
     assert "refused" not in run("tokens", "create", *options, "--data-dir", str(tmp_path)).stderr
 
@@ -474,8 +474,6 @@ def test_help_lists_every_command_once_on_a_line_of_80_columns() -> None:
     assert max(map(len, run("--help").stdout.splitlines())) <= 80
 
 
-@pytest.mark.parametrize(
-    "names", [names for names, command in COMMANDS.items() if isinstance(command, click.Group)]
-)
+@pytest.mark.parametrize("names", sorted({names[:-1] for names in COMMANDS if len(names) > 1}), ids=" ".join)
 def test_what_a_group_says_of_its_commands_is_not_cut_off(names: tuple[str, ...]) -> None:
     assert "...\n" not in run(*names, "--help").stdout.partition("Commands:")[2]
