@@ -22,9 +22,11 @@ with shoal.sync.open("main", data_dir="./data") as store:
 @pytest.mark.soak
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
-    "source", ["shoal[host] @ file://{}", "shoal[host] @ git+file://localhost{}"], ids=["files", "git"]
+    "source",
+    ["shoal[host] @ file://{}", "shoal[host] @ git+file://localhost{}", "wheel"],
+    ids=["files", "git", "wheel"],
 )
-def test_it_is_installed_from_a_clone_and_from_a_git_url(tmp_path: Path, source: str) -> None:
+def test_it_is_installed_from_a_clone_a_git_url_and_a_wheel(tmp_path: Path, source: str) -> None:
     if "git+" in source and not (ROOT / ".git").exists():
         pytest.skip("these files are no git repository")
     environ = {**os.environ, "PIP_CONSTRAINT": str(ROOT / "constraints.txt")}
@@ -35,6 +37,9 @@ def test_it_is_installed_from_a_clone_and_from_a_git_url(tmp_path: Path, source:
         return done.stdout
 
     run(sys.executable, "-m", "venv", "env")
+    if source == "wheel":
+        run("env/bin/pip", "wheel", "--no-deps", str(ROOT))
+        source = f"{next(tmp_path.glob('shoal-*.whl'))}[host]"
     run("env/bin/pip", "install", "--quiet", source.format(ROOT))
     assert run("env/bin/python", "-c", PROGRAM) == "1\n"
     assert run("env/bin/shoal", "--version").startswith("shoal, version")

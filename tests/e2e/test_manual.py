@@ -1,7 +1,8 @@
 """The commands and programs of README and the manual, run as they stand.
 
-A line `#> text` in a block promises that `text` is in what the block prints, in this order. Only the address and
-the place of `.venv` differ from a reader's machine, so that tests can run beside a board of one's own.
+A line `#> text` in a block promises that `text` is in what the block prints, in this order. Only addresses and
+directories differ from a reader's machine, so that tests can run beside a board of one's own. Blocks marked `text`
+are not run; tests/repository/test_manual_names.py checks the commands and options in them.
 """
 
 from __future__ import annotations
@@ -11,14 +12,18 @@ import os
 import re
 import signal
 import sys
-from asyncio.subprocess import PIPE, STDOUT
+import time
+from asyncio.subprocess import DEVNULL, PIPE, STDOUT
 from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 import psutil
 import pytest
 from shoald_process import Shoald, clean_environ, free_port
+
+from shoal_host.local_cluster import free_ports
 
 ROOT = Path(__file__).parents[2]
 DEFAULT_URL = "http://127.0.0.1:4589"
@@ -44,13 +49,24 @@ BLOCKS = [
     for page in PAGES
     for found in re.findall(r"^```(\w+) ?(\w*)\n(.*?)^```$", page.read_text(), re.MULTILINE | re.DOTALL)
 ]
-PYTHON = [block for block in BLOCKS if block.language == "python"]
+PYTHON = [block for block in BLOCKS if block.language == "python" and not block.title]
 SHELL = [block for block in BLOCKS if block.language == "sh" and not block.title]
+TITLED = {block.title: block for block in BLOCKS if block.title}
+"""Blocks that need more than one running board, and so have tests of their own."""
 
 
 def test_every_example_says_what_it_prints() -> None:
     assert {block.page for block in PYTHON} == {"README", "quickstart", "streams", "subscriptions", "testing"}
-    assert [block.title for block in BLOCKS if block.title] == ["run", "test", "listen"]
+    assert [block.title for block in BLOCKS if block.title] == [
+        "run",
+        "test",
+        "keys",
+        "board",
+        "token",
+        "status",
+        "client",
+        "listen",
+    ]
     assert all(block.promises for block in PYTHON + SHELL)
 
 
@@ -62,10 +78,15 @@ async def board(tmp_path: Path) -> AsyncIterator[Shoald]:
     await board.close()
 
 
+def activated() -> dict[str, str]:
+    """The environment of a reader who has activated `.venv`."""
+    return clean_environ() | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
+
+
 async def output_of(*command: str, cwd: Path) -> str:
     """What a command prints; it must succeed."""
     process = await asyncio.create_subprocess_exec(
-        *command, cwd=cwd, stdout=PIPE, stderr=STDOUT, env=clean_environ()
+        *command, cwd=cwd, stdin=DEVNULL, stdout=PIPE, stderr=STDOUT, env=activated()
     )
     out, _ = await asyncio.wait_for(process.communicate(), PATIENCE_S)
     assert process.returncode == 0, out.decode()
@@ -92,14 +113,75 @@ async def test_python_prints_what_the_manual_says(block: Block, board: Shoald, t
 @pytest.mark.parametrize("block", SHELL, ids=lambda block: f"{block.page}-{block.text.split()[0]}")
 async def test_shell_prints_what_the_manual_says(block: Block, board: Shoald, tmp_path: Path) -> None:
     await board.start()
-    (tmp_path / ".venv").symlink_to(Path(sys.executable).parent.parent)
     text = block.text.replace(DEFAULT_URL, board.url)
     script = f"set -eu -o pipefail; export SHOAL_URL={board.url}\n{text}"
     assert_kept(block.promises, await output_of("bash", "-c", script, cwd=tmp_path))
 
 
+@asynccontextmanager
+async def running(script: str, cwd: Path) -> AsyncIterator[asyncio.StreamReader]:
+    """Run a script that ends by starting `shoald`, and give its standard output."""
+    script = re.sub(r"^shoald ", "exec shoald ", script, flags=re.MULTILINE)
+    process = await asyncio.create_subprocess_exec(
+        "bash", "-ec", script, cwd=cwd, stdout=PIPE, env=activated()
+    )
+    assert process.stdout is not None
+    try:
+        yield process.stdout
+    finally:
+        with suppress(ProcessLookupError):
+            process.kill()
+        await process.communicate()
+
+
+async def test_a_board_accepts_the_token_that_was_made_before_it_started(tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    async with running(TITLED["listen"].text.replace("0.0.0.0:4589", address), tmp_path) as printed:
+        token = (await printed.readline()).decode().strip()
+        await printed.readuntil(b"shoald ready")
+        ask = ("curl", "-sS", f"http://{address}/v1/events")
+        assert "unauthorized" in await output_of(*ask, cwd=tmp_path)
+        assert '"events"' in await output_of(*ask, "-H", f"Authorization: Bearer {token}", cwd=tmp_path)
+
+
+async def test_three_boards_by_hand_become_a_cluster_with_a_subscription(tmp_path: Path) -> None:
+    """The boards have loopback addresses here, and seeds in place of multicast."""
+    port, peer_port = free_ports(2)
+    peers = {number: f"127.0.0.1{number}:{peer_port}" for number in (1, 2, 3)}
+    seeds = " ".join(f"--seed {peer}" for peer in peers.values())
+
+    def step(title: str, number: int = 1) -> str:
+        text = (
+            TITLED[title].text.replace("0.0.0.0:", f"192.168.1.1{number}:").replace("192.168.1.", "127.0.0.")
+        )
+        return text.replace(":4589", f":{port}").replace(" /data", f" card-{number}").strip()
+
+    await output_of("bash", "-ec", step("keys"), cwd=tmp_path)
+    async with AsyncExitStack() as stack:
+        scripts = [
+            f"{step('board', number)} --peer-listen {peer} --discovery static {seeds}"
+            for number, peer in peers.items()
+        ]
+        for printed in [await stack.enter_async_context(running(script, tmp_path)) for script in scripts]:
+            await printed.readuntil(b"shoald ready")
+        await output_of("bash", "-ec", step("token"), cwd=tmp_path)
+        (healthy,) = TITLED["status"].promises
+        status = ""
+        deadline = time.monotonic() + PATIENCE_S
+        while (
+            healthy not in status or "warning: https://" in status
+        ):  # until every board answers with the token
+            assert "certificate" not in status
+            assert time.monotonic() < deadline, status
+            status = await output_of("bash", "-c", f"{step('status')}\ntrue", cwd=tmp_path)
+        assert_kept(
+            TITLED["client"].promises, await output_of(sys.executable, "-c", step("client"), cwd=tmp_path)
+        )
+
+
 async def test_make_run_shows_readings_until_ctrl_c(tmp_path: Path) -> None:
-    options = f"ARGS=--listen 127.0.0.1:{free_port()} --data-dir {tmp_path / 'data'}"
+    port = free_port()
+    options = f"ARGS=--listen 127.0.0.1:{port} --data-dir {tmp_path / 'data'}"
     process = await asyncio.create_subprocess_exec(
         *("make", "--no-print-directory", "run", options),
         cwd=ROOT,
@@ -125,5 +207,6 @@ async def test_make_run_shows_readings_until_ctrl_c(tmp_path: Path) -> None:
             os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
     assert b"Traceback" not in err
-    assert any("shoal tail board-" in line for line in seen)
+    shown = "...".join(TITLED["run"].promises).replace(":4589", f":{port}")
+    assert_kept(shown.split("..."), "".join(seen))
     assert not [child for child in started if child.is_running()]

@@ -95,7 +95,7 @@ def test_the_configurations_that_the_manual_gives_are_accepted(line: str, variab
 
 def test_readme_has_two_commands_that_the_makefile_has() -> None:
     makefile = (ROOT / "Makefile").read_text()
-    for block, target in re.findall(r"```sh (run|test)\nmake (\w+)\n```", README.read_text()):
+    for block, target in re.findall(r"```sh (run|test)\nmake (\w+)\n", README.read_text()):
         assert block == target
         assert re.search(rf"^{target}:", makefile, re.MULTILINE)
     assert re.search(r"^make\b[^\n]*\btest\b", (ROOT / ".ci/run").read_text(), re.MULTILINE)

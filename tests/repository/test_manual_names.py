@@ -1,0 +1,168 @@
+"""Every command, option, route, key, variable, metric and heading that the manual names exists."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import click
+import pytest
+from manual import DOCS
+
+from shoal.__main__ import parser
+from shoal.config import CONFIGURATION
+from shoal.http.openapi import document
+from shoal.http.service import ROUTES
+from shoal.observe.metrics import METRICS
+from shoal.types import Limits, SubscriptionOptions
+from shoal_host.bench.__main__ import bench
+from shoal_host.group import main
+
+PAGES = (DOCS.parent / "README.md", *sorted(DOCS.glob("*.md")))
+FENCED = re.compile(r"^```[^\n]*\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+OPTION = re.compile(r"(?<![\w-])--[a-z][\w-]*")
+
+
+def walk(path: str, command: click.Command) -> Iterator[tuple[str, click.Command]]:
+    yield path, command
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            if (below := command.get_command(context, name)) and not below.hidden:
+                yield from walk(f"{path} {name}", below)
+
+
+COMMANDS = dict(walk("shoal", main)) | {"shoal bench": bench}
+
+
+@cache
+def options_of(path: str) -> set[str]:
+    """The options that help shows: the manual must not teach former spellings."""
+    if path == "shoald":
+        return set(OPTION.findall(parser().format_help()))
+    shown = [param for param in COMMANDS[path].params if isinstance(param, click.Option) and not param.hidden]
+    return {"--help", *(spelling for param in shown for spelling in param.opts + param.secondary_opts)}
+
+
+@cache
+def api_paths() -> dict[str, dict[str, Any]]:
+    return dict(json.loads(document(ROUTES, Limits()))["paths"])
+
+
+def code_in(text: str) -> Iterator[str]:
+    """The lines of fenced blocks, except for output, and the code spans of the prose."""
+    for block in FENCED.findall(text):
+        yield from (line for line in block.replace("\\\n", "").splitlines() if not line.startswith("#>"))
+    for span in re.findall(r"`([^`]+)`", FENCED.sub("", text)):
+        yield " ".join(span.split())
+
+
+def unknown_commands(code: str) -> Iterator[str]:
+    for program, rest in re.findall(r"(?:^\s*|bin/|sudo |[|;:] |\()(shoald?) ([^|#;)]*)", code):
+        path, words = program, rest.split()
+        while words and isinstance(COMMANDS.get(path), click.Group) and words[0][0].islower():
+            path += f" {words.pop(0)}"
+        if path == "shoald" or path in COMMANDS:
+            yield from set(OPTION.findall(rest)) - options_of(path)
+        else:
+            yield path
+
+
+def unknown_options(code: str) -> Iterator[str]:
+    if code.startswith(("--", "make run")):
+        yield from set(OPTION.findall(code)).difference(*map(options_of, ("shoald", *COMMANDS)))
+
+
+def unknown_routes(code: str) -> Iterator[str]:
+    """A path that begins with `...` is the end of a route, and one that ends so is its beginning."""
+    start = r"(?:^(GET|PUT|POST|PATCH|DELETE) |:4589(?=/)|^(?=/v1/|/(?!data$)[\w.]+$|\?\w))"
+    for method, path, query in re.findall(start + r"([^\s?'\"]*)([^\s'\"]*)", code):
+        operations = [
+            operation
+            for template, methods in api_paths().items()
+            if not path
+            or re.fullmatch(re.sub(r"\{\w+\}", "[^/]+", template), path)
+            or re.fullmatch(re.sub(r"\{\w+\}|\.\.\.", ".+", path) if "..." in path else "", template)
+            for name, operation in methods.items()
+            if method in {"", name.upper()}
+        ]
+        if not operations:
+            yield f"{method} {path}".strip()
+        known = {
+            parameter["name"] for operation in operations for parameter in operation.get("parameters", ())
+        }
+        yield from set(re.findall(r"[?&](\w+)=", query)) - known
+
+
+def unknown_keys(code: str) -> Iterator[str]:
+    keys = {key.path for key in CONFIGURATION}
+    tables = "|".join({key.partition(".")[0] for key in keys if "." in key})
+    yield from set(re.findall(rf"^(?:{tables})\.\w+", code)) - keys
+
+
+def unknown_variables(code: str) -> Iterator[str]:
+    known = {str(param.envvar) for command in COMMANDS.values() for param in command.params}
+    yield from set(re.findall(r"\bSHOAL_\w+", code)) - known - {key.variable for key in CONFIGURATION}
+
+
+def unknown_metrics(code: str) -> Iterator[str]:
+    if re.fullmatch(r"shoal_\w+", code) and code.removeprefix("shoal_") not in METRICS:
+        yield code
+
+
+def unknown_names(text: str) -> list[str]:
+    checks = (
+        unknown_commands,
+        unknown_options,
+        unknown_routes,
+        unknown_keys,
+        unknown_variables,
+        unknown_metrics,
+    )
+    return [name for code in code_in(text) for check in checks for name in check(code)]
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def test_what_a_page_names_exists(page: Path) -> None:
+    assert unknown_names(page.read_text()) == []
+
+
+@pytest.mark.parametrize(
+    ("text", "wrong"),
+    [
+        ("`shoal cluster grow`", "shoal cluster grow"),
+        ("```text\nsudo shoal read s \\\n  --hard\n```", "--hard"),
+        ("`shoal subscribe s --event-type t`", "--event-type"),
+        ("`shoald --nodes 3`", "--nodes"),
+        ("`--fast`", "--fast"),
+        ("`DELETE\n/v1/health`", "DELETE /v1/health"),
+        ("`POST .../prolong`", "POST .../prolong"),
+        ("`/alive`", "/alive"),
+        ("`curl http://127.0.0.1:4589/v1/events?colour=red`", "colour"),
+        ("`?colour=red`", "colour"),
+        ("`http.colour`", "http.colour"),
+        ("`SHOAL_COLOUR=red`", "SHOAL_COLOUR"),
+        ("`shoal_colours_total`", "shoal_colours_total"),
+    ],
+)
+def test_a_wrong_name_is_found(text: str, wrong: str) -> None:
+    assert unknown_names(text) == [wrong]
+
+
+def test_the_table_of_subscription_options_names_exactly_those_that_exist() -> None:
+    table = (DOCS / "subscriptions.md").read_text().partition("## Options")[2].partition("\n## ")[0]
+    first_column = " ".join(re.findall(r"^\|([^|]*)", table, re.MULTILINE))
+    assert set(re.findall(r"`(\w+)`", first_column)) == set(SubscriptionOptions.__struct_fields__)
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def test_links_to_headings_find_them(page: Path) -> None:
+    for target, anchor in re.findall(r"\]\(([\w./-]*)#([^)]+)\)", page.read_text()):
+        headings = re.findall(
+            r"^#+ (.*)", (page.parent / target if target else page).read_text(), re.MULTILINE
+        )
+        assert anchor in {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
