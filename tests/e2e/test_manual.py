@@ -208,5 +208,5 @@ async def test_make_run_shows_readings_until_ctrl_c(tmp_path: Path) -> None:
             await process.wait()
     assert b"Traceback" not in err
     shown = "...".join(TITLED["run"].promises).replace(":4589", f":{port}")
-    assert_kept(shown.split("..."), "".join(seen))
+    assert_kept([part for part in shown.split("...") if part], "".join(seen))
     assert not [child for child in started if child.is_running()]

@@ -100,7 +100,7 @@ def test_what_is_no_address_yet_is_told_how_to_become_one(url: str, says: str) -
 
 
 def test_several_boards_are_named_as_the_help_says() -> None:
-    assert "Repeat it for several" in " ".join(run("streams", "--help").stdout.split())
+    assert "Repeat it to name several" in " ".join(run("streams", "--help").stdout.split())
     store = Recorder()
     run("append", "s", "t", "1", "--url", "http://a:1", "--url", "http://b:2", store=store)
     assert store.targets[0].urls == ("http://a:1", "http://b:2")
