@@ -57,7 +57,7 @@ def test_what_was_changed_on_the_way_is_a_message_or_refused(message, data):
     try:
         assert isinstance(decode_message(bytes(raw[: data.draw(st.integers(0, len(raw)))])), AnyMessage)
     except FrameError as error:
-        assert "not a message of this protocol" in str(error)
+        assert "not a message of the cluster protocol" in str(error)
 
 
 def test_deep_facts_are_refused():

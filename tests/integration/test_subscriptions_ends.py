@@ -10,7 +10,7 @@ from node_kit import commit, opened, small
 from subscribed_node import LONG_MS, append, leases, places
 
 from shoal.errors import ShuttingDown
-from shoal.model import standing as standing_module
+from shoal.model import event_states
 from shoal.store import subscriptions as subscriptions_module
 from shoal.types import ANY_VERSION, NewEvent
 
@@ -59,7 +59,7 @@ async def test_a_standby_that_asks_does_not_have_lazy_acks_stored(node, subscrip
 
 
 async def test_a_lazy_ack_is_stored_when_there_is_no_room_for_more(node, subscriptions, monkeypatch):
-    monkeypatch.setattr(standing_module, "AHEAD_ITEMS", 2)
+    monkeypatch.setattr(event_states, "AHEAD_ITEMS", 2)
     await append(node, 10)
     await subscriptions.create("all", None, "sub", **LAZY, max_in_flight=1)
     seen: list[int] = []

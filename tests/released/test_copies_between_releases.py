@@ -20,7 +20,11 @@ async def add(leader: Member, member: Member, release: Path | None, session: aio
     await member.run(release).launch()
     await leader.change("join", member.node_id)
     await member.board.until_ready()
-    assert f"the copy from {leader.node_id} is here" in member.board.log
+    source = leader.node_id
+    arrived = (
+        f"the databases from {source} are complete" if release is None else f"the copy from {source} is here"
+    )
+    assert arrived in member.board.log
     await until_all_are_connected([leader, member])
     original, copy = [await everything(session, each.url) for each in (leader, member)]
     assert list(lost(original, copy)) == []
