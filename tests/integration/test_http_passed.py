@@ -24,7 +24,7 @@ from shoal.http.context import HISTORY
 from shoal.http.leader_proxy import CONNECT_S
 from shoal.http.pacing import LARGE_BYTES
 from shoal.raft.member_keys import is_retired
-from shoal.security.identity import issue, load_identity
+from shoal.security.identity import Identity, issue, load_identity
 from shoal_host.local_cluster import free_ports
 
 ONE = "/v1/subscriptions/s"
@@ -271,19 +271,27 @@ async def test_a_large_answer_comes_whole_with_its_length(cluster: Reef) -> None
     assert int(pulled.headers["Content-Length"]) == len(pulled.body) > LARGE_BYTES
 
 
+async def renew_key(cluster: Reef, leader: Member, follower: Member) -> Identity:
+    """Give the leader a new key, wait until both boards are connected with it, and return the former identity."""
+    tls_dir = cluster.directory / "tls" / "n1"
+    former = await asyncio.to_thread(load_identity, tls_dir)
+    await asyncio.to_thread(partial(issue, cluster.authority, "n1", tls_dir, renew=True))
+    leader.node._use_identity(await asyncio.to_thread(load_identity, tls_dir))
+    # The follower closes the connections with the former key only after it has learned that the change is committed.
+    log, transport = follower.node.node.driver.core.log, follower.node.transport
+    await until(lambda: is_retired(log.committed_configuration, former.key_hash))
+    await until(lambda: all(link.peer.key_hash != former.key_hash for link in transport._links if link.peer))
+    await until(lambda: transport.hears("n1") and leader.node.is_alive("n2") and follower.node.is_alive("n1"))
+    await cluster.restore_leader("n1")
+    return former
+
+
 async def test_nothing_is_passed_on_to_who_is_not_the_leader(
     cluster: Reef, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Somebody took the leader's address, and has a key of the cluster: another node's, or one that was renewed."""
     leader, follower = await two(cluster)
-    tls_dir = cluster.directory / "tls" / "n1"
-    renewed = await asyncio.to_thread(load_identity, tls_dir)
-    await asyncio.to_thread(partial(issue, cluster.authority, "n1", tls_dir, renew=True))
-    leader.node._use_identity(await asyncio.to_thread(load_identity, tls_dir))
-    for member in (leader, follower):
-        members = member.node.members
-        await until(lambda members=members: is_retired(members.configuration, renewed.key_hash))  # type: ignore[misc] # bound now
-    await until(lambda: leader.node.is_alive("n2") and follower.node.is_alive("n1"))
+    renewed = await renew_key(cluster, leader, follower)
     assert (await follower.board.call("PUT", ONE, ALL)).status == 201
     other = await asyncio.to_thread(load_identity, cluster.directory / "tls" / "n2")
     heard: list[bytes] = []
@@ -310,13 +318,7 @@ async def test_connections_of_before_the_leaders_key_was_renewed_are_made_anew(c
     assert (await board.call("PUT", ONE, ALL)).status == 201
     pulls = [board.call("POST", f"{ONE}/pull", {"wait_ms": 200, "consumer": f"c{n}"}) for n in range(4)]
     assert [reply.status for reply in await asyncio.gather(*pulls)] == [200] * 4, "as many are kept"
-    tls_dir = cluster.directory / "tls" / "n1"
-    before = await asyncio.to_thread(load_identity, tls_dir)
-    await asyncio.to_thread(partial(issue, cluster.authority, "n1", tls_dir, renew=True))
-    leader.node._use_identity(await asyncio.to_thread(load_identity, tls_dir))
-    members = follower.node.members
-    await until(lambda: is_retired(members.configuration, before.key_hash))
-    await until(lambda: leader.node.is_alive("n2") and follower.node.is_alive("n1"))
+    await renew_key(cluster, leader, follower)
     assert (await board.call("POST", f"{ONE}/pull", {"wait_ms": 0})).status == 200
 
 

@@ -129,9 +129,13 @@ class Reef:
             await until(lambda number=number: voters(first) == number)  # type: ignore[misc] # bound now
         for node_id in self.up:
             await self.ready(node_id)
-        while (leads := await self.leader()) is not first:  # a busy machine may have held it up for too long
-            await leads.change("transfer-leader", node_id="n1")
+        await self.restore_leader("n1")
         return first
+
+    async def restore_leader(self, node_id: str) -> None:
+        """Wait until a board leads. If a busy machine has caused an election, the leadership is handed back to it."""
+        while (leads := await self.leader()) is not self.up[node_id]:
+            await leads.change("transfer-leader", node_id=node_id)
 
     async def ready(self, node_id: str) -> None:
         """Until a board takes requests."""
