@@ -285,8 +285,11 @@ def assert_declared(recorder: Recorder) -> None:
 
 def mismatches(path: Path) -> list[str]:
     """Calls `emit(telemetry.NAME, {...}, {...})` whose literal keys are not the declared ones."""
+    text = path.read_text()
+    if "emit(" not in text:  # most files, which need not be parsed
+        return []
     wrong = []
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in ast.walk(ast.parse(text)):
         if not isinstance(node, ast.Call) or len(node.args) != 3 or not called(node.func).endswith("emit"):
             continue
         declared = telemetry.EVENTS.get(getattr(telemetry, called(node.args[0]), ()))
