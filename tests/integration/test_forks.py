@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from http_board import running_board
+from tcp_server import tcp_server
 
 FORK = """
 import asyncio, multiprocessing, os, signal, sys, time
@@ -182,10 +183,9 @@ in_child(lambda: os.read(int(directory), 1))
 os._exit(0)
 """
     waits, go_on = os.pipe()
-    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
-        host, port = server.sockets[0].getsockname()
+    async with tcp_server(serve) as port:
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-c", FORK + script, str(waits), f"http://{host}:{port}"), pass_fds=[waits]
+            *(sys.executable, "-c", FORK + script, str(waits), f"http://127.0.0.1:{port}"), pass_fds=[waits]
         )
         os.close(waits)
         try:

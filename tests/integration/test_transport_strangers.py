@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 from peer_kit import CLUSTER, Node, Reef, incarnation, reef, until
+from tcp_server import tcp_server
 
 from shoal.peers import acceptor
 from shoal.peers import link as link_module
@@ -353,8 +354,7 @@ async def test_a_recorded_connection_played_again_says_nothing(cluster: Reef) ->
         await answers
         writer.close()
 
-    async with await asyncio.start_server(record, "127.0.0.1", 0) as proxy:
-        listening = proxy.sockets[0].getsockname()[1]
+    async with tcp_server(record) as listening:
         one.transport.dial({"two": (f"127.0.0.1:{listening}",)})
         await until(lambda: one.transport.send("two", "pay 5"))
         await until(lambda: len(two.received) == 1)
@@ -408,8 +408,7 @@ async def test_a_node_that_never_answers_holds_up_nothing(cluster: Reef) -> None
         await gone.wait()
         writer.close()
 
-    async with await asyncio.start_server(silent, "127.0.0.1", 0) as server:
-        port = server.sockets[0].getsockname()[1]
+    async with tcp_server(silent) as port:
         one.transport.dial({"two": (f"127.0.0.1:{port}",)})
         await until(lambda: len(one.sleeps.waiting) == 3)  # both tries are over
         gone.set()

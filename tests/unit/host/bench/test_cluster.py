@@ -7,6 +7,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from tcp_server import tcp_server
 
 from shoal_host.bench.catalogue import CLUSTER, SCENARIOS
 from shoal_host.bench.cluster import disks, driving, embedded, etcd, nats, outages, rivals, watching
@@ -126,12 +127,12 @@ async def test_connections_are_spread_over_the_boards() -> None:
             writer.write(b"HTTP/1.1 201 Created\r\nContent-Length: 0\r\n\r\n")
         writer.close()
 
-    first = await asyncio.start_server(lambda r, w: serve(0, r, w), "127.0.0.1", 0)
-    second = await asyncio.start_server(lambda r, w: serve(1, r, w), "127.0.0.1", 0)
-    async with first, second:
-        ports = [server.sockets[0].getsockname()[1] for server in (first, second)]
+    async with (
+        tcp_server(lambda r, w: serve(0, r, w)) as first,
+        tcp_server(lambda r, w: serve(1, r, w)) as second,
+    ):
         two_each = [iter([post("/x", b"")] * 2) for _ in range(4)]
-        took = await _converse(ports, [lambda left=left: next(left, None) for left in two_each])
+        took = await _converse([first, second], [lambda left=left: next(left, None) for left in two_each])
     assert asked == [2, 2]
     assert len(took) == 8
 

@@ -7,6 +7,7 @@ import time
 from contextlib import asynccontextmanager
 
 import pytest
+from tcp_server import tcp_server
 
 from shoal.base.address import split_address
 from shoal_host.lab.network import Proxies
@@ -24,14 +25,6 @@ class Echo:
         self.got = b""
         self.accepted = 0
         self.grown = asyncio.Condition()
-
-    @asynccontextmanager
-    async def serve(self):
-        server = await asyncio.start_server(self.handle, "127.0.0.1", 0)
-        try:
-            yield server.sockets[0].getsockname()[1]
-        finally:
-            server.close()
 
     async def handle(self, reader, writer) -> None:
         self.accepted += 1
@@ -65,7 +58,7 @@ class Between:
 @pytest.fixture
 async def between():
     echo, out, back = Echo(), Way(), Way()
-    async with echo.serve() as port:
+    async with tcp_server(echo.handle) as port:
         proxy = Proxy("127.0.0.1", port, out, back)
         await proxy.start()
         yield Between(echo, proxy, out, back)
@@ -176,7 +169,7 @@ async def test_connections_can_be_dropped_and_made_again(between) -> None:
 
 
 async def test_a_node_that_is_down_refuses_behind_the_proxy_too() -> None:
-    async with Echo().serve() as port:
+    async with tcp_server(Echo().handle) as port:
         pass
     proxy = Proxy("127.0.0.1", port, Way(), Way())
     await proxy.start()
@@ -191,7 +184,11 @@ async def test_a_node_that_is_down_refuses_behind_the_proxy_too() -> None:
 async def three_nodes():
     """Three echoes, and the addresses by which each dials the others."""
     echoes = [Echo() for _ in range(3)]
-    async with echoes[0].serve() as a, echoes[1].serve() as b, echoes[2].serve() as c:
+    async with (
+        tcp_server(echoes[0].handle) as a,
+        tcp_server(echoes[1].handle) as b,
+        tcp_server(echoes[2].handle) as c,
+    ):
         peers = [f"127.0.0.1:{port}" for port in (a, b, c)]
         network = Proxies(peers)
         await network.start()
