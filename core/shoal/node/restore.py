@@ -28,11 +28,12 @@ from shoal.storage.generation import (
 )
 from shoal.storage.importer import Importer, understands
 from shoal.storage.install import empty
-from shoal.storage.journal import DISK_FULL, open_journal
+from shoal.storage.journal import open_journal
 from shoal.storage.means import Means
 from shoal.storage.new_identity import new_identity
 from shoal.storage.recovery import Lock
 from shoal.storage.segment import Identity
+from shoal.storage.segment_files import DISK_FULL
 from shoal.storage.transfer import ChunkReader, Manifest, State
 
 _HARMLESS: Final = frozenset({"LOCK", f"{CURRENT}.new"})

@@ -10,14 +10,13 @@ import threading
 import time
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import msgspec
 
 from shoal.errors import DiskFull, JournalCorrupt, StorageError
 from shoal.raft.log import Configuration, HardState, Kind
-from shoal.storage.files import NO_ROOM, Files
+from shoal.storage.files import Files
 from shoal.storage.segment import (
     ALIGNMENT,
     HEADER_BYTES,
@@ -25,19 +24,14 @@ from shoal.storage.segment import (
     Identity,
     Record,
     Scan,
-    SegmentError,
     SegmentHead,
-    encode_head,
     encode_record,
     record_bytes,
-    scan,
     standing,
 )
+from shoal.storage.segment_files import DISK_FULL, SegmentFiles
 
-SUFFIX = ".seg"
-SPARE = "spare"
 NO_INDEX = 2**63
-DISK_FULL = "the disk is full: free some space, then appends go on by themselves"
 
 NewRecord = tuple[Kind, int, int, bytes]
 """(kind, index, term, payload); the index is 0 for kinds that are not entries."""
@@ -69,13 +63,13 @@ class Journal:
     def __init__(
         self,
         files: Files,
-        directory: Path,
+        segment_files: SegmentFiles,
         identity: Identity,
         segment_bytes: int,
         floor_bytes: int,
     ) -> None:
         self._files = files
-        self._directory = directory
+        self._segment_files = segment_files
         self._segment_bytes = segment_bytes
         self.floor_bytes = floor_bytes
         self._segments: list[_Segment] = []
@@ -119,10 +113,7 @@ class Journal:
                 continue
             records = unread if current else None
             if records is None:
-                found = scan(self._files.read(segment.path)[: segment.end], last=current)
-                if found.corrupt_at is not None:
-                    raise _corrupt(segment.path, found.corrupt_at)
-                records = found.records
+                records = self._segment_files.read(segment.path, segment.end, last=current)
             replaced_from = min((later.lowest for later in segments[place + 1 :]), default=NO_INDEX)
             yield from (r for r in standing(records) if after < r.index < replaced_from)
 
@@ -228,21 +219,7 @@ class Journal:
         The one call that may run beside the others, on another thread.
         """
         with self._spare_lock:
-            self._prepare_spare()
-
-    def _prepare_spare(self) -> None:
-        path = self._directory / SPARE
-        if SPARE in self._files.names(self._directory) or not self._has_room(self._segment_bytes):
-            return
-        with suppress(DiskFull), _full_named():
-            fd = self._files.create(path)
-            try:
-                self._files.allocate(fd, self._segment_bytes)
-            except OSError:
-                self._files.unlink(path)
-                raise
-            finally:
-                self._files.close(fd)
+            self._segment_files.prepare_spare(self._segment_bytes, self.floor_bytes)
 
     def needs_spare(self) -> bool:
         """Whether the current segment is half full: time to prepare the next."""
@@ -261,8 +238,7 @@ class Journal:
         return dropped
 
     def _remove(self, segment: _Segment) -> None:
-        self._files.unlink(segment.path)
-        self._files.sync_dir(self._directory)  # each by itself: a gap must not survive a power cut
+        self._segment_files.remove(segment.path)
         self.stats.segments_dropped += 1
 
     def droppable(self, index: int) -> bool:
@@ -278,7 +254,7 @@ class Journal:
     def has_room_to_reset(self) -> bool:
         """Whether `reset_to` will find its segment; sets the spare aside for it."""
         self.prepare_spare()
-        return SPARE in self._files.names(self._directory)
+        return self._segment_files.has_spare()
 
     def reset_to(self, index: int, term: int, configuration: Configuration, configuration_index: int) -> None:
         """Begin after an entry that the databases hold durably; entries that follow it stay (Raft, fig. 13, rule 6).
@@ -303,7 +279,7 @@ class Journal:
             configuration_index=configuration_index,
         )
         with self._spare_lock:
-            self._start_segment(head, spare=SPARE in self._files.names(self._directory))
+            self._start_segment(head, spare=self._segment_files.has_spare())
         self._unread = None
         started = self._segments.pop()
         self._begin_at(head)
@@ -316,17 +292,14 @@ class Journal:
 
     # -- rolling ---------------------------------------------------------------------------------
 
-    def _has_room(self, size: int) -> bool:
-        return self._files.free_bytes(self._directory) >= size + self.floor_bytes
-
     def _roll(self, need: int, *, use_reserve: bool) -> None:
         with self._spare_lock:
             self._roll_to_next(need, use_reserve=use_reserve)
 
     def _roll_to_next(self, need: int, *, use_reserve: bool) -> None:
         size = max(self._segment_bytes, HEADER_BYTES + need)
-        spare = SPARE in self._files.names(self._directory) and size == self._segment_bytes
-        if not spare and not use_reserve and not self._has_room(size):
+        spare = self._segment_files.has_spare() and size == self._segment_bytes
+        if not spare and not use_reserve and not self._segment_files.has_room(size + self.floor_bytes):
             raise DiskFull(DISK_FULL)
         self._start_segment(self._next_head(size), spare=spare)
 
@@ -344,28 +317,10 @@ class Journal:
         )
 
     def _start_segment(self, head: SegmentHead, *, spare: bool) -> None:
-        size = head.size
-        temporary = self._directory / SPARE
-        if not spare and SPARE in self._files.names(self._directory):
-            self._files.unlink(temporary)
-        with _full_named():
-            fd = self._files.open(temporary) if spare else self._files.create(temporary)
-        block, salt = encode_head(head)
-        path = self._directory / f"{head.sequence:016d}{SUFFIX}"
-        try:
-            with _full_named():
-                self._files.allocate(fd, size)
-                self._files.write(fd, block, 0)
-        except DiskFull:
-            self._files.close(fd)
-            self._files.unlink(temporary)
-            raise
-        self._files.sync_data(fd)
-        self._files.replace(temporary, path)
-        self._files.sync_dir(self._directory)
+        path, fd, salt = self._segment_files.create(head, spare=spare)
         if self._fd >= 0:
             self._files.close(self._fd)
-        self._fd, self._salt, self._chain, self._capacity = fd, salt, salt, size
+        self._fd, self._salt, self._chain, self._capacity = fd, salt, salt, head.size
         self._segments.append(
             _Segment(path, head.sequence, head.first_index, head.first_index - 1, HEADER_BYTES)
         )
@@ -402,19 +357,7 @@ class Journal:
             self._capacity = head.size
             self._fd = self._files.open(path)
             self._unread = found.records
-            missing = head.size - self._files.size(path)
-            if missing > 0:
-                self.notes.append(
-                    f"{path} is {missing:,} bytes shorter than it was made, and a power cut does not shorten it: "
-                    "acknowledged events may be missing, compare with a backup"
-                )
-            if found.torn:
-                self.notes.append(
-                    f"the last record of {path}, at byte {found.end}, was not written whole and was cut off; "
-                    "after a power cut that is one whose sender had no answer yet"
-                )
-            if missing > 0 or found.torn:
-                self._cut(found.end, head.size)
+            self.notes += self._segment_files.repair_end(path, self._fd, found)
 
     def _begin_at(self, head: SegmentHead) -> None:
         """The log begins with this segment; those known before it are to be removed."""
@@ -427,35 +370,10 @@ class Journal:
         self.hard_state = head.hard_state
         self.configurations = [(head.configuration_index, head.configuration)]
 
-    def _cut(self, end: int, size: int) -> None:
-        self._files.truncate(self._fd, end)
-        self._files.allocate(self._fd, size)
-        self._files.sync_data(self._fd)
-
 
 def head_resets(head: SegmentHead, last_index: int, last_term: int) -> bool:
     """Whether a segment begins elsewhere than the entries before it end: a raft_snapshot came between (`reset_to`)."""
     return (head.first_index - 1, head.last_term) != (last_index, last_term)
-
-
-@contextmanager
-def _full_named() -> Iterator[None]:
-    """Raises DiskFull where the file system has no room; other errors of it pass."""
-    try:
-        yield
-    except OSError as error:
-        if error.errno not in NO_ROOM:
-            raise
-        raise DiskFull(DISK_FULL) from error
-
-
-def _corrupt(path: Path, offset: int) -> JournalCorrupt:
-    return JournalCorrupt(
-        f"{path}: the record at byte {offset} was durable and is damaged; acknowledged events would be lost. "
-        "Restore the data directory from a backup",
-        path=str(path),
-        offset=offset,
-    )
 
 
 def open_journal(
@@ -474,9 +392,10 @@ def open_journal(
     """
     files.mkdir(directory)
     files.sync_dir(directory.parent)
-    names = [name for name in files.names(directory) if name.endswith(SUFFIX)]
-    journal = Journal(files, directory, Identity("", "", b""), segment_bytes, floor_bytes)
-    if not names:
+    segment_files = SegmentFiles(files, directory)
+    paths = segment_files.paths()
+    journal = Journal(files, segment_files, Identity("", "", b""), segment_bytes, floor_bytes)
+    if not paths:
         if not may_create:
             raise StorageError(
                 f"{directory}: the journal is missing though the database holds data. "
@@ -485,15 +404,8 @@ def open_journal(
         journal.identity = new_identity()
         journal._start_segment(journal._next_head(segment_bytes), spare=False)  # noqa: SLF001 - the maker of the class
         return journal
-    for name in names:
-        path = directory / name
-        last = name == names[-1]
-        try:
-            found = scan(files.read(path), last=last)
-        except SegmentError as error:
-            raise JournalCorrupt(f"{path}: {error}. Restore the data directory from a backup") from error
-        if found.corrupt_at is not None:
-            raise _corrupt(path, found.corrupt_at)
-        journal._adopt(path, found, last=last)  # noqa: SLF001 - the maker of the class
+    for path in paths:
+        last = path == paths[-1]
+        journal._adopt(path, segment_files.check(path, last=last), last=last)  # noqa: SLF001 - the maker of the class
     journal._remove_stale()  # noqa: SLF001 - the maker of the class
     return journal

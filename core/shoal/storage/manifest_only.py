@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from shoal.errors import DiskFull, TransferRefused
 from shoal.raft.state import Own
-from shoal.storage.journal import DISK_FULL, Journal
+from shoal.storage.journal import Journal
+from shoal.storage.segment_files import DISK_FULL
 from shoal.storage.transfer import ChunkReader, Manifest
 
 

@@ -20,10 +20,10 @@ from shoal.storage.engine import CATALOG, CHECKED_BYTES, STORES_DIGEST
 from shoal.storage.files import RealFiles
 from shoal.storage.generation import CURRENT, Places, require_whole
 from shoal.storage.install import pending_install
-from shoal.storage.journal import SUFFIX
 from shoal.storage.recovery import Lock
 from shoal.storage.schema import CATALOG_MIGRATIONS
 from shoal.storage.segment import Scan, SegmentError, scan
+from shoal.storage.segment_files import SUFFIX
 from shoal.storage.verify_store import StoreVerifier, Verification, check_meta, check_structure
 
 __all__ = ["Verification", "verify", "verify_file"]
