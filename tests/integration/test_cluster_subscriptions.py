@@ -30,12 +30,12 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 def lag(member: Member) -> Callable[[], None]:
     """From now on a board learns what is committed and applies none of it, until the result is called."""
     driver: Any = member.node._driver
-    hand_out, held = driver._hand_out, []
-    driver._hand_out = held.extend
+    hand_out, held = driver._proposals.hand_out, []
+    driver._proposals.hand_out = lambda entries, _take: held.extend(entries)
 
     def go_on() -> None:
-        driver._hand_out = hand_out
-        hand_out(held)
+        driver._proposals.hand_out = hand_out
+        hand_out(held, driver.take)
 
     return go_on
 

@@ -58,7 +58,7 @@ _log: Final = logging.getLogger("shoal.cluster")
 
 
 class _Wire:
-    """See shoal.consensus.driver.Peers."""
+    """See shoal.consensus.ports.Peers."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport

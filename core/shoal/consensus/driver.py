@@ -12,21 +12,22 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-import msgspec
-
 from shoal import telemetry
 from shoal.base.clock import Clock
 from shoal.base.futures import settle
 from shoal.consensus.log_reader import LogReader
 from shoal.consensus.log_start import begin_log, configuration_record, read_start
+from shoal.consensus.log_writer import LogWriter
 from shoal.consensus.ports import Log, LogWorker, NoPeers, Peers
+from shoal.consensus.proposals import Proposals
+from shoal.consensus.read_requests import ReadRequests
 from shoal.consensus.response_time import ResponseTime
 from shoal.consensus.sole_voter import write_sole_voter
 from shoal.errors import DiskFull, NoLeader
 from shoal.raft.entries import LogStart
 from shoal.raft.errors import ChangeRefused, NotLeader
 from shoal.raft.history import MARK_BYTES
-from shoal.raft.log import Configuration, Kind, Member
+from shoal.raft.log import Configuration, Member
 from shoal.raft.messages import Entry, Message, Ready, Role
 from shoal.raft.node import RaftNode
 from shoal.raft.state import NEVER_MS, Own, RandomSource
@@ -63,9 +64,9 @@ class RaftDriver:
         self.own = own
         self._log = log
         self._reader = LogReader(log)
+        self._writer = LogWriter(log, give_reserve)
         self._worker = worker
         self._clock = clock
-        self._give_reserve = give_reserve
         self._failed = failed
         self._loop = asyncio.get_running_loop()
         self.peers: Peers = NoPeers()
@@ -74,10 +75,8 @@ class RaftDriver:
         self.changed: Callable[[], None] = _nothing
         self.behind: Callable[[str], None] = _nobody
         self.response_time = ResponseTime()
-        self._pending: dict[int, tuple[int, Callable[[Proposed | BaseException], None]]] = {}
-        self._reads: dict[int, list[asyncio.Future[int]]] = {}
-        self._next_read = 0
-        self._gathering: dict[bool, list[asyncio.Future[int]]] = {}
+        self._proposals = Proposals()
+        self._reads = ReadRequests(self._ask_read)
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ms = NEVER_MS
         self._pump_set = False
@@ -139,17 +138,7 @@ class RaftDriver:
             else:
                 self._propose(payload, done)
 
-        self._worker.submit(partial(self._make_room, len(payload), use_reserve=use_reserve), finish)
-
-    def _make_room(self, size: int, *, use_reserve: bool) -> None:
-        """Reserve space before an entry is proposed, since an entry that followers have cannot be withdrawn."""
-        try:
-            self._log.make_room(size, use_reserve=use_reserve)
-        except DiskFull:
-            if not use_reserve:
-                raise
-            self._give_reserve()
-            self._log.make_room(size, use_reserve=True)
+        self._worker.submit(partial(self._writer.make_room, len(payload), use_reserve=use_reserve), finish)
 
     def _propose(self, payload: bytes, done: Callable[[Proposed | BaseException], None]) -> None:
         try:
@@ -157,7 +146,7 @@ class RaftDriver:
         except NotLeader:
             self._loop.call_soon(done, Superseded(0))
             return
-        self._pending[index] = (self.core.term, done)
+        self._proposals.add(index, self.core.term, done)
         self._pump()
 
     # -- messages --------------------------------------------------------------------------------
@@ -172,6 +161,10 @@ class RaftDriver:
             self._fail(error)
             return
         self._pump_soon()
+
+    def send_bulk(self, node_id: str, value: Any) -> bool:
+        """Send a large value with lower priority than the core's messages. Returns False if it was dropped."""
+        return self.peers.send(node_id, value, bulk=True)
 
     def lost(self, node_id: str) -> None:
         """Tell the core that the process of a member has ended."""
@@ -190,50 +183,17 @@ class RaftDriver:
 
         Raises NoLeader if no leader can answer now.
         """
-        future: asyncio.Future[int] = self._loop.create_future()
-        gathering = self._gathering.setdefault(confirmed, [])
-        if not gathering:
-            self._loop.call_soon(self._ask_read, confirmed)
-        gathering.append(future)
-        index = await future
+        index = await self._reads.add(confirmed=confirmed)
         if index < 0:
             raise NoLeader("no leader can be reached: try again; consistency=local reads what this board has")
         return index
 
-    def _ask_read(self, confirmed: bool) -> None:  # noqa: FBT001 - a callback
-        futures = self._gathering.pop(confirmed)
+    def _ask_read(self, read_id: int, confirmed: bool) -> None:  # noqa: FBT001 - a callback
         if self._stopped:
-            self._answer_reads(futures, -1)
+            self._reads.answer(read_id, -1)
             return
-        self._next_read += 1
-        self._reads[self._next_read] = futures
-        self.core.read_index(self._next_read, self._clock.monotonic_ms(), confirmed=confirmed)
+        self.core.read_index(read_id, self._clock.monotonic_ms(), confirmed=confirmed)
         self._pump()
-
-    def _answer_reads(self, futures: list[asyncio.Future[int]], index: int) -> None:
-        for future in futures:
-            settle(future, index)
-
-    def _fail_reads(self) -> None:
-        for futures in self._reads.values():
-            self._answer_reads(futures, -1)
-        self._reads.clear()
-
-    def transfer_if_full(self) -> bool:
-        """Hand leadership over because the disk is full, unless that was done lately. Returns whether it was begun."""
-        now_ms = self._clock.monotonic_ms()
-        if now_ms < self._next_full_transfer_ms:
-            return False
-        try:
-            self.transfer(None)
-        except (NoLeader, ChangeRefused):
-            return False
-        self._next_full_transfer_ms = now_ms + FULL_TRANSFER_INTERVAL_MS
-        return True
-
-    def send_bulk(self, node_id: str, value: Any) -> bool:
-        """Send a large value with lower priority than the core's messages. Returns False if it was dropped."""
-        return self.peers.send(node_id, value, bulk=True)
 
     # -- members ---------------------------------------------------------------------------------
 
@@ -244,7 +204,7 @@ class RaftDriver:
             index = self.core.propose_configuration(configuration, self._clock.monotonic_ms())
         except NotLeader as error:
             raise NoLeader(str(error), leader=error.leader) from error
-        self._pending[index] = (self.core.term, partial(settle, future))
+        self._proposals.add(index, self.core.term, partial(settle, future))
         self._pump()
         outcome = await future
         if isinstance(outcome, BaseException):
@@ -259,6 +219,18 @@ class RaftDriver:
             raise NoLeader(str(error), leader=error.leader) from error
         self._pump()
         return chosen
+
+    def transfer_if_full(self) -> bool:
+        """Hand leadership over because the disk is full, unless that was done lately. Returns whether it was begun."""
+        now_ms = self._clock.monotonic_ms()
+        if now_ms < self._next_full_transfer_ms:
+            return False
+        try:
+            self.transfer(None)
+        except (NoLeader, ChangeRefused):
+            return False
+        self._next_full_transfer_ms = now_ms + FULL_TRANSFER_INTERVAL_MS
+        return True
 
     async def hand_over(self, timeout_s: float) -> None:
         """Before a shutdown, hand leadership to another member if this node leads and there is one."""
@@ -310,7 +282,7 @@ class RaftDriver:
             raise outcome
         now_ms = self._clock.monotonic_ms()
         self.core = RaftNode(self.own, outcome, self._log.hard_state, random=random, now_ms=now_ms)
-        self._fail_reads()
+        self._reads.fail_all()
         self._pump()
 
     def _write_sole_voter(self, term: int, handed: int, random_bytes: bytes) -> LogStart:
@@ -323,7 +295,7 @@ class RaftDriver:
         self._stopped = True
         if self._timer is not None:
             self._timer.cancel()
-        self._fail_reads()
+        self._reads.fail_all()
 
     def _pump_soon(self) -> None:
         if not self._pump_set:
@@ -362,58 +334,19 @@ class RaftDriver:
         for node_id, message in ready.messages:
             send(node_id, message, bulk=bool(getattr(message, "entries", None)))
         if ready.must_persist:
-            self._worker.submit(partial(self._persist, ready), partial(self._persisted, self.core, ready))
+            self._worker.submit(
+                partial(self._writer.persist, ready), partial(self._persisted, self.core, ready)
+            )
         if ready.committed:
-            self._hand_out(ready.committed)
+            self._proposals.hand_out(ready.committed, self.take)
         for state in ready.reads:
-            self._answer_reads(self._reads.pop(state.read_id), state.index)
+            self._reads.answer(state.read_id, state.index)
         for node_id, index in ready.fetch:
             self._worker.submit(partial(self._reader.read, index), partial(self._fetched, node_id))
         if ready.behind is not None:
             self.behind(ready.behind)
 
-    def _hand_out(self, entries: Sequence[Entry]) -> None:
-        if not self._pending:
-            self.take(entries)
-            return
-        foreign: list[Entry] = []
-        for entry in entries:
-            term, done = self._pending.pop(entry.index, (0, None))
-            if done is not None and term == entry.term and entry.kind == Kind.NORMAL:
-                if foreign:
-                    self.take(foreign)
-                    foreign = []
-                done(Proposed(entry.index, entry.term))
-                continue
-            foreign.append(entry)
-            if done is not None:
-                done(Proposed(entry.index, entry.term) if term == entry.term else Superseded(entry.term))
-            self._supersede_before(entry.term)
-        if foreign:
-            self.take(foreign)
-
-    def _supersede_before(self, committed_term: int) -> None:
-        """Fail pending proposals of earlier terms: after a commit of a later term, they can no longer be committed."""
-        for index in [i for i, (term, _) in self._pending.items() if term < committed_term]:
-            self._pending.pop(index)[1](Superseded(committed_term))
-
     # -- the journal -----------------------------------------------------------------------------
-
-    def _persist(self, ready: Ready) -> int:
-        """Runs on the journal's thread. Only writes without events may use the reserve: Raft cannot do without them."""
-        records: list[tuple[Kind, int, int, bytes]] = []
-        state = ready.hard_state
-        if state is not None:
-            records.append((Kind.HARD_STATE, 0, state.term, msgspec.msgpack.encode(state)))
-        own = not any(entry.kind == Kind.NORMAL for entry in ready.entries)
-        records.extend((Kind(e.kind), e.index, e.term, e.data) for e in ready.entries)
-        try:
-            return self._log.append_records(records, use_reserve=own)
-        except DiskFull:
-            if not own:
-                raise
-            self._give_reserve()
-            return self._log.append_records(records, use_reserve=True)
 
     def _persisted(self, core: RaftNode, ready: Ready, outcome: object) -> None:
         if self._stopped or self._is_replacing_core or core is not self.core:
@@ -443,7 +376,7 @@ class RaftDriver:
         if self._is_replacing_core:  # old entries must not be written after the new configuration
             self._loop.call_later(RETRY_FULL_S, self._persist_again, core, ready)
         elif not self._stopped and core is self.core:
-            self._worker.submit(partial(self._persist, ready), partial(self._persisted, core, ready))
+            self._worker.submit(partial(self._writer.persist, ready), partial(self._persisted, core, ready))
 
     def _fetched(self, node_id: str, outcome: object) -> None:
         if isinstance(outcome, list):

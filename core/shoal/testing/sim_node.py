@@ -295,7 +295,7 @@ class SimNode:
 
 
 class _Wire:
-    """See shoal.consensus.driver.Peers."""
+    """See shoal.consensus.ports.Peers."""
 
     def __init__(self, network: SimNetwork, life: Life) -> None:
         self._network = network
