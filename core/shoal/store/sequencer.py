@@ -15,13 +15,10 @@ from typing import Any
 from shoal.base.clock import Clock
 from shoal.errors import (
     DiskFull,
-    NoLeader,
     NotFound,
-    ShoalError,
     ShuttingDown,
     StateDiverged,
     Timeout,
-    TooBusy,
 )
 from shoal.model.commands import (
     Append,
@@ -30,11 +27,11 @@ from shoal.model.commands import (
     Command,
     DropStore,
     Proposal,
-    Settle,
     encode,
 )
 from shoal.model.event_time import EventTime
 from shoal.raft.messages import Entry
+from shoal.store.command_queue import SWEEP_MS, CommandQueue, unknown_outcome
 from shoal.store.committed import Committed
 from shoal.store.conditions import Conditions, look_up
 from shoal.store.deciding import Counters, Decidable, Decider, committed_entry
@@ -46,11 +43,7 @@ from shoal.store.ports import Applier, Consensus, Fetcher, Proposed, ReadSet, Su
 from shoal.store.proposing import UnderWay, make_proposal, needs_room, storable
 
 BACKLOG_HIGH = 4_000
-SWEEP_MS = 50
 LANE_LIMIT = 1_000_000
-
-_LEADERS = (Settle,)
-"""Commands about the leader's own deliveries. They mean nothing to another leader."""
 
 
 class Sequencer:
@@ -75,7 +68,6 @@ class Sequencer:
         self._forwarding = forwarding
         self._failed = failed
         self._loop = asyncio.get_running_loop()
-        self._lanes = Lanes()
         self._decider = Decider(applier)
         self._turn_set = self._sweeping = False
         self.committed_entries = Committed()
@@ -85,9 +77,9 @@ class Sequencer:
         self._idle.set()
         self._moved = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._conditions = Conditions(
-            consensus, self.stores, fetcher, self._lanes, self._wake, self.wait_applied
-        )
+        lanes = Lanes()
+        conditions = Conditions(consensus, self.stores, fetcher, lanes, self._wake, self.wait_applied)
+        self._queue = CommandQueue(consensus, clock, lanes, conditions, forwarding, self.counters, self._wake)
         self.followers = FromFollowers(consensus, clock, self._queue_passed_on)
         """Accepts the commands that followers pass on."""
         self._decider.catalog_changed = self._on_catalog
@@ -129,7 +121,7 @@ class Sequencer:
 
     def _on_catalog(self, command: CatalogCommand) -> None:
         if isinstance(command, DropStore):
-            self._lanes.drop_store(command.store)
+            self._queue.lanes.drop_store(command.store)
         self.catalog_changed(command)
 
     # -- accepting commands ----------------------------------------------------------------------
@@ -152,7 +144,10 @@ class Sequencer:
         if self.disk_full is not None and self._consensus.serves:
             self._require_room(command)
         future: asyncio.Future[Any] = self._loop.create_future()
-        self._queue(Pending(command, size, self._clock.monotonic_ms() + timeout_ms, future, lane), lane_limit)
+        self._queue.put(
+            Pending(command, size, self._clock.monotonic_ms() + timeout_ms, future, lane), lane_limit
+        )
+        self._keep_sweeping()
         return future
 
     def _require_room(self, command: Command) -> None:
@@ -160,23 +155,10 @@ class Sequencer:
             self.counters.refused += 1
             raise DiskFull(self.disk_full.detail)
 
-    def _queue(self, pending: Pending, lane_limit: int) -> None:
-        command = pending.command
-        try:
-            if isinstance(command, Append) and command.condition is not None:
-                self._conditions.enqueue(pending, lane_limit)
-            else:
-                self._lanes.put(pending, lane_limit)
-        except TooBusy:
-            self.counters.refused += 1
-            raise
-        self._wake()
-        self._keep_sweeping()
-
     @property
     def waiting(self) -> int:
         """How many commands are queued, including those whose condition is being looked up."""
-        return self._lanes.waiting
+        return self._queue.lanes.waiting
 
     @property
     def _busy(self) -> bool:
@@ -205,29 +187,17 @@ class Sequencer:
         """Answer commands whose deadline was before `now`. Queued ones were not applied, proposed ones may still be."""
         for pending in () if self._under_way is None else self._under_way.waiting:
             if pending.deadline_ms <= now:
-                pending.fail(self._unknown())
-        self._forwarding.expire(now, self._unknown)
-        self._lanes.expire(now, self._late)
+                pending.fail(unknown_outcome())
+        self._queue.expire(now)
 
     def _sweep(self) -> None:
         self.expire(now := self._clock.monotonic_ms())
-        if self._consensus.leader is not None:
-            self._forwarding.resend(self._consensus.leader, self._consensus.term, now)
-        if self._lanes.waiting:
-            self._wake()  # commands that blocked the others may have expired
+        self._queue.retry(now)
         self._sweeping = self._busy
         if self._sweeping:
             self._loop.call_later(SWEEP_MS / 1_000, self._sweep)
         else:
             self._idle.set()
-
-    def _unknown(self) -> ShoalError:
-        return Timeout("neither the disk nor a quorum of boards answered in time", outcome="unknown")
-
-    def _late(self) -> ShoalError:
-        if self._consensus.serves or self._consensus.leader is not None:
-            return Timeout("the store was too busy to take the command in time")
-        return NoLeader("no leader was elected in time: too few boards of the cluster can reach each other")
 
     # -- one turn of the event loop --------------------------------------------------------------
 
@@ -241,7 +211,7 @@ class Sequencer:
         if self.committed_entries:
             self._begin(self.committed_entries.take())
             return
-        batch = self._gather()
+        batch = self._queue.take()
         if batch:
             self._idle.clear()
             self._propose(batch, use_reserve=False)
@@ -249,35 +219,6 @@ class Sequencer:
             self._idle.set()
         if not batch or self._decider.holds_many:
             self.hand_over()
-
-    def _gather(self) -> list[Pending]:
-        """Take commands for the next entry. A follower passes them on to the leader instead, and returns none."""
-        consensus = self._consensus
-        if consensus.serves:
-            taken, term = self._lanes.take(self._conditions.is_current), consensus.term
-            # Commands that a follower passed on in an earlier term are dropped, because it will repeat them if needed.
-            return [pending for pending in taken if pending.origin is None or pending.origin.term == term]
-        leader = consensus.leader if consensus.role != "leader" else None  # a new leader waits
-        if leader is not None and self._forwarding.may_pass_on(consensus.term):
-            batch = self._own_only(self._lanes.take(None))
-            if batch:
-                self._pass_on(batch, leader)
-        return []
-
-    def _own_only(self, batch: list[Pending]) -> list[Pending]:
-        """The commands that were given to this node and may be passed on to another."""
-        for pending in batch:
-            if isinstance(pending.command, _LEADERS):
-                pending.fail(NoLeader("this node no longer leads"))
-        return [p for p in batch if p.origin is None and not isinstance(p.command, _LEADERS)]
-
-    def _pass_on(self, batch: list[Pending], leader: str) -> None:
-        now_ms = self._clock.monotonic_ms()
-        if not self._forwarding.pass_on(batch, leader, self._consensus.term, now_ms):
-            self._lanes.put_back(batch)
-            self._loop.call_later(SWEEP_MS / 1_000, self._wake)
-        elif self._lanes.waiting:
-            self._wake()  # there were more than fit in one entry
 
     def _propose(self, batch: list[Pending], *, use_reserve: bool) -> None:
         proposal = make_proposal(batch, self._decider, self._clock, self._event_time)
@@ -352,7 +293,8 @@ class Sequencer:
         if self._closing:
             raise ShuttingDown("the leader is closing")
         self._require_room(pending.command)
-        self._queue(pending, LANE_LIMIT)
+        self._queue.put(pending, LANE_LIMIT)
+        self._keep_sweeping()
 
     def connection_broke(self) -> None:
         """Repeat commands that were passed on, because they may be lost."""
@@ -360,10 +302,7 @@ class Sequencer:
 
     def hear_refusal(self, refused: Refused) -> None:
         """Handle the leader's refusal of a command from this node."""
-        pending = self._forwarding.refused(refused)
-        if pending is not None:
-            self._lanes.put_back([pending])
-            self._loop.call_later(SWEEP_MS / 1_000, self._wake)
+        self._queue.hear_refusal(refused)
 
     # -- deciding --------------------------------------------------------------------------------
 
@@ -398,7 +337,7 @@ class Sequencer:
             raise
         self._under_way = None
         if later_term:
-            self._lanes.put_back(self._forwarding.take_unapplied(proposed.term))
+            self._queue.lanes.put_back(self._forwarding.take_unapplied(proposed.term))
             self.term_began()
         self._moved.set()
         self._decider.forget()
@@ -415,7 +354,7 @@ class Sequencer:
         if isinstance(why, DiskFull):
             self._disk_full(batch, why)
             return
-        self._lanes.put_back(batch)  # it will never be applied, so the next leader can have it
+        self._queue.lanes.put_back(batch)  # it will never be applied, so the next leader can have it
         self._wake()
 
     def hand_over(self) -> None:
@@ -431,8 +370,7 @@ class Sequencer:
         self._closing = self._broken = True
         for pending in () if self._under_way is None else self._under_way.waiting:
             pending.fail(Timeout(f"the storage failed: {error}", outcome="unknown"))
-        self._forwarding.fail_all(lambda: Timeout(f"the storage failed: {error}", outcome="unknown"))
-        self._lanes.fail_all(ShuttingDown(f"the storage failed: {error}"))
+        self._queue.fail_all(error)
         self._idle.set()
         self._moved.set()
 
@@ -449,7 +387,7 @@ class Sequencer:
         if again and self._may_propose_again(again):
             self._propose(again, use_reserve=True)
         else:
-            self._lanes.put_back(again)
+            self._queue.lanes.put_back(again)
             self._wake()
 
     def _may_propose_again(self, batch: list[Pending]) -> bool:

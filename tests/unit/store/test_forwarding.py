@@ -355,7 +355,7 @@ async def test_a_refusal_of_the_leader_reaches_who_asked(pair, monkeypatch):
     def full(*_):
         raise TooBusy("too many wait")
 
-    monkeypatch.setattr(pair.leader.sequencer._lanes, "put", full)
+    monkeypatch.setattr(pair.leader.sequencer._queue.lanes, "put", full)
     await pair.carry()
     (refused,) = pair.refusals
     pair.follower.sequencer.hear_refusal(msgspec.structs.replace(refused, term=9))
