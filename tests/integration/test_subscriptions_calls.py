@@ -14,6 +14,7 @@ from shoal.errors import AlreadyExists, DiskFull, LeaseExpired, NoLeader, NotFou
 from shoal.model.commands import Settle
 from shoal.node.leadership import Leadership
 from shoal.node.node import Means
+from shoal.store import leasing
 from shoal.store import pump as pump_module
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION
@@ -111,7 +112,7 @@ async def all_of(subscriptions: Any) -> list[int]:
 
 
 async def test_a_reset_in_the_middle_of_a_replay_loses_none_of_it(node, subscriptions, monkeypatch):
-    monkeypatch.setattr(pump_module, "REPLAY_ROWS", 5)
+    monkeypatch.setattr(leasing, "REPLAY_ROWS", 5)
     await parked_events(node, subscriptions, 20)
     await subscriptions.replay_parked("sub")
     await subscriptions.pull("sub", 5)
@@ -121,7 +122,7 @@ async def test_a_reset_in_the_middle_of_a_replay_loses_none_of_it(node, subscrip
 
 
 async def test_what_is_replayed_while_a_page_of_replays_is_read_comes_too(node, subscriptions, monkeypatch):
-    monkeypatch.setattr(pump_module, "REPLAY_ROWS", 5)
+    monkeypatch.setattr(leasing, "REPLAY_ROWS", 5)
     await parked_events(node, subscriptions, 20)
     await subscriptions.replay_parked("sub", 15)
     first = await subscriptions.pull("sub", 5)
@@ -162,7 +163,7 @@ async def test_a_pull_that_is_cancelled_while_it_reads_replays_loses_none(node, 
 
 
 async def test_what_comes_again_comes_in_batches_that_fit_memory(node, subscriptions, monkeypatch):
-    monkeypatch.setattr(pump_module, "AHEAD_BYTES", 10_000)
+    monkeypatch.setattr(leasing, "AHEAD_BYTES", 10_000)
     await append(node, 8, size=3_000)
     await subscriptions.create("all", None, "sub", ordered=True)
     while await subscriptions.pull("sub", 8):
@@ -183,7 +184,7 @@ async def test_what_comes_again_comes_in_batches_that_fit_memory(node, subscript
 async def test_what_comes_again_and_was_deleted_meanwhile_is_settled_though_it_is_cut(
     node, subscriptions, monkeypatch
 ):
-    monkeypatch.setattr(pump_module, "AHEAD_BYTES", 10_000)
+    monkeypatch.setattr(leasing, "AHEAD_BYTES", 10_000)
     await append(node, 2, stream="gone")
     await append(node, 8, size=6_000)
     await append(node, 2, stream="gone")

@@ -1,4 +1,4 @@
-"""The pump of one subscription: it reads events, waits and keeps time for the subscription's pure `Delivery`."""
+"""The pump of one subscription: it serves consumers, waits and keeps time for the subscription's pure `Delivery`."""
 
 from __future__ import annotations
 
@@ -9,23 +9,20 @@ from collections.abc import AsyncGenerator, Sequence
 from shoal.errors import LeaseExpired, NotFound, ShoalError
 from shoal.model.delivery import Delivery
 from shoal.model.lease import Lease
-from shoal.model.machine import Row
 from shoal.model.selectors import Selector
 from shoal.model.subscriptions import SubscriptionChanged, SubscriptionState, subscription_not_found
-from shoal.model.window import LEASED, Item
+from shoal.model.window import Item
 from shoal.store.context import StoreContext
 from shoal.store.exchange import Exchange
+from shoal.store.leasing import Leasing
 from shoal.store.notices import Notices
 from shoal.store.settling import Settling
-from shoal.store.source import AHEAD_BYTES, Source
+from shoal.store.source import Source
 from shoal.store.visits import Visit, Visits
 from shoal.types import Delivered, NackAction
 
-REPLAY_ROWS = 1_000
 PAUSE_S = 1
 """How long to wait before consumers try again after a settlement could not be stored."""
-ADVANCE = 100_000
-"""The checkpoint is stored after this many positions without a match, so that a restart need not search them again."""
 
 
 class Pump:
@@ -54,6 +51,9 @@ class Pump:
         self._timer_ms: int | None = None
         self._over: ShoalError | None = None
         self._notices = Notices(context.name, state.name)
+        self._leasing = Leasing(
+            context, state.name, self._notices, wake=self._wake, replicate=self._replicate
+        )
         suspects = context.memory.state.position if resumed else 0
         term = context.leadership.term
         self._begin(
@@ -64,7 +64,7 @@ class Pump:
         self.delivery = delivery
         self._settling = Settling(self._context, self._name, delivery, self._on_settled)
         self._source = Source(self._context, self._exchange, self._selector, state.checkpoint)
-        self._replayed_through = 0
+        self._leasing.begin(delivery, self._source, self._settling)
 
     # -- delivering ------------------------------------------------------------------------------
 
@@ -168,7 +168,8 @@ class Pump:
     async def _lease(self, consumer: str, count: int) -> list[Delivered]:
         async with self._lock:
             try:
-                batch = await self._lease_batch(self.delivery, consumer, count)
+                self._expire()
+                batch = await self._leasing.next_batch(consumer, count)
             finally:  # other consumers are still waiting, even if this call has failed or was cancelled
                 self._replicate()  # failures were counted for events that were leased again
                 self._call_waiting()
@@ -176,128 +177,13 @@ class Pump:
         self._notices.delivered(len(batch))
         return batch
 
-    async def _lease_batch(self, delivery: Delivery, consumer: str, count: int) -> list[Delivered]:
-        self._expire()
-        batch: list[Delivered] = []
-        while not batch and delivery is self.delivery:
-            if not delivery.consumers.is_active(consumer, delivery.options):
-                active = delivery.consumers.newly_waits_for(consumer)
-                if active is not None:
-                    self._notices.waits(consumer, active, delivery.options.consumer_timeout_ms)
-                break
-            if delivery.replays_wanted:
-                await self._load_replays(delivery)
-            items = await self._lease_next(delivery, consumer, count)
-            if not items:
-                if delivery.is_full or (delivery.unreplicated and delivery.waits_for_settlement):
-                    self._settling.soon()  # a lazy ack would wait longer, but a consumer needs the events now
-                break
-            batch = await self._load_batch(delivery, items)
-        return batch
-
-    async def _lease_next(self, delivery: Delivery, consumer: str, count: int) -> list[Item]:
-        """Read until an event can be leased, the window is full, or there is nothing more to read.
-
-        All ready events may be reserved for other consumers. Then it reads further.
-        """
-        wanted = count - delivery.ready(consumer)
-        while True:
-            if wanted > 0 and self._can_read(delivery):
-                source = self._source
-                rows = await source.next(min(wanted, delivery.room()))
-                if delivery is not self.delivery:
-                    return []
-                delivery.offer(rows, source.scanned)
-                self._advance(delivery)
-            items = delivery.lease(consumer, count, self._context.now_ms())
-            delivery.forget_rows()
-            if items or not self._reads_on(delivery):
-                return items
-            wanted = count
-
-    async def _load_batch(self, delivery: Delivery, items: Sequence[Item]) -> list[Delivered]:
-        """The leased events with their data, as many as fit in memory. The other leases are returned.
-
-        After an error or a reset, all leases are returned.
-        """
-        batch: list[Delivered] = []
-        try:
-            rows = await self._rows_of(delivery, items)
-            if len(rows) < len(items):
-                delivery.give_back([item for item in items if item.position not in rows])
-                self._wake()
-            if delivery.must_record(items):
-                await asyncio.shield(self._settling.soon())
-            if delivery is self.delivery:
-                batch = [
-                    Delivered.of_row(
-                        rows[item.position], lease=delivery.lease_of(item).token, attempt=item.attempt
-                    )
-                    for item in items
-                    if item.position in rows
-                ]
-                delivery.handed_out(item for item in items if item.position in rows and item.state == LEASED)
-        finally:
-            if not batch:
-                delivery.give_back(items)
-                self._wake()
-        return batch
-
     def _call_waiting(self) -> None:
         """Wake the waiting consumers, or let them wait for new events again. Reading has stopped the listening."""
         if self._visits.waiting:
-            if self._reads_on(self.delivery):
+            if self._leasing.reads_on(self.delivery):
                 self._wake()
             else:
                 self._source.listen_if_free(self._wake)
-
-    def _advance(self, delivery: Delivery) -> None:
-        if delivery.unreplicated:
-            self._replicate()  # events behind a parked one were parked too
-        if delivery.reached - delivery.checkpoint >= ADVANCE:
-            self._settling.soon()
-
-    async def _rows_of(self, delivery: Delivery, items: Sequence[Item]) -> dict[int, Row]:
-        """Rows by position, as many as fit in memory. Events that were deleted since they were offered are settled."""
-        rows = {item.position: item.row for item in items if item.row is not None}
-        missing = [item for item in items if item.row is None]
-        for item in items:
-            item.row = None
-        if missing:
-            positions = [item.position for item in missing]
-            found, through = await self._context.read_applied(
-                self._context.queries.events_at, positions, max(AHEAD_BYTES, 1024 * len(positions))
-            )
-            # Rows in memory have later positions, and must not overtake the missing ones.
-            if through is not None:
-                rows.clear()
-                missing = [item for item in missing if item.position <= through]
-            rows.update((row[2], row) for row in found)
-            for item in missing:  # for parked events, only the position was known
-                item.version = rows[item.position][1] if item.position in rows else item.version
-            lost = [item for item in missing if item.position not in rows]
-            if lost:
-                delivery.drop_deleted(lost)
-                self._settling.soon()
-        return rows
-
-    async def _load_replays(self, delivery: Delivery) -> None:
-        """Load the next parked events to be delivered again, when those loaded before are nearly done."""
-        if delivery.waiting > REPLAY_ROWS:
-            return
-        delivery.replays_wanted = False
-        after, self._replayed_through = self._replayed_through, 0
-        try:
-            found = await self._context.read_applied(
-                self._context.queries.replaying, self._name, after, REPLAY_ROWS
-            )
-        except BaseException:  # also if the call was cancelled, because the next one needs them too
-            delivery.replays_wanted = True
-            raise
-        delivery.offer_parked(found)
-        if len(found) == REPLAY_ROWS and not delivery.replays_wanted and delivery is self.delivery:
-            self._replayed_through = found[-1][0]  # a new replay would have to begin at the first position
-            delivery.replays_wanted = True
 
     # -- waiting ---------------------------------------------------------------------------------
 
@@ -306,7 +192,7 @@ class Pump:
         self._check()
         delivery, source = self.delivery, self._source
         active = delivery.consumers.is_active(visit.consumer, delivery.options)
-        if listen and active and self._reads_on(delivery):
+        if listen and active and self._leasing.reads_on(delivery):
             return True
         if listen and active:
             source.listen_if_free(self._wake)
@@ -317,13 +203,6 @@ class Pump:
         finally:
             if not self._visits.waiting:
                 source.stop_listening()
-
-    def _can_read(self, delivery: Delivery) -> bool:
-        return delivery.room() > 0 and delivery.in_flight < delivery.options.max_in_flight
-
-    def _reads_on(self, delivery: Delivery) -> bool:
-        """Whether reading further may find events for a consumer that got none."""
-        return not delivery.blocked_by_suspect and not self._source.at_head and self._can_read(delivery)
 
     def _wake(self) -> None:
         delivery = self.delivery
@@ -454,8 +333,7 @@ class Pump:
             self.delivery.change(state.options)
             self._wake()
         if change.replay:
-            self._replayed_through = 0
-            self.delivery.replay()
+            self._leasing.replay()
             self._wake()
 
     def _restart(self, state: SubscriptionState) -> None:

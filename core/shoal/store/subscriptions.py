@@ -39,8 +39,9 @@ from shoal.store.defined import COMMAND_BYTES, DefinedSubscriptions
 from shoal.store.exchange import Exchange
 from shoal.store.extensions import Extensions
 from shoal.store.holding import hold_expired_us
+from shoal.store.leasing import REPLAY_ROWS
 from shoal.store.pages import follow
-from shoal.store.pump import REPLAY_ROWS, Pump
+from shoal.store.pump import Pump
 from shoal.store.settling import POSITION_BYTES
 from shoal.store.source import Source
 from shoal.store.streams import LocalStreams
