@@ -115,8 +115,8 @@ async def test_deletes_commit_early_only_if_that_gives_room_back(tmp_path: Path)
         await commit(node)
         await streams.delete("some")
         await settle(node)
-        assert await run_job(node._writer_worker, lambda: database.surplus_pages) > LEAST_PAGES
-        assert not await run_job(node._writer_worker, lambda: database.has_much_free)
+        assert await run_job(node._threads.writer, lambda: database.surplus_pages) > LEAST_PAGES
+        assert not await run_job(node._threads.writer, lambda: database.has_much_free)
         await streams.delete("gone")
         await until(node, lambda: not database.path.exists())
 
@@ -254,7 +254,7 @@ async def test_a_power_cut_while_the_old_files_are_removed_loses_nothing(
                 await node.store("main").streams.append("new", ANY_VERSION, events(100, size=PAD))
                 await node._writer.commit_and(lambda: None)
                 await commit(node)
-                await run_job(node._journal_worker, lambda: None)
+                await run_job(node._threads.journal, lambda: None)
             live.update(await everything(node))
 
         def remove_later(copy: Copy) -> None:
@@ -270,7 +270,7 @@ async def test_a_power_cut_while_the_old_files_are_removed_loses_nothing(
         await until(node, lambda: node._compaction._task is None)
         await node.store("main").streams.append("new", ANY_VERSION, events(1))
         await commit(node)
-        await run_job(node._journal_worker, lambda: None)
+        await run_job(node._threads.journal, lambda: None)
         assert node._journal.segment_count < 5  # it is shortened again
     async with opened(with_own_directory(tmp_path / "cut")) as again:
         assert await everything(again) == live

@@ -114,7 +114,7 @@ async def test_a_slow_reader_holds_no_log_of_sqlite_unless_the_disk_is_full(
         async with aclosing(Backups(node).parts(None)) as made:
             async for part in made:
                 parts.append(part)
-                held.append(await run_job(node._writer_worker, partial(wal_bytes, node)))
+                held.append(await run_job(node._threads.writer, partial(wal_bytes, node)))
                 if free is None:
                     await store.streams.append("later", ANY_VERSION, events(1))
     assert any(held) is (free == 0)

@@ -385,7 +385,7 @@ async def turns():
 async def test_a_store_made_dropped_and_made_anew_before_its_file_was_there_reads_its_own_file(tmp_path):
     """On a slow card, or a board that catches up, entries are decided long before the writer has taken them."""
     async with opened(small(tmp_path)) as node:
-        writer, gates = node._writer_worker, (threading.Event(), threading.Event())
+        writer, gates = node._threads.writer, (threading.Event(), threading.Event())
         first_there = asyncio.get_running_loop().create_future()
         try:
             writer.submit(gates[0].wait)

@@ -138,7 +138,7 @@ async def test_a_read_is_answered_in_time_also_while_the_writer_is_busy(tmp_path
     """A commit on a slow card takes seconds; whoever reads meanwhile is told in time."""
     async with opened(small(tmp_path, StoreConfig("main", timeout_ms=40))) as node:
         busy, ran = threading.Event(), []
-        node._writer_worker.submit(lambda: busy.wait(5))
+        node._threads.writer.submit(lambda: busy.wait(5))
         with pytest.raises(Timeout):
             await node.store("main")._context.read_applied(lambda _connection: ran.append(1))
         busy.set()
@@ -150,7 +150,7 @@ async def test_listing_streams_does_not_wait_for_the_writer(tmp_path):
     async with opened(small(tmp_path)) as node:
         store, busy = node.store("main"), threading.Event()
         await store.streams.append("s", NO_STREAM, events(1))
-        node._writer_worker.submit(lambda: busy.wait(5))
+        node._threads.writer.submit(lambda: busy.wait(5))
         try:
             async with asyncio.timeout(2):
                 assert await store.streams.list_streams() == ["s"]
@@ -181,7 +181,7 @@ async def test_the_timeout_of_a_store_is_that_of_its_appends(tmp_path):
     stores = (StoreConfig("quick", timeout_ms=50), StoreConfig("patient", timeout_ms=60_000))
     async with opened(small(tmp_path, *stores), Means(clock=clock)) as node:
         block = threading.Event()
-        node._journal_worker.submit(lambda: block.wait(5))
+        node._threads.journal.submit(lambda: block.wait(5))
         appends = [
             node.store(name).streams.append("s", NO_STREAM, events(1)) for name in ("quick", "patient")
         ]

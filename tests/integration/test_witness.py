@@ -197,7 +197,7 @@ def drop(member: Member) -> None:
             journal._roll_to_next(1, use_reserve=True)
         journal.drop_through(journal.last_index)
 
-    node._journal_worker.submit(roll, node._retention._dropped)
+    node._threads.journal.submit(roll, node._retention._dropped)
 
 
 async def fill(board: Member, witness: Member) -> tuple[int, asyncio.Future[Any]]:

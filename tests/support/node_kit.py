@@ -115,7 +115,7 @@ async def settle(node: Node) -> None:
     """Wait until the writer thread has applied what was answered."""
     node.sequencer.hand_over()
     done = asyncio.get_running_loop().create_future()
-    node._writer_worker.submit(lambda: None, done.set_result)
+    node._threads.writer.submit(lambda: None, done.set_result)
     await done
 
 

@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
-from random import Random
 from typing import Any, Final, Self
 
 from shoal import telemetry
@@ -21,7 +20,6 @@ from shoal.base.futures import fail
 from shoal.base.ids import EventIds
 from shoal.config import Config
 from shoal.consensus.driver import RaftDriver
-from shoal.consensus.log_start import read_start, require_only_member, write_first_configuration
 from shoal.consensus.membership_changes import Changes
 from shoal.errors import DiskFull, ShuttingDown, StateDiverged, TransferRefused
 from shoal.model.shared_tokens import SharedTokens
@@ -30,11 +28,13 @@ from shoal.node.journal_only import JournalOnly
 from shoal.node.journal_retention import Retention
 from shoal.node.leadership import Leadership
 from shoal.node.node_stats import node_info, node_stats
+from shoal.node.raft_start import start_raft
 from shoal.node.shared_clock import SharedClock
 from shoal.node.stores import Stores
+from shoal.node.threads import Threads
+from shoal.node.verification import verify_stores
 from shoal.raft.history import history_id
-from shoal.raft.log import Member, level_at
-from shoal.raft.node import RaftNode
+from shoal.raft.log import level_at
 from shoal.raft.state import Own
 from shoal.storage.compaction import Compaction
 from shoal.storage.database import require_safe_sqlite
@@ -50,7 +50,7 @@ from shoal.storage.recovery import Lock, Opened, explained, mark_diverged, mark_
 from shoal.storage.reserve import Reserve
 from shoal.storage.room import Room
 from shoal.storage.store_db import is_corrupt
-from shoal.storage.verify import Verification, verify_file
+from shoal.storage.verify import Verification
 from shoal.storage.workers import Worker, run_job
 from shoal.storage.writer import Writer
 from shoal.store.forwarding import Forwarding
@@ -64,10 +64,6 @@ OUTCOME_S: Final = 2.0
 """How long a closing member of a cluster waits for the outcome of pending commands. An election takes less time."""
 
 _log = logging.getLogger("shoal.node")
-
-
-def _nothing() -> None:
-    """An empty job: when it has run, every job queued before it is done."""
 
 
 class Node:
@@ -88,6 +84,8 @@ class Node:
         self.notes: list[str] = []
         self.install: Importer | ManifestOnly | None = None
         """A complete copy of another node's databases, which replaces the ones in use when this node closes."""
+        self._threads = Threads(config, means)
+        self.helper = self._threads.helper
 
     # -- opening ---------------------------------------------------------------------------------
 
@@ -99,24 +97,14 @@ class Node:
         """
         require_safe_sqlite()
         node = cls(config, means or Means(clock=clock))
-        node._make_workers()
         try:
-            await run_job(node._writer_worker, node._take_locks)
+            await run_job(node._threads.writer, node._take_locks)
             await node._open()
         except BaseException:
             node._closed = True
-            await node._stop_workers(node._abandon)
+            await node._threads.stop(node._abandon)
             raise
         return node
-
-    def _make_workers(self) -> None:
-        make = self.means.workers
-        stores = self.config.stores
-        self._journal_worker = make("journal", 1)
-        self._writer_worker = make("writer", 1)
-        self._reader_worker = make("reader", max(self.config.store(s.name).reader_pool_size for s in stores))
-        self.helper = make("helper", 1)
-        self._fetch_worker, self._conditions_worker = make("fetch", 1), make("conditions", 1)
 
     async def _open(self) -> None:
         config = self.config
@@ -131,7 +119,7 @@ class Node:
             failed=self.fail,
         )
         opened: Opened = await run_job(
-            self._writer_worker, partial(recover, config, self.means, self._places, self._reserve)
+            self._threads.writer, partial(recover, config, self.means, self._places, self._reserve)
         )
         self._opened, self.notes = opened, opened.notes
         self._journal, self._engine = opened.journal, opened.engine
@@ -151,24 +139,14 @@ class Node:
         self._room.keep()
 
     async def _make_driver(self, opened: Opened) -> RaftDriver:
-        """Create the Raft driver from the journal. A single board with an empty journal becomes the only member."""
-        journal, config = self._journal, self.config
-        own = Own(journal.identity.node_id, journal.identity.incarnation)
-        if journal.last_index == 0 and (config.mode == "single" or config.begins_with == 1):
-            alone = [Member(own.node_id, own.incarnation)]
-            await run_job(self._journal_worker, partial(write_first_configuration, journal, alone))
-        start = await run_job(self._journal_worker, partial(read_start, journal, opened.applied))
-        self.random = Random(int.from_bytes(self.means.entropy(8)))  # noqa: S311 - spreads elections
-        clock = self.means.clock
-        core = RaftNode(own, start, journal.hard_state, random=self.random, now_ms=clock.monotonic_ms())
-        if config.mode == "single":
-            require_only_member(own.node_id, core.configuration, config.data_dir)
-        core.rebuilding = opened.rebuilding
+        """Create the Raft driver from the journal."""
+        own = Own(self._journal.identity.node_id, self._journal.identity.incarnation)
+        core, self.random = await start_raft(own, opened, self.config, self.means, self._threads.journal)
         return RaftDriver(
             core,
-            journal,
-            self._journal_worker,
-            clock,
+            self._journal,
+            self._threads.journal,
+            self.means.clock,
             own=own,
             give_reserve=self._room.give,
             failed=self.fail,
@@ -185,7 +163,7 @@ class Node:
         self._writer = Writer(
             self._engine,
             self._journal,
-            self._writer_worker,
+            self._threads.writer,
             commit_interval_ms=storage.commit_interval_ms,
             committed=self._on_committed,
             resumed=lambda: self.sequencer.resume(),  # noqa: PLW0108 - it is made below
@@ -197,7 +175,7 @@ class Node:
             self._journal,
             self._writer,
             self.driver,
-            journal_worker=self._journal_worker,
+            journal_worker=self._threads.journal,
             helper=self.helper,
             failed=self.fail,
         )
@@ -219,8 +197,8 @@ class Node:
             applier=self._writer,
             fetcher=ReadSetFetcher(
                 self._readers,
-                pool=self._fetch_worker,
-                conditions=self._conditions_worker,
+                pool=self._threads.fetch,
+                conditions=self._threads.conditions,
                 writer=self._writer,
                 engine=self._engine,
             ),
@@ -261,7 +239,7 @@ class Node:
             sequencer=self.sequencer,
             writer=self._writer,
             readers=self._readers,
-            reader_worker=self._reader_worker,
+            reader_worker=self._threads.reader,
             ids=self._ids,
             clock=self.means.clock,
             leadership=self.leadership,
@@ -369,7 +347,7 @@ class Node:
     @property
     def journal_worker(self) -> Worker:
         """The thread that writes the journal, so that a monitor can see whether it hangs."""
-        return self._journal_worker
+        return self._threads.journal
 
     # -- status ----------------------------------------------------------------------------------
 
@@ -398,20 +376,8 @@ class Node:
         async with self._verifying:
             self.sequencer.hand_over()
             self._writer.commit()
-            await run_job(self._writer_worker, _nothing)
-            found = Verification()
-            worker = self.means.workers("verify", 1)
-            try:
-                for name in list(self.stores):
-                    created_index = self._engine.created.get(name, 0)
-                    part, path = Verification(), self._engine.file_of(name, created_index)
-                    look = partial(verify_file, progress=self._go_on, vfs=self.means.vfs, running=True)
-                    await run_job(worker, partial(look, path, name, part))
-                    if self._engine.created.get(name) == created_index:  # else it was dropped meanwhile
-                        found.take_in(part)
-            finally:
-                await asyncio.to_thread(worker.close)
-        return found
+            await self._threads.wait_for_writer()
+            return await verify_stores(list(self.stores), self._engine, self.means, self._go_on)
 
     def _go_on(self, _what: str, _count: int) -> None:
         if self._closed:
@@ -442,7 +408,7 @@ class Node:
         self.driver.stop()
         self._stores.close()
         self._writer.stop()
-        await self._stop_workers(partial(self._finish, commit=not broken))
+        await self._threads.stop(partial(self._finish, commit=not broken))
         for name in self.stores:
             telemetry.emit(
                 telemetry.STORE_STOPPED,
@@ -461,14 +427,6 @@ class Node:
         giving_up = self._loop.call_later(OUTCOME_S, self.sequencer.expire, math.inf)
         await self.sequencer.close()
         giving_up.cancel()
-
-    async def _stop_workers(self, last: Callable[[], object] = _nothing) -> None:
-        """Let every thread finish its queue and end. `last` runs on the writer's thread when the others have ended."""
-        fetching = (self._reader_worker, self._fetch_worker, self._conditions_worker)
-        for worker in (*fetching, self.helper, self._journal_worker):
-            await run_job(self._writer_worker, worker.close)
-        await run_job(self._writer_worker, last)
-        await run_job(self._writer_worker, self._writer_worker.close)
 
     def _finish(self, *, commit: bool) -> None:
         try:

@@ -1,0 +1,31 @@
+"""Verifies the databases of a running node on a separate thread, while appends continue."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from shoal.storage.engine import Engine
+from shoal.storage.means import Means
+from shoal.storage.verify import Verification, verify_file
+from shoal.storage.workers import run_job
+
+
+async def verify_stores(
+    names: Sequence[str], engine: Engine, means: Means, progress: Callable[[str, int], None]
+) -> Verification:
+    """Verify what is committed in these stores. An error that `progress` raises ends the verification."""
+    found = Verification()
+    worker = means.workers("verify", 1)
+    try:
+        for name in names:
+            created_index = engine.created.get(name, 0)
+            part, path = Verification(), engine.file_of(name, created_index)
+            look = partial(verify_file, progress=progress, vfs=means.vfs, running=True)
+            await run_job(worker, partial(look, path, name, part))
+            if engine.created.get(name) == created_index:  # else it was dropped meanwhile
+                found.take_in(part)
+    finally:
+        await asyncio.to_thread(worker.close)
+    return found
