@@ -154,12 +154,12 @@ class Monitor:
         except HOPELESS:
             raise
         except EventDeleted:  # it was stored by an earlier try, and deleted before this one
-            self._outbox.settle()
+            self._outbox.mark_stored()
             self._succeeded()
         except ShoalError as error:
             await self._wait_after(error)
         else:
-            self._outbox.settle()
+            self._outbox.mark_stored()
             self._succeeded()
 
     def _succeeded(self) -> None:

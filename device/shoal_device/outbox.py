@@ -35,20 +35,20 @@ class Outbox:
         return len(self._batch) + len(self._waiting)
 
     def put(self, event: NewEvent) -> None:
-        """Hold `event` until it is settled. If the queue is full, the oldest waiting event is dropped."""
+        """Hold `event` until it is stored. If the queue is full, the oldest waiting event is dropped."""
         if len(self) >= self._capacity:
             self._waiting.popleft()
             self._dropped += 1
         self._waiting.append(event)
 
     def batch(self) -> Sequence[NewEvent]:
-        """What to append next: the same batch until `settle`; empty when there is nothing."""
+        """What to append next: the same batch until `mark_stored`; empty when there is nothing."""
         if not self._batch:
             size = min(self._batch_events, len(self._waiting))
             self._batch = tuple(self._take() for _ in range(size))
         return self._batch
 
-    def settle(self) -> None:
+    def mark_stored(self) -> None:
         """Remove the current batch, because the store has it."""
         self._batch = ()
 

@@ -16,7 +16,7 @@ from shoal.base.clock import SystemClock
 from shoal.enrolment.signer import Enroller
 from shoal.errors import ConfigError
 from shoal.security.authority import load_authority
-from shoal.security.identity import ENROLMENT, Identity, issue, load_identity
+from shoal.security.identity import ENROLMENT, TlsIdentity, issue, load_identity
 from shoal.system.listening import take_address
 
 NODE_ID: Final = "enrolment-desk"
@@ -59,7 +59,7 @@ async def answer_boards(
         log.removeHandler(notes)
 
 
-def _own_identity(ca_dir: Path) -> Identity:
+def _own_identity(ca_dir: Path) -> TlsIdentity:
     authorities = load_authority(ca_dir)
     with tempfile.TemporaryDirectory(prefix="shoal-") as place:
         issue(authorities.signing, NODE_ID, Path(place), ca_pem=authorities.ca_pem)

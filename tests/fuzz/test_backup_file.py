@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.errors import InvalidRequest, ShoalError
-from shoal.storage.backup_file import MAGIC, BackupFile, BackupWriter, Foot, Head, decode_since
+from shoal.storage.backup_file import MAGIC, BackupFile, BackupHead, BackupWriter, Foot, decode_since
 from shoal.storage.transfer import StoreAt
 
 LEAD = MAGIC + (1).to_bytes(4, "little")
@@ -55,7 +55,7 @@ stores = st.builds(StoreAt, st.text(max_size=9), st.integers(0, 9), st.integers(
 @given(st.lists(st.binary(min_size=1, max_size=30)), st.lists(stores, max_size=3).map(tuple))
 def test_a_right_file_is_read_as_it_was_written(path, chunks, stores):
     writer = BackupWriter()
-    head, foot = Head("1", 2, "h"), Foot(3, stores)
+    head, foot = BackupHead("1", 2, "h"), Foot(3, stores)
     parts = [writer.head(head), *map(writer.chunk, chunks), writer.foot(foot)]
     path.write_bytes(b"".join(parts))
     found = BackupFile(path)

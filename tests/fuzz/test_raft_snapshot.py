@@ -20,9 +20,9 @@ from shoal.storage.transfer import (
     Events,
     Manifest,
     Rows,
-    State,
     StoreAt,
     TableEnd,
+    TransferState,
     decode_cursor,
 )
 
@@ -105,7 +105,7 @@ def test_a_changed_transfer_is_refused_and_the_right_one_taken_then(target, sent
 bodies = st.one_of(
     st.builds(Events, names, st.integers(0, 3), st.integers(0, 40), rows),
     st.builds(
-        State,
+        TransferState,
         st.integers(0, 40),
         st.integers(0, 3),
         configuration_index=st.integers(-1, 40),

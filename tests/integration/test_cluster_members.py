@@ -15,7 +15,7 @@ from msgspec import structs
 
 from shoal.cluster import cluster_node
 from shoal.cluster import members as cluster_members
-from shoal.cluster.monitor import Watch
+from shoal.cluster.monitor import ClusterMonitor
 from shoal.errors import ConfigError, NoLeader, ShoalError, StorageError
 from shoal.model import levels
 from shoal.model.commands import CreateStore
@@ -65,7 +65,7 @@ async def test_a_board_that_lags_for_long_is_told_why_that_may_be(
 ) -> None:
     watch = (await cluster.grow(1)).node.watch
     for lag_ms, told in ((6_000, False), (61_000, True)):
-        monkeypatch.setattr(Watch, "lag_ms", lag_ms)
+        monkeypatch.setattr(ClusterMonitor, "lag_ms", lag_ms)
         assert f"{lag_ms // 1000} s behind" in str(watch.obstacle())
         assert ("an old copy of its card" in str(watch.obstacle())) is told
 

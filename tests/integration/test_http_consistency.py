@@ -64,18 +64,18 @@ async def noted_board(data_dir: Path) -> AsyncIterator[Noted]:
     node = MemoryNode(FakeClock())
     store: Any = node.store("main")
     seen: list[tuple[str, str | None]] = []
-    settle, aggregate = store.settle_reads, store.aggregate
+    barrier, aggregate = store.read_barrier, store.aggregate
 
-    async def settle_reads(consistency: str | None) -> None:
-        seen.append(("settle", consistency))
-        await settle(consistency)
+    async def read_barrier(consistency: str | None) -> None:
+        seen.append(("barrier", consistency))
+        await barrier(consistency)
 
     async def fold(*args: Any, **given: Any) -> Any:
         result = await aggregate(*args, **given)
         seen[1:] = [("aggregate", given.get("consistency"))]  # how it reads is the store's affair
         return result
 
-    store.settle_reads, store.aggregate = settle_reads, fold
+    store.read_barrier, store.aggregate = read_barrier, fold
     store.streams, store.snapshots = Noting(store.streams, seen), Noting(store.snapshots, seen)
     service = Service(node, configured(data_dir), TokenFile(data_dir), now_ms=lambda: 0)
     connections = Connections(service.handle, limit=9, header_timeout_s=9)
@@ -105,7 +105,7 @@ async def test_every_read_settles_first_and_once(
         reply = await read(noted.board, method, path, f"consistency={consistency}")
         assert reply.status == 200
         first, *others = noted.seen
-        assert first == ("settle", consistency)
+        assert first == ("barrier", consistency)
         assert others
         assert {asked for name, asked in others if name != "sizes"} == {"local"}  # which are always local
 
@@ -113,7 +113,7 @@ async def test_every_read_settles_first_and_once(
 async def test_without_a_word_all_that_was_acknowledged_is_there(tmp_path: Path) -> None:
     async with noted_board(tmp_path) as noted:
         await read(noted.board, "GET", "/streams/{stream_id}", "limit=1")
-        assert noted.seen[0] == ("settle", "linearizable")
+        assert noted.seen[0] == ("barrier", "linearizable")
 
 
 async def test_lines_are_read_from_what_is_settled(tmp_path: Path) -> None:
@@ -122,7 +122,7 @@ async def test_lines_are_read_from_what_is_settled(tmp_path: Path) -> None:
         path = "/streams/{stream_id}"
         reply = await read(noted.board, "GET", path, "consistency=linearizable", headers=headers)
         assert reply.body.count(b"\n") == 2
-        assert noted.seen == [("settle", "linearizable"), ("read_page", "local")]
+        assert noted.seen == [("barrier", "linearizable"), ("read_page", "local")]
 
 
 @pytest.mark.parametrize(("method", "path"), READS)
@@ -132,7 +132,7 @@ async def test_no_read_answers_what_cannot_be_settled(tmp_path: Path, method: st
         async def nobody_leads(_consistency: str | None) -> None:
             raise NoLeader("nobody leads", leader=None)
 
-        noted.store.settle_reads = nobody_leads
+        noted.store.read_barrier = nobody_leads
         reply = await read(noted.board, method, path, "consistency=leader")
         assert reply.status == 503
         assert method == "HEAD" or reply.code == "no-leader"
@@ -157,14 +157,14 @@ async def test_a_live_answer_begins_with_what_is_settled(tmp_path: Path) -> None
             url = f"{noted.board.url}/v1/streams/s?consistency=linearizable{more}"
             async with noted.board.session.get(url, headers={"Accept": "text/event-stream"}) as answer:
                 assert answer.status == 200
-            assert noted.seen[0] == ("settle", "linearizable")
+            assert noted.seen[0] == ("barrier", "linearizable")
             assert {asked for _, asked in noted.seen[1:]} == {"local"}
 
 
 async def test_why_a_stream_has_no_version_is_read_from_what_is_settled(tmp_path: Path) -> None:
     async with noted_board(tmp_path) as noted:
         assert (await noted.board.call("HEAD", "/v1/streams/missing?consistency=leader")).status == 404
-        assert noted.seen == [("settle", "leader"), ("get_version", "local"), ("read_page", "local")]
+        assert noted.seen == [("barrier", "leader"), ("get_version", "local"), ("read_page", "local")]
 
 
 STORE_ROUTES = [

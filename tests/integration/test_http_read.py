@@ -222,13 +222,13 @@ async def test_a_read_is_settled_as_it_asks_for(
     await board.append("s", {"event_type": "t", "data": {}, "event_id": "an-id"})
     assert (await board.call("PUT", "/v1/streams/s/snapshots/0", {"data": {}})).status == 204
     settled: list[str | None] = []
-    settle = StoreContext.settle_reads
+    barrier = StoreContext.read_barrier
 
-    async def settle_reads(self: StoreContext, consistency: Any) -> None:
+    async def read_barrier(self: StoreContext, consistency: Any) -> None:
         settled.append(consistency)
-        await settle(self, consistency)
+        await barrier(self, consistency)
 
-    monkeypatch.setattr(StoreContext, "settle_reads", settle_reads)
+    monkeypatch.setattr(StoreContext, "read_barrier", read_barrier)
     body = {"items": [{"types": ["t"]}]} if method == "POST" else None
     for consistency in ("local", "leader", "linearizable"):
         reply = await board.call(method, f"{path}consistency={consistency}", body)

@@ -97,7 +97,7 @@ def test_a_start_that_finishes_an_install_may_be_cut_too(path: Path) -> None:
 
 def _names_not_synced(self: Building) -> None:
     for database in self.databases():
-        database.settle()
+        database.make_durable()
     self.close()
 
 

@@ -15,7 +15,14 @@ from seeds import quick_first
 
 from shoal.security.authority import Authorities, load_authority, rotate
 from shoal.security.certificates import roots
-from shoal.security.identity import CA_FILE, CERTIFICATE_FILE, Identity, identity_files, issue, load_identity
+from shoal.security.identity import (
+    CA_FILE,
+    CERTIFICATE_FILE,
+    TlsIdentity,
+    identity_files,
+    issue,
+    load_identity,
+)
 from shoal.security.key_watch import LOOK_S, KeyWatch
 from shoal.system.durable import write_durably
 
@@ -136,7 +143,7 @@ async def test_who_was_away_during_a_rotation_is_a_stranger_after_it(
 # -- files that change under a node ----------------------------------------------------------------
 
 
-async def watch(directory: Path, use: Callable[[Identity], None], sleeps: Sleeps) -> None:
+async def watch(directory: Path, use: Callable[[TlsIdentity], None], sleeps: Sleeps) -> None:
     """Follow a node's keys as a ClusterNode does."""
     await KeyWatch(identity_files(directory), partial(load_identity, directory), use, sleep=sleeps).run()
 
@@ -145,7 +152,7 @@ class Watched:
     """A watch whose looks happen when the test says so."""
 
     def __init__(self, directory: Path) -> None:
-        self.loaded: list[Identity] = []
+        self.loaded: list[TlsIdentity] = []
         self.sleeps = Sleeps()
         self.task = asyncio.create_task(watch(directory, self.loaded.append, self.sleeps))
 

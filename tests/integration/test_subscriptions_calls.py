@@ -12,7 +12,7 @@ from subscribed_node import LONG_MS, append, leases, places, until
 
 from shoal.errors import AlreadyExists, DiskFull, LeaseExpired, NoLeader, NotFound, ShuttingDown
 from shoal.model.commands import Settle
-from shoal.node.leadership import Leadership
+from shoal.node.leadership import RaftLeadership
 from shoal.node.node import Means
 from shoal.store import leasing
 from shoal.store import pump as pump_module
@@ -368,7 +368,7 @@ async def test_one_that_led_in_another_term_when_it_was_asked_delivers_nothing(
         terms[0] = 8
         return found
 
-    monkeypatch.setattr(Leadership, "term", property(lambda _: terms[0]))
+    monkeypatch.setattr(RaftLeadership, "term", property(lambda _: terms[0]))
     monkeypatch.setattr(context, "read_applied", read_slowly)
     with pytest.raises(NoLeader):
         await subscriptions.pull("sub")

@@ -28,7 +28,7 @@ from shoal.peers import link as link_module
 from shoal.peers.frames import Decoder, Word, encode, pack
 from shoal.peers.hello import Hello
 from shoal.peers.link import HELLO_BYTES_MAX
-from shoal.security.identity import CERTIFICATE_FILE, KEY_FILE, Identity, load_identity
+from shoal.security.identity import CERTIFICATE_FILE, KEY_FILE, TlsIdentity, load_identity
 
 
 @pytest.fixture
@@ -71,7 +71,7 @@ def hello(node_id: str, cluster_id: str = CLUSTER, **changes: Any) -> Word:
     return Word(pack(msgspec.structs.replace(said, **changes)))
 
 
-async def member(cluster: Reef) -> tuple[Node, Identity]:
+async def member(cluster: Reef) -> tuple[Node, TlsIdentity]:
     """A node, and the identity of another that it trusts."""
     two = await cluster.node("two")
     identity = await asyncio.to_thread(cluster.identity, "one")

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from seeds import in_soak
 
-from shoal.cluster.bootstrap import SETTLE_MS
+from shoal.cluster.bootstrap import STABLE_MS
 from shoal.raft.log import Member
 
 NAMES = "abcd"
@@ -93,7 +93,7 @@ class Fates(RuleBasedStateMachine):
 
     @rule(name=names)
     def tick(self, name: str) -> None:
-        self.fleet.now_ms += SETTLE_MS
+        self.fleet.now_ms += STABLE_MS
         self.fleet.tick(name)
 
     @rule(name=names)
@@ -183,7 +183,7 @@ steps: st.SearchStrategy[Step] = st.one_of(
 
 def _work(fleet: Fleet, who: set[str]) -> None:
     """Some boards do what is due, and what they have to say is under way."""
-    fleet.now_ms += SETTLE_MS
+    fleet.now_ms += STABLE_MS
     for name in sorted(who):
         fleet.tick(name)
         fleet.boards[name].save()

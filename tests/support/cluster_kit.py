@@ -166,7 +166,7 @@ async def reef(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     monkeypatch.setattr(token_sync, "LOOK_S", TICK_S)
     monkeypatch.setattr(key_watch, "LOOK_S", 3_600)  # tests say themselves when a board takes its new key
     monkeypatch.setattr(transport, "TICK_S", TICK_S * 5)
-    monkeypatch.setattr(bootstrap, "SETTLE_MS", 0)
+    monkeypatch.setattr(bootstrap, "STABLE_MS", 0)
     monkeypatch.setattr(cluster_node, "HAND_OVER_S", 0.5)
     monkeypatch.setattr(node, "OUTCOME_S", 0.5)
     for module in (

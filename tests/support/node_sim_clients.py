@@ -301,7 +301,7 @@ class Consumers:
 
         async def lag(node: Node) -> int:
             store = node.store(STORE)
-            await store.settle_reads(
+            await store.read_barrier(
                 "leader"
             )  # what the others have committed may still be on its way to its disk
             return (await store.subscriptions.stats(self.name)).lag

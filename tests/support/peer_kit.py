@@ -12,9 +12,9 @@ from typing import Any
 import msgspec
 
 from shoal.peers.hello import STRANGER, Hello, PeerSeen, Refusal
-from shoal.peers.transport import TICK_S, Transport
+from shoal.peers.transport import TICK_S, PeerTransport
 from shoal.security.certificates import Authority, make_ca
-from shoal.security.identity import Identity, issue, load_identity
+from shoal.security.identity import TlsIdentity, issue, load_identity
 from shoal.testing.clock import FakeClock
 
 PATIENCE_S = 20
@@ -52,7 +52,7 @@ class Sleeps:
 class Node:
     """A transport and what it told."""
 
-    def __init__(self, identity: Identity, **options: Any) -> None:
+    def __init__(self, identity: TlsIdentity, **options: Any) -> None:
         self.identity = identity
         self.clock = FakeClock()
         self.sleeps = Sleeps()
@@ -66,7 +66,7 @@ class Node:
         self.said = Hello(
             1, identity.cluster_id, identity.node_id, incarnation(identity.node_id), (), "", False, 1
         )
-        self.transport = Transport(
+        self.transport = PeerTransport(
             identity,
             lambda: self.said,
             refusal=self.refusal,
@@ -132,12 +132,12 @@ class Reef:
         self.authority: Authority = make_ca(cluster_id)
         self.nodes: list[Node] = []
 
-    def identity(self, node_id: str, place: str = "") -> Identity:
+    def identity(self, node_id: str, place: str = "") -> TlsIdentity:
         directory = self.directory / (place or node_id)
         issue(self.authority, node_id, directory)
         return load_identity(directory)
 
-    async def node(self, node_id: str, identity: Identity | None = None, **options: Any) -> Node:
+    async def node(self, node_id: str, identity: TlsIdentity | None = None, **options: Any) -> Node:
         """A node that listens, and that nobody trusts yet."""
         identity = identity or await asyncio.to_thread(self.identity, node_id)
         node = Node(identity, **options)

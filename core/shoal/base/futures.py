@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 
-def settle(future: asyncio.Future[Any], outcome: object) -> None:
+def resolve(future: asyncio.Future[Any], outcome: object) -> None:
     """Give a future its result, unless nobody waits for it any more."""
     if not future.done():
         future.set_result(outcome)

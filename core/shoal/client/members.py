@@ -69,7 +69,7 @@ class MemberDiscovery:
         self._due_ms, self._allowed_ms = now_ms + REFRESH_MS, now_ms + AGAIN_MS
         self._asking = asyncio.create_task(self._learn(), name="members")
 
-    async def settled(self) -> None:
+    async def wait_for_answer(self) -> None:
         """Wait for the request in progress, if there is one."""
         if self._asking is not None:
             await asyncio.wait([self._asking])

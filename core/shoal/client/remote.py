@@ -21,7 +21,7 @@ from shoal.client.selections import BOUNDLESS, stream_path, whole
 from shoal.client.snapshots import RemoteSnapshots
 from shoal.client.streams import RemoteStreams
 from shoal.client.subscriptions import RemoteSubscriptions
-from shoal.client.transport import Options, Request, Transport, nobody_listens
+from shoal.client.transport import HttpTransport, Options, Request, nobody_listens
 from shoal.errors import ConfigError, ShoalError
 from shoal.model.payload import check_stream_id, exact_value
 from shoal.security.tokens import check_sendable
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 class RemoteStore:
     """A store on other boards. Implements `shoal.store.api.Store`. Use it with `async with`, or call `close`."""
 
-    def __init__(self, name: str, transport: Transport, ids: EventIds) -> None:
+    def __init__(self, name: str, transport: HttpTransport, ids: EventIds) -> None:
         self.name = name
         self.streams: Streams = RemoteStreams(transport, ids)
         self.snapshots: Snapshots = RemoteSnapshots(transport)
@@ -139,7 +139,7 @@ def connect(
         on_tail=on_tail,
     )
     path = f"/v1/stores/{quote(store, safe='')}"
-    transport = Transport([_base(url) for url in urls], path, HttpExchange(token, tls), options)
+    transport = HttpTransport([_base(url) for url in urls], path, HttpExchange(token, tls), options)
     return RemoteStore(store, transport, EventIds(now_ms=lambda: clock.wall().epoch_us // 1000))
 
 

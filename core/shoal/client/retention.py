@@ -10,7 +10,7 @@ import msgspec
 from shoal.client import wire
 from shoal.client.retry import Effect
 from shoal.client.selections import BOUNDLESS
-from shoal.client.transport import Request, Transport
+from shoal.client.transport import HttpTransport, Request
 from shoal.model.policies import check_policy
 from shoal.types import RetentionPlan, RetentionPolicy
 
@@ -22,7 +22,7 @@ class _Policies(msgspec.Struct):
 class RemoteRetention:
     """`shoal.store.retention_api.Retention` over HTTP."""
 
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: HttpTransport) -> None:
         self._transport = transport
 
     async def set(

@@ -71,7 +71,7 @@ def may_repeat(error: ShoalError, effect: Effect) -> bool:
     return effect is not Effect.ONCE or error.outcome == "not-applied"
 
 
-def settle(error: ShoalError, effect: Effect, *, unknown_before: bool) -> ShoalError:
+def final_error(error: ShoalError, effect: Effect, *, unknown_before: bool) -> ShoalError:
     """The error to raise when the call is not repeated any more. Its `outcome` takes all attempts into account.
 
     It is OutcomeUnknown if one of them may have been applied.

@@ -9,7 +9,7 @@ import msgspec
 from shoal.client import wire
 from shoal.client.retry import Effect
 from shoal.client.selections import BOUNDLESS, stream_path
-from shoal.client.transport import Request, Transport
+from shoal.client.transport import HttpTransport, Request
 from shoal.model.moments import moment
 from shoal.model.names import check_stream_id
 from shoal.types import Moment, Scavenged, ScavengedStreams
@@ -21,7 +21,7 @@ _SCAVENGED: Final = 100_000
 class RemoteScavenging:
     """`shoal.store.retention_api.Scavenging` over HTTP. Large removals take several requests."""
 
-    _transport: Transport
+    _transport: HttpTransport
 
     async def scavenge(
         self,

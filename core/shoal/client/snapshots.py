@@ -11,7 +11,7 @@ from shoal.client import wire
 from shoal.client.exchange import Reply
 from shoal.client.retry import Effect
 from shoal.client.selections import BOUNDLESS, stream_path, whole
-from shoal.client.transport import Request, Transport
+from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest, NotFound
 from shoal.model.payload import check_stream_id, encode_metadata, encode_value
 from shoal.types import Consistency, Snapshot
@@ -20,7 +20,7 @@ from shoal.types import Consistency, Snapshot
 class RemoteSnapshots:
     """`shoal.store.api.Snapshots` over HTTP."""
 
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: HttpTransport) -> None:
         self._transport = transport
 
     async def save(

@@ -21,8 +21,8 @@ from shoal.client.selections import (
     time_params,
     whole,
 )
-from shoal.client.tail import Tail
-from shoal.client.transport import Request, Transport
+from shoal.client.tail import RemoteTail
+from shoal.client.transport import HttpTransport, Request
 from shoal.errors import (
     InternalError,
     InvalidRequest,
@@ -65,7 +65,7 @@ _NAMES = 10_000
 class RemoteStreams(RemoteScavenging, ReadsByTime):
     """`shoal.store.api.Streams` over HTTP."""
 
-    def __init__(self, transport: Transport, ids: EventIds) -> None:
+    def __init__(self, transport: HttpTransport, ids: EventIds) -> None:
         self._transport = transport
         self._ids = ids
 
@@ -308,7 +308,7 @@ class RemoteStreams(RemoteScavenging, ReadsByTime):
         history: str | None = None,
     ) -> AsyncIterator[Event | CaughtUp]:
         selection = check_filter(selection, BOUNDLESS)
-        return Tail(self._transport, self.head, selection, stream_id, history).run(after)
+        return RemoteTail(self._transport, self.head, selection, stream_id, history).run(after)
 
     async def head(self) -> int:
         """The position of the store's last event."""

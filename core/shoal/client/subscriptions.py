@@ -12,7 +12,7 @@ from shoal.client import wire
 from shoal.client.exchange import Reply
 from shoal.client.retry import Effect
 from shoal.client.selections import BOUNDLESS, whole
-from shoal.client.transport import Options, Request, Transport
+from shoal.client.transport import HttpTransport, Options, Request
 from shoal.errors import AlreadyExists, Forbidden, InvalidRequest, NotFound, ShoalError
 from shoal.model.commands import Definition
 from shoal.model.definitions import join_options, make_definition, make_options, round_numbers
@@ -64,7 +64,7 @@ class _Endurance:
 class RemoteSubscriptions:
     """`shoal.store.api.Subscriptions` over HTTP."""
 
-    def __init__(self, transport: Transport, store_id: str) -> None:
+    def __init__(self, transport: HttpTransport, store_id: str) -> None:
         self._transport = transport
         self._store_id = store_id
 

@@ -10,19 +10,19 @@ from shoal.client import wire
 from shoal.client.boards import Board
 from shoal.client.selections import filter_params, fits_parameters, stream_path, time_params
 from shoal.client.sse import Message, Parser
-from shoal.client.transport import Transport
+from shoal.client.transport import HttpTransport
 from shoal.errors import ShoalError, Unreachable
 from shoal.model.moments import beginning_of
 from shoal.model.query import Matches, compile_filter
 from shoal.types import CaughtUp, Event, EventFilter
 
 
-class Tail:
+class RemoteTail:
     """A tail. It ends when the caller stops, or with an error that a retry cannot solve."""
 
     def __init__(
         self,
-        transport: Transport,
+        transport: HttpTransport,
         head: Callable[[], Awaitable[int]],
         selection: EventFilter,
         stream_id: str | None,

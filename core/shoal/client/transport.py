@@ -15,7 +15,7 @@ from shoal.client.exchange import HISTORY, HttpExchange, Outgoing, Reply, Sendin
 from shoal.client.members import MemberDiscovery, all_tls
 from shoal.client.retry import Effect, RetryPolicy
 from shoal.client.tries import Tries
-from shoal.client.watch import Watch
+from shoal.client.watch import LivenessCheck
 from shoal.errors import OtherHistory, ShoalError, ShuttingDown, Timeout, Unreachable
 from shoal.types import JSON, Consistency
 
@@ -62,7 +62,7 @@ class Request(NamedTuple):
     history: str | None = None
 
 
-class Transport:
+class HttpTransport:
     """Sends calls to the boards at `urls`, with retries."""
 
     def __init__(self, urls: list[str], store_path: str, exchange: HttpExchange, options: Options) -> None:
@@ -77,7 +77,7 @@ class Transport:
         self._path = store_path
         self._exchange = exchange
         self._turns = asyncio.Semaphore(CALLS_AT_ONCE)
-        self._watch = Watch(self._lives, options.attempt_ms)
+        self._watch = LivenessCheck(self._lives, options.attempt_ms)
 
     async def close(self) -> None:
         """Close all connections. Later calls raise ShuttingDown. Does nothing in a forked child, which has none."""

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, Protocol
 from shoal.base.clock import Clock
 from shoal.client.boards import Board, BoardPool
 from shoal.client.exchange import Reply, Sending
-from shoal.client.retry import Effect, RetryPolicy, awaits_election, may_repeat, settle
+from shoal.client.retry import Effect, RetryPolicy, awaits_election, final_error, may_repeat
 from shoal.errors import ShoalError, ShuttingDown, Timeout, TooBusy, Unreachable
 
 _NEEDS_REST = (Unreachable, Timeout, ShuttingDown)
@@ -141,7 +141,7 @@ class Tries:
             told = self._best_told(error)
             # Requests in progress are cancelled now, but may have arrived.
             unknown = self._unknown or any(each.sending.connected for each in self._open.values())
-            raised = settle(told, self._effect, unknown_before=unknown)
+            raised = final_error(told, self._effect, unknown_before=unknown)
             raise raised from (told.__cause__ if raised is told else told)
         self._unknown |= error.outcome == "unknown"
         if not spent:

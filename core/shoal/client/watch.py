@@ -18,7 +18,7 @@ class _Watched(NamedTuple):
     watching: asyncio.Task[None]
 
 
-class Watch:
+class LivenessCheck:
     """Checks with `lives` that a board still answers when none of its streams has received data for `every_ms`.
 
     One check serves all streams of a board.

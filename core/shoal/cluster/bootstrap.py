@@ -14,11 +14,19 @@ from typing import Final
 
 import msgspec
 
-from shoal.cluster.bootstrap_messages import AskGrant, Begin, Grant, Message, Promise, Refuse, members_hash
+from shoal.cluster.bootstrap_messages import (
+    AskGrant,
+    Begin,
+    BootstrapGrant,
+    Message,
+    Promise,
+    Refuse,
+    members_hash,
+)
 from shoal.raft.log import Member
 
 ASK_AGAIN_MS: Final = 1000
-SETTLE_MS: Final = 3000
+STABLE_MS: Final = 3000
 """How long the set of known boards must stay the same before the initiator asks, since they are found one by one."""
 CANDIDATES_MAX: Final = 64
 OUTBOX_MAX: Final = 256
@@ -73,19 +81,19 @@ class Bootstrap:
         if candidate.node_id == self._own.node_id or candidate == known or full:
             return
         self._candidates[candidate.node_id] = candidate
-        self._settle(now_ms)
+        self._restart_wait(now_ms)
 
     def lost(self, node_id: str, now_ms: int) -> None:
         """The last connection to a board has ended. It does not count until it connects again."""
         if node_id != self._own.node_id and self._candidates.pop(node_id, None) is not None:
-            self._settle(now_ms)
+            self._restart_wait(now_ms)
 
     def step(self, sender_id: str, message: Message, now_ms: int) -> None:
         """Handle a message of `sender_id`. Afterwards `ready` may return answers."""
         match message:
             case AskGrant():
                 self._asked(sender_id, message.members, now_ms)
-            case Grant():
+            case BootstrapGrant():
                 self._granted(sender_id, message.members_hash)
             case Refuse():
                 self._refused(sender_id, message.reason)
@@ -126,14 +134,14 @@ class Bootstrap:
 
     # --- the initiator
 
-    def _settle(self, now_ms: int) -> None:
+    def _restart_wait(self, now_ms: int) -> None:
         """The known boards have changed.
 
         If this board is the initiator, ask them once nothing has changed for a while.
         """
         if self._promise is None:
             mine = not self._obstacle() and min(self._counting()) == self._own.node_id
-            self.deadline_ms = now_ms + SETTLE_MS if mine else None
+            self.deadline_ms = now_ms + STABLE_MS if mine else None
 
     def _ask(self, now_ms: int) -> None:
         """The initiator asks the boards that have not promised.
@@ -146,7 +154,9 @@ class Bootstrap:
             return
         self.deadline_ms = now_ms + ASK_AGAIN_MS
         mine = self._leads(promise)
-        message: Message = AskGrant(promise.members) if mine else Grant(members_hash(promise.members))
+        message: Message = (
+            AskGrant(promise.members) if mine else BootstrapGrant(members_hash(promise.members))
+        )
         for node_id in self._others(promise):
             if not (mine and node_id in self._granted_by):
                 self._send(node_id, message)
@@ -186,7 +196,7 @@ class Bootstrap:
         elif promise.begun:
             self._send(sender_id, Begin(members))
         else:
-            self._send(sender_id, Grant(members_hash(members)))
+            self._send(sender_id, BootstrapGrant(members_hash(members)))
 
     def _objection(self, sender_id: str, members: tuple[Member, ...]) -> str:
         """Why this board may not promise to join `members`; empty if it may."""

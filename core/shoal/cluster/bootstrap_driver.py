@@ -11,7 +11,7 @@ from shoal.cluster.bootstrap import Bootstrap, Candidate
 from shoal.node.node import Node
 from shoal.peers.frames import FrameError
 from shoal.peers.hello import PeerSeen
-from shoal.peers.transport import Transport
+from shoal.peers.transport import PeerTransport
 from shoal.raft.log import Member
 from shoal.storage.workers import run_job
 
@@ -19,7 +19,9 @@ from shoal.storage.workers import run_job
 class Beginning:
     """Forms a new cluster with other boards. `begun` is called once, with the members of the new cluster."""
 
-    def __init__(self, node: Node, transport: Transport, begun: Callable[[tuple[Member, ...]], None]) -> None:
+    def __init__(
+        self, node: Node, transport: PeerTransport, begun: Callable[[tuple[Member, ...]], None]
+    ) -> None:
         self._node = node
         self._transport = transport
         self._begun = begun

@@ -29,7 +29,7 @@ class AskGrant(msgspec.Struct, frozen=True, array_like=True, tag="ask"):
     members: tuple[Member, ...]
 
 
-class Grant(msgspec.Struct, frozen=True, array_like=True, tag="grant"):
+class BootstrapGrant(msgspec.Struct, frozen=True, array_like=True, tag="grant"):
     """The sender has durably promised to join the cluster with this hash.
 
     A board that has begun already answers `Begin`.
@@ -50,7 +50,7 @@ class Begin(msgspec.Struct, frozen=True, array_like=True, tag="begin"):
     members: tuple[Member, ...]
 
 
-Message = AskGrant | Grant | Refuse | Begin
+Message = AskGrant | BootstrapGrant | Refuse | Begin
 
 
 class Promise(msgspec.Struct, frozen=True):
@@ -89,7 +89,7 @@ def decode(body: bytes) -> Message | None:
 
 
 def _sane(message: Message) -> bool:
-    if isinstance(message, Grant):
+    if isinstance(message, BootstrapGrant):
         return len(message.members_hash) == hashlib.sha256().digest_size
     if isinstance(message, Refuse):
         return _is_line(message.reason)

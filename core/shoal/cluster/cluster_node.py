@@ -25,7 +25,7 @@ from shoal.cluster.catch_up import CatchUp, CopyWord
 from shoal.cluster.codec import decode_message, encode_message
 from shoal.cluster.duplicates import Twins
 from shoal.cluster.members import Membership
-from shoal.cluster.monitor import Watch
+from shoal.cluster.monitor import ClusterMonitor
 from shoal.cluster.recognition import Recognition
 from shoal.cluster.token_sync import TokenSync, TokenWord
 from shoal.cluster.views import cluster_view
@@ -37,10 +37,10 @@ from shoal.node.node import Means, Node
 from shoal.peers.addresses import Place, own_place
 from shoal.peers.frames import FrameError
 from shoal.peers.hello import PROTOCOL_VERSION, Hello, PeerSeen, Refusal
-from shoal.peers.transport import Transport
+from shoal.peers.transport import PeerTransport
 from shoal.raft.log import Member
 from shoal.raft.member_keys import holds_key
-from shoal.security.identity import Identity, identity_files, load_identity
+from shoal.security.identity import TlsIdentity, identity_files, load_identity
 from shoal.security.key_watch import KeyWatch
 from shoal.store.forwarding import Forward, Refused
 
@@ -60,7 +60,7 @@ _log: Final = logging.getLogger("shoal.cluster")
 class _Wire:
     """See shoal.consensus.ports.Peers."""
 
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: PeerTransport) -> None:
         self._transport = transport
 
     def send(self, node_id: str, value: Any, *, bulk: bool = False) -> bool:
@@ -74,7 +74,7 @@ class ClusterNode:
     """
 
     def __init__(
-        self, config: Config, node: Node, identity: Identity, tls_dir: Path, *, enrols: bool = False
+        self, config: Config, node: Node, identity: TlsIdentity, tls_dir: Path, *, enrols: bool = False
     ) -> None:
         self.config = config
         self._tls_dir = tls_dir
@@ -99,7 +99,7 @@ class ClusterNode:
         """Called when the addresses of this board have changed."""
         self._enroller = self._make_enroller() if enrols else None
         self._twins = Twins(f"this one, {identity.node_id}", node.means.clock.monotonic_ms)
-        self.transport = Transport(
+        self.transport = PeerTransport(
             identity,
             self._hello,
             refusal=lambda seen: self.members.refusal(seen) or self.recognition.objection(seen),
@@ -126,7 +126,7 @@ class ClusterNode:
         )
         node.feature_level.others = self.members.feature_levels
         self.recognition = Recognition(node, self.members, self.transport)
-        self.watch = Watch(
+        self.watch = ClusterMonitor(
             node.driver,
             self.members,
             node.means.clock,
@@ -154,7 +154,7 @@ class ClusterNode:
             taken=lambda node_id, key_hash: self.members.has_other_key(node_id, key_hash),  # noqa: PLW0108 - made later
         )
 
-    def _use_identity(self, identity: Identity) -> None:
+    def _use_identity(self, identity: TlsIdentity) -> None:
         """Use a new key or new authorities. The former ones stay valid until the members know the new ones."""
         self.transport.reload(identity)
         self._identity = self.members.identity = identity
@@ -471,7 +471,7 @@ class ClusterNode:
         )
 
 
-def _require_own_data(node: Node, identity: Identity) -> None:
+def _require_own_data(node: Node, identity: TlsIdentity) -> None:
     """Refuse the data of another cluster or another node. Raises ConfigError."""
     info = node.info()
     if (info["cluster_id"], info["node_id"]) != (identity.cluster_id, identity.node_id):

@@ -35,7 +35,7 @@ class KnownLife(msgspec.Struct, frozen=True):
     hardware: tuple[bytes, ...] = ()
 
 
-class Record(msgspec.Struct, frozen=True):
+class StartsRecord(msgspec.Struct, frozen=True):
     """The file: the last process of each member, and of this node its last `starts` and whether it `forgot` entries.
 
     `accepted` are the digests of the hardware on which an operator has accepted this node.
@@ -113,23 +113,23 @@ class Lives:
         self._known = {node_id: life for node_id, life in self._known.items() if node_id in node_ids}
 
 
-def load_record(data_dir: Path) -> Record:
+def load_record(data_dir: Path) -> StartsRecord:
     """The content of the file; an empty record if it is missing or damaged, which is logged. Blocks."""
     path = data_dir / LIVES_FILE
     try:
         if path.stat().st_size > _FILE_BYTES_MAX:
             raise ValueError("it is too large")
-        record = msgspec.json.decode(path.read_bytes(), type=Record)
+        record = msgspec.json.decode(path.read_bytes(), type=StartsRecord)
         if record.format != _FORMAT:
             raise ValueError(f"it has format {record.format}, this release reads {_FORMAT}")
     except FileNotFoundError:
-        return Record()
+        return StartsRecord()
     except (OSError, ValueError, RecursionError) as error:
         _log.warning("%s cannot be read, so it is replaced by a new file: %s", path, error)
-        return Record()
+        return StartsRecord()
     return record
 
 
-def save_record(data_dir: Path, record: Record) -> None:
+def save_record(data_dir: Path, record: StartsRecord) -> None:
     """Write the file durably. Blocks. Raises OSError."""
     write_durably(data_dir / LIVES_FILE, msgspec.json.format(msgspec.json.encode(record)) + b"\n")

@@ -17,7 +17,7 @@ import msgspec
 
 from shoal.cluster.joining import check_joining, check_place
 from shoal.consensus.driver import RaftDriver
-from shoal.consensus.membership_changes import Change, Changes
+from shoal.consensus.membership_changes import Change, MembershipChanges
 from shoal.errors import AlreadyExists, InvalidRequest, NotFound, Unavailable
 from shoal.peers.addresses import Place
 from shoal.peers.hello import KNOWN_MAX, OLD_KEY, OLD_RELEASE, STRANGER, PeerSeen, Refusal
@@ -27,7 +27,7 @@ from shoal.raft.log import Configuration, Member
 from shoal.raft.member_keys import holds_key, is_retired
 from shoal.raft.quorum import voters
 from shoal.raft.state import RandomSource
-from shoal.security.identity import Identity
+from shoal.security.identity import TlsIdentity
 
 CAUGHT_UP_ENTRIES: Final = 64
 """A learner becomes a voter when it lacks at most this many entries."""
@@ -51,8 +51,8 @@ class Membership:
     def __init__(
         self,
         driver: RaftDriver,
-        changes: Changes,
-        identity: Identity,
+        changes: MembershipChanges,
+        identity: TlsIdentity,
         random: RandomSource,
         *,
         probe: Callable[[Sequence[str]], None],

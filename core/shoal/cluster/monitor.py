@@ -29,7 +29,7 @@ _TWO: Final = 2
 _log = logging.getLogger("shoal.cluster")
 
 
-class Watch:
+class ClusterMonitor:
     """The state of the cluster as this node sees it.
 
     `applied` is the last index in the databases. The other functions return texts for the operator, empty if all is

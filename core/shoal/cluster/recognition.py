@@ -20,14 +20,14 @@ from typing import Any, Final
 import msgspec
 
 from shoal.cluster.duplicates import SILENT_MS, TWINS_MAX, Twins
-from shoal.cluster.member_starts import Lives, Record, load_record, save_record
+from shoal.cluster.member_starts import Lives, StartsRecord, load_record, save_record
 from shoal.cluster.members import Membership
 from shoal.cluster.other_hardware import Moves, why_it_waits
 from shoal.errors import InvalidRequest, NoLeader, Unavailable
 from shoal.node.node import Node
 from shoal.peers.hello import COPIED, FORGOTTEN, MOVED, STARTS_MAX, Hardware, Hello, Life, PeerSeen, Refusal
 from shoal.peers.known_peers import next_boot
-from shoal.peers.transport import Transport
+from shoal.peers.transport import PeerTransport
 from shoal.raft.messages import AskVote, Message
 from shoal.raft.quorum import voters
 from shoal.raft.state import Own
@@ -51,13 +51,13 @@ _log: Final = logging.getLogger("shoal.cluster")
 class Recognition:
     """Recognises the peers of a node, and the node itself. `life` is what the node announces in its hello."""
 
-    def __init__(self, node: Node, members: Membership, transport: Transport) -> None:
+    def __init__(self, node: Node, members: Membership, transport: PeerTransport) -> None:
         self._node = node
         self._driver = node.driver
         self._members = members
         self._transport = transport
         self._lives = Lives()
-        self._saved = Record()
+        self._saved = StartsRecord()
         self._sure = False
         self._unsure: asyncio.TimerHandle | None = None
         self._asked: dict[str, AskVote] = {}
@@ -375,7 +375,7 @@ class Recognition:
             await asyncio.wait((self._work,))
 
     async def _save(self, *, forgot: bool) -> None:
-        record = Record(
+        record = StartsRecord(
             forgot=forgot, lives=self._lives.all(), starts=self.life.starts, accepted=self._accepted
         )
         await run_job(self._node.helper, partial(save_record, self._node.config.data_dir, record))

@@ -14,7 +14,7 @@ from typing import Any
 
 from shoal import telemetry
 from shoal.base.clock import Clock
-from shoal.base.futures import settle
+from shoal.base.futures import resolve
 from shoal.consensus.log_reader import LogReader
 from shoal.consensus.log_start import begin_log, configuration_record, read_start
 from shoal.consensus.log_writer import LogWriter
@@ -204,7 +204,7 @@ class RaftDriver:
             index = self.core.propose_configuration(configuration, self._clock.monotonic_ms())
         except NotLeader as error:
             raise NoLeader(str(error), leader=error.leader) from error
-        self._proposals.add(index, self.core.term, partial(settle, future))
+        self._proposals.add(index, self.core.term, partial(resolve, future))
         self._pump()
         outcome = await future
         if isinstance(outcome, BaseException):
@@ -252,7 +252,7 @@ class RaftDriver:
     async def begin_group(self, members: Sequence[Member], random: RandomSource) -> None:
         """Write the first configuration, unless the log has entries by now. Raises OSError, DiskFull."""
         done: asyncio.Future[object] = self._loop.create_future()
-        self._worker.submit(partial(begin_log, self._log, members), partial(settle, done))
+        self._worker.submit(partial(begin_log, self._log, members), partial(resolve, done))
         outcome = await done
         if isinstance(outcome, BaseException):
             raise outcome
@@ -274,7 +274,7 @@ class RaftDriver:
         done: asyncio.Future[LogStart | BaseException] = self._loop.create_future()
         random_bytes = random.getrandbits(8 * MARK_BYTES).to_bytes(MARK_BYTES)
         write = partial(self._write_sole_voter, before.term, before.log.handed, random_bytes)
-        self._worker.submit(write, partial(settle, done))
+        self._worker.submit(write, partial(resolve, done))
         outcome = await done
         self._is_replacing_core = False
         if isinstance(outcome, BaseException):
@@ -317,7 +317,7 @@ class RaftDriver:
         if seen != self._seen:
             self._seen = seen
             if self._left is not None and core.role != "leader":
-                settle(self._left, None)
+                resolve(self._left, None)
             self.changed()
 
     def _announce_commit(self, turns: int) -> None:

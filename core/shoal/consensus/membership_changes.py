@@ -23,7 +23,7 @@ Change = Callable[[Configuration], Configuration]
 _log = logging.getLogger("shoal.cluster")
 
 
-class Changes:
+class MembershipChanges:
     """All changes of the group's configuration go through this class."""
 
     def __init__(self, driver: RaftDriver) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from shoal.base.futures import settle
+from shoal.base.futures import resolve
 
 
 class ReadRequests:
@@ -35,7 +35,7 @@ class ReadRequests:
     def answer(self, read_id: int, index: int) -> None:
         """Give the index to all reads of a request."""
         for future in self._asked.pop(read_id):
-            settle(future, index)
+            resolve(future, index)
 
     def fail_all(self) -> None:
         """Answer all requests that were sent with -1."""

@@ -86,7 +86,7 @@ def _sane(beacon: Beacon) -> bool:
     )
 
 
-class Peers:
+class HeardPeers:
     """The boards from which beacons were received recently.
 
     A beacon counts only if its (boot counter, sequence) exceeds the highest seen from its node, so replaying

@@ -17,7 +17,7 @@ import msgspec
 from shoal.base.address import split_address
 from shoal.base.clock import Clock
 from shoal.config import Config, DiscoveryConfig
-from shoal.discovery.beacon import NODES_MAX, Beacon, Peer, Peers, decode, encode
+from shoal.discovery.beacon import NODES_MAX, Beacon, HeardPeers, Peer, decode, encode
 from shoal.discovery.kubernetes import K8s
 from shoal.discovery.mdns import Mdns
 from shoal.discovery.multicast import Interface, Multicast
@@ -89,7 +89,7 @@ class Discovery:
         self._on_peer = on_peer
         self._sleep = sleep
         self._expire_ms = expire_ms = round(config.discovery.interval_ms * _EXPIRE_BEACONS)
-        self._peers = Peers("" if own is None else own.node_id, expire_ms)
+        self._peers = HeardPeers("" if own is None else own.node_id, expire_ms)
         self._data_dir = config.data_dir
         self._known = KnownPeers()
         self._known_changed = asyncio.Event()

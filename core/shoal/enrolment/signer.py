@@ -47,7 +47,7 @@ def can_enrol(directory: Path) -> bool:
 
 
 class Enroller:
-    """Serves boards that have a join token. `protocol` creates a connection's handler (see Transport's `enrol`).
+    """Serves boards that have a join token. `protocol` creates a connection's handler (see PeerTransport's `enrol`).
 
     `key_hash` identifies the TLS key that the port currently presents. `taken` says whether a node id belongs
     to a member with a different key. Use it only on the event loop's thread, and call `close` when done. The

@@ -44,7 +44,7 @@ async def _send(call: Call, query: BackupQuery) -> web.StreamResponse:
     for store in islice(
         call.context.node.stores.values(), 1
     ):  # all stores share one log, so waiting for one of them is enough
-        await store.settle_reads(query.consistency)
+        await store.read_barrier(query.consistency)
     response = call.in_parts(negotiation.BINARY, headers={"Cache-Control": "no-store"})
     if call.head_only:
         return response

@@ -143,15 +143,15 @@ class ServedStore(Protocol):
         """The id of the history that its positions belong to."""
 
     async def require_history(self, history: str) -> None:
-        """Raises OtherHistory if the store has another history, and as `settle_reads`."""
+        """Raises OtherHistory if the store has another history, and as `read_barrier`."""
 
     async def require_reached(self, position: int, pointer: str) -> None:
-        """Raises InvalidRequest if `position` is after the last event, and as `settle_reads`."""
+        """Raises InvalidRequest if `position` is after the last event, and as `read_barrier`."""
 
     async def wait_for(self, position: int, timeout_ms: int) -> None:
         """Wait until the event at `position` can be read here. Raises Timeout."""
 
-    async def settle_reads(self, consistency: Consistency | None) -> None:
+    async def read_barrier(self, consistency: Consistency | None) -> None:
         """Wait until this node has everything that a read with this consistency must return.
 
         Afterwards, read with the consistency `local`. Raises NoLeader, Timeout.

@@ -155,7 +155,7 @@ class Service:
         if route.of_store and (history is not None or HISTORY in request.headers):
             await _require_history(call, history)
         if isinstance(query, ReadQuery):
-            await _settle(call.store, query)
+            await _wait_until_readable(call.store, query)
         if route.offers:
             call.media = negotiation.answer_type(request.headers.get("Accept"), route.offers)
         response = await route.handler(call, query)
@@ -196,11 +196,11 @@ async def _require_history(call: Call, in_query: str | None) -> None:
             await call.store.require_history(history)
 
 
-async def _settle(store: ServedStore, query: ReadQuery) -> None:
+async def _wait_until_readable(store: ServedStore, query: ReadQuery) -> None:
     """Wait until the store on this node is as up to date as the read requires. Raises NoLeader, Timeout."""
     if query.wait_for is not None:
         await store.wait_for(query.wait_for, query.wait_ms)
-    await store.settle_reads(query.consistency)
+    await store.read_barrier(query.consistency)
 
 
 def _check_version(text: str) -> None:

@@ -14,7 +14,7 @@ from shoal.model.commands import Parked
 from shoal.model.consumers import Consumers
 from shoal.model.parking import ParkedStreams
 from shoal.model.ready_queues import ReadyQueues
-from shoal.model.settlement import Changes, Settlement, parked
+from shoal.model.settlement import Settlement, UnreplicatedChanges, parked
 from shoal.model.subscriptions import SubscriptionState
 from shoal.model.window import LEASED, READY, SETTLING, WAITING, Grant, Item, Window
 from shoal.types import SubscriptionOptions
@@ -44,7 +44,7 @@ class EventStates:
         self._passed: dict[int, Item] = {}
         self._window = Window()
         self._ready_queues = ReadyQueues(self.options)
-        self._changes = Changes(state.checkpoint, state.settled)
+        self._changes = UnreplicatedChanges(state.checkpoint, state.settled)
         self._parked = ParkedStreams(blocked or {})
 
     def change(self, options: SubscriptionOptions) -> None:

@@ -29,7 +29,7 @@ class Settlement(msgspec.Struct, frozen=True):
     before: dict[int, tuple[int, int]]
 
 
-class Changes:
+class UnreplicatedChanges:
     """The changes that are not replicated yet, and the events that are settled beyond the checkpoint.
 
     `early` has the positions of events that were settled by leases of an earlier leader before this node has read them.

@@ -19,7 +19,7 @@ import shoal
 from shoal.errors import InvalidRequest, TooBusy, Unavailable
 from shoal.node.node import Node
 from shoal.raft.history import history_id
-from shoal.storage.backup_file import BackupWriter, Foot, Head, Since, decode_since
+from shoal.storage.backup_file import BackupHead, BackupWriter, Foot, Since, decode_since
 from shoal.storage.transfer import Manifest, encode_cursor
 from shoal.storage.workers import Worker, run_job
 
@@ -94,20 +94,20 @@ class Backups:
             yield part
             began, entries = loop.time(), counters.entries
 
-    def _head(self, before: Since | None) -> Head:
+    def _head(self, before: Since | None) -> BackupHead:
         """The file's head. Raises InvalidRequest if the backup to be continued is of another history."""
         node = self._node
         history = history_id(node.driver.core.configuration, node.info()["cluster_id"], 0)
         made_us = node.means.clock.epoch_ms() * 1_000
         if before is None:
-            return Head(shoal.__version__, made_us, history)
+            return BackupHead(shoal.__version__, made_us, history)
         if before.history != history:
             raise InvalidRequest(
                 f"{before.base_name} is a backup of another board or cluster, or this one was restored or recovered "
                 "since: make a whole backup, without --since",
                 pointer="since",
             )
-        return Head(shoal.__version__, made_us, history, before.base, before.base_name)
+        return BackupHead(shoal.__version__, made_us, history, before.base, before.base_name)
 
     def _has_room(self) -> bool:
         """Whether a temporary file may grow without taking disk space that appends need."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 
-from shoal.consensus.membership_changes import Changes
+from shoal.consensus.membership_changes import MembershipChanges
 from shoal.errors import InvalidRequest, Unavailable
 from shoal.model.levels import LATEST_LEVEL, LevelStatus, changes_between
 from shoal.raft.history import MARK_BYTES, with_new_history
@@ -23,7 +23,7 @@ class FeatureLevel:
 
     def __init__(
         self,
-        changes: Changes,
+        changes: MembershipChanges,
         configuration: Callable[[], Configuration],
         raise_files: Callable[[int], Awaitable[None]],
         entropy: Callable[[int], bytes],

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from shoal.config import StorageConfig
 from shoal.consensus.driver import RaftDriver
 from shoal.errors import Unavailable
-from shoal.node.journal_retention import Retention
+from shoal.node.journal_retention import JournalRetention
 from shoal.raft.messages import NORMAL, Append, Entry, Message
 from shoal.storage.journal import Journal
 from shoal.store.sequencer import Sequencer
@@ -32,7 +32,7 @@ class JournalOnly:
         self,
         driver: RaftDriver,
         journal: Journal,
-        retention: Retention,
+        retention: JournalRetention,
         storage: StorageConfig,
         sequencer: Sequencer,
     ) -> None:

@@ -15,7 +15,7 @@ SEGMENTS_KEPT = 8
 """The most that are kept for members that lag. A member that lacks more gets a copy of the databases."""
 
 
-class Retention:
+class JournalRetention:
     """Drops old segments after database commits, and prepares the next one. Both run on other threads."""
 
     def __init__(

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 from shoal import telemetry
-from shoal.base.futures import fail, settle
+from shoal.base.futures import fail, resolve
 from shoal.consensus.driver import RaftDriver
 from shoal.errors import NoLeader, ShoalError
 from shoal.node.stores import Stores
@@ -23,7 +23,7 @@ PATIENCE_MS: Final = 2_000
 _log = logging.getLogger("shoal.node")
 
 
-class Leadership:
+class RaftLeadership:
     """See shoal.store.context.Leadership. A new leader serves once it has applied everything committed before its term.
 
     The callbacks in `on_change` are called when role, leader, term or members may have changed. The leader of a group
@@ -148,7 +148,7 @@ class Leadership:
                 _log.warning("not all stores of the configuration could be made, trying again: %s", error)
                 await asyncio.sleep(AGAIN_S)
             else:
-                settle(self.made, None)
+                resolve(self.made, None)
                 return
 
 

@@ -20,13 +20,13 @@ from shoal.base.futures import fail
 from shoal.base.ids import EventIds
 from shoal.config import Config
 from shoal.consensus.driver import RaftDriver
-from shoal.consensus.membership_changes import Changes
+from shoal.consensus.membership_changes import MembershipChanges
 from shoal.errors import DiskFull, ShuttingDown, StateDiverged, TransferRefused
 from shoal.model.shared_tokens import SharedTokens
 from shoal.node.feature_level import FeatureLevel
 from shoal.node.journal_only import JournalOnly
-from shoal.node.journal_retention import Retention
-from shoal.node.leadership import Leadership
+from shoal.node.journal_retention import JournalRetention
+from shoal.node.leadership import RaftLeadership
 from shoal.node.node_stats import node_info, node_stats
 from shoal.node.raft_start import start_raft
 from shoal.node.shared_clock import SharedClock
@@ -171,7 +171,7 @@ class Node:
             full=self._room.none,
             release_reserve=self._reserve.release,
         )
-        self._retention = Retention(
+        self._retention = JournalRetention(
             self._journal,
             self._writer,
             self.driver,
@@ -218,14 +218,14 @@ class Node:
 
     def _make_stores(self) -> None:
         wanted, cluster_id = [store.name for store in self.config.stores], self._journal.identity.cluster_id
-        self.changes = Changes(self.driver)
+        self.changes = MembershipChanges(self.driver)
         self.feature_level = FeatureLevel(
             self.changes,
             lambda: self.driver.core.configuration,
             self._writer.raise_file_level,
             self.means.entropy,
         )
-        self.leadership = Leadership(
+        self.leadership = RaftLeadership(
             self.driver,
             self.sequencer,
             wanted,
@@ -251,7 +251,7 @@ class Node:
         self.leadership.on_change.append(self._transfer_if_full)
 
     async def _begin_group(self) -> None:
-        """See Leadership. A group whose stores were all dropped keeps its level, so that it can still be downgraded."""
+        """See RaftLeadership. A group whose stores were all dropped keeps its level, so that it can still be downgraded."""
         if self._engine.is_new:
             await self.feature_level.begin()
 

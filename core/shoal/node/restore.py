@@ -34,7 +34,7 @@ from shoal.storage.new_identity import new_identity
 from shoal.storage.recovery import Lock
 from shoal.storage.segment import Identity
 from shoal.storage.segment_files import DISK_FULL
-from shoal.storage.transfer import ChunkReader, Manifest, State
+from shoal.storage.transfer import ChunkReader, Manifest, TransferState
 
 _HARMLESS: Final = frozenset({"LOCK", f"{CURRENT}.new"})
 """Files that may exist when a restore was interrupted right at its beginning."""
@@ -100,7 +100,7 @@ def _feed(importer: Importer, backup: BackupFile, progress: Callable[[int], None
         progress(len(chunk))
 
 
-def _make_journal(config: Config, means: Means, identity: Identity, state: State) -> None:
+def _make_journal(config: Config, means: Means, identity: Identity, state: TransferState) -> None:
     """Create a journal that continues after the backup's last entry, with this board as the only member."""
     directory = config.data_dir / "journal"
     empty(means.files, directory)

@@ -115,7 +115,7 @@ class Dialler:
                 trying.cancel()  # each attempt at the old address takes seconds
 
     def rtt_ms(self) -> float | None:
-        """See Transport.rtt_ms."""
+        """See PeerTransport.rtt_ms."""
         return self._round_trips.usual_ms()
 
     def tick(self) -> None:

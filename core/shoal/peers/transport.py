@@ -27,7 +27,7 @@ from shoal.peers.hello import OLD_KEY, SAME_NAME, Hello, PeerSeen, Pong, Refusal
 from shoal.peers.link import Link
 from shoal.peers.wrong_port import http_port_advice
 from shoal.security.certificates import CertificateError, subject_of
-from shoal.security.identity import ENROLMENT, HTTP, Identity
+from shoal.security.identity import ENROLMENT, HTTP, TlsIdentity
 
 TICK_S: Final = 1.0
 HANDSHAKE_TIMEOUT_S: Final = 5.0
@@ -55,7 +55,7 @@ class Timekeeper(Protocol):
         """What another board has said, and how long it took from the question to the answer."""
 
 
-class Transport:
+class PeerTransport:
     """The connections of one node. All calls belong to the thread of its event loop.
 
     `hello` gives the own first word, `refusal` says why somebody may not be a peer, None if he may. `received` gets
@@ -68,7 +68,7 @@ class Transport:
 
     def __init__(
         self,
-        identity: Identity,
+        identity: TlsIdentity,
         hello: Callable[[], Hello],
         *,
         refusal: Callable[[PeerSeen], Refusal | None],
@@ -86,7 +86,7 @@ class Transport:
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
         handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
     ) -> None:
-        self._identity: Identity = identity
+        self._identity: TlsIdentity = identity
         self._hello = hello
         self._refusal = refusal
         self._receive = received
@@ -120,7 +120,7 @@ class Transport:
         self._ticking = asyncio.ensure_future(self._tick())
 
     @property
-    def identity(self) -> Identity:
+    def identity(self) -> TlsIdentity:
         """What new connections use."""
         return self._identity
 
@@ -238,7 +238,7 @@ class Transport:
             if link.peer is not None:
                 link.end()
 
-    def reload(self, identity: Identity) -> None:
+    def reload(self, identity: TlsIdentity) -> None:
         """Use another key and certificate of this node for new connections. Raises ConfigError for another node's."""
         if (identity.cluster_id, identity.node_id) != (self.cluster_id, self._identity.node_id):
             raise ConfigError(

@@ -46,7 +46,7 @@ NO_CHECK_TIME: Final = 0x200000
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class TlsIdentity:
     """A node's identity, ready for use. `dial` and `http` are for outgoing connections, `accept` for incoming."""
 
     cluster_id: str
@@ -63,10 +63,10 @@ def identity_files(directory: Path) -> tuple[Path, ...]:
     return tuple(directory / name for name in (CA_FILE, CERTIFICATE_FILE, KEY_FILE))
 
 
-def load_identity(directory: Path) -> Identity:
+def load_identity(directory: Path) -> TlsIdentity:
     """The identity kept in `directory`. Blocks. Raises ConfigError, saying what does not fit together."""
     try:
-        _settle(directory)
+        _promote_next_key(directory)
         ca_pem = (directory / CA_FILE).read_bytes()
         certificate = (directory / CERTIFICATE_FILE).read_bytes()
         key_pem = (directory / KEY_FILE).read_bytes()
@@ -84,7 +84,7 @@ def load_identity(directory: Path) -> Identity:
     dial.set_alpn_protocols([PEERS])
     http.set_alpn_protocols([HTTP])
     accept.set_alpn_protocols([PEERS, HTTP, ENROLMENT])
-    return Identity(subject.cluster_id, subject.node_id, subject.key_hash, ca_pem, dial, http, accept)
+    return TlsIdentity(subject.cluster_id, subject.node_id, subject.key_hash, ca_pem, dial, http, accept)
 
 
 def joining_context() -> ssl.SSLContext:
@@ -101,7 +101,7 @@ def write_identity(directory: Path, ca_pem: bytes, certificate: bytes) -> None:
     """Durably store the certificate issued for an existing key. Blocks. Raises OSError."""
     write_durably(directory / CA_FILE, ca_pem, mode=0o644)
     write_durably(directory / CERTIFICATE_FILE, certificate, mode=0o644)
-    _settle(directory)
+    _promote_next_key(directory)
 
 
 def node_key(directory: Path, *, renew: bool = False) -> bytes:
@@ -147,7 +147,7 @@ def own_hosts(node_id: str) -> tuple[str, ...]:
     return ("localhost", "127.0.0.1", "::1", node_id, f"{node_id}.local")
 
 
-def _settle(directory: Path) -> None:
+def _promote_next_key(directory: Path) -> None:
     """Replace the key with the next key if the certificate matches that one."""
     try:
         key_hash = key_hash_of((directory / NEXT_KEY_FILE).read_bytes())

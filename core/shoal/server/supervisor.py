@@ -21,7 +21,7 @@ from shoal.errors import AlreadyExists, InternalError, ShoalError, ShuttingDown
 _log: Final = logging.getLogger("shoal.supervisor")
 
 
-class Backoff(NamedTuple):
+class RestartBackoff(NamedTuple):
     """The delay before a restart."""
 
     first_ms: int = 100
@@ -50,7 +50,7 @@ class Supervisor:
     def __init__(
         self,
         *,
-        backoff: Backoff = Backoff(),  # noqa: B008 - immutable
+        backoff: RestartBackoff = RestartBackoff(),  # noqa: B008 - immutable
         jitter: Callable[[], float] = lambda: 0.0,
         clock: Clock | None = None,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,

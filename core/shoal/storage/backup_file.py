@@ -39,7 +39,7 @@ _PIECE_BYTES: Final = 1024 * 1024
 T = TypeVar("T")
 
 
-class Head(msgspec.Struct, frozen=True, array_like=True):
+class BackupHead(msgspec.Struct, frozen=True, array_like=True):
     """The header of a backup file.
 
     `history` distinguishes boards or clusters whose positions cannot be compared. `base` is the digest of the
@@ -105,7 +105,7 @@ class BackupWriter:
     def __init__(self) -> None:
         self._sum = sha256()
 
-    def head(self, head: Head) -> bytes:
+    def head(self, head: BackupHead) -> bytes:
         """What the file begins with."""
         return self._counted(_LEAD.pack(MAGIC, FORMAT) + _framed(msgspec.msgpack.encode(head)))
 
@@ -162,7 +162,7 @@ class BackupFile:
             self._require_known(file.read(_LEAD.size))
             self.digest = self._verified(file, progress)
             file.seek(_LEAD.size)
-            self.head = self._decoded(file, Head)
+            self.head = self._decoded(file, BackupHead)
             self._first_chunk_at = file.tell()
             while length := self._length(file):
                 file.seek(length, os.SEEK_CUR)

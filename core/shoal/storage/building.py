@@ -96,7 +96,7 @@ class Building:
             self._files.mkdir(path.parent)
             found = IncomingStore(path, STORE_MIGRATIONS[:schema], vfs=self._vfs)
             self.stores[key] = found
-            found.settle()
+            found.make_durable()
             self.catalog.add_store(*key)  # last, so that every listed file exists and is readable
         return found
 
@@ -161,7 +161,7 @@ class Building:
         """Write everything to the database files, close them, and sync them and their directories."""
         paths = [database.path for database in self.databases()]
         for database in self.databases():
-            database.settle()
+            database.make_durable()
         self.close()
         for path in paths:
             fd = self._files.open(path)

@@ -32,10 +32,10 @@ from shoal.storage.transfer import (
     Events,
     Manifest,
     Rows,
-    State,
     StoreAt,
     TableDigest,
     TableEnd,
+    TransferState,
     decode_cursor,
     encode_row,
     mark_of,
@@ -69,7 +69,7 @@ class Exporter:
         self._marks: dict[tuple[str, int], bytes] = {}
         self._writer = ChunkWriter()
         self._manifest: Manifest | None = None
-        self._state: State | None = None
+        self._state: TransferState | None = None
         self._held_files: dict[tuple[str, int], Path] = {}
 
     def begin(self, cursor: bytes | None) -> Manifest:
@@ -126,7 +126,7 @@ class Exporter:
             connection.execute("BEGIN")
             connection.execute("SELECT 1 FROM meta LIMIT 1").fetchall()
         configuration, index = self._configuration(engine.catalog.meta)
-        self._state = State(engine.applied_index, engine.applied_term, configuration, index, stores)
+        self._state = TransferState(engine.applied_index, engine.applied_term, configuration, index, stores)
 
     def rest(self) -> Iterator[bytes]:
         """Yield the state pinned by `hold`. Raises TooBusy if it prevents WAL truncation for too long."""
@@ -163,7 +163,7 @@ class Exporter:
         return self._manifest
 
     @property
-    def _held(self) -> State:
+    def _held(self) -> TransferState:
         if self._state is None:
             raise StorageError("hold the state first")
         return self._state

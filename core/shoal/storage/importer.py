@@ -30,8 +30,8 @@ from shoal.storage.transfer import (
     Events,
     Manifest,
     Rows,
-    State,
     TableEnd,
+    TransferState,
     encode_cursor,
     refused,
     whole_digest,
@@ -64,7 +64,7 @@ class Importer:
             self._building = Building(files, places, replaces or current_generation(files, places), vfs=vfs)
         self._reader = ChunkReader()
         self._store_schema = 0
-        self._state: State | None = None
+        self._state: TransferState | None = None
         self._ends: list[TableEnd] = []
         self._complete = False
         self._uncommitted_bytes = 0
@@ -114,7 +114,7 @@ class Importer:
                 self._begin(body)
             case Events():
                 self._building.store((body.name, body.created_index)).append(body.after, body.rows)
-            case State():
+            case TransferState():
                 self._begin_state(body)
             case Rows():
                 self._require_state()
@@ -169,7 +169,7 @@ class Importer:
         self._store_schema = manifest.schemas[1]
         self._building.begin(manifest)
 
-    def _begin_state(self, state: State) -> None:
+    def _begin_state(self, state: TransferState) -> None:
         """Prepare to receive everything but events again, and remove stores that were dropped in the meantime."""
         building = self._building
         keys = [store.key for store in state.stores]
@@ -199,7 +199,7 @@ class Importer:
             raise refused("the stores in the catalogue are not those that came")
         self._complete = True
 
-    def _require_state(self) -> State:
+    def _require_state(self) -> TransferState:
         if self._state is None or self._complete:
             raise refused("rows came where none are due")
         return self._state
@@ -238,7 +238,7 @@ class Importer:
         complete(self._files, self._places, journal, install)
         return state.index, state.term
 
-    def seal(self) -> State:
+    def seal(self) -> TransferState:
         """Verify, sync and close the generation, and return which state it reflects.
 
         Raises TransferRefused, DiskFull.
@@ -250,12 +250,12 @@ class Importer:
         self.close()
         return state
 
-    def _require_complete(self) -> State:
+    def _require_complete(self) -> TransferState:
         if self._state is None or not self._complete:
             raise refused("it is not complete")
         return self._state
 
-    def _verify(self, state: State) -> None:
+    def _verify(self, state: TransferState) -> None:
         """The chains in the stream tables cover each event. A copy that is not right is begun anew."""
         found = Verification()
         building = self._building

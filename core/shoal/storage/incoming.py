@@ -119,7 +119,7 @@ class Incoming:
         if self.connection.in_transaction:
             self.connection.execute("ROLLBACK")
 
-    def settle(self) -> None:
+    def make_durable(self) -> None:
         """Commit, checkpoint and sync the file."""
         self.commit()
         self.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
@@ -144,7 +144,7 @@ class IncomingCatalog(Incoming):
         """A store's file is begun."""
         self._begin()
         self.connection.execute("INSERT OR REPLACE INTO store VALUES (?, ?)", (name, created_index))
-        self.settle()
+        self.make_durable()
 
     def remove_store(self, name: str, created_index: int) -> None:
         """A store's file is about to go."""
@@ -152,7 +152,7 @@ class IncomingCatalog(Incoming):
         self.connection.execute(
             "DELETE FROM store WHERE name = ? AND created_index = ?", (name, created_index)
         )
-        self.settle()
+        self.make_durable()
 
 
 class IncomingStore(Incoming):

@@ -17,7 +17,7 @@ from typing import Any, Protocol, TypeVar
 
 import apsw
 
-from shoal.base.futures import fail, settle
+from shoal.base.futures import fail, resolve
 from shoal.errors import DatabaseCorrupt, NotFound, ShoalError, ShuttingDown, Timeout
 from shoal.storage import queries
 from shoal.storage.database import open_connection
@@ -131,7 +131,7 @@ class StoreReaders:
         self._require_open()
         self.reads += 1
         future: asyncio.Future[Any] = self._loop.create_future()
-        worker.submit(job, partial(_settle, future))
+        worker.submit(job, partial(_resolve_or_fail, future))
         try:
             result: T = await future
         except apsw.Error as error:
@@ -257,11 +257,11 @@ def _one_snapshot(connection: apsw.Connection) -> Iterator[None]:
             connection.execute("ROLLBACK")
 
 
-def _settle(future: asyncio.Future[Any], outcome: Any) -> None:
+def _resolve_or_fail(future: asyncio.Future[Any], outcome: Any) -> None:
     if isinstance(outcome, BaseException):
         fail(future, outcome)
     else:
-        settle(future, outcome)
+        resolve(future, outcome)
 
 
 class _EngineFetch(Protocol):

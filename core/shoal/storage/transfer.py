@@ -68,7 +68,7 @@ class StoreAt(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Manifest(msgspec.Struct, frozen=True, array_like=True, tag=0):
-    """Announces a transfer of the state at entry `index` or at a later one, which `State` names.
+    """Announces a transfer of the state at entry `index` or at a later one, which `TransferState` names.
 
     In a backup both ids are empty, and the configuration has no members.
     """
@@ -95,7 +95,7 @@ class Events(msgspec.Struct, frozen=True, array_like=True, tag=1):
     rows: Sequence[Any]
 
 
-class State(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class TransferState(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """The log entry that the rest of the transfer reflects, and the stores that exist at that entry."""
 
     index: int
@@ -127,7 +127,7 @@ class End(msgspec.Struct, frozen=True, array_like=True, tag=5):
     digest: bytes
 
 
-Body = Manifest | Events | State | Rows | TableEnd | End
+Body = Manifest | Events | TransferState | Rows | TableEnd | End
 _decoder = msgspec.msgpack.Decoder(Body)
 _cursor_decoder = msgspec.msgpack.Decoder(tuple[StoreAt, ...])
 
@@ -261,6 +261,6 @@ def digest_of(connection: apsw.Connection, table: str) -> bytes:
     return digest.value
 
 
-def whole_digest(state: State, ends: Sequence[TableEnd]) -> bytes:
+def whole_digest(state: TransferState, ends: Sequence[TableEnd]) -> bytes:
     """Digest over everything that is as of `state`; the chains in the stream tables cover the events."""
     return sha256(_encode((state, tuple(ends)))).digest()

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
-from shoal.base.futures import settle
+from shoal.base.futures import resolve
 from shoal.system.own_threads import work_for
 
 T = TypeVar("T")
@@ -91,7 +91,7 @@ class ThreadWorker:
 async def run_job(worker: Submits, job: Callable[[], T]) -> T:
     """Run a job on a worker and wait for it."""
     future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-    worker.submit(job, partial(settle, future))
+    worker.submit(job, partial(resolve, future))
     outcome: Any = await future
     if isinstance(outcome, BaseException):
         raise outcome

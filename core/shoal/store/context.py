@@ -155,14 +155,14 @@ class StoreContext:
         self.sequencer.hand_over()
         return await self.reader.run_on_writer(query, *arguments)
 
-    async def settle_reads(self, consistency: Consistency | None) -> None:
+    async def read_barrier(self, consistency: Consistency | None) -> None:
         """Wait until this node has applied what a read of this consistency must see.
 
         For `local` that is nothing. For `leader` it is everything that the leader knows to be committed. For
         `linearizable`, which None stands for, a quorum must also confirm the leader, because one that was cut off may
         not know that another was elected. Raises NoLeader, Timeout and InvalidRequest.
         """
-        if self._is_settled(consistency):
+        if self._needs_no_barrier(consistency):
             return
         deadline_ms = self.now_ms() + self._timeout_ms
         had = self.sequencer.applied_index
@@ -170,19 +170,19 @@ class StoreContext:
         self._keeps_up = index <= had
         await self.sequencer.wait_applied(index, max(1, deadline_ms - self.now_ms()))
 
-    async def read_settled(
+    async def read_consistently(
         self, consistency: Consistency | None, read: Callable[[], Awaitable[T]], *, in_memory: bool = False
     ) -> T:
-        """Make a read with the given consistency. Raises the errors of `settle_reads` and of `read`.
+        """Make a read with the given consistency. Raises the errors of `read_barrier` and of `read`.
 
         The read is made while the leader and the quorum are asked. Its result is used if no more entries had to be
         applied. If the last read had to wait for entries, this one waits before it reads, so that it does not read
         twice. So does a read from memory, which takes no time.
         """
-        if self._is_settled(consistency):
+        if self._needs_no_barrier(consistency):
             return await read()
         if in_memory or not self._keeps_up:
-            await self.settle_reads(consistency)
+            await self.read_barrier(consistency)
             return await read()
         had = self.sequencer.applied_index
         deadline_ms = self.now_ms() + self._timeout_ms
@@ -200,7 +200,7 @@ class StoreContext:
             raise found
         return found
 
-    def _is_settled(self, consistency: Consistency | None) -> bool:
+    def _needs_no_barrier(self, consistency: Consistency | None) -> bool:
         """Whether a read can begin without waiting.
 
         Raises InvalidRequest, and the error of `over` for a closed store.
@@ -233,21 +233,21 @@ class StoreContext:
     async def require_history(self, history: str) -> None:
         """Raise OtherHistory if positions of that history do not belong to this store.
 
-        Raises errors of `settle_reads`.
+        Raises errors of `read_barrier`.
         """
         if history == self.history():
             return
         # This board may be behind the one that the client asked before.
-        await self.settle_reads("linearizable")
+        await self.read_barrier("linearizable")
         self._require_open()
         if history != self.history():
             raise OtherHistory(history, self.history())
 
     async def require_reached(self, position: int, pointer: str) -> None:
-        """Raise InvalidRequest for a position that the store has not reached. Raises the errors of `settle_reads`."""
+        """Raise InvalidRequest for a position that the store has not reached. Raises the errors of `read_barrier`."""
         if position > self.memory.state.position:
             # This board may be behind the one that returned the position.
-            await self.settle_reads("linearizable")
+            await self.read_barrier("linearizable")
             check_reached(position, self.memory.state.position, pointer)
 
     def _wake(self) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from shoal.base.futures import fail, settle
+from shoal.base.futures import fail, resolve
 from shoal.errors import NotFound, ShoalError
 from shoal.model.commands import (
     Append,
@@ -316,7 +316,7 @@ def _answer(answers: Sequence[Answer]) -> None:
         if isinstance(answer, ShoalError):
             fail(future, answer)
         else:
-            settle(future, answer)
+            resolve(future, answer)
 
 
 def _need_of_append(need: Need, memory: StoreMemory, command: Append) -> None:

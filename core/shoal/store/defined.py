@@ -173,16 +173,16 @@ class DefinedSubscriptions:
         A subscription that is missing here may be committed already, so wait for that first.
         """
         if name not in self._context.memory.subscriptions:
-            await self._context.settle_reads(None)
+            await self._context.read_barrier(None)
         return self._state(name)
 
     async def _require_current(self, name: str, check: Check | None) -> SubscriptionState:
         """The current subscription of that name. Commands then name its creation time, so they affect no later one.
 
-        `check` raises an error if the caller may not use the subscription. Also raises the errors of `settle_reads`.
+        `check` raises an error if the caller may not use the subscription. Also raises the errors of `read_barrier`.
         """
         check_subscription_name(name, self._context.limits)
-        await self._context.settle_reads("linearizable")
+        await self._context.read_barrier("linearizable")
         state = self._state(name)
         if check is not None:
             check(state.subscription)

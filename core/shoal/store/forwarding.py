@@ -41,7 +41,7 @@ TAKEN_MAX = 100_000
 """How many command numbers a leader remembers for one run of a follower. More cannot be waiting at once."""
 
 
-class Item(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+class ForwardedCommand(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """A command with its number, lane, size in bytes and remaining time."""
 
     number: int
@@ -52,7 +52,7 @@ class Item(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknow
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False, forbid_unknown_fields=True):
-    """Commands for the leader of `term`; `items` is msgpack of a list of Item."""
+    """Commands for the leader of `term`; `items` is msgpack of a list of ForwardedCommand."""
 
     term: int
     life: int
@@ -71,7 +71,7 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False, fo
 
 
 _encode = msgspec.msgpack.encode
-_items = msgspec.msgpack.Decoder(list[Item])
+_items = msgspec.msgpack.Decoder(list[ForwardedCommand])
 REFUSALS = (Unavailable, NotFound, InvalidRequest, InternalError)
 """Errors that occur before a command is in an entry. Errors from the decision are found where the entry is applied."""
 _RETRIED = (NoLeader, ShuttingDown)
@@ -157,7 +157,7 @@ class Forwarding:
 
     def _forward(self, term: int, sent: Mapping[int, _Sent], now_ms: int) -> Forward:
         items = [
-            Item(n, p.command, p.lane, _size(p), max(1, p.deadline_ms - now_ms))
+            ForwardedCommand(n, p.command, p.lane, _size(p), max(1, p.deadline_ms - now_ms))
             for n, p in ((number, each.pending) for number, each in sent.items())
         ]
         return Forward(term, self._life, _encode(items))
@@ -240,7 +240,7 @@ class Taken:
         self._term = 0
         self._lives: OrderedDict[tuple[str, int], _Life] = OrderedDict()
 
-    def fresh(self, sender: str, forward: Forward) -> list[Item]:
+    def fresh(self, sender: str, forward: Forward) -> list[ForwardedCommand]:
         """The commands that were not accepted before.
 
         Raises ValueError if the message has no valid list of commands.

@@ -58,9 +58,9 @@ class LocalStore:
         """Wait until the head is at `position`. Raises Timeout."""
         await self._context.wait_for(position, timeout_ms)
 
-    async def settle_reads(self, consistency: Consistency | None) -> None:
-        """See StoreContext.settle_reads."""
-        await self._context.settle_reads(consistency)
+    async def read_barrier(self, consistency: Consistency | None) -> None:
+        """See StoreContext.read_barrier."""
+        await self._context.read_barrier(consistency)
 
     async def aggregate(
         self,
@@ -78,7 +78,7 @@ class LocalStore:
         if at is not None:
             check_range("at", at, 0, MAX_VERSION)
         check_stream_id(stream_id, self._context.limits)
-        await self._context.settle_reads(consistency)
+        await self._context.read_barrier(consistency)
         head = (await self.streams.live_head(stream_id)).version
         last = head if at is None else min(at, head)
         decode = exact_value if exact else decode_payload

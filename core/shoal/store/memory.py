@@ -31,7 +31,7 @@ from shoal.model.subscriptions import (
     SubscriptionDeleted,
     SubscriptionState,
 )
-from shoal.store.tail import Tail
+from shoal.store.tail import MemoryTail
 from shoal.types import EventFilter, Query
 
 HEADS_CACHED = 10_000
@@ -69,7 +69,7 @@ class StoreMemory:
         self.base = state.position
         self.events_appended = 0
         self.bytes_appended = 0
-        self.tail = Tail()
+        self.tail = MemoryTail()
         """The rows that SQLite has not committed, including those that a delete hides."""
         self._heads: dict[str, Head | None] = {}
         self.times_trimmed = 0

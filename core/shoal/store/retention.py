@@ -82,7 +82,7 @@ class LocalRetention:
 
     async def list(self) -> builtins.list[RetentionPolicy]:
         """See shoal.store.retention_api.Retention."""
-        await self._context.settle_reads(None)
+        await self._context.read_barrier(None)
         return [*self._context.memory.state.policies]
 
     async def remove(self, name: str) -> None:

@@ -20,7 +20,7 @@ NAMES_BYTES: Final = 256 * 1024
 """How many bytes of event types and tags one command may have. The rest goes into further commands."""
 
 
-class Scavenging(StreamReads, RemovesMatching):
+class LocalScavenging(StreamReads, RemovesMatching):
     """The part of shoal.store.api.Streams that removes the beginning of streams."""
 
     async def scavenge(
@@ -44,7 +44,7 @@ class Scavenging(StreamReads, RemovesMatching):
                 f"the beginning of a stream can be removed from feature level {CUTS} on: confirm it with "
                 "`shoal cluster confirm`"
             )
-        await context.settle_reads(None)
+        await context.read_barrier(None)
         head = await self.live_head(stream_id)
         first_young = await self.first_since(stream_id, before)
         end = end_of_removal(head, before_version, first_young, keep_versions)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from shoal.base.futures import fail, settle
+from shoal.base.futures import fail, resolve
 from shoal.errors import NotFound, ShoalError
 from shoal.model.commands import Settle
 from shoal.model.delivery import Delivery
@@ -92,7 +92,7 @@ class Settling:
             self._delivery.revert(self._context.now_ms())
         if group is not None:
             if error is None:
-                settle(group, self._delivery.checkpoint)
+                resolve(group, self._delivery.checkpoint)
             else:
                 fail(group, _explained(error))
         if self._due is not None:

@@ -118,7 +118,7 @@ class LocalSnapshots:
         context = self._context
         payload.check_stream_id(stream_id, context.limits)
         find = partial(context.read_applied, context.queries.snapshots, stream_id, version, latest)
-        return await context.read_settled(consistency, find)
+        return await context.read_consistently(consistency, find)
 
     def _observe(
         self, event: telemetry.EventName, stream_id: str, version: int, size: int, started: int

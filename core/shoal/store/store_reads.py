@@ -37,7 +37,7 @@ class StoreReads:
         consistency: Consistency | None = None,
     ) -> list[Event]:
         """See shoal.store.api.Streams."""
-        await self._context.settle_reads(consistency)
+        await self._context.read_barrier(consistency)
         return await self._read_up_to(EventFilter(since=since, until=until), after, count, direction)
 
     async def read_by_event_types(
@@ -51,7 +51,7 @@ class StoreReads:
         consistency: Consistency | None = None,
     ) -> list[Event]:
         """See shoal.store.api.Streams."""
-        await self._context.settle_reads(consistency)
+        await self._context.read_barrier(consistency)
         return await self._read_up_to(types_filter(types, since, until), *batch(count, after), "forward")
 
     async def read_by_tags(
@@ -66,7 +66,7 @@ class StoreReads:
         consistency: Consistency | None = None,
     ) -> list[Event]:
         """See shoal.store.api.Streams."""
-        await self._context.settle_reads(consistency)
+        await self._context.read_barrier(consistency)
         return await self._read_up_to(tags_filter(tags, match, since, until), after, count, "forward")
 
     async def query(
@@ -115,10 +115,10 @@ class StoreReads:
         if after is not None:
             await context.require_reached(after - 1 if backward else after, "after")
         if backward:
-            return await context.read_settled(
+            return await context.read_consistently(
                 consistency, partial(self._read_backward, selection, after, count)
             )
-        return await context.read_settled(
+        return await context.read_consistently(
             consistency, partial(self._read_forward, selection, after or 0, count)
         )
 
@@ -169,7 +169,7 @@ class StoreReads:
         if stream_id is not None:
             payload.check_stream_id(stream_id, context.limits)
         find = partial(context.read_applied, context.queries.events_of_id, pack(event_id), stream_id)
-        rows = await context.read_settled(consistency, find)
+        rows = await context.read_consistently(consistency, find)
         if not rows:
             raise NotFound(f"no event has the id {event_id!r}", event_id=event_id)
         if len(rows) > 1:

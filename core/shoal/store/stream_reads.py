@@ -51,7 +51,7 @@ class StreamReads(ReadsByTime):
         consistency: Consistency | None = None,
     ) -> list[Event]:
         """See shoal.store.api.Streams."""
-        await self._context.settle_reads(consistency)
+        await self._context.read_barrier(consistency)
 
         async def read(at: int | None, left: int) -> tuple[list[Event], int | None]:
             page = await self.read_page(
@@ -84,7 +84,7 @@ class StreamReads(ReadsByTime):
         if when is not None:
             read = partial(self._read_page_within, stream_id, start, count, when=when, backward=backward)
         if not telemetry.enabled_any(telemetry.STREAM_READ):
-            return await context.read_settled(consistency, read)
+            return await context.read_consistently(consistency, read)
         with telemetry.Span(
             telemetry.STREAM_READ_START,
             telemetry.STREAM_READ_STOP,
@@ -92,7 +92,7 @@ class StreamReads(ReadsByTime):
             {"store_id": context.name, "stream_id": stream_id},
             {"start_version": start, "count": count, "direction": direction},
         ) as span:
-            page = await context.read_settled(consistency, read)
+            page = await context.read_consistently(consistency, read)
             span.measurements["event_count"] = len(page.events)
         return page
 
@@ -195,7 +195,7 @@ class StreamReads(ReadsByTime):
         """See shoal.store.api.Streams."""
         context = self._context
         payload.check_stream_id(stream_id, context.limits)
-        head = await context.read_settled(
+        head = await context.read_consistently(
             consistency, partial(self._head, stream_id), in_memory=context.memory.knows(stream_id)
         )
         return NO_STREAM if head is None else head.actual
@@ -245,7 +245,7 @@ class StreamReads(ReadsByTime):
         for name, value in (("prefix", prefix or None), ("pattern", pattern), ("after", after)):
             if value is not None:
                 payload.check_stream_id(value, context.limits, name)
-        await context.settle_reads(consistency)
+        await context.read_barrier(consistency)
         changed = context.memory.changed_heads()
         limit = count + sum(not head.live for head in changed.values())  # deleted streams are removed below
         stored = await context.reader.run(context.queries.streams, prefix, pattern, after, limit, system)

@@ -16,7 +16,7 @@ from shoal.model.query import check_condition, check_filter
 from shoal.model.sizes import entry_bytes, proposed_bytes
 from shoal.store.checks import check_each, check_expected_version, check_range, plain_version
 from shoal.store.context import StoreContext
-from shoal.store.scavenging import Scavenging
+from shoal.store.scavenging import LocalScavenging
 from shoal.store.store_reads import StoreReads
 from shoal.types import (
     ANY_VERSION,
@@ -34,7 +34,7 @@ from shoal.types import (
 EVENT_OVERHEAD = 128
 
 
-class LocalStreams(Scavenging, StoreReads):
+class LocalStreams(LocalScavenging, StoreReads):
     """See shoal.store.api.Streams."""
 
     def __init__(self, context: StoreContext) -> None:

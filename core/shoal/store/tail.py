@@ -48,7 +48,7 @@ class _Run(NamedTuple):
         return map(self.positions.__getitem__, reversed(places) if backward else places)
 
 
-class Tail:
+class MemoryTail:
     """Rows in the order of their positions, without gaps."""
 
     def __init__(self) -> None:

@@ -33,7 +33,7 @@ async def _nothing_to_close() -> None:
     """The default for `at_end`."""
 
 
-class Call(Generic[T]):
+class LoopCall(Generic[T]):
     """A coroutine to run on the loop. `ended` is called when it has finished, failed or was cancelled."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, T], ended: Callable[[], None] = _nothing) -> None:
@@ -83,7 +83,7 @@ class LoopThread:
     def __init__(self) -> None:
         self.at_end: Callable[[], Awaitable[object]] = _nothing_to_close
         """Called by `stop`, to close the store."""
-        self._calls: set[Call[Any]] = set()
+        self._calls: set[LoopCall[Any]] = set()
         self._over = self._ended = self._inherited = False
         self._running = threading.Lock()
         self._running.acquire()
@@ -99,10 +99,10 @@ class LoopThread:
 
     def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run `coroutine` on the loop, and wait for its result. Raises what it raises."""
-        call = Call(coroutine)
+        call = LoopCall(coroutine)
         return self.attend(call, call.outcome)
 
-    def attend(self, call: Call[Any], wait: Callable[[], R]) -> R:
+    def attend(self, call: LoopCall[Any], wait: Callable[[], R]) -> R:
         """Run `call` on the loop while this thread executes `wait`.
 
         If `wait` raises an error, the call is cancelled.
@@ -127,7 +127,7 @@ class LoopThread:
 
     def let_go(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """As `call`, to close a part of the store. Works on any thread, and if the store is already closed."""
-        call = Call(coroutine)
+        call = LoopCall(coroutine)
         if self._inherited:
             call.refuse()
         elif works_for(self._loop):

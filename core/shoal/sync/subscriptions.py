@@ -12,7 +12,7 @@ from queue import SimpleQueue
 from typing import Any, NamedTuple, Self
 
 from shoal.store import api
-from shoal.sync.loop import Call, LoopThread
+from shoal.sync.loop import LoopCall, LoopThread
 from shoal.types import (
     Beginning,
     Delivered,
@@ -101,7 +101,7 @@ class Consumer(Iterator[Delivered]):
                 job.do(handler)
             call.outcome()
 
-        call = Call(self._run(hand_over, max_work_ms), ended=partial(jobs.put, None))
+        call = LoopCall(self._run(hand_over, max_work_ms), ended=partial(jobs.put, None))
         self._loop.attend(call, work)
 
     async def _run(self, handler: Callable[[Delivered], Any], max_work_ms: int) -> None:

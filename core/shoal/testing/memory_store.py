@@ -422,7 +422,7 @@ class MemoryStore:
         except TimeoutError:
             raise Timeout(f"position {position} did not come within {timeout_ms} ms") from None
 
-    async def settle_reads(self, consistency: Consistency | None) -> None:
+    async def read_barrier(self, consistency: Consistency | None) -> None:
         """There is nothing to wait for, because reads are always up to date."""
 
     async def aggregate(

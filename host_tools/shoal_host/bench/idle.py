@@ -29,7 +29,7 @@ _ROUNDS: Final = 8
 _WAIT_MS: Final = 600_000
 _MB: Final = 1_000_000
 _WARM_UP_S: Final = 0.3
-_SETTLE_S: Final = 0.3
+_PAUSE_S: Final = 0.3
 """Appends are not measured for this long, while what was just created is still being written to the database."""
 
 
@@ -111,7 +111,7 @@ async def idle_phases(directory: str, pairs: int) -> Idle:
         collecting_before = await _collecting(alone, collector, pairs)
         more, pulls = await _begin_measured(beside)
         for store in (alone, beside):
-            await append_for(store, _SETTLE_S, writers=_WRITERS, batch=1, prefix="settle")
+            await append_for(store, _PAUSE_S, writers=_WRITERS, batch=1, prefix="settle")
         rates: dict[LocalStore, list[float]] = {alone: [], beside: []}
         began_s, began = collector.seconds, time.perf_counter()
         for number in range(pairs):

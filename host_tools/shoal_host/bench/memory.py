@@ -15,7 +15,7 @@ from shoal_host.bench.reads import LONG_STREAM
 from shoal_host.bench.rows import Ratio, Row, Spread, at_most
 
 _MB: Final = 1_000_000
-_SETTLE_S: Final = 1.0
+_PAUSE_S: Final = 1.0
 _IDLE_LIMIT_MB: Final = 60
 
 
@@ -25,10 +25,10 @@ async def build_large(bench: Bench) -> Large:
     port = free_port()
     arguments = (sizes.large_events, sizes.rare_events, LONG_STREAM, sizes.long_stream_events)
     async with shoald(directory / "data", port) as pid:
-        await asyncio.sleep(_SETTLE_S)
+        await asyncio.sleep(_PAUSE_S)
         idle = resident_bytes(pid)
         took_s = await call(float, load.fill_by_http, port, *arguments)
-        await asyncio.sleep(_SETTLE_S)
+        await asyncio.sleep(_PAUSE_S)
         full, peak = resident_bytes(pid), resident_bytes(pid, "VmHWM")
     return Large(directory / "data", sizes.large_events, took_s, idle, full, peak)
 

@@ -23,7 +23,7 @@ from shoal_host.output import print_json, print_table
 
 if TYPE_CHECKING:
     from shoal.config import Config
-    from shoal.security.identity import Identity
+    from shoal.security.identity import TlsIdentity
 
 CLOCK_S: Final = 5.0
 """Clocks further apart than this are worth a word."""
@@ -88,7 +88,7 @@ async def _examine(config: str | None, target: Target) -> list[Row]:
 # -- this machine --------------------------------------------------------------------------------
 
 
-def _settings(path: str | None, rows: list[Row]) -> tuple[Config | None, Identity | None]:
+def _settings(path: str | None, rows: list[Row]) -> tuple[Config | None, TlsIdentity | None]:
     """Configuration and keys of the board that this is, if it is one. Blocks."""
     from shoal.__main__ import read_config
     from shoal.discovery.discovery import read_secret
@@ -234,7 +234,7 @@ async def _discovery(settings: Config, found: Sequence[View]) -> list[Row]:
     ]
 
 
-async def _doors(identity: Identity, found: Sequence[View], seeds: Sequence[str]) -> list[Row]:
+async def _doors(identity: TlsIdentity, found: Sequence[View], seeds: Sequence[str]) -> list[Row]:
     """The peer port of each member and seed, with this board's keys."""
     doors = {
         (member["id"], address)
@@ -246,7 +246,7 @@ async def _doors(identity: Identity, found: Sequence[View], seeds: Sequence[str]
     return list(await asyncio.gather(*(_knock(identity, *door) for door in sorted(doors))))
 
 
-async def _knock(identity: Identity, node_id: str, address: str) -> Row:
+async def _knock(identity: TlsIdentity, node_id: str, address: str) -> Row:
     import ssl
 
     from shoal.base.address import split_address

@@ -7,7 +7,7 @@ import gc
 
 import pytest
 
-from shoal.base.futures import fail, settle
+from shoal.base.futures import fail, resolve
 from shoal.errors import NoLeader
 
 
@@ -26,7 +26,7 @@ async def test_who_waits_gets_the_error_and_who_has_gone_does_not_matter() -> No
     fail(future, NoLeader("it leads no more"))
     with pytest.raises(NoLeader):
         await future
-    for late in (lambda: fail(future, NoLeader()), lambda: settle(future, 1)):
+    for late in (lambda: fail(future, NoLeader()), lambda: resolve(future, 1)):
         late()
     with pytest.raises(NoLeader, match="it leads no more"):
         await future

@@ -64,7 +64,7 @@ class Asked:
     async def learn(self) -> set[str]:
         """What is known after the next question."""
         self.members.freshen()
-        await self.members.settled()
+        await self.members.wait_for_answer()
         return {board.url for board in self.boards.likeliest(self.clock.monotonic_ms())}
 
 
@@ -149,12 +149,12 @@ async def test_a_failure_asks_anew_but_no_more_than_once_in_a_while() -> None:
     await asked.learn()
     for _ in range(5):
         asked.members.doubted()
-        await asked.members.settled()
+        await asked.members.wait_for_answer()
     assert len(asked.questions) == 1
     asked.clock.advance(AGAIN_MS)
     asked.members.doubted()
     asked.members.doubted()
-    await asked.members.settled()
+    await asked.members.wait_for_answer()
     assert len(asked.questions) == 2
 
 
@@ -163,7 +163,7 @@ async def test_nothing_is_asked_after_closing() -> None:
     await asked.members.close()
     asked.members.freshen()
     asked.members.doubted()
-    await asked.members.settled()
+    await asked.members.wait_for_answer()
     assert asked.questions == []
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from shoal.client.boards import BoardPool
-from shoal.client.retry import Effect, RetryPolicy, may_repeat, settle
+from shoal.client.retry import Effect, RetryPolicy, final_error, may_repeat
 from shoal.errors import (
     ConditionFailed,
     DiskFull,
@@ -56,21 +56,21 @@ def test_what_was_applied_is_never_repeated() -> None:
 
 
 def test_an_earlier_unknown_outcome_makes_the_final_one_unknown() -> None:
-    assert settle(Unreachable(), Effect.KEYED, unknown_before=True).outcome == "unknown"
-    assert settle(Forbidden("no"), Effect.KEYED, unknown_before=True).outcome == "unknown"
+    assert final_error(Unreachable(), Effect.KEYED, unknown_before=True).outcome == "unknown"
+    assert final_error(Forbidden("no"), Effect.KEYED, unknown_before=True).outcome == "unknown"
 
 
 def test_a_conflict_decides_the_outcome_because_ids_are_looked_up_first() -> None:
-    assert settle(CONFLICT, Effect.KEYED, unknown_before=True).outcome == "not-applied"
+    assert final_error(CONFLICT, Effect.KEYED, unknown_before=True).outcome == "not-applied"
 
 
 def test_a_condition_does_not_decide_the_outcome_because_what_it_matches_may_be_deleted() -> None:
-    assert settle(ConditionFailed(3), Effect.KEYED, unknown_before=True).outcome == "unknown"
-    assert settle(ConditionFailed(3), Effect.KEYED, unknown_before=False).outcome == "not-applied"
+    assert final_error(ConditionFailed(3), Effect.KEYED, unknown_before=True).outcome == "unknown"
+    assert final_error(ConditionFailed(3), Effect.KEYED, unknown_before=False).outcome == "not-applied"
 
 
 def test_a_read_has_nothing_to_apply() -> None:
-    assert settle(Timeout(outcome="unknown"), Effect.NONE, unknown_before=True).outcome == "not-applied"
+    assert final_error(Timeout(outcome="unknown"), Effect.NONE, unknown_before=True).outcome == "not-applied"
 
 
 def test_boards_take_turns() -> None:

@@ -9,13 +9,13 @@ import msgspec
 import pytest
 from bootstrap_kit import Board, Fleet, candidate
 
-from shoal.cluster.bootstrap import ASK_AGAIN_MS, CANDIDATES_MAX, OUTBOX_MAX, SETTLE_MS, Bootstrap
+from shoal.cluster.bootstrap import ASK_AGAIN_MS, CANDIDATES_MAX, OUTBOX_MAX, STABLE_MS, Bootstrap
 from shoal.cluster.bootstrap_messages import (
     BOOTSTRAP_FILE,
     MESSAGE_BYTES_MAX,
     AskGrant,
     Begin,
-    Grant,
+    BootstrapGrant,
     Promise,
     Refuse,
     decode,
@@ -37,7 +37,7 @@ def waiting(name: str, expect: int = 3, *others: str) -> Bootstrap:
     machine = Bootstrap(candidate(name), expect)
     for other in others:
         machine.hear(candidate(other), 0)
-    machine.handle_deadline(SETTLE_MS)
+    machine.handle_deadline(STABLE_MS)
     return machine
 
 
@@ -84,7 +84,7 @@ class TestBeginning:
     def test_a_group_has_not_begun_before_that_is_durable(self) -> None:
         machine = promised("a")
         for name in "bc":
-            machine.step(name, Grant(members_hash(MEMBERS)), 0)
+            machine.step(name, BootstrapGrant(members_hash(MEMBERS)), 0)
         assert (machine.begun, machine.ready()) == (None, [])
         promise = machine.to_save
         assert promise == Promise(MEMBERS, begun=True)
@@ -105,7 +105,7 @@ class TestGrants:
         return answer
 
     def test_it_promises_itself_to_whom_it_knows(self) -> None:
-        assert self.asked(waiting("b", 3, "a", "c")) == Grant(members_hash(MEMBERS))
+        assert self.asked(waiting("b", 3, "a", "c")) == BootstrapGrant(members_hash(MEMBERS))
 
     def test_one_that_it_has_not_met_is_refused(self) -> None:
         answer = self.asked(waiting("b", 3, "a"))
@@ -116,7 +116,7 @@ class TestGrants:
         machine = promised("b")
         other = tuple(candidate(name).member() for name in "abd")
         assert self.asked(machine, "a", other) == Refuse("b has already promised to join another cluster")
-        assert self.asked(machine) == Grant(members_hash(MEMBERS))
+        assert self.asked(machine) == BootstrapGrant(members_hash(MEMBERS))
 
     @pytest.mark.parametrize("change", ["incarnation", "key_hash", "voter", "witness"])
     def test_a_member_that_is_not_as_it_was_met_is_refused(self, change: str) -> None:
@@ -128,7 +128,7 @@ class TestGrants:
 
     def test_addresses_may_differ_and_the_initiators_are_kept(self) -> None:
         members = (msgspec.structs.replace(MEMBERS[0], addresses=("new:1",)), *MEMBERS[1:])
-        assert self.asked(waiting("b", 3, "a", "c"), "a", members) == Grant(members_hash(members))
+        assert self.asked(waiting("b", 3, "a", "c"), "a", members) == BootstrapGrant(members_hash(members))
 
     @pytest.mark.parametrize("members", [MEMBERS[:2], MEMBERS[::-1], (*MEMBERS, MEMBERS[2]), MEMBERS[1:]])
     def test_a_list_that_is_not_all_in_order_is_refused(self, members: tuple) -> None:  # type: ignore[type-arg] # of members
@@ -161,24 +161,24 @@ class TestInitiator:
 
     def test_grants_of_other_lists_and_of_strangers_do_not_count(self) -> None:
         machine = promised("a")
-        machine.step("b", Grant(members_hash(MEMBERS)), 0)
-        machine.step("b", Grant(members_hash(MEMBERS)), 0)
-        machine.step("c", Grant(b"\0" * 32), 0)
-        machine.step("d", Grant(members_hash(MEMBERS)), 0)
-        machine.step("a", Grant(members_hash(MEMBERS)), 0)
+        machine.step("b", BootstrapGrant(members_hash(MEMBERS)), 0)
+        machine.step("b", BootstrapGrant(members_hash(MEMBERS)), 0)
+        machine.step("c", BootstrapGrant(b"\0" * 32), 0)
+        machine.step("d", BootstrapGrant(members_hash(MEMBERS)), 0)
+        machine.step("a", BootstrapGrant(members_hash(MEMBERS)), 0)
         assert machine.to_save is None
 
     def test_no_other_board_begins_by_grants(self) -> None:
         machine = promised("b")
         for name in "ac":
-            machine.step(name, Grant(members_hash(MEMBERS)), 0)
+            machine.step(name, BootstrapGrant(members_hash(MEMBERS)), 0)
         assert machine.to_save is None
 
     def test_it_asks_again_at_the_deadline_whom_it_has_no_word_of(self) -> None:
         machine = promised("a")
         machine.handle_deadline(5)
         assert [to for to, _ in machine.ready()] == ["b", "c"]
-        machine.step("b", Grant(members_hash(MEMBERS)), 6)
+        machine.step("b", BootstrapGrant(members_hash(MEMBERS)), 6)
         assert machine.deadline_ms == 5 + ASK_AGAIN_MS
         machine.handle_deadline(4 + ASK_AGAIN_MS)
         assert machine.ready() == []
@@ -207,7 +207,7 @@ class TestBegin:
 
     def test_whoever_has_begun_tells_those_who_missed_it(self) -> None:
         machine = promised("c", begun=True)
-        machine.step("b", Grant(members_hash(MEMBERS)), 0)
+        machine.step("b", BootstrapGrant(members_hash(MEMBERS)), 0)
         machine.step("a", AskGrant(MEMBERS), 0)
         assert machine.ready() == [("b", Begin(MEMBERS)), ("a", Begin(MEMBERS))]
 
@@ -248,10 +248,10 @@ class TestCounts:
         assert machine.deadline_ms is None
         machine.lost("d", 30)
         machine.hear(candidate("c"), 500)  # the same once more is no news
-        assert machine.deadline_ms == 30 + SETTLE_MS
-        machine.handle_deadline(29 + SETTLE_MS)
+        assert machine.deadline_ms == 30 + STABLE_MS
+        machine.handle_deadline(29 + STABLE_MS)
         assert machine.to_save is None
-        machine.handle_deadline(30 + SETTLE_MS)
+        machine.handle_deadline(30 + STABLE_MS)
         assert machine.to_save == Promise(MEMBERS)
 
     def test_one_too_many_that_leaves_is_forgotten(self) -> None:
@@ -269,14 +269,14 @@ class TestCounts:
         assert "2 of 3 boards are known: b, c; waiting for 1 more" in machine.status()
         assert "with another cluster_id: a, d, e" in machine.status()
         machine.hear(candidate("f", cluster_id="reef"), 0)
-        machine.handle_deadline(SETTLE_MS)
+        machine.handle_deadline(STABLE_MS)
         assert machine.to_save is not None
         assert [member.node_id for member in machine.to_save.members] == ["b", "c", "f"]
 
     def test_where_a_cluster_is_no_new_one_begins(self) -> None:
         machine = waiting("a", 3, "b")
         machine.hear(candidate("c", empty=False, cluster_id="reef"), 0)
-        machine.handle_deadline(SETTLE_MS)
+        machine.handle_deadline(STABLE_MS)
         assert machine.to_save is None
         assert "c already contain data: add this board" in machine.status()
 
@@ -285,7 +285,7 @@ class TestCounts:
         machine.step("b", Refuse("b: is busy"), 0)
         machine.step("d", Refuse("is no member"), 0)
         assert machine.status() == ("the cluster of a, b, c waits for b, c to agree; b refuses: b: is busy")
-        machine.step("b", Grant(members_hash(MEMBERS)), 0)
+        machine.step("b", BootstrapGrant(members_hash(MEMBERS)), 0)
         assert machine.status() == "the cluster of a, b, c waits for c to agree"
 
     def test_the_status_of_the_others(self) -> None:
@@ -308,7 +308,7 @@ class TestRestart:
         board = Board("a", 3)
         for name in "bc":
             board.machine.hear(candidate(name), 0)
-        board.machine.handle_deadline(SETTLE_MS)
+        board.machine.handle_deadline(STABLE_MS)
         assert board.machine.to_save is not None
         board.crash()
         assert board.saved is None
@@ -375,7 +375,12 @@ class TestFile:
 
 
 def test_messages_come_back() -> None:
-    for message in (AskGrant(MEMBERS), Begin(MEMBERS), Grant(members_hash(MEMBERS)), Refuse("not now")):
+    for message in (
+        AskGrant(MEMBERS),
+        Begin(MEMBERS),
+        BootstrapGrant(members_hash(MEMBERS)),
+        Refuse("not now"),
+    ):
         assert decode(encode(message)) == message
 
 
@@ -390,7 +395,7 @@ def test_messages_come_back() -> None:
         AskGrant((MEMBERS[0], msgspec.structs.replace(MEMBERS[1], incarnation=b"x" * 65))),
         AskGrant((MEMBERS[0], msgspec.structs.replace(MEMBERS[1], addresses=("a:1",) * 9))),
         AskGrant((MEMBERS[0], msgspec.structs.replace(MEMBERS[1], url="x" * 301))),
-        Grant(b"short"),
+        BootstrapGrant(b"short"),
         Refuse("x" * 301),
         Refuse("\x1b[2J"),
         Refuse("x" * MESSAGE_BYTES_MAX),

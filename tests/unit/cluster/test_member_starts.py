@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal.cluster.member_starts import LIVES_FILE, KnownLife, Lives, Record, load_record, save_record
+from shoal.cluster.member_starts import LIVES_FILE, KnownLife, Lives, StartsRecord, load_record, save_record
 from shoal.peers.hello import FORGOTTEN, Hardware, Hello, Life, PeerSeen, objection_to
 from shoal.security.certificates import Subject
 
@@ -67,9 +67,9 @@ def test_what_is_known_outlives_a_restart(tmp_path: Path) -> None:
     lives = known(5, b"a")
     assert not lives.remember(seen(5, b"a")), "it is no news"
     assert not lives.remember(seen(0, b"")), "an earlier release says nothing"
-    save_record(tmp_path, Record(forgot=True, lives=lives.all()))
+    save_record(tmp_path, StartsRecord(forgot=True, lives=lives.all()))
     record = load_record(tmp_path)
-    assert record == Record(forgot=True, lives=(KnownLife("n1", b"one", b"a", 5),))
+    assert record == StartsRecord(forgot=True, lives=(KnownLife("n1", b"one", b"a", 5),))
     again = Lives()
     again.restore(record.lives)
     assert again.objection(seen(5, b"b")) is not None
@@ -79,10 +79,10 @@ def test_what_is_known_outlives_a_restart(tmp_path: Path) -> None:
 def test_a_file_that_is_not_as_it_was_written_is_passed_over(
     tmp_path: Path, content: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    assert load_record(tmp_path) == Record()
+    assert load_record(tmp_path) == StartsRecord()
     assert caplog.text == ""
     (tmp_path / LIVES_FILE).write_bytes(content)
-    assert load_record(tmp_path) == Record()
+    assert load_record(tmp_path) == StartsRecord()
     assert "replaced by a new file" in caplog.text
 
 

@@ -363,7 +363,7 @@ def test_the_outbox_keeps_order_and_bounds(capacity: int, steps: list[str]) -> N
 
     def settle_batch() -> None:
         sent.extend(tried)
-        outbox.settle()
+        outbox.mark_stored()
 
     for step in [*steps, "settle", "batch", "settle", *["batch", "settle"] * capacity]:
         if step == "put":

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from node_kit import journal_in
 
-from shoal.node.journal_retention import SEGMENTS_KEPT, Retention
+from shoal.node.journal_retention import SEGMENTS_KEPT, JournalRetention
 from shoal.raft.log import Kind
 from shoal.storage.engine import Report
 
@@ -33,7 +33,7 @@ class Made:
         self.core = SimpleNamespace(is_witness=False, everywhere=0, log=SimpleNamespace(commit=0, durable=0))
         self.dropped = []
         self.journal_worker, self.helper = Later(), Later()
-        self.retention = Retention(
+        self.retention = JournalRetention(
             journal,
             SimpleNamespace(make_durable=lambda done: None),
             SimpleNamespace(core=self.core, dropped=self.dropped.append),

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from shoal.discovery.beacon import Beacon, Peers
+from shoal.discovery.beacon import Beacon, HeardPeers
 from shoal.discovery.kubernetes import ADDRESSES_MAX as PODS_MAX
 from shoal.discovery.kubernetes import K8s
 from shoal.peers.known_peers import (
@@ -88,7 +88,7 @@ class TestMemory:
         assert known.all() == (KnownPeer("a", ("b:1",), 5),)
 
     def test_an_older_boot_is_not_heard_after_a_restart(self) -> None:
-        peers = Peers("me", 1000)
+        peers = HeardPeers("me", 1000)
         peers.expect_boots({"a": 5})
         assert peers.hear(Beacon("reef", "a", (), 4, 99), 0) is None
         assert peers.boot_of("a") == 5

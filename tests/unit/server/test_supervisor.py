@@ -11,7 +11,7 @@ import pytest
 
 from shoal import telemetry
 from shoal.errors import AlreadyExists, DiskFull, InternalError, ShuttingDown
-from shoal.server.supervisor import Backoff, Supervisor
+from shoal.server.supervisor import RestartBackoff, Supervisor
 from shoal.testing.clock import FakeClock
 
 
@@ -68,7 +68,7 @@ async def test_jitter_takes_off_up_to_half() -> None:
 
 
 def test_delays_stay_bounded_after_many_attempts() -> None:
-    assert Backoff().delay_ms(10_000, 0.0) == 30_000
+    assert RestartBackoff().delay_ms(10_000, 0.0) == 30_000
 
 
 async def test_one_that_lived_long_begins_with_a_short_delay_again() -> None:

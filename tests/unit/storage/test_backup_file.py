@@ -10,9 +10,9 @@ from shoal.errors import InvalidRequest, ShoalError, StorageError
 from shoal.storage.backup_file import (
     SINCE_CHARACTERS,
     BackupFile,
+    BackupHead,
     BackupWriter,
     Foot,
-    Head,
     Since,
     decode_since,
     encode_since,
@@ -27,7 +27,7 @@ def written(path: Path, since: BackupFile | None = None, *, chunks: int = 3, mad
     """A backup whose chunks are no more than that."""
     writer = BackupWriter()
     base = (b"", "") if since is None else (since.digest, since.path.name)
-    parts = [writer.head(Head("1.0", made_us, "history", *base))]
+    parts = [writer.head(BackupHead("1.0", made_us, "history", *base))]
     parts += [writer.chunk(b"chunk %d" % number) for number in range(chunks)]
     path.write_bytes(b"".join([*parts, writer.foot(Foot(7, STORES))]))
     return BackupFile(path)
@@ -38,7 +38,7 @@ def test_what_was_written_is_read(tmp_path):
     made = written(tmp_path / "monday")
     again = BackupFile(made.path, progress.append)
     assert list(again.chunks()) == [b"chunk 0", b"chunk 1", b"chunk 2"]
-    assert again.head == Head("1.0", 1, "history")
+    assert again.head == BackupHead("1.0", 1, "history")
     assert again.foot == Foot(7, STORES)
     assert again.since == Since("history", made.digest, "monday", 7, STORES)
     assert sum(progress) == made.path.stat().st_size

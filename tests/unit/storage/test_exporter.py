@@ -9,7 +9,7 @@ from transfer_kit import MEMBERS, Board, fill
 from shoal.errors import TooBusy
 from shoal.model.levels import LATEST_LEVEL
 from shoal.storage.exporter import Exporter
-from shoal.storage.transfer import ChunkReader, Manifest, State, decode_cursor, encode_cursor
+from shoal.storage.transfer import ChunkReader, Manifest, TransferState, decode_cursor, encode_cursor
 
 
 @pytest.fixture
@@ -39,7 +39,9 @@ def test_an_anonymous_one_says_nothing_of_cluster_and_members(source):
     exporter.hold()
     sent += exporter.rest()
     reader = ChunkReader()
-    manifest, *_, state = [body for chunk in sent if isinstance(body := reader.read(chunk), Manifest | State)]
+    manifest, *_, state = [
+        body for chunk in sent if isinstance(body := reader.read(chunk), Manifest | TransferState)
+    ]
     assert (manifest.cluster_id, manifest.node_id) == ("", "")
     assert manifest.configuration == state.configuration
     assert (state.configuration.members, state.configuration.feature_level) == ((), MEMBERS.feature_level)

@@ -16,7 +16,7 @@ from shoal.model.machine import StoreState
 from shoal.raft.log import Kind
 from shoal.raft.messages import Entry
 from shoal.store import forwarding
-from shoal.store.forwarding import Forward, Item, Refused, Taken
+from shoal.store.forwarding import Forward, ForwardedCommand, Refused, Taken
 from shoal.store.memory import StoreMemory
 from shoal.store.ports import Superseded
 from shoal.types import ANY_VERSION, NO_STREAM, Condition, Query, QueryItem
@@ -188,7 +188,7 @@ async def test_a_condition_is_passed_on_as_it_came(pair):
     condition = Condition(Query((QueryItem(types=("e",)),)), after=3)
     pair.follower.append(condition=condition)
     await pair.follower.turn()
-    (item,) = msgspec.msgpack.decode(pair.wire[0].items, type=list[Item])
+    (item,) = msgspec.msgpack.decode(pair.wire[0].items, type=list[ForwardedCommand])
     assert isinstance(item.command, Append)
     assert item.command.condition == condition
     assert pair.follower.searches == []
@@ -406,7 +406,9 @@ def test_what_is_remembered_is_bounded_and_what_is_forgotten_is_not_taken_again(
 
     def fresh(*numbers, life=0):
         items = [(n, ("append", "main", []), 0, 1, 100) for n in numbers]
-        monkeypatch.setattr(forwarding, "_items", _Items([forwarding.Item(*item) for item in items]))
+        monkeypatch.setattr(
+            forwarding, "_items", _Items([forwarding.ForwardedCommand(*item) for item in items])
+        )
         return [item.number for item in taken.fresh("a", Forward(1, life, b""))]
 
     assert fresh(1, 2, 3, 4, 5) == [1, 2, 3, 4, 5]
@@ -435,7 +437,7 @@ def test_what_is_no_command_is_refused(raw):
     except ValueError as error:
         assert "a passed on what is no command" in str(error)
     else:
-        assert all(isinstance(item, forwarding.Item) for item in items)
+        assert all(isinstance(item, forwarding.ForwardedCommand) for item in items)
 
 
 async def test_closing_waits_for_what_was_passed_on(pair):

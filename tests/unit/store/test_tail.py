@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from shoal.model.machine import Row, StoreState
 from shoal.model.query import compile_filter
 from shoal.store.memory import StoreMemory
-from shoal.store.tail import Tail
+from shoal.store.tail import MemoryTail
 from shoal.types import EventFilter, Query, QueryItem
 
 TYPES, TAGS, STREAMS = "xyz", "abcd", "st"
@@ -97,7 +97,7 @@ def test_what_is_selected_is_what_the_filter_says_whenever_it_is_asked_and_whate
 )
 def test_only_rows_that_an_index_leads_to_are_looked_at(selection: EventFilter, looked_at: list[int]) -> None:
     """So that neither a condition nor a read costs more with every event that SQLite has not committed."""
-    tail = Tail()
+    tail = MemoryTail()
     for n in range(1, 1_001):
         kind = "common" if n % 500 else "rare"
         tail.extend(
@@ -112,7 +112,7 @@ def test_only_rows_that_an_index_leads_to_are_looked_at(selection: EventFilter, 
 
 def test_of_two_events_with_one_id_the_later_one_is_found_also_when_the_other_is_committed() -> None:
     """A deleted event may have been stored anew."""
-    tail = Tail()
+    tail = MemoryTail()
     first, second = ((*row(n, n)[:3], "again", *row(n, n)[4:]) for n in (1, 2))
     tail.extend([first])
     assert tail.of_id("s", "again") is first

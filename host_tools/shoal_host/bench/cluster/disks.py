@@ -28,7 +28,7 @@ _SYNC_DELAY_MS: Final = 30
 _STALL_MS: Final = 3_000
 _HANG_MS: Final = 10_000
 _MINUTE_S: Final = 60.0
-_SETTLE_S: Final = 2.0
+_PAUSE_S: Final = 2.0
 
 
 async def slow(bench: Bench) -> list[Row]:
@@ -39,7 +39,7 @@ async def slow(bench: Bench) -> list[Row]:
         async with clients(urls, CLIENTS, "slow") as watched:
             for node in lab.nodes:
                 await node.tell_disk(DiskFaults(sync_delay_ms=_SYNC_DELAY_MS))
-            await asyncio.sleep(_SETTLE_S)
+            await asyncio.sleep(_PAUSE_S)
             leader, term = await _leader(lab), await lab.term()
             began = time.monotonic()
             stalls = await _stall_now_and_then(lab, (leader + 1) % len(lab.nodes), seconds)
@@ -85,7 +85,7 @@ async def hung(bench: Bench) -> list[Row]:
         urls = [node.url for node in lab.nodes]
         async with clients(urls, CLIENTS, "hung") as watched:
             for _ in range(bench.sizes.pauses):
-                await asyncio.sleep(_SETTLE_S)
+                await asyncio.sleep(_PAUSE_S)
                 leader = await _leader(lab)
                 await lab.nodes[leader].tell_disk(DiskFaults(stall=len(outages) + 1, stall_ms=_HANG_MS))
                 began = time.monotonic()
@@ -132,5 +132,5 @@ async def _leader(lab: LabCluster) -> int:
         leader = await lab.leader()
         if leader is not None:
             return leader
-        await asyncio.sleep(_SETTLE_S / 10)
+        await asyncio.sleep(_PAUSE_S / 10)
     raise JobFailed("no node leads")

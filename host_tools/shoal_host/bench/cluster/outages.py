@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from shoal_host.local_cluster import Place
 
 CLIENTS: Final = 6
-_SETTLE_S: Final = 1.5
+_PAUSE_S: Final = 1.5
 """Between trials: the board that came back catches up, and the group is as it was."""
 _LIMIT_S: Final = 30.0
 _PAUSED_S: Final = 8.0
@@ -30,7 +30,7 @@ async def killed(bench: Bench) -> list[Row]:
     urls = [place.url for place in where]
     async with ours.boards(where) as boards, clients(urls, CLIENTS, "killed") as watched:
         for trial in range(bench.sizes.kills):
-            await asyncio.sleep(_SETTLE_S)
+            await asyncio.sleep(_PAUSE_S)
             leader = await _leader(boards, where)
             moment = time.monotonic()
             await boards.obey(f"k{leader}")
@@ -67,7 +67,7 @@ async def paused(bench: Bench) -> list[Row]:
     urls = [place.url for place in where]
     async with ours.boards(where) as boards, clients(urls, CLIENTS, "paused") as watched:
         for _ in range(bench.sizes.pauses):
-            await asyncio.sleep(_SETTLE_S)
+            await asyncio.sleep(_PAUSE_S)
             leader = await _leader(boards, where)
             moment = time.monotonic()
             await boards.obey(f"p{leader}")

@@ -75,7 +75,9 @@ class Follower:
         self, *finds: Any, consistency: Any = "linearizable", in_memory: bool = False
     ) -> asyncio.Task[str]:
         self.finds = list(finds)
-        return asyncio.ensure_future(self.context.read_settled(consistency, self.find, in_memory=in_memory))
+        return asyncio.ensure_future(
+            self.context.read_consistently(consistency, self.find, in_memory=in_memory)
+        )
 
     async def answer(self, index: int) -> None:
         """The leader answers the last question."""
@@ -218,7 +220,7 @@ async def test_of_a_closed_store_nobody_is_asked(consistency: Any) -> None:
     with pytest.raises(ShuttingDown):
         await follower.read("never", consistency=consistency)
     with pytest.raises(ShuttingDown):
-        await follower.context.settle_reads(consistency)
+        await follower.context.read_barrier(consistency)
     assert follower.did == []
 
 
@@ -234,7 +236,7 @@ async def test_who_has_had_no_leader_for_long_is_told_so_at_once() -> None:
 async def test_a_read_that_is_given_up_leaves_no_question_behind() -> None:
     follower = Follower(5)
     slow: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-    read = asyncio.ensure_future(follower.context.read_settled("linearizable", lambda: slow))
+    read = asyncio.ensure_future(follower.context.read_consistently("linearizable", lambda: slow))
     await turns()
     read.cancel()
     await turns()
@@ -245,7 +247,7 @@ async def test_of_a_read_that_is_given_up_no_error_is_left(caplog: pytest.LogCap
     follower = Follower(5)
     slow: asyncio.Future[str] = asyncio.get_running_loop().create_future()
     with caplog.at_level(logging.ERROR, "asyncio"):
-        read = asyncio.ensure_future(follower.context.read_settled("linearizable", lambda: slow))
+        read = asyncio.ensure_future(follower.context.read_consistently("linearizable", lambda: slow))
         await turns()
         follower.context.close()
         follower.asked[-1].set_exception(NoLeader("nobody leads"))
