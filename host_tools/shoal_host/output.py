@@ -6,7 +6,6 @@ shown as escapes, and Rich never reads it as markup.
 
 from __future__ import annotations
 
-import base64
 import shutil
 import sys
 from collections.abc import Iterable, Sequence
@@ -16,47 +15,16 @@ from pathlib import Path
 from typing import Any
 
 import click
-import msgspec
 
 from shoal.errors import ShoalError
-from shoal.types import CBOR, JSON, Appended, Event, Snapshot, timestamp
+from shoal.model.event_json import printed_payload
+from shoal.types import CBOR, JSON, Appended, Event
 from shoal_host.exits import json_document, one_line, visible
 
 
 def print_json(value: Any) -> None:
     """One JSON document on one line."""
     click.echo(json_document(value))
-
-
-def event_fields(event: Event) -> dict[str, Any]:
-    """An event as HTTP gives it; binary data comes as `data_base64`."""
-    return {
-        "stream_id": event.stream_id,
-        "version": event.version,
-        "position": event.position,
-        "event_id": event.event_id,
-        "event_type": event.event_type,
-        **_payload(event.data_raw, event.content_type),
-        "metadata": _metadata(event.metadata_raw, event.metadata_type),
-        "tags": event.tags,
-        "epoch_us": event.epoch_us,
-        "timestamp": event.timestamp,
-        "clock_time": event.clock_time,
-        "data_content_type": event.data_content_type,
-        "metadata_content_type": event.metadata_content_type,
-    }
-
-
-def snapshot_fields(snapshot: Snapshot) -> dict[str, Any]:
-    """A snapshot as HTTP gives it."""
-    return {
-        "stream_id": snapshot.stream_id,
-        "version": snapshot.version,
-        **_payload(snapshot.data_raw, snapshot.content_type),
-        "metadata": _metadata(snapshot.metadata_raw, snapshot.metadata_type),
-        "epoch_us": snapshot.epoch_us,
-        "timestamp": timestamp(snapshot.epoch_us),
-    }
 
 
 def appended_fields(result: Appended) -> dict[str, Any]:
@@ -70,25 +38,11 @@ def appended_fields(result: Appended) -> dict[str, Any]:
     }
 
 
-def _payload(raw: bytes, content_type: str | None) -> dict[str, Any]:
-    if content_type in {None, JSON}:
-        return {"data": msgspec.Raw(raw)}
-    if content_type == CBOR:
-        import cbor2
-
-        return {"data": cbor2.loads(raw)}
-    return {"data_base64": base64.b64encode(raw).decode()}
-
-
-def _metadata(raw: bytes | None, content_type: str | None) -> Any:
-    return {} if raw is None else _payload(raw, content_type)["data"]
-
-
 def brief_payload(raw: bytes, content_type: str | None) -> str:
     """A payload on one line, fit for a terminal."""
     if content_type not in {None, JSON, CBOR}:
         return f"<{len(raw)} bytes, {one_line(content_type or '')}>"
-    text = raw if content_type != CBOR else json_document(_payload(raw, content_type)["data"])
+    text = raw if content_type != CBOR else json_document(printed_payload(raw, content_type)["data"])
     return one_line(text.decode("utf-8", "replace"))
 
 

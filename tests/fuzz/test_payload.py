@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from shoal.base.ids import EventIds
 from shoal.errors import InvalidRequest
-from shoal.model.payload import check_json, content_digest, encode_value, json_field, prepare_all
+from shoal.model.payload import check_json, content_digest, encode_value, prepare_all
 from shoal.types import Limits, NewEvent, decode_payload
 
 LIMITS = Limits(depth=4)
@@ -103,16 +103,13 @@ def test_both_readers_agree(raw: bytes) -> None:
     else:
         assert value == expected
         assert len(content_digest("t", raw, None, None, None, None, exact=True)) == 16
-        name, shown = json_field(raw, None)
-        assert (name, decode_payload(shown, None)) == ("data", value)
+        assert decode_payload(raw, None) == value
 
 
 @given(st.binary(max_size=60), st.sampled_from([None, "application/cbor", "text/plain"]))
-def test_any_stored_bytes_have_a_digest_and_can_be_shown(raw: bytes, content_type: str | None) -> None:
+def test_any_stored_bytes_have_a_digest(raw: bytes, content_type: str | None) -> None:
     for exact in (False, True):
         assert len(content_digest("t", raw, content_type, raw, content_type, None, exact=exact)) == 16
-    if content_type is not None:
-        json.loads(json_field(raw, content_type)[1])
 
 
 ANYTHING = st.recursive(

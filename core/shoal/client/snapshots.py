@@ -13,6 +13,7 @@ from shoal.client.retry import Effect
 from shoal.client.selections import BOUNDLESS, stream_path, whole
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest, NotFound
+from shoal.model import event_json
 from shoal.model.payload import check_stream_id, encode_metadata, encode_value
 from shoal.types import Consistency, Snapshot
 
@@ -102,4 +103,4 @@ def _path(stream_id: str, version: int | None = None) -> str:
 
 
 def _snapshot(reply: Reply) -> Snapshot:
-    return wire.decode(reply.body, wire.ReadSnapshot).snapshot()
+    return wire.decode(reply.body, event_json.ReadSnapshot).snapshot()

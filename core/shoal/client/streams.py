@@ -31,6 +31,7 @@ from shoal.errors import (
     StreamNotFound,
     StreamTombstoned,
 )
+from shoal.model import event_json
 from shoal.model.commands import ProposedEvent, Write
 from shoal.model.payload import check_stream_id, check_writable_stream_id, prepare_all
 from shoal.model.query import batch, check_condition, check_filter, check_query, tags_filter, types_filter
@@ -169,7 +170,7 @@ class RemoteStreams(RemoteScavenging, ReadsByTime):
         check_stream_id(stream_id, BOUNDLESS)
         path = f"{stream_path(stream_id)}/{whole(version, 'version')}"
         reply = await self._get(path, {}, consistency)
-        return wire.decode(reply.body, wire.ReadEvent).event()
+        return wire.decode(reply.body, event_json.ReadEvent).event()
 
     async def get_version(self, stream_id: str, *, consistency: Consistency | None = None) -> int:
         check_stream_id(stream_id, BOUNDLESS)
@@ -321,7 +322,7 @@ class RemoteStreams(RemoteScavenging, ReadsByTime):
             raise InvalidRequest("event_id must not be empty, '.' or '..'", pointer="event_id")
         params = {} if stream_id is None else {"stream": stream_id}
         reply = await self._get(f"/events/{quote(event_id, safe='')}", params, consistency)
-        return wire.decode(reply.body, wire.ReadEvent).event()
+        return wire.decode(reply.body, event_json.ReadEvent).event()
 
     async def list_streams(
         self,
@@ -416,7 +417,7 @@ class RemoteStreams(RemoteScavenging, ReadsByTime):
         page = wire.decode(reply.body, wire.AllEvents)
         return EventsPage(self._events(page.events), page.head, page.next)
 
-    def _events(self, events: list[wire.ReadEvent]) -> list[Event]:
+    def _events(self, events: list[event_json.ReadEvent]) -> list[Event]:
         for event in events:
             self._transport.saw(event.position)
         return [event.event() for event in events]

@@ -12,6 +12,7 @@ from shoal.client.selections import filter_params, fits_parameters, stream_path,
 from shoal.client.sse import Message, Parser
 from shoal.client.transport import HttpTransport
 from shoal.errors import ShoalError, Unreachable
+from shoal.model import event_json
 from shoal.model.moments import beginning_of
 from shoal.model.query import Matches, compile_filter
 from shoal.types import CaughtUp, Event, EventFilter
@@ -95,7 +96,7 @@ class RemoteTail:
             return CaughtUp(position)
         if message.event != "message":
             return None
-        event = wire.decode(message.data, wire.ReadEvent).event()
+        event = wire.decode(message.data, event_json.ReadEvent).event()
         if event.position <= self._position:
             return None
         self._position = event.position

@@ -8,7 +8,7 @@ binary data is the whole body sent as CBOR.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import datetime
 from typing import Any, TypeVar
 
 import msgspec
@@ -18,6 +18,7 @@ from shoal.base.ids import unpack
 from shoal.client.selections import BOUNDLESS
 from shoal.errors import InternalError, InvalidRequest
 from shoal.model.commands import ProposedEvent, Write
+from shoal.model.event_json import ReadEvent, ReadSnapshot, microseconds
 from shoal.model.payload import encode_value, exact_value
 from shoal.types import (
     CBOR,
@@ -25,10 +26,8 @@ from shoal.types import (
     Beginning,
     Condition,
     Delivered,
-    Event,
     ParkedEvent,
     Query,
-    Snapshot,
     StreamInfo,
     Subscription,
     SubscriptionOptions,
@@ -37,13 +36,8 @@ from shoal.types import (
 )
 
 T = TypeVar("T")
-E = TypeVar("E", bound=Event)
 
 _encode = msgspec.json.Encoder(decimal_format="number").encode
-_NO_TAGS = Raw(b"[]")
-_NO_METADATA = Raw(b"{}")
-_EPOCH = datetime.fromtimestamp(0, UTC)
-_MICROSECOND = timedelta(microseconds=1)
 
 
 class Body(msgspec.Struct, frozen=True):
@@ -51,66 +45,6 @@ class Body(msgspec.Struct, frozen=True):
 
     raw: bytes
     content_type: str
-
-
-class ReadPayload(msgspec.Struct, kw_only=True):
-    """Data and metadata of an event or snapshot in an answer."""
-
-    data: Raw = Raw(b"")
-    data_base64: bytes | None = None
-    data_content_type: str = JSON
-    metadata: Raw = _NO_METADATA
-    metadata_base64: bytes | None = None
-    metadata_content_type: str = JSON
-
-    def raw(self) -> tuple[bytes, str | None, bytes | None, str | None]:
-        """The payload as `Event` and `Snapshot` hold it."""
-        data = bytes(self.data) if self.data_base64 is None else self.data_base64
-        metadata = bytes(self.metadata) if self.metadata_base64 is None else self.metadata_base64
-        return (
-            data,
-            _stored(self.data_content_type),
-            metadata if metadata != b"{}" else None,
-            (_stored(self.metadata_content_type)),
-        )
-
-
-class ReadEvent(ReadPayload):
-    """An event in an answer."""
-
-    stream_id: str
-    version: int
-    position: int
-    event_id: str
-    event_type: str
-    epoch_us: int
-    clock_time: datetime | None = None
-    """Missing in answers of the first release."""
-    tags: Raw = _NO_TAGS
-
-    def event(self) -> Event:
-        """The event, its data still bytes."""
-        return self._as(Event)
-
-    def _as(self, kind: type[E], **more: Any) -> E:
-        """The event as an object of the class `kind`, whose additional fields are in `more`."""
-        data, content_type, metadata, metadata_type = self.raw()
-        tags = bytes(self.tags)
-        return kind(
-            stream_id=self.stream_id,
-            version=self.version,
-            position=self.position,
-            id_raw=self.event_id,
-            event_type=self.event_type,
-            epoch_us=self.epoch_us,
-            data_raw=data,
-            content_type=content_type,
-            metadata_raw=metadata,
-            metadata_type=metadata_type,
-            tags_raw=None if tags == b"[]" else tags,
-            clock_raw=None if self.clock_time is None else (self.clock_time - _EPOCH) // _MICROSECOND,
-            **more,
-        )
 
 
 class ReadDelivered(ReadEvent, kw_only=True):
@@ -134,18 +68,6 @@ class ReadParked(ReadEvent, kw_only=True):
     def event(self) -> ParkedEvent:
         """The event, its data still bytes."""
         return self._as(ParkedEvent, reason=self.reason, attempts=self.attempts, replaying=self.replaying)
-
-
-class ReadSnapshot(ReadPayload):
-    """A snapshot in an answer."""
-
-    stream_id: str
-    version: int
-    epoch_us: int
-
-    def snapshot(self) -> Snapshot:
-        """The snapshot, its data still bytes."""
-        return Snapshot(self.stream_id, self.version, self.epoch_us, *self.raw())
 
 
 class StreamEvents(msgspec.Struct):
@@ -212,7 +134,7 @@ class ReadSubscription(SubscriptionOptions, frozen=True, kw_only=True, forbid_un
         options = SubscriptionOptions(
             **{name: getattr(self, name) for name in SubscriptionOptions.__struct_fields__}
         )
-        created_us = (self.created - _EPOCH) // _MICROSECOND
+        created_us = microseconds(self.created)
         selector = exact_value(bytes(self.selector), None)
         return Subscription(
             self.name, self.type, selector, self.start_from, options, self.checkpoint, created_us
@@ -386,7 +308,3 @@ def _event(event: ProposedEvent, *, cbor: bool) -> dict[str, Any]:
 
 def _value(raw: bytes, content_type: str | None, *, cbor: bool) -> Any:
     return exact_value(raw, content_type) if cbor else Raw(raw)
-
-
-def _stored(content_type: str) -> str | None:
-    return None if content_type == JSON else content_type

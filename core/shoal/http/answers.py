@@ -1,52 +1,17 @@
-"""Bodies of answers about streams, events, snapshots and stores, in JSON or CBOR.
-
-In a JSON answer, a JSON payload has exactly the bytes that were stored, and any other payload is base64. In a CBOR
-answer, JSON and CBOR payloads are decoded into CBOR values, and any other payload is a byte string.
-"""
+"""Bodies of answers about streams, events, snapshots and stores, in JSON or CBOR."""
 
 from __future__ import annotations
 
-from base64 import b64encode
-from typing import Annotated, Any, TypeVar
+from typing import Any
 
 import msgspec
-from msgspec import UNSET, Meta, Raw, UnsetType
+from msgspec import UNSET, UnsetType
 
 from shoal.base.tagged import Sum, read_tag
 from shoal.errors import InvalidRequest
 from shoal.model.cbor import GREATEST_INTEGER, LEAST_INTEGER, MAX_DIGITS
-from shoal.model.payload import exact_value
-from shoal.types import CBOR, JSON, AggregateResult, Event, EventsPage, Snapshot, StreamPage, timestamp
-
-_EMPTY_OBJECT = Raw(b"{}")
-_EMPTY_LIST = Raw(b"[]")
-
-
-class RecordedEvent(msgspec.Struct, frozen=True):
-    """A stored event. A payload that is not JSON is in `data_base64` or `metadata_base64`.
-
-    `epoch_us` (microseconds since 1970) and `timestamp` are the same time: it never decreases from one position to the
-    next. `clock_time` is when the event happened, as far as is known; it is left out where it equals `timestamp`.
-    """
-
-    stream_id: str
-    version: int
-    position: int
-    epoch_us: int
-    timestamp: Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
-    event_id: str
-    event_type: str
-    data_content_type: str
-    metadata_content_type: str
-    tags: Annotated[Any, Meta(extra_json_schema={"type": "array", "items": {"type": "string"}})]
-    data: Any = UNSET
-    data_base64: str | UnsetType = UNSET
-    metadata: Annotated[Any, Meta(extra_json_schema={"type": "object"})] = UNSET
-    metadata_base64: str | UnsetType = UNSET
-    clock_time: Annotated[str | UnsetType, Meta(extra_json_schema={"format": "date-time"})] = UNSET
-
-
-E = TypeVar("E", bound=RecordedEvent)
+from shoal.model.event_json import RecordedEvent, SavedSnapshot, event
+from shoal.types import AggregateResult, EventsPage, StreamPage
 
 
 class StreamEvents(msgspec.Struct, frozen=True):
@@ -74,57 +39,10 @@ class AllEvents(msgspec.Struct, frozen=True):
     next: int
 
 
-class SavedSnapshot(msgspec.Struct, frozen=True):
-    """A stored snapshot. A payload that is not JSON is in `data_base64` or `metadata_base64`."""
-
-    stream_id: str
-    version: int
-    epoch_us: int
-    timestamp: Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
-    data: Any = UNSET
-    data_base64: str | UnsetType = UNSET
-    data_content_type: str = JSON
-    metadata: Annotated[Any, Meta(extra_json_schema={"type": "object"})] = UNSET
-    metadata_base64: str | UnsetType = UNSET
-    metadata_content_type: str = JSON
-
-
 class SnapshotList(msgspec.Struct, frozen=True):
     """The snapshots of a stream in ascending order of versions."""
 
     snapshots: list[SavedSnapshot]
-
-
-def event(recorded: Event, media: str) -> RecordedEvent:
-    """An event for an answer in `media`."""
-    return event_as(RecordedEvent, recorded, media)
-
-
-def event_as(shape: type[E], recorded: Event, media: str, **more: Any) -> E:
-    """An event for an answer in `media`, as the subclass `shape`, whose own fields are in `more`."""
-    data, data_base64 = _payload(recorded.data_raw, recorded.content_type, media)
-    metadata, metadata_base64 = _metadata(recorded, media)
-    tags: Any = recorded.tags
-    if media != CBOR:
-        tags = _EMPTY_LIST if recorded.tags_raw is None else Raw(recorded.tags_raw)
-    return shape(
-        stream_id=recorded.stream_id,
-        version=recorded.version,
-        position=recorded.position,
-        epoch_us=recorded.epoch_us,
-        timestamp=recorded.timestamp,
-        clock_time=UNSET if recorded.clock_us == recorded.epoch_us else recorded.clock_time,
-        event_id=recorded.event_id,
-        event_type=recorded.event_type,
-        data_content_type=recorded.data_content_type,
-        metadata_content_type=recorded.metadata_content_type,
-        tags=tags,
-        data=data,
-        data_base64=data_base64,
-        metadata=metadata,
-        metadata_base64=metadata_base64,
-        **more,
-    )
 
 
 def stream_page(page: StreamPage, media: str) -> StreamEvents:
@@ -137,44 +55,6 @@ def stream_page(page: StreamPage, media: str) -> StreamEvents:
 def all_page(page: EventsPage, media: str) -> AllEvents:
     """A page over all streams for an answer in `media`."""
     return AllEvents([event(each, media) for each in page.events], page.head, page.next)
-
-
-def snapshot(saved: Snapshot, media: str) -> SavedSnapshot:
-    """A snapshot for an answer in `media`."""
-    data, data_base64 = _payload(saved.data_raw, saved.content_type, media)
-    metadata, metadata_base64 = _metadata(saved, media)
-    return SavedSnapshot(
-        stream_id=saved.stream_id,
-        version=saved.version,
-        epoch_us=saved.epoch_us,
-        timestamp=timestamp(saved.epoch_us),
-        data=data,
-        data_base64=data_base64,
-        data_content_type=saved.content_type or JSON,
-        metadata=metadata,
-        metadata_base64=metadata_base64,
-        metadata_content_type=saved.metadata_type or JSON,
-    )
-
-
-def _payload(raw: bytes, content_type: str | None, media: str) -> tuple[Any, Any]:
-    """`data` and `data_base64`, one of them unset."""
-    if media == CBOR:
-        return exact_value(raw, content_type), UNSET
-    if content_type is None or content_type == JSON:
-        return Raw(raw), UNSET
-    return UNSET, b64encode(raw).decode()
-
-
-def _metadata(holder: Event | Snapshot, media: str) -> tuple[Any, Any]:
-    """`metadata` and `metadata_base64`, one of them unset; an empty object when there is none."""
-    if holder.metadata_raw is None:
-        return {} if media == CBOR else _EMPTY_OBJECT, UNSET
-    if media == CBOR:
-        return exact_value(holder.metadata_raw, holder.metadata_type), UNSET
-    if holder.metadata_type is None or holder.metadata_type == JSON:
-        return Raw(holder.metadata_raw), UNSET
-    return UNSET, b64encode(holder.metadata_raw).decode()
 
 
 class Appended(msgspec.Struct, frozen=True):

@@ -13,6 +13,7 @@ from shoal.http import answers, negotiation, sse
 from shoal.http.context import Call
 from shoal.http.params import PageLimit, Position, ReadQuery, Since, Text, Texts, Until, with_plus
 from shoal.http.routing import Answer, Body, Route
+from shoal.model import event_json
 from shoal.model.payload import check_event_id, check_stream_id
 from shoal.model.query import check_filter, check_query
 from shoal.types import Direction, Event, EventFilter, EventsPage, Limits, Query, QueryItem
@@ -150,7 +151,7 @@ async def find(call: Call, query: EventById) -> web.StreamResponse:
         check_stream_id(query.stream, call.context.limits, "stream")
         call.access.check(query.stream)
     event = await _find_own(call, event_id, query.stream)
-    return call.answer_read(answers.event(event, call.media))
+    return call.answer_read(event_json.event(event, call.media))
 
 
 async def _find_own(call: Call, event_id: str, stream_id: str | None) -> Event:
@@ -190,7 +191,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         EventById,
         "read",
         "Find an event by its id",
-        {200: Answer("The event", answers.RecordedEvent)},
+        {200: Answer("The event", event_json.RecordedEvent)},
         problems=(NotFound, Ambiguous),
     ),
     Route(

@@ -8,9 +8,10 @@ from typing import Final, NamedTuple
 import msgspec
 from aiohttp import web
 
-from shoal.http import answers, negotiation, preconditions
+from shoal.http import negotiation, preconditions
 from shoal.http.context import Call
 from shoal.http.pacing import write_parts
+from shoal.model import event_json
 from shoal.types import JSON, Direction
 
 _PAGE: Final = 1000
@@ -72,5 +73,5 @@ async def _read(
     page = await call.store.streams.read_page(
         call.stream_id, start, min(limit, _PAGE), direction, since=since, until=until, consistency="local"
     )
-    lines = [one_line(_encode(answers.event(event, JSON))) for event in page.events]
+    lines = [one_line(_encode(event_json.event(event, JSON))) for event in page.events]
     return _Page(b"\n".join([*lines, b""]) if lines else b"", len(page.events), page.version, page.next)

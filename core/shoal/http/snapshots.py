@@ -15,6 +15,7 @@ from shoal.http.context import Call
 from shoal.http.negotiation import body_type
 from shoal.http.params import NoQuery, ReadQuery
 from shoal.http.routing import Answer, Body, Route
+from shoal.model import event_json
 from shoal.model.commands import SaveSnapshot
 from shoal.model.payload import check_writable_stream_id, encode_metadata, encode_value
 from shoal.types import CBOR, Limits
@@ -66,7 +67,7 @@ async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Answer with all snapshots, sorted by version. Raises InvalidRequest if they are too large for one answer."""
     _refuse_more_than_a_page(await call.store.snapshots.sizes(call.stream_id), call.context.limits)
     saved = await call.store.snapshots.list(call.stream_id, consistency="local")
-    return call.answer_read(answers.SnapshotList([answers.snapshot(each, call.media) for each in saved]))
+    return call.answer_read(answers.SnapshotList([event_json.snapshot(each, call.media) for each in saved]))
 
 
 def _refuse_more_than_a_page(sizes: Mapping[int, int], limits: Limits) -> None:
@@ -89,13 +90,13 @@ def _refuse_more_than_a_page(sizes: Mapping[int, int], limits: Limits) -> None:
 async def latest(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Answer with the snapshot that has the highest version."""
     saved = await call.store.snapshots.load(call.stream_id, consistency="local")
-    return call.answer_read(answers.snapshot(saved, call.media))
+    return call.answer_read(event_json.snapshot(saved, call.media))
 
 
 async def load(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Answer with the snapshot of exactly this version."""
     saved = await call.store.snapshots.load_at(call.stream_id, call.version, consistency="local")
-    return call.answer_read(answers.snapshot(saved, call.media))
+    return call.answer_read(event_json.snapshot(saved, call.media))
 
 
 async def delete_all(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -112,7 +113,7 @@ async def delete(call: Call, query: NoQuery) -> web.StreamResponse:
 
 _ALL: Final = "/streams/{stream_id}/snapshots"
 _ONE: Final = "/streams/{stream_id}/snapshots/{version}"
-_SAVED: Final = Answer("The snapshot", answers.SavedSnapshot)
+_SAVED: Final = Answer("The snapshot", event_json.SavedSnapshot)
 
 ROUTES: Final[tuple[Route[Any], ...]] = (
     Route(

@@ -16,13 +16,14 @@ import msgspec
 from aiohttp import web
 
 from shoal.errors import InvalidRequest, NotFound, ShoalError, ShuttingDown, StreamNotFound
-from shoal.http import answers, cancellation, negotiation, problems
+from shoal.http import cancellation, negotiation, problems
 from shoal.http.connections import Connection
 from shoal.http.context import HISTORY, Call
 from shoal.http.ndjson import one_line
 from shoal.http.pacing import LARGE_BYTES
 from shoal.http.params import whole
 from shoal.http.subscription_bodies import delivered
+from shoal.model import event_json
 from shoal.types import JSON, MAX_VERSION, CaughtUp, Delivered, Event, EventFilter
 
 _MEDIA: Final = f"{negotiation.SSE}; charset=utf-8"
@@ -173,7 +174,7 @@ async def _tail_blocks(
             if isinstance(item, CaughtUp):
                 yield b'event: caught-up\nid: %d\ndata: {"position":%d}\n\n' % (item.position, item.position)
             elif item.version >= start and call.access.allows(item.stream_id):
-                yield _block(item.position, answers.event(item, JSON))
+                yield _block(item.position, event_json.event(item, JSON))
 
 
 async def _push_blocks(batches: AsyncGenerator[list[Delivered], None]) -> AsyncGenerator[bytes, None]:
@@ -183,5 +184,5 @@ async def _push_blocks(batches: AsyncGenerator[list[Delivered], None]) -> AsyncG
             yield b"".join([_block(event.position, delivered(event, JSON)) for event in batch])
 
 
-def _block(position: int, shown: answers.RecordedEvent) -> bytes:
+def _block(position: int, shown: event_json.RecordedEvent) -> bytes:
     return b"id: %d\ndata: %b\n\n" % (position, one_line(_encode(shown)))

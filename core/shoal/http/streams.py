@@ -26,6 +26,7 @@ from shoal.http.params import (
     with_plus,
 )
 from shoal.http.routing import Answer, Route
+from shoal.model import event_json
 from shoal.types import Direction, EventFilter
 
 _READ_MEDIA: Final = (*negotiation.PLAIN, negotiation.NDJSON, negotiation.SSE)
@@ -141,7 +142,7 @@ def _head_of(call: Call, version: int) -> dict[str, str]:
 async def read_event(call: Call, query: ReadQuery) -> web.StreamResponse:
     """One event by its version."""
     event = await call.store.streams.read_event(call.stream_id, call.version, consistency="local")
-    return call.answer_read(answers.event(event, call.media))
+    return call.answer_read(event_json.event(event, call.media))
 
 
 async def version_at(call: Call, query: VersionAt) -> web.StreamResponse:
@@ -275,7 +276,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         ReadQuery,
         "read",
         "Read one event of a stream",
-        {200: Answer("The event", answers.RecordedEvent)},
+        {200: Answer("The event", event_json.RecordedEvent)},
         problems=(*_MISSING, NotFound),
     ),
     Route(

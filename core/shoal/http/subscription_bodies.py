@@ -12,9 +12,9 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from shoal.errors import InvalidRequest
-from shoal.http import answers
-from shoal.http.answers import RecordedEvent
 from shoal.http.params import NO_NUL, PageLimit, Position, Text, Version
+from shoal.model import event_json
+from shoal.model.event_json import RecordedEvent
 from shoal.model.names import check_stream_id, check_text
 from shoal.types import (
     MAX_VERSION,
@@ -229,7 +229,7 @@ class DeliveredEvents(msgspec.Struct, frozen=True):
 
 def delivered(event: Delivered, media: str) -> DeliveredEvent:
     """A leased event for an answer in `media`."""
-    return answers.event_as(DeliveredEvent, event, media, lease=event.lease, attempt=event.attempt)
+    return event_json.event_as(DeliveredEvent, event, media, lease=event.lease, attempt=event.attempt)
 
 
 class SetAside(RecordedEvent, frozen=True, kw_only=True):
@@ -253,7 +253,7 @@ def parked_page(page: ParkedPage, media: str) -> ParkedEvents:
 
 
 def _set_aside(event: ParkedEvent, media: str) -> SetAside:
-    return answers.event_as(
+    return event_json.event_as(
         SetAside, event, media, reason=event.reason, attempts=event.attempts, replaying=event.replaying
     )
 

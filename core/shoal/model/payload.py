@@ -8,7 +8,6 @@ reads, and everything else is stored as bytes with a media type. Each refusal is
 from __future__ import annotations
 
 import re
-from binascii import b2a_base64
 from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
@@ -44,7 +43,6 @@ __all__ = [
     "encode_metadata",
     "encode_value",
     "exact_value",
-    "json_field",
     "prepare",
     "prepare_all",
     "propose",
@@ -242,16 +240,3 @@ def check_media_type(declared: Any, pointer: str = "/data_content_type") -> str 
     if essence == JSON:
         return None
     return CBOR if essence == CBOR else declared
-
-
-def json_field(data_raw: bytes, content_type: str | None) -> tuple[str, bytes]:
-    """The name and the JSON value for a payload in an answer: `data`, or `data_base64` for anything but JSON.
-
-    The JSON has no line breaks, so it fits in a line of NDJSON or SSE.
-    """
-    if content_type is None or content_type == JSON:
-        # Only between tokens, because JSON escapes them inside strings.
-        if b"\n" in data_raw or b"\r" in data_raw:
-            data_raw = data_raw.replace(b"\n", b" ").replace(b"\r", b" ")
-        return "data", data_raw
-    return "data_base64", b'"' + b2a_base64(data_raw, newline=False) + b'"'

@@ -9,12 +9,13 @@ from typing import Final
 import click
 import msgspec
 
+from shoal.model.event_json import event_fields
 from shoal.store.api import Store
 from shoal.types import MAX_VERSION, Direction, Event, EventFilter, EventsPage
 from shoal_host.commands.selection import selection_options
 from shoal_host.event_files.event_table import EventTable
 from shoal_host.options import Target, target_options, with_store
-from shoal_host.output import event_fields, note, print_event, print_json
+from shoal_host.output import note, print_event, print_json
 from shoal_host.progress import LongWork
 from shoal_host.when import until_option
 

@@ -8,11 +8,12 @@ from typing import Final, get_args
 
 import click
 
+from shoal.model.event_json import event_fields
 from shoal.store.api import Store
 from shoal.types import MAX_VERSION, Consistency, Direction, Event, StreamPage
 from shoal_host.event_files.event_table import EventTable
 from shoal_host.options import NAME, Target, target_options, with_store
-from shoal_host.output import event_fields, note, print_event, print_json
+from shoal_host.output import note, print_event, print_json
 from shoal_host.progress import LongWork
 from shoal_host.when import since_option, until_option
 

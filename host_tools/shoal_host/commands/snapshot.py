@@ -5,12 +5,13 @@ from __future__ import annotations
 import click
 import msgspec
 
+from shoal.model.event_json import snapshot_fields
 from shoal.store.api import Store
 from shoal.types import MAX_VERSION, Snapshot
 from shoal_host.exits import visible
 from shoal_host.json_text import read_json
 from shoal_host.options import NAME, Target, target_options, with_store
-from shoal_host.output import brief_payload, local_time, print_json, print_table, snapshot_fields
+from shoal_host.output import brief_payload, local_time, print_json, print_table
 
 _VERSION = click.IntRange(0, MAX_VERSION)
 

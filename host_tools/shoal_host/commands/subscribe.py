@@ -13,6 +13,7 @@ from typing import Any
 import click
 
 from shoal.errors import LeaseExpired, NotFound
+from shoal.model.event_json import event_fields
 from shoal.store.api import Consumer, Store
 from shoal.types import Delivered, SubscriptionType
 from shoal_host.commands.selection import any_tag_option, pattern_option, tag_option, type_option
@@ -21,7 +22,7 @@ from shoal_host.exits import one_line, visible
 from shoal_host.former import former_option
 from shoal_host.json_text import read_json
 from shoal_host.options import NAME, Target, target_options, with_store
-from shoal_host.output import event_fields, note, note_board, print_event, print_json
+from shoal_host.output import note, note_board, print_event, print_json
 
 Selection = tuple[SubscriptionType, Any]
 

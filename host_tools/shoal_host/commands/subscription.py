@@ -7,6 +7,7 @@ from typing import Any, Final
 import click
 import msgspec
 
+from shoal.model.event_json import event_fields
 from shoal.store.api import Store
 from shoal.types import (
     ParkedEvent,
@@ -22,7 +23,7 @@ from shoal_host.exits import json_document, visible
 from shoal_host.former import former_option
 from shoal_host.json_text import read_json
 from shoal_host.options import NAME, Target, target_options, with_store
-from shoal_host.output import brief_payload, event_fields, local_time, note, print_json, print_table
+from shoal_host.output import brief_payload, local_time, note, print_json, print_table
 
 _OPTIONS: Final = SubscriptionOptions.__struct_fields__
 

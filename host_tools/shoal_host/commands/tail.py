@@ -9,11 +9,12 @@ from dataclasses import replace
 import click
 
 from shoal.errors import StreamNotFound
+from shoal.model.event_json import event_fields
 from shoal.store.api import Store
 from shoal.types import MAX_VERSION, CaughtUp, Event, EventFilter
 from shoal_host.commands.selection import selection_options
 from shoal_host.options import NAME, Target, target_options, with_store
-from shoal_host.output import event_fields, note_board, print_event, print_json
+from shoal_host.output import note_board, print_event, print_json
 
 
 @click.command(

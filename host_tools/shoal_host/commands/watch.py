@@ -11,13 +11,14 @@ import msgspec
 
 from shoal.errors import StreamNotFound
 from shoal.model.commands import Definition
+from shoal.model.event_json import event_fields
 from shoal.model.machine import Row
 from shoal.model.selectors import compile_selector
 from shoal.store.api import Store
 from shoal.types import CaughtUp, Event, Subscription
 from shoal_host.commands.start import after_option, from_option, start
 from shoal_host.options import NAME, Target, target_options, with_store
-from shoal_host.output import event_fields, note_board, print_event, print_json
+from shoal_host.output import note_board, print_event, print_json
 
 _encode = msgspec.json.Encoder(order="sorted", decimal_format="number").encode
 

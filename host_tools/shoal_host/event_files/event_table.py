@@ -14,9 +14,9 @@ import msgspec
 
 from shoal.base.tagged import Overwrite, Sum, read_tag
 from shoal.errors import InvalidRequest
+from shoal.model.event_json import event_fields
 from shoal.model.payload import exact_value
 from shoal.types import Event
-from shoal_host.output import event_fields
 
 OWN_COLUMNS: Final = ("time", "stream_id", "version", "event_type")
 COLUMNS: Final = 16_384

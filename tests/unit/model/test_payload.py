@@ -20,7 +20,6 @@ from shoal.model.payload import (
     check_media_type,
     encode_metadata,
     encode_value,
-    json_field,
     prepare,
     prepare_all,
     propose,
@@ -312,21 +311,6 @@ def test_payloads_that_are_encoded_already_are_proposed_as_they_are() -> None:
         b"[ 1 ]",
         b'{"k":1}',
     )
-
-
-# ------------------------------------------------------------------------------------------------------- shown
-
-
-def test_json_stands_in_json_as_it_is_but_on_one_line() -> None:
-    assert json_field(b'{"a":1}', None) == ("data", b'{"a":1}')
-    name, raw = json_field(b'{\r\n "a": "\\n",\n "b": 1}', "application/json")
-    assert (name, json.loads(raw)) == ("data", {"a": "\n", "b": 1})
-    assert not {10, 13} & set(raw)
-
-
-@pytest.mark.parametrize("content_type", [BINARY, CBOR, "image/png"])
-def test_anything_else_stands_in_json_as_base64(content_type: str) -> None:
-    assert json_field(b"\x00\xff\xfe", content_type) == ("data_base64", b'"AP/+"')
 
 
 def test_metadata_is_encoded_as_a_value_or_not_at_all() -> None:

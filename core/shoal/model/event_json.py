@@ -1,0 +1,274 @@
+"""The JSON shape of events and snapshots: as the server writes it, the client reads it, and commands print it.
+
+In a JSON answer, a JSON payload has exactly the bytes that were stored, and any other payload is base64. In a CBOR
+answer, JSON and CBOR payloads are decoded into CBOR values, and any other payload is a byte string.
+
+The client has its own structs for the same fields, because their types tell msgspec to leave payloads undecoded.
+"""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from datetime import UTC, datetime, timedelta
+from typing import Annotated, Any, TypeVar
+
+import msgspec
+from msgspec import UNSET, Meta, Raw, UnsetType
+
+from shoal.model.payload import exact_value
+from shoal.types import CBOR, JSON, Event, Snapshot, timestamp
+
+_EMPTY_OBJECT = Raw(b"{}")
+_EMPTY_LIST = Raw(b"[]")
+_EPOCH = datetime.fromtimestamp(0, UTC)
+_MICROSECOND = timedelta(microseconds=1)
+
+# -- written by the server -------------------------------------------------------------------------
+
+
+class RecordedEvent(msgspec.Struct, frozen=True):
+    """A stored event. A payload that is not JSON is in `data_base64` or `metadata_base64`.
+
+    `epoch_us` (microseconds since 1970) and `timestamp` are the same time: it never decreases from one position to the
+    next. `clock_time` is when the event happened, as far as is known; it is left out where it equals `timestamp`.
+    """
+
+    stream_id: str
+    version: int
+    position: int
+    epoch_us: int
+    timestamp: Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
+    event_id: str
+    event_type: str
+    data_content_type: str
+    metadata_content_type: str
+    tags: Annotated[Any, Meta(extra_json_schema={"type": "array", "items": {"type": "string"}})]
+    data: Any = UNSET
+    data_base64: str | UnsetType = UNSET
+    metadata: Annotated[Any, Meta(extra_json_schema={"type": "object"})] = UNSET
+    metadata_base64: str | UnsetType = UNSET
+    clock_time: Annotated[str | UnsetType, Meta(extra_json_schema={"format": "date-time"})] = UNSET
+
+
+class SavedSnapshot(msgspec.Struct, frozen=True):
+    """A stored snapshot. A payload that is not JSON is in `data_base64` or `metadata_base64`."""
+
+    stream_id: str
+    version: int
+    epoch_us: int
+    timestamp: Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
+    data: Any = UNSET
+    data_base64: str | UnsetType = UNSET
+    data_content_type: str = JSON
+    metadata: Annotated[Any, Meta(extra_json_schema={"type": "object"})] = UNSET
+    metadata_base64: str | UnsetType = UNSET
+    metadata_content_type: str = JSON
+
+
+E = TypeVar("E", bound=RecordedEvent)
+
+
+def event(recorded: Event, media: str) -> RecordedEvent:
+    """An event for an answer in `media`."""
+    return event_as(RecordedEvent, recorded, media)
+
+
+def event_as(shape: type[E], recorded: Event, media: str, **more: Any) -> E:
+    """An event for an answer in `media`, as the subclass `shape`, whose own fields are in `more`."""
+    data, data_base64 = _payload(recorded.data_raw, recorded.content_type, media)
+    metadata, metadata_base64 = _metadata(recorded, media)
+    tags: Any = recorded.tags
+    if media != CBOR:
+        tags = _EMPTY_LIST if recorded.tags_raw is None else Raw(recorded.tags_raw)
+    return shape(
+        stream_id=recorded.stream_id,
+        version=recorded.version,
+        position=recorded.position,
+        epoch_us=recorded.epoch_us,
+        timestamp=recorded.timestamp,
+        clock_time=UNSET if recorded.clock_us == recorded.epoch_us else recorded.clock_time,
+        event_id=recorded.event_id,
+        event_type=recorded.event_type,
+        data_content_type=recorded.data_content_type,
+        metadata_content_type=recorded.metadata_content_type,
+        tags=tags,
+        data=data,
+        data_base64=data_base64,
+        metadata=metadata,
+        metadata_base64=metadata_base64,
+        **more,
+    )
+
+
+def snapshot(saved: Snapshot, media: str) -> SavedSnapshot:
+    """A snapshot for an answer in `media`."""
+    data, data_base64 = _payload(saved.data_raw, saved.content_type, media)
+    metadata, metadata_base64 = _metadata(saved, media)
+    return SavedSnapshot(
+        stream_id=saved.stream_id,
+        version=saved.version,
+        epoch_us=saved.epoch_us,
+        timestamp=timestamp(saved.epoch_us),
+        data=data,
+        data_base64=data_base64,
+        data_content_type=saved.content_type or JSON,
+        metadata=metadata,
+        metadata_base64=metadata_base64,
+        metadata_content_type=saved.metadata_type or JSON,
+    )
+
+
+def _payload(raw: bytes, content_type: str | None, media: str) -> tuple[Any, Any]:
+    """`data` and `data_base64`, one of them unset."""
+    if media == CBOR:
+        return exact_value(raw, content_type), UNSET
+    if content_type is None or content_type == JSON:
+        return Raw(raw), UNSET
+    return UNSET, b64encode(raw).decode()
+
+
+def _metadata(holder: Event | Snapshot, media: str) -> tuple[Any, Any]:
+    """`metadata` and `metadata_base64`, one of them unset; an empty object when there is none."""
+    if holder.metadata_raw is None:
+        return {} if media == CBOR else _EMPTY_OBJECT, UNSET
+    if media == CBOR:
+        return exact_value(holder.metadata_raw, holder.metadata_type), UNSET
+    if holder.metadata_type is None or holder.metadata_type == JSON:
+        return Raw(holder.metadata_raw), UNSET
+    return UNSET, b64encode(holder.metadata_raw).decode()
+
+
+# -- read by the client ----------------------------------------------------------------------------
+
+
+EventT = TypeVar("EventT", bound=Event)
+
+
+class ReadPayload(msgspec.Struct, kw_only=True):
+    """Data and metadata of an event or snapshot in an answer."""
+
+    data: Raw = Raw(b"")
+    data_base64: bytes | None = None
+    data_content_type: str = JSON
+    metadata: Raw = _EMPTY_OBJECT
+    metadata_base64: bytes | None = None
+    metadata_content_type: str = JSON
+
+    def raw(self) -> tuple[bytes, str | None, bytes | None, str | None]:
+        """The payload as `Event` and `Snapshot` hold it."""
+        data = bytes(self.data) if self.data_base64 is None else self.data_base64
+        metadata = bytes(self.metadata) if self.metadata_base64 is None else self.metadata_base64
+        return (
+            data,
+            _stored(self.data_content_type),
+            metadata if metadata != b"{}" else None,
+            (_stored(self.metadata_content_type)),
+        )
+
+
+class ReadEvent(ReadPayload):
+    """An event in an answer."""
+
+    stream_id: str
+    version: int
+    position: int
+    event_id: str
+    event_type: str
+    epoch_us: int
+    clock_time: datetime | None = None
+    """Missing in answers of the first release."""
+    tags: Raw = _EMPTY_LIST
+
+    def event(self) -> Event:
+        """The event, its data still bytes."""
+        return self._as(Event)
+
+    def _as(self, kind: type[EventT], **more: Any) -> EventT:
+        """The event as an object of the class `kind`, whose additional fields are in `more`."""
+        data, content_type, metadata, metadata_type = self.raw()
+        tags = bytes(self.tags)
+        return kind(
+            stream_id=self.stream_id,
+            version=self.version,
+            position=self.position,
+            id_raw=self.event_id,
+            event_type=self.event_type,
+            epoch_us=self.epoch_us,
+            data_raw=data,
+            content_type=content_type,
+            metadata_raw=metadata,
+            metadata_type=metadata_type,
+            tags_raw=None if tags == b"[]" else tags,
+            clock_raw=None if self.clock_time is None else microseconds(self.clock_time),
+            **more,
+        )
+
+
+class ReadSnapshot(ReadPayload):
+    """A snapshot in an answer."""
+
+    stream_id: str
+    version: int
+    epoch_us: int
+
+    def snapshot(self) -> Snapshot:
+        """The snapshot, its data still bytes."""
+        return Snapshot(self.stream_id, self.version, self.epoch_us, *self.raw())
+
+
+def microseconds(time: datetime) -> int:
+    """A time in an answer, in microseconds since 1970."""
+    return (time - _EPOCH) // _MICROSECOND
+
+
+def _stored(content_type: str) -> str | None:
+    return None if content_type == JSON else content_type
+
+
+# -- printed by commands ---------------------------------------------------------------------------
+
+
+def event_fields(event: Event) -> dict[str, Any]:
+    """An event as commands print it. Unlike in an answer, CBOR is decoded and `clock_time` is always present."""
+    return {
+        "stream_id": event.stream_id,
+        "version": event.version,
+        "position": event.position,
+        "event_id": event.event_id,
+        "event_type": event.event_type,
+        **printed_payload(event.data_raw, event.content_type),
+        "metadata": _printed_metadata(event.metadata_raw, event.metadata_type),
+        "tags": event.tags,
+        "epoch_us": event.epoch_us,
+        "timestamp": event.timestamp,
+        "clock_time": event.clock_time,
+        "data_content_type": event.data_content_type,
+        "metadata_content_type": event.metadata_content_type,
+    }
+
+
+def snapshot_fields(snapshot: Snapshot) -> dict[str, Any]:
+    """A snapshot as commands print it."""
+    return {
+        "stream_id": snapshot.stream_id,
+        "version": snapshot.version,
+        **printed_payload(snapshot.data_raw, snapshot.content_type),
+        "metadata": _printed_metadata(snapshot.metadata_raw, snapshot.metadata_type),
+        "epoch_us": snapshot.epoch_us,
+        "timestamp": timestamp(snapshot.epoch_us),
+    }
+
+
+def printed_payload(raw: bytes, content_type: str | None) -> dict[str, Any]:
+    """The field for a payload: `data` for JSON and CBOR, and `data_base64` for anything else."""
+    if content_type in {None, JSON}:
+        return {"data": Raw(raw)}
+    if content_type == CBOR:
+        import cbor2
+
+        return {"data": cbor2.loads(raw)}
+    return {"data_base64": b64encode(raw).decode()}
+
+
+def _printed_metadata(raw: bytes | None, content_type: str | None) -> Any:
+    return {} if raw is None else printed_payload(raw, content_type)["data"]
