@@ -72,6 +72,10 @@ repository unit property contract integration e2e released fuzz evidence: $(DEV)
 docs: $(DEV)  ## Write the parts of the manual anew that are made from the code.
 	SHOAL_WRITE_DOCS=1 $(BIN)/pytest -q tests/repository/test_docs.py -k generated
 
+.PHONY: sync
+sync: $(DEV)  ## Generate the blocking calls of shoal.sync from shoal.store.api.
+	$(BIN)/python tests/support/sync_source.py
+
 .PHONY: sim
 sim: $(DEV)  ## Simulated nodes and subscriptions. SEEDS=1000 runs that many of nodes, SEED=7 shows one.
 	$(if $(SEED),SHOAL_SIM_SEED=$(SEED)) SHOAL_SIM_SEEDS=$(or $(SEEDS),$(SHOAL_SIM_SEEDS),100) $(BIN)/pytest \

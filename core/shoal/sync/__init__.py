@@ -9,8 +9,10 @@ Each store runs an event loop in its own thread, and any thread may call it. If 
 may be stored or not, as with any write whose answer does not arrive.
 """
 
+from shoal.sync.consumer import Consumer
 from shoal.sync.store import Store, connect, open  # noqa: A004 - the name users expect
-from shoal.sync.streams import Snapshots, Streams, Tail
-from shoal.sync.subscriptions import Consumer, Subscriptions
+from shoal.sync.streams import Snapshots, Streams
+from shoal.sync.subscriptions import Subscriptions
+from shoal.sync.tail import Tail
 
 __all__ = ["Consumer", "Snapshots", "Store", "Streams", "Subscriptions", "Tail", "connect", "open"]

@@ -1,4 +1,4 @@
-"""Retention policies, with blocking calls."""
+"""Retention, with blocking calls. `make sync` generates this file from `shoal.store.api`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ class Retention:
     """`shoal.store.retention_api.Retention` with blocking calls."""
 
     def __init__(self, loop: LoopThread, retention: retention_api.Retention) -> None:
-        self._call = loop.call
+        self._loop = loop
         self._retention = retention
 
     def set(
@@ -25,17 +25,17 @@ class Retention:
         max_count: int | None = None,
         max_bytes: int | None = None,
     ) -> RetentionPlan:
-        return self._call(
+        return self._loop.call(
             self._retention.set(
                 pattern, name=name, max_age_ms=max_age_ms, max_count=max_count, max_bytes=max_bytes
             )
         )
 
     def get(self, name: str) -> RetentionPlan:
-        return self._call(self._retention.get(name))
+        return self._loop.call(self._retention.get(name))
 
     def list(self) -> builtins.list[RetentionPolicy]:
-        return self._call(self._retention.list())
+        return self._loop.call(self._retention.list())
 
     def remove(self, name: str) -> None:
-        self._call(self._retention.remove(name))
+        self._loop.call(self._retention.remove(name))

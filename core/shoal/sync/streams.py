@@ -1,18 +1,17 @@
-"""Streams and snapshots, with blocking calls."""
+"""Streams and snapshots, with blocking calls. `make sync` generates this file from `shoal.store.api`."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from typing import Any, Literal, Self
+from collections.abc import Mapping, Sequence
+from typing import Any, Literal
 
 from shoal.store import api
 from shoal.sync.loop import LoopThread
+from shoal.sync.tail import Tail
 from shoal.types import (
     ANY_VERSION,
     Appended,
     AppendedMany,
-    CaughtUp,
     Condition,
     Consistency,
     Direction,
@@ -31,59 +30,10 @@ from shoal.types import (
 )
 
 
-class Tail(Iterator[Event | CaughtUp]):
-    """A blocking iterator over new events. Use it with `with`, or call `close`, to end its connection."""
-
-    def __init__(self, loop: LoopThread, events: AsyncIterator[Event | CaughtUp]) -> None:
-        self._loop = loop
-        self._events = events
-        self._waiting: asyncio.Task[Any] | None = None
-        self._closed = False
-
-    def __next__(self) -> Event | CaughtUp:
-        try:
-            return self._loop.call(self._next())
-        except StopAsyncIteration:
-            raise StopIteration from None
-
-    async def _next(self) -> Event | CaughtUp:
-        if self._closed:
-            raise StopAsyncIteration
-        self._waiting = asyncio.current_task()
-        try:
-            return await anext(self._events)
-        except asyncio.CancelledError:
-            if self._closed:
-                raise StopAsyncIteration from None
-            raise
-        finally:
-            self._waiting = None
-
-    def close(self) -> None:
-        """End the tail, also while another thread iterates over it. Does nothing if it has ended."""
-        self._loop.let_go(self._close())
-
-    async def _close(self) -> None:
-        self._closed = True
-        if self._waiting is not None:
-            self._waiting.cancel()
-            await asyncio.wait([self._waiting])
-        close: Callable[[], Awaitable[None]] | None = getattr(self._events, "aclose", None)
-        if close is not None:
-            await close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *exc: object) -> None:
-        self.close()
-
-
 class Streams:
     """`shoal.store.api.Streams` with blocking calls."""
 
     def __init__(self, loop: LoopThread, streams: api.Streams) -> None:
-        self._call = loop.call
         self._loop = loop
         self._streams = streams
 
@@ -95,27 +45,10 @@ class Streams:
         *,
         reuse_ids: int | None = None,
     ) -> Appended:
-        return self._call(self._streams.append(stream_id, expected_version, events, reuse_ids=reuse_ids))
+        return self._loop.call(self._streams.append(stream_id, expected_version, events, reuse_ids=reuse_ids))
 
     def append_many(self, writes: Sequence[StreamWrite], condition: Condition | None = None) -> AppendedMany:
-        return self._call(self._streams.append_many(writes, condition))
-
-    def read(
-        self,
-        stream_id: str,
-        start: int | None = None,
-        count: int = 100,
-        direction: Direction = "forward",
-        *,
-        since: Moment | None = None,
-        until: Moment | None = None,
-        consistency: Consistency | None = None,
-    ) -> list[Event]:
-        return self._call(
-            self._streams.read(
-                stream_id, start, count, direction, since=since, until=until, consistency=consistency
-            )
-        )
+        return self._loop.call(self._streams.append_many(writes, condition))
 
     def read_page(
         self,
@@ -128,44 +61,14 @@ class Streams:
         until: Moment | None = None,
         consistency: Consistency | None = None,
     ) -> StreamPage:
-        return self._call(
+        return self._loop.call(
             self._streams.read_page(
                 stream_id, start, count, direction, since=since, until=until, consistency=consistency
             )
         )
 
-    def read_until(
-        self,
-        stream_id: str,
-        until: Moment,
-        count: int | None = None,
-        direction: Direction = "forward",
-        *,
-        consistency: Consistency | None = None,
-    ) -> list[Event]:
-        return self._call(
-            self._streams.read_until(stream_id, until, count, direction, consistency=consistency)
-        )
-
-    def read_range(
-        self,
-        stream_id: str,
-        since: Moment,
-        until: Moment,
-        count: int | None = None,
-        direction: Direction = "forward",
-        *,
-        consistency: Consistency | None = None,
-    ) -> list[Event]:
-        return self._call(
-            self._streams.read_range(stream_id, since, until, count, direction, consistency=consistency)
-        )
-
-    def version_at(self, stream_id: str, at: Moment, *, consistency: Consistency | None = None) -> int:
-        return self._call(self._streams.version_at(stream_id, at, consistency=consistency))
-
     def read_event(self, stream_id: str, version: int, *, consistency: Consistency | None = None) -> Event:
-        return self._call(self._streams.read_event(stream_id, version, consistency=consistency))
+        return self._loop.call(self._streams.read_event(stream_id, version, consistency=consistency))
 
     def read_all(
         self,
@@ -177,7 +80,7 @@ class Streams:
         until: Moment | None = None,
         consistency: Consistency | None = None,
     ) -> list[Event]:
-        return self._call(
+        return self._loop.call(
             self._streams.read_all(after, count, direction, since=since, until=until, consistency=consistency)
         )
 
@@ -191,7 +94,7 @@ class Streams:
         until: Moment | None = None,
         consistency: Consistency | None = None,
     ) -> list[Event]:
-        return self._call(
+        return self._loop.call(
             self._streams.read_by_event_types(
                 types, count, after, since=since, until=until, consistency=consistency
             )
@@ -208,7 +111,7 @@ class Streams:
         until: Moment | None = None,
         consistency: Consistency | None = None,
     ) -> list[Event]:
-        return self._call(
+        return self._loop.call(
             self._streams.read_by_tags(
                 tags, match, count, after, since=since, until=until, consistency=consistency
             )
@@ -225,7 +128,7 @@ class Streams:
         consistency: Consistency | None = None,
         history: str | None = None,
     ) -> EventsPage:
-        return self._call(
+        return self._loop.call(
             self._streams.query(
                 query, after, count, since=since, until=until, consistency=consistency, history=history
             )
@@ -241,7 +144,7 @@ class Streams:
         consistency: Consistency | None = None,
         history: str | None = None,
     ) -> EventsPage:
-        return self._call(
+        return self._loop.call(
             self._streams.read_events(
                 selection, after, count, direction, consistency=consistency, history=history
             )
@@ -260,13 +163,13 @@ class Streams:
     def find_event(
         self, event_id: str, stream_id: str | None = None, *, consistency: Consistency | None = None
     ) -> Event:
-        return self._call(self._streams.find_event(event_id, stream_id, consistency=consistency))
+        return self._loop.call(self._streams.find_event(event_id, stream_id, consistency=consistency))
 
     def get_version(self, stream_id: str, *, consistency: Consistency | None = None) -> int:
-        return self._call(self._streams.get_version(stream_id, consistency=consistency))
+        return self._loop.call(self._streams.get_version(stream_id, consistency=consistency))
 
     def exists(self, stream_id: str, *, consistency: Consistency | None = None) -> bool:
-        return self._call(self._streams.exists(stream_id, consistency=consistency))
+        return self._loop.call(self._streams.exists(stream_id, consistency=consistency))
 
     def list_streams(
         self,
@@ -278,7 +181,7 @@ class Streams:
         system: bool = False,
         consistency: Consistency | None = None,
     ) -> list[str]:
-        return self._call(
+        return self._loop.call(
             self._streams.list_streams(prefix, pattern, after, count, system=system, consistency=consistency)
         )
 
@@ -292,12 +195,59 @@ class Streams:
         system: bool = False,
         consistency: Consistency | None = None,
     ) -> StreamsPage:
-        return self._call(
+        return self._loop.call(
             self._streams.list_page(prefix, pattern, after, count, system=system, consistency=consistency)
         )
 
     def delete(self, stream_id: str, *, hard: bool = False, expected_version: int = ANY_VERSION) -> None:
-        self._call(self._streams.delete(stream_id, hard=hard, expected_version=expected_version))
+        self._loop.call(self._streams.delete(stream_id, hard=hard, expected_version=expected_version))
+
+    def read(
+        self,
+        stream_id: str,
+        start: int | None = None,
+        count: int = 100,
+        direction: Direction = "forward",
+        *,
+        since: Moment | None = None,
+        until: Moment | None = None,
+        consistency: Consistency | None = None,
+    ) -> list[Event]:
+        return self._loop.call(
+            self._streams.read(
+                stream_id, start, count, direction, since=since, until=until, consistency=consistency
+            )
+        )
+
+    def read_until(
+        self,
+        stream_id: str,
+        until: Moment,
+        count: int | None = None,
+        direction: Direction = "forward",
+        *,
+        consistency: Consistency | None = None,
+    ) -> list[Event]:
+        return self._loop.call(
+            self._streams.read_until(stream_id, until, count, direction, consistency=consistency)
+        )
+
+    def read_range(
+        self,
+        stream_id: str,
+        since: Moment,
+        until: Moment,
+        count: int | None = None,
+        direction: Direction = "forward",
+        *,
+        consistency: Consistency | None = None,
+    ) -> list[Event]:
+        return self._loop.call(
+            self._streams.read_range(stream_id, since, until, count, direction, consistency=consistency)
+        )
+
+    def version_at(self, stream_id: str, at: Moment, *, consistency: Consistency | None = None) -> int:
+        return self._loop.call(self._streams.version_at(stream_id, at, consistency=consistency))
 
     def scavenge(
         self,
@@ -311,7 +261,7 @@ class Streams:
         limit: int | None = None,
         dry_run: bool = False,
     ) -> Scavenged:
-        return self._call(
+        return self._loop.call(
             self._streams.scavenge(
                 stream_id,
                 before_version=before_version,
@@ -337,7 +287,7 @@ class Streams:
         limit: int | None = None,
         dry_run: bool = False,
     ) -> ScavengedStreams:
-        return self._call(
+        return self._loop.call(
             self._streams.scavenge_matching(
                 pattern,
                 start,
@@ -356,31 +306,31 @@ class Snapshots:
     """`shoal.store.api.Snapshots` with blocking calls."""
 
     def __init__(self, loop: LoopThread, snapshots: api.Snapshots) -> None:
-        self._call = loop.call
+        self._loop = loop
         self._snapshots = snapshots
 
     def save(
         self, stream_id: str, version: int, data: Any, metadata: Mapping[str, Any] | None = None
     ) -> None:
-        self._call(self._snapshots.save(stream_id, version, data, metadata))
+        self._loop.call(self._snapshots.save(stream_id, version, data, metadata))
 
     def load(self, stream_id: str, *, consistency: Consistency | None = None) -> Snapshot:
-        return self._call(self._snapshots.load(stream_id, consistency=consistency))
+        return self._loop.call(self._snapshots.load(stream_id, consistency=consistency))
 
     def load_at(self, stream_id: str, version: int, *, consistency: Consistency | None = None) -> Snapshot:
-        return self._call(self._snapshots.load_at(stream_id, version, consistency=consistency))
+        return self._loop.call(self._snapshots.load_at(stream_id, version, consistency=consistency))
 
     def list(self, stream_id: str, *, consistency: Consistency | None = None) -> list[Snapshot]:
-        return self._call(self._snapshots.list(stream_id, consistency=consistency))
+        return self._loop.call(self._snapshots.list(stream_id, consistency=consistency))
 
     def delete(self, stream_id: str) -> None:
-        self._call(self._snapshots.delete(stream_id))
+        self._loop.call(self._snapshots.delete(stream_id))
 
     def delete_at(self, stream_id: str, version: int) -> None:
-        self._call(self._snapshots.delete_at(stream_id, version))
+        self._loop.call(self._snapshots.delete_at(stream_id, version))
 
     def exists(self, stream_id: str, *, consistency: Consistency | None = None) -> bool:
-        return self._call(self._snapshots.exists(stream_id, consistency=consistency))
+        return self._loop.call(self._snapshots.exists(stream_id, consistency=consistency))
 
     def exists_at(self, stream_id: str, version: int, *, consistency: Consistency | None = None) -> bool:
-        return self._call(self._snapshots.exists_at(stream_id, version, consistency=consistency))
+        return self._loop.call(self._snapshots.exists_at(stream_id, version, consistency=consistency))

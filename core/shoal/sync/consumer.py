@@ -1,0 +1,101 @@
+"""A consumer of a subscription, with blocking calls."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from functools import partial
+from inspect import iscoroutinefunction
+from queue import SimpleQueue
+from typing import Any, NamedTuple, Self
+
+from shoal.store import api
+from shoal.sync.loop import LoopCall, LoopThread
+from shoal.types import (
+    Delivered,
+    NackAction,
+)
+
+
+class _Job(NamedTuple):
+    """An event that the caller's thread has to handle. `failure` receives what the handler raised, or None."""
+
+    event: Delivered
+    failure: Future[Exception | None]
+
+    def do(self, handler: Callable[[Delivered], None]) -> None:
+        """Call the handler, unless the result is no longer needed."""
+        if not self.failure.set_running_or_notify_cancel():
+            return
+        try:
+            handler(self.event)
+        except Exception as error:  # noqa: BLE001 - any error means that the event has failed
+            self.failure.set_result(error)
+        else:
+            self.failure.set_result(None)
+
+
+class Consumer(Iterator[Delivered]):
+    """`shoal.store.api.Consumer` with blocking calls. Use it with `with`, and iterate over it in one thread only."""
+
+    def __init__(self, loop: LoopThread, consumer: api.Consumer) -> None:
+        self._loop = loop
+        self._consumer = consumer
+
+    def __enter__(self) -> Self:
+        self._loop.call(self._consumer.__aenter__())
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self._loop.let_go(self._consumer.__aexit__(*exc))
+
+    def __next__(self) -> Delivered:
+        return self._loop.call(self._next())
+
+    async def _next(self) -> Delivered:
+        return await anext(self._consumer)
+
+    def ack(self, event: Delivered) -> None:
+        self._loop.call(self._consumer.ack(event))
+
+    def nack(
+        self, event: Delivered, action: NackAction = "retry", delay_ms: int | None = None, reason: str = ""
+    ) -> None:
+        self._loop.call(self._consumer.nack(event, action, delay_ms, reason))
+
+    def extend(self, event: Delivered) -> None:
+        self._loop.call(self._consumer.extend(event))
+
+    def flush(self) -> None:
+        self._loop.call(self._consumer.flush())
+
+    def run(self, handler: Callable[[Delivered], None], *, max_work_ms: int = api.MAX_WORK_MS) -> None:
+        """As the asynchronous `run`, but `handler` is a plain function, called in this thread for one event at a time.
+
+        `pool_size` therefore has no effect. Ends with an error of the store, or with an interrupt such as Ctrl-C, also
+        inside `handler`. Raises TypeError if `handler` is an `async def` function.
+        """
+        if iscoroutinefunction(handler) or iscoroutinefunction(getattr(handler, "__call__", None)):  # noqa: B004 - is it one?
+            raise TypeError(
+                "the handler must be a plain function here; for an `async def` one use shoal.open or connect"
+            )
+        jobs: SimpleQueue[_Job | None] = SimpleQueue()
+
+        async def hand_over(event: Delivered) -> None:
+            job = _Job(event, Future())
+            jobs.put(job)
+            failure = await asyncio.wrap_future(job.failure)
+            if failure is not None:
+                raise failure
+
+        def work() -> None:
+            while (job := jobs.get()) is not None:
+                job.do(handler)
+            call.outcome()
+
+        call = LoopCall(self._run(hand_over, max_work_ms), ended=partial(jobs.put, None))
+        self._loop.attend(call, work)
+
+    async def _run(self, handler: Callable[[Delivered], Any], max_work_ms: int) -> None:
+        await self._consumer.run(handler, max_work_ms=max_work_ms)

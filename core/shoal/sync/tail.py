@@ -1,0 +1,61 @@
+"""A tail, with blocking calls."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from typing import Any, Self
+
+from shoal.sync.loop import LoopThread
+from shoal.types import (
+    CaughtUp,
+    Event,
+)
+
+
+class Tail(Iterator[Event | CaughtUp]):
+    """A blocking iterator over new events. Use it with `with`, or call `close`, to end its connection."""
+
+    def __init__(self, loop: LoopThread, events: AsyncIterator[Event | CaughtUp]) -> None:
+        self._loop = loop
+        self._events = events
+        self._waiting: asyncio.Task[Any] | None = None
+        self._closed = False
+
+    def __next__(self) -> Event | CaughtUp:
+        try:
+            return self._loop.call(self._next())
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+    async def _next(self) -> Event | CaughtUp:
+        if self._closed:
+            raise StopAsyncIteration
+        self._waiting = asyncio.current_task()
+        try:
+            return await anext(self._events)
+        except asyncio.CancelledError:
+            if self._closed:
+                raise StopAsyncIteration from None
+            raise
+        finally:
+            self._waiting = None
+
+    def close(self) -> None:
+        """End the tail, also while another thread iterates over it. Does nothing if it has ended."""
+        self._loop.let_go(self._close())
+
+    async def _close(self) -> None:
+        self._closed = True
+        if self._waiting is not None:
+            self._waiting.cancel()
+            await asyncio.wait([self._waiting])
+        close: Callable[[], Awaitable[None]] | None = getattr(self._events, "aclose", None)
+        if close is not None:
+            await close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self.close()
