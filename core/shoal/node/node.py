@@ -251,7 +251,7 @@ class Node:
         self.leadership.on_change.append(self._transfer_if_full)
 
     async def _begin_group(self) -> None:
-        """See RaftLeadership. A group whose stores were all dropped keeps its level, so that it can still be downgraded."""
+        """See RaftLeadership. A group whose stores were all dropped keeps its level, so that it can be downgraded."""
         if self._engine.is_new:
             await self.feature_level.begin()
 
