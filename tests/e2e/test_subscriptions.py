@@ -340,6 +340,9 @@ async def test_ctrl_c_and_sigterm_give_back_what_is_leased(
     assert (now["in_flight"], now["consumers"], now["checkpoint"]) == (0, [], 0)
 
 
+SETTLING_NOTE = b"shoal: what is shown is settled; to look only: shoal subscription watch sub\n"
+
+
 @pytest.mark.soak
 async def test_a_lost_board_is_told_and_waited_for(board: Shoald, session: aiohttp.ClientSession) -> None:
     await append(session, board, "hall", [an_event(0)])
@@ -347,6 +350,7 @@ async def test_a_lost_board_is_told_and_waited_for(board: Shoald, session: aioht
     assert process.stderr is not None
     await asyncio.wait_for(printed.readline(), PATIENCE_S)
     await until_settled(session, board)
+    assert await asyncio.wait_for(process.stderr.readline(), PATIENCE_S) == SETTLING_NOTE
     await board.kill9()
     lost = await asyncio.wait_for(process.stderr.readline(), PATIENCE_S)
     assert lost.startswith(b"shoal: the board is lost, waiting for it: ")
@@ -374,7 +378,7 @@ async def test_a_reader_that_has_seen_enough_ends_it_quietly(
         "bash", "-c", command, stdout=PIPE, stderr=PIPE, env=clean_environ()
     )
     out, err = await asyncio.wait_for(process.communicate(), PATIENCE_S)
-    assert (process.returncode, out.count(b"\n"), err) == (0, 1, b"")
+    assert (process.returncode, out.count(b"\n"), err) == (0, 1, SETTLING_NOTE)
     now = await stats(session, board)
     # What was written and not read any more lay in the pipe: 64 KiB, 16 of these events; and `head` takes a few.
     assert (1 <= now["checkpoint"] <= 40, now["in_flight"]) == (True, 0)
