@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -167,12 +168,16 @@ for _ in range(2):
 
 async def test_a_connection_ends_with_its_process_although_a_child_lives() -> None:
     """Else a board would take a consumer that is gone for one that is slow."""
-    ends: asyncio.Queue[bytes] = asyncio.Queue()
+    ends: asyncio.Queue[None] = asyncio.Queue()
+    both_asked = asyncio.Barrier(2)  # the client asks for the members of the cluster on a second connection
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
+        await both_asked.wait()
         writer.write(b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{}")
-        ends.put_nowait(await reader.read())
+        with suppress(ConnectionResetError):  # if the process has ended without reading the answer
+            await reader.read()
+        ends.put_nowait(None)
         writer.close()
 
     script = """
@@ -190,7 +195,8 @@ os._exit(0)
         os.close(waits)
         try:
             async with asyncio.timeout(15):
-                await ends.get()  # while the child still waits
+                for _ in range(both_asked.parties):
+                    await ends.get()  # while the child still waits
                 assert await process.wait() == 0
         finally:
             os.close(go_on)
