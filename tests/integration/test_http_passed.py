@@ -24,7 +24,7 @@ from shoal.http.context import HISTORY
 from shoal.http.leader_proxy import CONNECT_S
 from shoal.http.pacing import LARGE_BYTES
 from shoal.raft.member_keys import is_retired
-from shoal.security.identity import Identity, issue, load_identity
+from shoal.security.identity import TlsIdentity, issue, load_identity
 from shoal_host.local_cluster import free_ports
 
 ONE = "/v1/subscriptions/s"
@@ -271,7 +271,7 @@ async def test_a_large_answer_comes_whole_with_its_length(cluster: Reef) -> None
     assert int(pulled.headers["Content-Length"]) == len(pulled.body) > LARGE_BYTES
 
 
-async def renew_key(cluster: Reef, leader: Member, follower: Member) -> Identity:
+async def renew_key(cluster: Reef, leader: Member, follower: Member) -> TlsIdentity:
     """Give the leader a new key, wait until both boards are connected with it, and return the former identity."""
     tls_dir = cluster.directory / "tls" / "n1"
     former = await asyncio.to_thread(load_identity, tls_dir)
