@@ -11,6 +11,7 @@ ARGS ?=
 # tests/conftest.py says how many workers; with --pdb or -s none, so that the terminal is the test's.
 PARALLEL := --numprocesses=logical --dist=worksteal
 NODES ?= 1
+BOARD ?= qemu-virt-arm64
 IMAGES ?= 50000
 MINUTES ?= 10
 ONLY ?=
@@ -50,6 +51,14 @@ LOWEST_TESTS := \
 run: $(RUN)  ## Start a board, or a cluster of NODES=3, and an agent that appends this machine's readings. ARGS goes to `shoal up`.
 	@exec $(BIN)/shoal up --from-make --agent --nodes $(NODES) --data-dir ./shoal-data$(patsubst %,-%,$(filter-out 1,$(NODES))) $(ARGS)
 
+.PHONY: image
+image: $(RUN)  ## Build the image of an SD card, such as BOARD=rpi4. It says which Debian packages it needs.
+	@$(BIN)/shoal image build --board $(BOARD)
+
+.PHONY: qemu
+qemu: image  ## Boot that image in an emulator, or a cluster of NODES=3. ARGS goes to `shoal qemu run`.
+	@exec $(BIN)/shoal qemu run --board $(BOARD) --nodes $(NODES) $(ARGS)
+
 .PHONY: bench
 bench: $(BENCH)  ## Measure, and compare with fdatasync, raw SQLite and others. ARGS=--json for JSON.
 	@exec $(BIN)/shoal bench $(ARGS)
@@ -59,6 +68,10 @@ bench: $(BENCH)  ## Measure, and compare with fdatasync, raw SQLite and others. 
 .PHONY: test
 test: $(DEV)  ## Every test but the long sets of `make soak`. ARGS goes to pytest.
 	$(BIN)/pytest $(PARALLEL) -m 'not soak' $(ARGS)
+
+.PHONY: firmware-test
+firmware-test: $(DEV)  ## Build real images and test them in an emulator. .ci/packages lists what that needs.
+	$(BIN)/pytest tests/firmware -m 'not soak' --timeout=900 -o faulthandler_timeout=0 $(ARGS)
 
 .PHONY: soak
 soak: $(DEV)  ## The long sets of tests with new seeds, for MINUTES=10. ONLY=nodes SEED=7 runs one round again.

@@ -13,6 +13,8 @@ import pytest
 from blockbuster import BlockBuster, BlockBusterFunction, blockbuster_ctx
 from hypothesis import settings
 
+collect_ignore = ["firmware"]  # they need Debian's image tools and an emulator: `make firmware-test`
+
 OURS = ["shoal", "shoal_device"]
 
 # What a journal calls and BlockBuster does not know by itself.

@@ -27,7 +27,9 @@ COMMANDS: Final = {
     "delete": "delete:delete",
     "discover": "discover:discover",
     "doctor": "doctor:doctor",
+    "image": "image:image",
     "lab": "lab:lab",
+    "qemu": "qemu:qemu",
     "query": "query:query",
     "read": "read:read",
     "restore": "restore:restore",
@@ -68,6 +70,10 @@ SECTIONS: Final = {
         "cluster": "Show a cluster, add and remove boards, set the time.",
         "tokens": "Make, list and revoke access tokens of clients.",
         "ca": "Make and renew the keys of a cluster's boards.",
+    },
+    "Firmware": {
+        "image": "Build and inspect the images of SD cards.",
+        "qemu": "Boot the image of a card in an emulator.",
     },
     "Data": {
         "backup": "Copy a running board or cluster into a file.",

@@ -16,6 +16,8 @@ from shoal.http.problems import STATUS
 from shoal.model.levels import CHANGES
 from shoal.observe.metrics import METRICS
 from shoal_host.group import COMMANDS, main
+from shoal_host.image.generated import manual_table
+from shoal_host.image.sources import card_layout
 
 DOCS: Final = Path(__file__).parents[2] / "docs"
 SHARED: Final = ("url", "token", "token_file", "ca_file", "store", "as_json", "help")
@@ -149,6 +151,7 @@ SECTIONS: Final[dict[tuple[str, str], Callable[[], str]]] = {
     ("configuration.md", "configuration"): configuration,
     ("upgrading.md", "levels"): levels,
     ("operations.md", "metrics"): metrics,
+    ("firmware.md", "layout"): lambda: manual_table(card_layout()),
     ("http.md", "errors"): problems,
     ("cli.md", "shared options"): shared_options,
     ("cli.md", "commands"): commands,

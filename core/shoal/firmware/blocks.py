@@ -1,0 +1,87 @@
+"""Reads and writes the blocks of a card that lie outside its partitions.
+
+A record in a block is `SHOALBLK`, its length and its CRC-32 (32 bits each, little-endian), and then JSON.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+import zlib
+from pathlib import Path
+from typing import Final, Protocol, TypeVar
+
+import msgspec
+
+from shoal.firmware.layout import Block
+
+T = TypeVar("T")
+
+FIRST_BOOT: Final = b"shoal: the data partition of this card has not been formatted yet\n"
+"""What the block `first-boot` begins with in an image. Without it a board never formats anything."""
+
+_MAGIC: Final = b"SHOALBLK"
+_HEADER: Final = struct.Struct("<8sII")
+
+
+class Card(Protocol):
+    """A memory card, or an image of one. Calls block, and raise OSError."""
+
+    def read(self, offset: int, size: int) -> bytes:
+        """The bytes at `offset`; fewer than `size` at the end of the card."""
+
+    def write(self, offset: int, content: bytes) -> None:
+        """Write durably."""
+
+
+class CardFile:
+    """A card as a device node or an image file."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def read(self, offset: int, size: int) -> bytes:
+        with self.path.open("rb") as file:
+            file.seek(offset)
+            return file.read(size)
+
+    def write(self, offset: int, content: bytes) -> None:
+        with self.path.open("r+b") as file:
+            file.seek(offset)
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+
+    def size(self) -> int:
+        """The size in bytes."""
+        with self.path.open("rb") as file:
+            return file.seek(0, os.SEEK_END)
+
+
+def encode_record(value: msgspec.Struct, block: Block) -> bytes:
+    """The whole content of a block that holds `value`. Raises ValueError if it does not fit."""
+    text = msgspec.json.encode(value)
+    record = _HEADER.pack(_MAGIC, len(text), zlib.crc32(text)) + text
+    if len(record) > block.size:
+        raise ValueError(f"it takes {len(record):,} bytes, and the card has room for {block.size:,}")
+    return record.ljust(block.size, b"\0")
+
+
+def read_record(card: Card, block: Block, shape: type[T]) -> T | None:
+    """The record in a block, or None if there is none. Raises ValueError if it is damaged, and OSError."""
+    content = card.read(block.offset, block.size)
+    if len(content) < _HEADER.size or not content.startswith(_MAGIC):
+        return None
+    _, length, checksum = _HEADER.unpack_from(content)
+    text = content[_HEADER.size :][:length]
+    if len(text) != length or zlib.crc32(text) != checksum:
+        raise ValueError("its checksum is wrong")
+    try:
+        return msgspec.json.decode(text, type=shape)
+    except RecursionError as error:
+        raise ValueError("it is nested too deeply") from error
+
+
+def erase(card: Card, block: Block) -> None:
+    """Overwrite a block with zeros. Raises OSError."""
+    card.write(block.offset, bytes(block.size))

@@ -1,0 +1,89 @@
+"""What `shoal provision` writes on a card, and a board reads when it starts.
+
+Unknown fields are ignored, because a card keeps these records while its firmware is updated or rolled back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta
+
+from shoal.security.tokens import Token
+
+HostName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?\Z")]
+Word = Annotated[str, Meta(pattern=r"^[A-Za-z0-9:][A-Za-z0-9_.:/+-]{0,252}\Z")]
+"""A name or an address that is safe in configuration files and on command lines."""
+SettingName = Annotated[str, Meta(pattern=r"^[a-z0-9_]+(\.[a-z0-9_]+)?\Z")]
+
+KeyFile = Literal[
+    "ca.pem",
+    "cert.pem",
+    "key.pem",
+    "https-ca.pem",
+    "https-cert.pem",
+    "https-key.pem",
+    "discovery-secret",
+    "join-token",
+]
+
+
+class Wifi(msgspec.Struct, frozen=True):
+    """A wireless network. `psk` is the WPA2 key that is derived from the password; None for an open network."""
+
+    ssid: Annotated[str, Meta(min_length=1, max_length=32)]
+    country: Annotated[str, Meta(pattern=r"^[A-Z]{2}\Z")]
+    psk: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")] | None = None
+
+
+class StaticAddress(msgspec.Struct, frozen=True):
+    """An address such as 192.168.1.7/24, which an interface gets instead of asking a DHCP server."""
+
+    interface: Word
+    address: Word
+    gateway: Word | None = None
+    dns: tuple[Word, ...] = ()
+
+
+class Provisioning(msgspec.Struct, frozen=True):
+    """The block `provisioning`, which stays on the card.
+
+    `shoald` has settings of the store under their dotted names, such as `mode`, `seeds` or `http.tls`. The board adds
+    its name, its paths and the address to listen on. `watchdog_s` is how long the store may hang before a reset.
+    """
+
+    node_id: HostName
+    time_zone: Word = "UTC"
+    ntp_servers: tuple[Word, ...] = ()
+    ssh_keys: tuple[str, ...] = ()
+    wifi: Wifi | None = None
+    static: StaticAddress | None = None
+    watchdog_s: Annotated[int, Meta(ge=10, le=3600)] = 120
+    reading_interval_s: Annotated[float, Meta(ge=0.1, le=86_400)] = 1.0
+    shoald: dict[SettingName, bool | int | str | list[str]] = {}
+
+
+class Credentials(msgspec.Struct, frozen=True):
+    """The block `credentials`. The board moves its content to the data partition, and then erases it.
+
+    If it stayed, a revoked token or a replaced key would come back at the next start.
+    """
+
+    files: dict[KeyFile, str] = {}
+    tokens: tuple[Token, ...] = ()
+
+
+def store_settings(
+    provisioning: Provisioning, data_dir: Path, keys_dir: Path, key_files: Collection[str]
+) -> dict[str, Any]:
+    """All settings of `shoald` by their dotted names, on a board that has `key_files` in `keys_dir`."""
+    paths = {"https-cert.pem": "http.tls_cert", "https-key.pem": "http.tls_key"}
+    settings: dict[str, Any] = {"listen": "0.0.0.0:4589"}
+    if provisioning.shoald.get("mode") == "cluster":
+        settings["tls_dir"] = str(keys_dir)
+        paths |= {"discovery-secret": "discovery.secret_file", "join-token": "join_token_file"}
+    settings |= {name: str(keys_dir / file) for file, name in paths.items() if file in key_files}
+    return settings | provisioning.shoald | {"node_id": provisioning.node_id, "data_dir": str(data_dir)}

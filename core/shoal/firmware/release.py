@@ -1,0 +1,45 @@
+"""What a firmware image says about itself."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+Selector = Literal["u-boot", "tryboot"]
+
+
+class Release(msgspec.Struct, frozen=True):
+    """A version of the firmware for one kind of board.
+
+    `built_s` is the time of its sources, in seconds since 1970; a board's clock never starts before it. `selector` is
+    what chooses the slot to boot. `feature_level` is the highest feature level whose data this version can read.
+    """
+
+    board: str
+    version: str
+    built_s: int
+    selector: Selector
+    feature_level: int
+
+    @property
+    def compatible(self) -> str:
+        """The name by which RAUC tells whether a bundle fits a board."""
+        return f"shoal-{self.board}"
+
+
+class Extent(msgspec.Struct, frozen=True):
+    """The used part of a partition in an image: `size` bytes at `offset`."""
+
+    partition: str
+    offset: int
+    size: int
+    sha256: str
+
+
+class ImageManifest(msgspec.Struct, frozen=True):
+    """The block `manifest`. What partitions hold outside `extents` is never read, and need not be written to a card."""
+
+    release: Release
+    size: int
+    extents: tuple[Extent, ...]

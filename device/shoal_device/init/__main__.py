@@ -1,0 +1,68 @@
+"""Started by /sbin/init. If this process ends, the kernel panics and restarts the board."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from shoal_device.init import linux
+from shoal_device.init.boot import Boot
+from shoal_device.init.supervision import Supervision
+from shoal_device.init.watchdog import TIMEOUT_S, Watchdog
+from shoal_device.logs import append_log
+from shoal_device.paths import BoardPaths
+
+PREPARE_S: Final = 1800
+"""How long formatting or repairing the data partition may take."""
+STEP_S: Final = 120
+"""How long one step of supervision, or shutting down, may take."""
+
+_PATHS: Final = BoardPaths(Path("/"))
+
+
+def main() -> None:
+    """Run the board until it is restarted or switched off."""
+    if os.getpid() != 1:
+        sys.exit(
+            "shoal_device.init formats and restarts the machine, so it only runs as a board's first process"
+        )
+    signals: set[int] = set()
+    for number in (signal.SIGTERM, signal.SIGUSR2):  # what the commands `reboot` and `poweroff` send
+        signal.signal(number, lambda received, _frame: signals.add(received))
+    boot = Boot(_PATHS, _say)
+    _say(f"version {boot.release.version} for {boot.release.board} in slot {boot.slot}")
+    watchdog = Watchdog(PREPARE_S)
+    with boot.problems.trying("use a hardware watchdog"):
+        watchdog.start(Path("/dev/watchdog"))
+    boot.prepare()
+    supervision = Supervision(boot)
+    while not signals and not _PATHS.reboot_request.exists():
+        watchdog.extend(STEP_S)
+        if not supervision.step():
+            _say(f"{boot.notes.notes[-1].reason} The watchdog will reset the board.")
+            watchdog.extend(0)
+            time.sleep(4 * TIMEOUT_S)
+            _say("no watchdog has reset the board, so it restarts by itself")
+            linux.restart("")
+    _say("shutting down")
+    supervision.stop()
+    linux.Linux(_PATHS.card).run("umount", "-r", str(_PATHS.data))
+    if signal.SIGUSR2 in signals:
+        linux.power_off()
+    linux.restart("" if signals else _PATHS.reboot_request.read_text())
+
+
+def _say(text: str) -> None:
+    line = f"shoal: {text}\n".encode(errors="replace")
+    append_log(_PATHS, "system", line)
+    with suppress(OSError):  # a board may have no console
+        os.write(1, line)
+
+
+if __name__ == "__main__":
+    main()

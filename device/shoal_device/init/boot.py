@@ -1,0 +1,138 @@
+"""The steps between the kernel's start and the first service. A step that fails is reported, and the next follows."""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from shoal.firmware.blocks import CardFile, read_record
+from shoal.firmware.layout import MIB, Slot, parse_layout
+from shoal.firmware.provisioning import Provisioning
+from shoal.firmware.release import Release
+from shoal.firmware.status import CrashNote
+from shoal.system.durable import write_durably
+from shoal_device.init import data_partition, settings
+from shoal_device.init.clock_floor import starting_time
+from shoal_device.init.crash_notes import CrashNotes
+from shoal_device.init.linux import Linux
+from shoal_device.init.network import write_network_files
+from shoal_device.init.problems import Problems
+from shoal_device.paths import APP_USER, STORE_USER, BoardPaths
+
+_PROVISION: Final = "Put the card into your computer and run `shoal provision`."
+
+
+class Boot:
+    """One start of a board. `prepare` fills in `settings`, `notes`, and `client` if the store can be started."""
+
+    def __init__(self, paths: BoardPaths, say: Callable[[str], None]) -> None:
+        self.paths = paths
+        self.say = say
+        self.problems = Problems(say)
+        self.release = msgspec.json.decode(paths.release.read_bytes(), type=Release)
+        self.slot: Slot = "B" if "rauc.slot=B" in (paths.root / "proc/cmdline").read_text().split() else "A"
+        self.boot_id = (paths.root / "proc/sys/kernel/random/boot_id").read_text().strip()
+        self.notes = CrashNotes(paths.system / "crash-notes.json")
+        self.settings = Provisioning(self._hardware_name())
+        self.client: dict[str, str] | None = None
+        self._layout = parse_layout(paths.layout.read_bytes())
+        self._card = CardFile(paths.card)
+
+    def prepare(self) -> None:
+        """Take all steps."""
+        trying = self.problems.trying
+        with trying("prepare its data partition", "Write the image to another card."):
+            self._mount_data()
+        with trying("set its clock"):
+            if (
+                time_s := starting_time(time.time(), self.release.built_s, self.paths.saved_time)
+            ) is not None:
+                time.clock_settime(time.CLOCK_REALTIME, time_s)
+        if data_partition.state_of(self.paths.data) in {"ok", "full"}:
+            with trying("create its directories"):
+                self._make_directories()
+            with trying("renew its random seed"):
+                self._renew_seed()
+        with trying("read its crash notes"):
+            self.notes.load()
+            self._note_kernel_crash()
+        self._provision()
+        socket.sethostname(self.settings.node_id)
+        with trying("set its time zone", _PROVISION):
+            zone = self.paths.root / "usr/share/zoneinfo" / self.settings.time_zone
+            (self.paths.run / "localtime").symlink_to(zone.resolve(strict=True))
+        with trying("configure its network"):
+            # Without a data partition, SSH gets a host key that lasts until the next start.
+            host_keys = self.paths.system if os.access(self.paths.system, os.W_OK) else self.paths.run
+            (self.paths.run / "ssh").symlink_to(host_keys)
+            write_network_files(self.paths, self.settings)
+
+    def _hardware_name(self) -> str:
+        """The name of a board that was not provisioned: the end of its serial number or MAC address."""
+        root = self.paths.root
+        files = [*root.glob("proc/device-tree/serial-number"), *sorted(root.glob("sys/class/net/e*/address"))]
+        number = "".join(filter(str.isalnum, files[0].read_text("ascii", "ignore"))) if files else ""
+        return f"shoal-{number[-6:] or self.release.board}"
+
+    def _mount_data(self) -> None:
+        kernel, size = Linux(self.paths.card), self._card.size()
+        if data_partition.format_once(self._card, size, self._layout, kernel):
+            self.say(f"formatted the data partition, {(size - self._layout.data.offset) // MIB} MiB")
+        data_partition.mount(self._layout.data, self.paths.data, kernel)
+
+    def _make_directories(self) -> None:
+        paths = self.paths
+        for directory, user, mode in (
+            (paths.system, 0, 0o700),
+            (paths.store, STORE_USER, 0o700),
+            (paths.keys, STORE_USER, 0o711),
+            (paths.apps, 0, 0o755),
+            (paths.app_data, APP_USER, 0o700),
+        ):
+            directory.mkdir(mode, exist_ok=True)
+            if directory.stat().st_uid != user:
+                os.chown(directory, user, user)
+        os.sync()  # the store makes its files durable, but not the directory that it is given
+
+    def _renew_seed(self) -> None:
+        """The seed is mixed in, but not counted as entropy, because copies of a card have the same one."""
+        seed = self.paths.system / "random-seed"
+        if seed.exists():
+            (self.paths.root / "dev/urandom").write_bytes(seed.read_bytes())
+        write_durably(seed, os.urandom(64))
+
+    def _note_kernel_crash(self) -> None:
+        """A kernel that has memory reserved for it (ramoops) leaves its last messages there when it panics."""
+        records = sorted(self.paths.root.glob("sys/fs/pstore/dmesg-*"))
+        if records:
+            log = records[0].read_text(errors="replace")[-2048:]
+            self.notes.add(
+                CrashNote("The kernel crashed.", self.release.version, self.slot, int(time.time()), 0, log)
+            )
+        for record in records:
+            record.unlink()
+
+    def _provision(self) -> None:
+        trying, found = self.problems.trying, None
+        with trying("read its provisioning block", _PROVISION):
+            found = read_record(self._card, self._layout.blocks["provisioning"], Provisioning)
+        with trying("keep a copy of its settings"):
+            if found is None:
+                found = settings.saved_provisioning(self.paths)
+            else:
+                settings.save_provisioning(self.paths, found)
+        if found is None:
+            self.problems.report(
+                "provisioning", f"The board has no name and no access token yet. {_PROVISION}"
+            )
+            return
+        self.settings = found
+        with trying("take over its keys and tokens", _PROVISION):
+            settings.move_credentials(self._card, self._layout, self.paths)
+        with trying("configure the store"):
+            self.client = settings.configure_store(self.paths, found)

@@ -1,0 +1,61 @@
+"""Keeps the reasons for resets, and decides when further resets are pointless."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from shoal.firmware.status import CrashNote
+from shoal.system.durable import write_durably
+
+RESET_LIMIT: Final = 3
+WINDOW_S: Final = 3600
+KEPT_NOTES: Final = 10
+
+
+class _File(msgspec.Struct, frozen=True):
+    """The last `recent` notes were written since the store last worked for an hour."""
+
+    notes: tuple[CrashNote, ...] = ()
+    recent: int = 0
+
+
+class CrashNotes:
+    """The notes in a file, oldest first. A power cut leaves no note, and so never counts as a reset."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._file = _File()
+
+    def load(self) -> None:
+        """Read the notes of earlier boots. Raises OSError, ValueError."""
+        if self._path.exists():
+            self._file = msgspec.json.decode(self._path.read_bytes(), type=_File)
+
+    @property
+    def notes(self) -> tuple[CrashNote, ...]:
+        return self._file.notes
+
+    def too_many(self, version: str) -> bool:
+        """Whether this version was reset three times within an hour, measured by uptimes: the clock may be wrong."""
+        last = self.notes[-RESET_LIMIT:]
+        return (
+            self._file.recent >= RESET_LIMIT
+            and all(note.version == version for note in last)
+            and sum(note.uptime_s for note in last[1:]) <= WINDOW_S
+        )
+
+    def add(self, note: CrashNote) -> None:
+        """Keep a note durably. Raises OSError."""
+        self._save(_File((*self.notes, note)[-KEPT_NOTES:], self._file.recent + 1))
+
+    def start_counting_again(self) -> None:
+        """The store has worked for an hour. Raises OSError."""
+        if self._file.recent:
+            self._save(_File(self.notes))
+
+    def _save(self, file: _File) -> None:
+        write_durably(self._path, msgspec.json.encode(file))
+        self._file = file

@@ -1,0 +1,110 @@
+"""Grows and formats the data partition at the first boot, and checks and mounts it at every boot."""
+
+from __future__ import annotations
+
+import os
+import struct
+from pathlib import Path
+from typing import Final, Protocol
+
+from shoal.firmware.blocks import FIRST_BOOT, Card, erase
+from shoal.firmware.layout import ERASE_BLOCK, EXTENDED_PARTITION, MIB, SECTOR, Layout, Partition
+from shoal.firmware.status import DataState
+
+FULL_BELOW: Final = 48 * MIB
+"""More than the reserve of 32 MiB, which the store releases when it finds the card full."""
+
+_TABLE: Final = 446
+_ENTRY: Final = struct.Struct("<8sII")  # flags and type, first sector, number of sectors
+_MBR_LIMIT: Final = 2**32 * SECTOR - ERASE_BLOCK
+_FSCK_UNCORRECTED: Final = 4
+
+
+class Kernel(Protocol):
+    """What preparing the partition needs of the operating system."""
+
+    def run(self, *command: str) -> int:
+        """Run a program, and return its exit code."""
+
+    def resize_partition(self, partition: Partition, size: int) -> None:
+        """Tell the kernel the new size of a partition. Raises OSError."""
+
+
+def format_once(card: Card, card_size: int, layout: Layout, kernel: Kernel) -> bool:
+    """Grow and format the partition if the card is new, and return whether it was. Raises OSError.
+
+    Only the block `first-boot` permits this. A file system that cannot be mounted may still hold events.
+    """
+    permission = layout.blocks["first-boot"]
+    if card.read(permission.offset, len(FIRST_BOOT)) != FIRST_BOOT:
+        return False
+    kernel.resize_partition(layout.data, grow(card, card_size, layout.data))
+    # Few inodes, initialised now: otherwise the kernel goes on writing to a large card for a long time.
+    options = [
+        "-q",
+        "-F",
+        "-t",
+        "ext4",
+        "-b",
+        "4096",
+        "-m",
+        "1",
+        "-N",
+        "131072",
+        "-J",
+        "size=16",
+        "-E",
+        "nodiscard,lazy_itable_init=0",
+    ]
+    if kernel.run("/sbin/mke2fs", *options, layout.data.device) != 0:
+        raise OSError("mke2fs failed")
+    erase(card, permission)
+    return True
+
+
+def grow(card: Card, card_size: int, data: Partition) -> int:
+    """Extend the last partition to the end of the card, and return its size. Safe to repeat. Raises OSError."""
+    end = min(card_size, _MBR_LIMIT) // ERASE_BLOCK * ERASE_BLOCK
+    if end < data.offset + data.size:
+        raise OSError("the card is smaller than its image")
+    extended = table = _first_sector(card, 0, EXTENDED_PARTITION - 1)
+    for _ in range(data.number - EXTENDED_PARTITION - 1):
+        table = extended + _first_sector(card, table, 1)
+    if (table + _first_sector(card, table, 0)) * SECTOR != data.offset:
+        raise OSError("the partition table is not that of the image")
+    # The outer partition comes first, so that the table is valid after a power cut between the two writes.
+    _set_end(card, 0, EXTENDED_PARTITION - 1, end // SECTOR)
+    _set_end(card, table, 0, end // SECTOR)
+    return end - data.offset
+
+
+def mount(data: Partition, directory: Path, kernel: Kernel) -> None:
+    """Mount the partition: read-only if it is damaged or cannot be written. `state_of` tells the result."""
+    command = ("mount", "-t", "ext4", data.device, str(directory), "-o")
+    sound = 0 <= kernel.run("/sbin/e2fsck", "-p", data.device) < _FSCK_UNCORRECTED
+    if not sound or kernel.run(*command, "noatime,nosuid,nodev,errors=remount-ro") != 0:
+        kernel.run(*command, "ro,noload,nosuid,nodev")
+
+
+def state_of(directory: Path) -> DataState:
+    """The state of the file system that is mounted at `directory`."""
+    if not directory.is_mount():
+        return "missing"
+    found = os.statvfs(directory)
+    if found.f_flag & os.ST_RDONLY:
+        return "read-only"
+    return "full" if found.f_bavail * found.f_frsize < FULL_BELOW else "ok"
+
+
+def _first_sector(card: Card, table: int, index: int) -> int:
+    sector = card.read(table * SECTOR, SECTOR)
+    if sector[510:] != b"\x55\xaa":
+        raise OSError("the partition table is damaged")
+    return int(_ENTRY.unpack_from(sector, _TABLE + index * _ENTRY.size)[1])
+
+
+def _set_end(card: Card, table: int, index: int, end: int) -> None:
+    sector, at = bytearray(card.read(table * SECTOR, SECTOR)), _TABLE + index * _ENTRY.size
+    flags, first, _ = _ENTRY.unpack_from(sector, at)
+    _ENTRY.pack_into(sector, at, flags, first, end - table - first)
+    card.write(table * SECTOR, bytes(sector))

@@ -1,0 +1,51 @@
+"""The system calls that only the first process makes."""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import os
+import struct
+import subprocess
+from pathlib import Path
+from typing import Final
+
+from shoal.firmware.layout import Partition
+
+_BLKPG: Final = 0x1269
+_RESIZE_PARTITION: Final = 3
+_REBOOT_ON_ARM64: Final = 142
+_RESTART_WITH_ARGUMENT: Final = (0xFEE1DEAD, 0x28121969, 0xA1B2C3D4)
+_POWER_OFF: Final = 0x4321FEDC
+
+
+class Linux:
+    """The kernel of a board that started from `card`. See shoal_device.init.data_partition.Kernel."""
+
+    def __init__(self, card: Path) -> None:
+        self._card = card
+
+    def run(self, *command: str) -> int:
+        return subprocess.call(command, stdin=subprocess.DEVNULL)
+
+    def resize_partition(self, partition: Partition, size: int) -> None:
+        # The whole table cannot be read again, because the root file system on the same card is in use.
+        entry = ctypes.create_string_buffer(struct.pack("qqi132x", partition.offset, size, partition.number))
+        with self._card.open("rb") as card:
+            fcntl.ioctl(
+                card, _BLKPG, struct.pack("iiiP", _RESIZE_PARTITION, 0, len(entry), ctypes.addressof(entry))
+            )
+
+
+def restart(argument: str) -> None:
+    """Restart at once. The C library cannot pass an argument, which a Raspberry Pi needs for tryboot."""
+    os.sync()
+    ctypes.CDLL(None).syscall(
+        _REBOOT_ON_ARM64, *map(ctypes.c_uint, _RESTART_WITH_ARGUMENT), argument.encode()
+    )
+
+
+def power_off() -> None:
+    """Switch the board off at once."""
+    os.sync()
+    ctypes.CDLL(None).reboot(_POWER_OFF)

@@ -1,0 +1,84 @@
+"""The services that connect a board: addresses, Wi-Fi, time and SSH."""
+
+from __future__ import annotations
+
+import fcntl
+import socket
+import struct
+from contextlib import suppress
+from typing import Final
+
+from shoal.firmware.provisioning import Provisioning, Wifi
+from shoal_device.init.processes import Service
+from shoal_device.paths import BoardPaths
+
+_GET_ADDRESS: Final = 0x8915
+
+
+def write_network_files(paths: BoardPaths, settings: Provisioning) -> None:
+    """Write the configuration that the services below read. Raises OSError."""
+    servers = [f"server {name} iburst" for name in settings.ntp_servers] or [
+        "pool 2.debian.pool.ntp.org iburst"
+    ]
+    files = {
+        "hosts": (0o644, ["127.0.0.1 localhost", "::1 localhost", f"127.0.1.1 {settings.node_id}"]),
+        "time/provisioned.sources": (0o644, servers),
+        "admin/.ssh/authorized_keys": (0o600, list(settings.ssh_keys)),
+        "wifi.conf": (0o600, [] if settings.wifi is None else _wifi_config(settings.wifi)),
+    }
+    for name, (mode, lines) in files.items():
+        file = paths.run / name
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.touch(mode)
+        file.write_text("".join(f"{line}\n" for line in lines), "utf-8")
+
+
+def network_services(paths: BoardPaths, settings: Provisioning) -> dict[str, Service]:
+    """The services for the interfaces that exist now; those on USB appear some seconds after the start."""
+    services = {"time": Service(("chronyd", "-d", "-u", "chrony", "-f", "/etc/chrony.conf"))}
+    if settings.ssh_keys:
+        services["ssh"] = Service(("dropbear", "-F", "-E", "-R", "-s"))
+    for name in interfaces(paths):
+        if name.startswith("wl"):
+            if settings.wifi is None:
+                continue
+            services[f"wifi-{name}"] = Service(
+                ("wpa_supplicant", "-i", name, "-c", str(paths.run / "wifi.conf"))
+            )
+        static, env = settings.static, {}
+        if static is not None and static.interface == name:
+            env = {"address": static.address, "router": static.gateway or "", "dns": " ".join(static.dns)}
+        services[f"network-{name}"] = Service(("/usr/lib/shoal/network", "start"), {"interface": name, **env})
+    return services
+
+
+def interfaces(paths: BoardPaths) -> list[str]:
+    """The names of the network interfaces that are hardware."""
+    return sorted(path.parent.name for path in paths.root.glob("sys/class/net/*/device"))
+
+
+def addresses(paths: BoardPaths) -> list[str]:
+    """The IPv4 addresses of these interfaces."""
+    found = []
+    with socket.socket(type=socket.SOCK_DGRAM) as probe:
+        for name in interfaces(paths):
+            with suppress(OSError):  # it has none
+                found.append(
+                    socket.inet_ntoa(
+                        fcntl.ioctl(probe, _GET_ADDRESS, struct.pack("40s", name.encode()))[20:24]
+                    )
+                )
+    return found
+
+
+def _wifi_config(wifi: Wifi) -> list[str]:
+    """The name is written in hexadecimal, so that it may contain any character."""
+    key = "key_mgmt=NONE" if wifi.psk is None else f"psk={wifi.psk}"
+    return [
+        f"country={wifi.country}",
+        "network={",
+        f"ssid={wifi.ssid.encode().hex()}",
+        "scan_ssid=1",
+        key,
+        "}",
+    ]

@@ -1,0 +1,139 @@
+"""Keeps processes running, and collects their output."""
+
+from __future__ import annotations
+
+import os
+import selectors
+import signal
+import subprocess
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import IO, Final
+
+from shoal.firmware.status import ServiceStatus
+from shoal_device.logs import append_log
+from shoal_device.paths import BoardPaths
+
+STOP_S: Final = 15.0
+"""How long a process may take to end before it is killed."""
+LONGEST_DELAY_S: Final = 30.0
+
+
+@dataclass(frozen=True)
+class Service:
+    """How to start a process. When memory runs out, the kernel first kills the one with the highest `oom_score`."""
+
+    command: tuple[str, ...]
+    env: Mapping[str, str] = field(default_factory=dict)
+    user: int | None = None
+    directory: Path | None = None
+    oom_score: int = 0
+
+
+@dataclass
+class _Supervised:
+    service: Service
+    process: subprocess.Popen[bytes] | None = None
+    starts: int = 0
+    start_s: float = 0.0
+    """When it was started, or when it will be."""
+    delay_s: float = 0.0
+    kill_s: float | None = None
+    last_exit: str | None = None
+
+
+class Processes:
+    """The supervised processes. Their pipes are registered with `selector`, each with the function that reads it."""
+
+    def __init__(self, paths: BoardPaths, selector: selectors.BaseSelector) -> None:
+        self._paths = paths
+        self._selector = selector
+        self._all: dict[str, _Supervised] = {}
+
+    def reconcile(self, wanted: Mapping[str, Service], now_s: float) -> None:
+        """Start what is wanted, and stop the rest. A service whose description changed is restarted."""
+        for name, each in list(self._all.items()):
+            if each.process is not None and (code := each.process.poll()) is not None:
+                self._ended(name, f"exit code {code}" if code >= 0 else f"signal {-code}", now_s)
+            if wanted.get(name) == each.service:
+                continue
+            if each.process is None:
+                del self._all[name]
+            elif each.kill_s is None:
+                each.kill_s = now_s + STOP_S
+                self.send(name, signal.SIGTERM)
+            elif now_s >= each.kill_s:
+                self.send(name, signal.SIGKILL)
+        for name, service in wanted.items():
+            each = self._all.setdefault(name, _Supervised(service))
+            if each.process is None and now_s >= each.start_s:
+                self._start(name, now_s)
+
+    def send(self, name: str, number: signal.Signals) -> None:
+        """Send a signal to a service and the processes that it started."""
+        if name in self._all and (process := self._all[name].process) is not None:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, number)
+
+    def status(self) -> dict[str, ServiceStatus]:
+        """The state of each service."""
+        return {
+            name: ServiceStatus(
+                None if each.process is None else each.process.pid, each.starts, each.last_exit
+            )
+            for name, each in self._all.items()
+        }
+
+    def reap_orphans(self) -> None:
+        """Release ended processes that the kernel handed to the first process when their parents ended."""
+        own = {status.pid for status in self.status().values()}
+        with suppress(ChildProcessError):
+            while (
+                ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            ) and ended.si_pid not in own:
+                os.waitpid(ended.si_pid, 0)
+
+    def _start(self, name: str, now_s: float) -> None:
+        each = self._all[name]
+        service, each.start_s = each.service, now_s
+        each.starts += 1
+        try:
+            process = each.process = subprocess.Popen(
+                service.command,
+                env={"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "PYTHONUTF8": "1", **service.env},
+                cwd=service.directory,
+                user=service.user,
+                group=service.user,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,
+            )
+        except OSError as error:
+            self._ended(name, f"it cannot be started: {error}", now_s)
+            return
+        assert process.stdout is not None  # noqa: S101 - it is a pipe
+        self._selector.register(
+            process.stdout, selectors.EVENT_READ, partial(self._collect, name, process.stdout)
+        )
+        if service.oom_score:
+            with suppress(OSError):  # it may have ended already
+                Path(f"/proc/{process.pid}/oom_score_adj").write_text(str(service.oom_score))
+
+    def _ended(self, name: str, how: str, now_s: float) -> None:
+        self.send(name, signal.SIGKILL)  # what it started must not run twice after the restart
+        each = self._all[name]
+        ran_long = now_s - each.start_s > 2 * LONGEST_DELAY_S
+        each.delay_s = 1.0 if ran_long else min(max(1.0, 2 * each.delay_s), LONGEST_DELAY_S)
+        each.process, each.kill_s, each.last_exit, each.start_s = None, None, how, now_s + each.delay_s
+        append_log(self._paths, name, f"shoal: {name} ended ({how})\n".encode())
+
+    def _collect(self, name: str, pipe: IO[bytes]) -> None:
+        if output := os.read(pipe.fileno(), 65536):
+            append_log(self._paths, name, output)
+        else:
+            self._selector.unregister(pipe)
+            pipe.close()

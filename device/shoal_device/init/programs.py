@@ -1,0 +1,63 @@
+"""The services that a board exists for: the store, the agent and the user's program."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+
+from shoal.firmware.provisioning import Provisioning
+from shoal_device.init.problems import Problems
+from shoal_device.init.processes import Service
+from shoal_device.init.settings import ProgramTokens
+from shoal_device.paths import APP_USER, STORE_USER, BoardPaths
+
+
+class Programs:
+    """`client` has the variables by which the store is reached; it is None if the store cannot be configured."""
+
+    def __init__(
+        self, paths: BoardPaths, settings: Provisioning, client: Mapping[str, str] | None, problems: Problems
+    ) -> None:
+        self._paths = paths
+        self._settings = settings
+        self._client = client
+        self._problems = problems
+        self._tokens = ProgramTokens(paths, settings.node_id)
+
+    def services(self) -> dict[str, Service]:
+        """What should run now. The agent always does, because it tells people what is wrong."""
+        paths, settings = self._paths, self._settings
+        agent: tuple[str, ...] = (sys.executable, "-m", "shoal_device.board_agent", "--root", str(paths.root))
+        agent += ("--node", settings.node_id, "--interval", str(settings.reading_interval_s))
+        services = {"agent": Service(agent, oom_score=500)}
+        if self._client is not None:
+            services["store"] = self._store()
+            with self._problems.trying("create access tokens for its programs"):
+                env = {**self._client, "SHOAL_TOKEN": self._tokens.of("agent", "admin")}
+                services["agent"] = Service(agent, env, oom_score=500)
+                if paths.current_app.exists():
+                    services["app"] = self._app(
+                        {**self._client, "SHOAL_TOKEN": self._tokens.of("app", "append")}
+                    )
+        return services
+
+    def _store(self) -> Service:
+        env = {
+            "NOTIFY_SOCKET": str(self._paths.notify_socket),
+            "WATCHDOG_USEC": str(self._settings.watchdog_s * 1_000_000),
+            "SHOAL_AGENT_SOCKET": str(self._paths.agent_socket),
+        }
+        return Service(
+            (sys.executable, "-m", "shoal", "--config", str(self._paths.store_config)), env, STORE_USER
+        )
+
+    def _app(self, client: Mapping[str, str]) -> Service:
+        directory = self._paths.current_app.resolve()
+        executable = directory / "run"
+        command = (str(executable),) if executable.is_file() else (sys.executable, str(directory / "main.py"))
+        env = {
+            "HOME": str(self._paths.app_data),
+            "PYTHONPATH": str(directory / ".packages"),
+            "PYTHONUNBUFFERED": "1",
+        }
+        return Service(command, {**client, **env}, APP_USER, directory, oom_score=1000)

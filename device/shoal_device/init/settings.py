@@ -1,0 +1,79 @@
+"""Takes over what `shoal provision` wrote on the card. All functions raise OSError, ValueError or ConfigError."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import msgspec
+
+from shoal.firmware.blocks import Card, erase, read_record
+from shoal.firmware.layout import Layout
+from shoal.firmware.provisioning import Credentials, Provisioning, store_settings
+from shoal.security.tokens import Role, TokenFile, find, make_token
+from shoal.system.durable import write_durably
+from shoal_device.paths import BoardPaths
+
+
+def saved_provisioning(paths: BoardPaths) -> Provisioning | None:
+    """The copy on the data partition, for when the block on the card is damaged."""
+    file = paths.system / "provisioning.json"
+    return msgspec.json.decode(file.read_bytes(), type=Provisioning) if file.exists() else None
+
+
+def save_provisioning(paths: BoardPaths, provisioning: Provisioning) -> None:
+    """Keep a copy, if it has changed."""
+    file, content = paths.system / "provisioning.json", msgspec.json.encode(provisioning)
+    if not file.exists() or file.read_bytes() != content:
+        write_durably(file, content)
+
+
+def move_credentials(card: Card, layout: Layout, paths: BoardPaths) -> None:
+    """Move keys and tokens from their block to the data partition. Safe to repeat after a power cut."""
+    credentials = read_record(card, layout.blocks["credentials"], Credentials)
+    if credentials is None:
+        return
+    for name, content in credentials.files.items():
+        write_durably(paths.keys / name, content.encode(), mode=0o644 if name.endswith("ca.pem") else 0o600)
+    tokens = TokenFile(paths.store)
+    for token in credentials.tokens:
+        if all(token.id != known.id for known in tokens.tokens()):
+            tokens.keep(token)
+    erase(card, layout.blocks["credentials"])
+
+
+def configure_store(paths: BoardPaths, provisioning: Provisioning) -> dict[str, str]:
+    """Write the configuration of `shoald`, and return the variables by which programs on the board reach it."""
+    settings = store_settings(
+        provisioning, paths.store, paths.keys, {file.name for file in paths.keys.iterdir()}
+    )
+    lines = [f"{name} = {json.dumps(value, ensure_ascii=False)}\n" for name, value in settings.items()]
+    paths.store_config.write_text("".join(lines), "utf-8")
+    return _client_variables(paths, settings)
+
+
+def _client_variables(paths: BoardPaths, settings: dict[str, Any]) -> dict[str, str]:
+    address = str(settings["listen"]).replace("0.0.0.0", "127.0.0.1").replace("[::]", "127.0.0.1")  # noqa: S104
+    if "http.tls_cert" not in settings and settings.get("http.tls") != "cluster":
+        return {"SHOAL_URL": f"http://{address}"}
+    authority = paths.keys / ("https-ca.pem" if "http.tls_cert" in settings else "ca.pem")
+    return {"SHOAL_URL": f"https://{address}", "SHOAL_CA_FILE": str(authority)}
+
+
+class ProgramTokens:
+    """The access tokens of the programs on a board. One that is revoked is replaced by a new one."""
+
+    def __init__(self, paths: BoardPaths, board: str) -> None:
+        self._directory = paths.system
+        self._board = board
+        self._tokens = TokenFile(paths.store)
+
+    def of(self, program: str, role: Role) -> str:
+        """The token of a program, which is created if it has none that works."""
+        file = self._directory / f"{program}-token"
+        text = file.read_text(errors="replace") if file.exists() else ""
+        if find(self._tokens.tokens(), text) is None:
+            text, token = make_token(role, name=f"{program} on {self._board}")
+            write_durably(file, text.encode())
+            self._tokens.keep(token)
+        return text

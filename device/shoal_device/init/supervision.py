@@ -1,0 +1,120 @@
+"""The main loop of the first process."""
+
+from __future__ import annotations
+
+import os
+import selectors
+import signal
+import socket
+import time
+from typing import Final
+
+import msgspec
+
+from shoal.firmware.status import DataState, SystemStatus
+from shoal.system.durable import write_durably
+from shoal_device.init.boot import Boot
+from shoal_device.init.clock_floor import SAVE_EVERY_S, save_time
+from shoal_device.init.data_partition import state_of
+from shoal_device.init.health import StoreHealth
+from shoal_device.init.heartbeat import Heartbeat
+from shoal_device.init.network import addresses, network_services
+from shoal_device.init.processes import STOP_S, Processes, Service
+from shoal_device.init.programs import Programs
+from shoal_device.paths import STORE_USER
+
+NETWORK_PATIENCE_S: Final = 60
+_NO_NETWORK: Final = "The board has no network. Check the cable, or the name and password of the Wi-Fi."
+
+
+class Supervision:
+    """Runs the services of a board that has been prepared."""
+
+    def __init__(self, boot: Boot) -> None:
+        paths, now_s = boot.paths, time.monotonic()
+        self._boot = boot
+        self._selector = selectors.DefaultSelector()
+        self._processes = Processes(paths, self._selector)
+        self._programs = Programs(paths, boot.settings, boot.client, boot.problems)
+        self._heartbeat = Heartbeat(boot.settings.watchdog_s, now_s)
+        self._health = StoreHealth(paths, boot.release, boot.slot, self._heartbeat, boot.notes, boot.problems)
+        self._started_s = self._time_saved_s = now_s
+        self._status: SystemStatus | None = None
+        self._addresses: list[str] = []
+        self._notifications = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self._notifications.bind(str(paths.notify_socket))
+        os.chown(paths.notify_socket, STORE_USER, STORE_USER)
+        self._selector.register(self._notifications, selectors.EVENT_READ, self._hear_store)
+
+    def step(self) -> bool:
+        """Supervise for a second. Returns false if the board has to be reset."""
+        now_s, data = time.monotonic(), state_of(self._boot.paths.data)
+        self._processes.reconcile(self._wanted(), now_s)
+        self._processes.reap_orphans()
+        action = self._health.check(self._processes.status().get("store"), data, now_s, time.time())
+        if action == "restart-store":
+            self._processes.send("store", signal.SIGKILL)
+        self._check_network(now_s)
+        with self._boot.problems.trying("publish its status"):
+            self._publish(data)
+        if now_s - self._time_saved_s > SAVE_EVERY_S:
+            self._save_time()
+        self._listen(1.0)
+        return action != "reset-board"
+
+    def stop(self) -> None:
+        """End all services: the store after its clients, and before the network that it needs to hand over."""
+        wanted = self._wanted()
+        for group in ({"app", "agent"}, {"store"}, set(wanted)):
+            wanted = {name: service for name, service in wanted.items() if name not in group}
+            deadline_s = time.monotonic() + STOP_S + 2
+            while group & self._processes.status().keys() and time.monotonic() < deadline_s:
+                self._processes.reconcile(wanted, time.monotonic())
+                self._listen(0.05)
+        self._save_time()
+
+    def _wanted(self) -> dict[str, Service]:
+        return network_services(self._boot.paths, self._boot.settings) | self._programs.services()
+
+    def _listen(self, seconds: float) -> None:
+        deadline_s = time.monotonic() + seconds
+        while (left_s := deadline_s - time.monotonic()) > 0:
+            for key, _ in self._selector.select(left_s):
+                key.data()
+
+    def _hear_store(self) -> None:
+        was_ready = self._heartbeat.ready_since_s is not None
+        self._heartbeat.hear(self._notifications.recv(4096), time.monotonic())
+        if self._heartbeat.ready_since_s is not None and not was_ready:
+            self._boot.say(f"READY after {time.monotonic():.1f} s: {self._heartbeat.status}")
+
+    def _check_network(self, now_s: float) -> None:
+        found = addresses(self._boot.paths)
+        if found and found != self._addresses:
+            self._boot.say(f"{self._boot.settings.node_id} has the address {', '.join(found)}")
+        self._addresses = found
+        overdue = not found and now_s - self._started_s > NETWORK_PATIENCE_S
+        self._boot.problems.report("network", _NO_NETWORK if overdue else None)
+
+    def _save_time(self) -> None:
+        self._time_saved_s = time.monotonic()
+        with self._boot.problems.trying("save the time"):
+            save_time(time.time(), self._boot.paths.saved_time)
+
+    def _publish(self, data: DataState) -> None:
+        boot = self._boot
+        status = SystemStatus(
+            name=boot.settings.node_id,
+            release=boot.release,
+            slot=boot.slot,
+            boot_id=boot.boot_id,
+            data=data,
+            store_ready=self._heartbeat.ready_since_s is not None,
+            repair=self._health.repair,
+            problems=boot.problems.all(),
+            services=self._processes.status(),
+            crashes=boot.notes.notes,
+        )
+        if status != self._status:
+            write_durably(boot.paths.status, msgspec.json.encode(status))
+            self._status = status

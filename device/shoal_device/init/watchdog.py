@@ -1,0 +1,41 @@
+"""Feeds the hardware watchdog for as long as it has been told to."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import struct
+import threading
+import time
+from pathlib import Path
+from typing import Final
+
+TIMEOUT_S: Final = 15
+"""The longest timeout that a Raspberry Pi's watchdog supports."""
+_SET_TIMEOUT: Final = 0xC0045706
+
+
+class Watchdog:
+    """Once it is started, the board is reset unless `extend` is called in time.
+
+    A thread does the feeding, because formatting or checking a slow card takes longer than the hardware waits.
+    """
+
+    def __init__(self, seconds: float) -> None:
+        self.extend(seconds)
+
+    def start(self, device: Path) -> None:
+        """Raises OSError if the board has no watchdog."""
+        descriptor = os.open(device, os.O_WRONLY)
+        threading.Thread(target=self._feed, args=(descriptor,), name="watchdog", daemon=True).start()
+
+    def extend(self, seconds: float) -> None:
+        """Go on feeding for so long from now."""
+        self._until_s = time.monotonic() + seconds
+
+    def _feed(self, descriptor: int) -> None:
+        fcntl.ioctl(descriptor, _SET_TIMEOUT, struct.pack("i", TIMEOUT_S))
+        while True:
+            if time.monotonic() < self._until_s:
+                os.write(descriptor, b"\0")
+            time.sleep(TIMEOUT_S / 5)

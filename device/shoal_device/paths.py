@@ -1,0 +1,42 @@
+"""Where things are on a board. The first process and the agent communicate through these files."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+STORE_USER: Final = 100
+APP_USER: Final = 101
+"""The user ids in the image's /etc/passwd. Each user has a group with the same number."""
+
+
+class BoardPaths:
+    """The paths below `root`, which is `/` on a board."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.card = root / "dev/rootdisk"
+        self.layout = root / "etc/shoal/layout.toml"
+        self.release = root / "etc/shoal/release.json"
+
+        self.data = root / "data"
+        self.store = self.data / "store"
+        self.keys = self.data / "keys"
+        self.system = self.data / "system"
+        self.saved_time = self.system / "time"
+        self.apps = self.data / "apps"
+        self.current_app = self.apps / "current"
+        """A link to the directory of the user's program. When its target changes, the program is restarted."""
+        self.app_data = self.data / "app-data"
+
+        self.run = root / "run/shoal"
+        self.status = self.run / "status.json"
+        self.store_config = self.run / "shoald.toml"
+        self.notify_socket = self.run / "notify"
+        self.agent_socket = self.run / "agent"
+        self.reboot_request = self.run / "reboot"
+        """When this file appears, the board restarts. Its content is the argument for the board's firmware."""
+
+    def logs(self, service: str) -> tuple[Path, Path]:
+        """The previous and the current log file of a service. They are in memory, to spare the card."""
+        return self.run / f"log/{service}.1", self.run / f"log/{service}"

@@ -1,0 +1,1 @@
+"""Builds and inspects the images of SD cards."""

@@ -1,0 +1,109 @@
+"""Builds the image of a card from Debian's packages, wheels and the shoal that is running."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from collections.abc import Callable
+from functools import partial
+from importlib.resources import files
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from shoal.base.clock import BUILD_EPOCH_US
+from shoal.firmware.release import Release, Selector
+from shoal.model.levels import LATEST_LEVEL
+from shoal.system.durable import locked
+from shoal_host.image.base_system import SITE_PACKAGES, compile_python, make_base_system
+from shoal_host.image.cache import cached
+from shoal_host.image.card_image import assemble, make_fat
+from shoal_host.image.downloads import install_wheels, unpack_debian
+from shoal_host.image.programs import require, run
+from shoal_host.image.sbom import SBOM_FILE, make_sbom
+from shoal_host.image.sources import SOURCES, card_layout, recipe
+from shoal_host.image.system_files import add_directory, add_file, add_system_files
+
+_PACKAGES: Final = ("shoal", "shoal_device")
+
+
+def new_release(board: str, version: str, selector: Selector = "u-boot") -> Release:
+    """Describe an image with the shoal that is running. Its time is fixed, so that builds are reproducible."""
+    return Release(board, version, BUILD_EPOCH_US // 1_000_000, selector, LATEST_LEVEL)
+
+
+def build_image(
+    release: Release,
+    output: Path,
+    *,
+    cache: Path,
+    step: Callable[[str], None],
+    overlay: Path | None = None,
+    refresh: bool = False,
+) -> None:
+    """Write an image, and its SBOM beside it. `step` is told what is being done. Raises Failure, OSError.
+
+    The files in `overlay` are added to the root file system. With `refresh`, Debian's packages are downloaded again.
+    """
+    require("mmdebstrap", "depmod", "mkimage", "mksquashfs", "mkfs.vfat", "mcopy", "genimage")
+    output.parent.mkdir(parents=True, exist_ok=True)
+    cache = cache.resolve()
+    with locked(cache), TemporaryDirectory(dir=cache, prefix="build-") as temporary:
+        work = Path(temporary)
+        base = _base_system(release.board, cache, step, refresh=refresh)
+        step("adding shoal")
+        _make_root(base, release, overlay, work / "root")
+        step("compressing the root file system")
+        _make_squashfs(work / "root", work / "root-a", release.built_s)
+        step("writing the image")
+        make_fat(base / "bootloader", work / "bootloader", release.built_s)
+        make_fat(base / "boot", work / "boot-a", release.built_s)
+        assemble(card_layout(), release, {path.name: path for path in work.iterdir()}, output)
+        shutil.copyfile(work / "root" / SBOM_FILE, output.with_suffix(".sbom.json"))
+
+
+def _base_system(board: str, cache: Path, step: Callable[[str], None], *, refresh: bool) -> Path:
+    wanted, requirements = recipe(), SOURCES / "requirements.txt"
+    step("getting Debian's packages (130 MB the first time)")
+    debian = cached(
+        cache, "debian", (wanted.suite, wanted.packages), partial(unpack_debian, wanted), refresh=refresh
+    )
+    step("getting Python's packages")
+    wheels = cached(
+        cache,
+        "wheels",
+        (wanted.python, requirements.read_text()),
+        lambda directory: install_wheels(requirements, wanted.python, directory, "--no-deps"),
+    )
+    step("selecting the kernel, programs and libraries")
+    sources = sorted([*filter(Path.is_file, SOURCES.iterdir()), *Path(__file__).parent.glob("*.py")])
+    versions = sorted(listing.name for listing in (debian / "packages").iterdir())
+    inputs = (versions, [file.read_bytes() for file in sources])
+    return cached(cache, board, inputs, partial(make_base_system, wanted.boards[board], debian, wheels))
+
+
+def _make_root(base: Path, release: Release, overlay: Path | None, root: Path) -> None:
+    shutil.copytree(base / "root", root, symlinks=True, copy_function=os.link)
+    for package in _PACKAGES:
+        add_directory(root, Path(str(files(package))), f"{SITE_PACKAGES}/{package}")
+    shutil.rmtree(root / SITE_PACKAGES / "shoal/testing")
+    add_system_files(root, release, (*recipe().modules, *recipe().boards[release.board].modules))
+    add_file(root, SBOM_FILE, make_sbom(release, json.loads((base / "components.json").read_text())))
+    modules = [root / SITE_PACKAGES / package for package in _PACKAGES]
+    if overlay is not None:
+        add_directory(root, overlay)
+        modules += [root / path.relative_to(overlay) for path in sorted(overlay.rglob("*.py"))]
+    compile_python(root, *modules)
+
+
+def _make_squashfs(root: Path, output: Path, time_s: int) -> None:
+    for path in (root, *root.rglob("*")):
+        os.utime(path, (time_s, time_s), follow_symlinks=False)
+        if not path.is_symlink() and path.is_dir():
+            path.chmod(0o755)  # whatever the umask is
+    # Fragments pack small files together, so that one changed file would change many blocks of an update.
+    options = (
+        "-comp zstd -Xcompression-level 9 -no-fragments -no-exports -all-root -no-xattrs -no-hardlinks -quiet"
+    )
+    run("mksquashfs", root, output, *options.split(), env={"SOURCE_DATE_EPOCH": str(time_s)})

@@ -1,0 +1,86 @@
+"""Generates the files that depend on the layout of the card."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from shoal.firmware.layout import ERASE_BLOCK, EXTENDED_PARTITION, SECTOR, SLOTS, Layout, Partition
+from shoal.firmware.release import Release
+from shoal_host.image.sources import SOURCES, BoardModel
+
+FILLED_PARTITIONS: Final = ("bootloader", "boot-a", "root-a")
+"""The partitions that have content in a new image."""
+
+
+def genimage_config(layout: Layout) -> str:
+    """genimage.cfg, which makes `card.img` from a file `NAME.img` for each block and each filled partition."""
+    lines = ["image card.img {", f"  size = {layout.size}", "  hdimage {", f"    align = {ERASE_BLOCK}"]
+    lines += [f"    extended-partition = {EXTENDED_PARTITION}", "  }"]
+    for name, area in layout.areas.items():
+        lines += [f"  partition {name} {{", f"    offset = {area.offset}", f"    size = {area.size}"]
+        if isinstance(area, Partition):
+            lines.append(f"    partition-type = {'0x0c' if area.filesystem == 'vfat' else '0x83'}")
+        else:
+            lines.append("    in-partition-table = false")
+        if name == "bootloader":
+            lines.append("    bootable = true")
+        if name in layout.blocks or name in FILLED_PARTITIONS:
+            lines.append(f'    image = "{name}.img"')
+        lines.append("  }")
+    return "\n".join([*lines, "}", ""])
+
+
+def rauc_config(layout: Layout, release: Release) -> str:
+    """RAUC's system.conf. RAUC checks bundles and writes slots; the agent decides which slot boots."""
+    slots = "".join(
+        f"\n[slot.rootfs.{index}]\ndevice={layout.root(slot).device}\ntype=raw\nbootname={slot}\n"
+        f"\n[slot.boot.{index}]\ndevice={layout.boot(slot).device}\ntype=raw\nparent=rootfs.{index}\n"
+        for index, slot in enumerate(SLOTS)
+    )
+    return _fill("system.conf.in", COMPATIBLE=release.compatible) + slots
+
+
+def boot_script(layout: Layout, board: BoardModel) -> str:
+    """The source of the U-Boot script that selects a slot. U-Boot reads all numbers as hexadecimal."""
+    first, copy = layout.blocks["environment"], layout.blocks["environment-copy"]
+    return _fill(
+        "boot.cmd.in",
+        SCRATCH=hex(board.scratch_address),
+        ENV_BYTES=hex(first.size),
+        ENV_SECTORS=hex(first.size // SECTOR),
+        ENV_START=hex(first.offset // SECTOR),
+        ENV_COPY_START=hex(copy.offset // SECTOR),
+        BOOT_A=layout.boot("A").number,
+        BOOT_B=layout.boot("B").number,
+    )
+
+
+def kernel_script(board: BoardModel) -> str:
+    """The source of the U-Boot script that starts the kernel of a slot."""
+    return _fill("kernel.cmd.in", ARGUMENTS=board.kernel_arguments)
+
+
+def initramfs_script(layout: Layout, board: BoardModel) -> str:
+    """The script that finds and mounts the root file system of the selected slot."""
+    return _fill(
+        "initramfs-init.in", DISK=board.disk, ROOT_A=layout.root("A").number, ROOT_B=layout.root("B").number
+    )
+
+
+def manual_table(layout: Layout) -> str:
+    """The layout as a Markdown table."""
+    rows = ["| name | partition | starts at | size | holds |", "| --- | --- | --- | --- | --- |"]
+    rows += [
+        f"| `{name}` | | {block.start_mib} MiB | {block.size_kib} KiB | {block.holds} |"
+        for name, block in layout.blocks.items()
+    ]
+    rows += [
+        f"| `{name}` | {part.number}, {part.filesystem} | {part.start_mib} MiB | {part.size_mib} MiB | {part.holds} |"
+        for name, part in layout.partitions.items()
+    ]
+    return "\n".join([*rows, ""])
+
+
+def _fill(template: str, **values: object) -> str:
+    return re.sub(r"@([A-Z_]+)@", lambda name: str(values[name[1]]), (SOURCES / template).read_text("utf-8"))

@@ -1,0 +1,70 @@
+"""Adds shoal's own files to a root file system, whether Debian's packages or Buildroot made it."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from shoal.firmware.release import Release
+from shoal_host.exits import USAGE, Failure
+from shoal_host.image.generated import rauc_config
+from shoal_host.image.sources import SOURCES, card_layout
+
+_MOUNT_POINTS: Final = ("data", "dev", "proc", "run", "sys", "tmp")
+_LINKS: Final = {
+    "etc/dropbear": "/run/shoal/ssh",
+    "etc/hosts": "/run/shoal/hosts",
+    "etc/localtime": "/run/shoal/localtime",
+    "etc/mtab": "/proc/self/mounts",
+    "etc/resolv.conf": "/run/shoal/resolv.conf",
+    "var/run": "/run",
+}
+"""The root file system is read-only, so what differs between boards is in memory."""
+
+
+def add_system_files(root: Path, release: Release, modules: Iterable[str]) -> None:
+    """Add the overlay and the generated files. The board loads the kernel `modules` when it starts."""
+    add_directory(root, SOURCES / "overlay")
+    for name in _MOUNT_POINTS:
+        (root / name).mkdir(exist_ok=True)
+    for name, target in _LINKS.items():
+        _vacate(root, name).symlink_to(target)
+    add_file(root, "etc/modules", "".join(f"{name}\n" for name in modules).encode())
+    add_file(root, "etc/shoal/layout.toml", (SOURCES / "layout.toml").read_bytes())
+    add_file(root, "etc/shoal/release.json", msgspec.json.encode(release))
+    add_file(root, "etc/rauc/system.conf", rauc_config(card_layout(), release).encode())
+
+
+def add_directory(root: Path, source: Path, name: str = ".") -> None:
+    """Copy the files in `source` to the directory `name` of the root file system."""
+    for path in source.rglob("*"):
+        relative = name / path.relative_to(source)
+        if path.is_symlink():
+            _vacate(root, relative).symlink_to(path.readlink())
+        elif path.is_file() and "__pycache__" not in relative.parts:
+            add_file(root, relative, path.read_bytes(), executable=bool(path.stat().st_mode & 0o100))
+
+
+def add_file(root: Path, name: str | Path, content: bytes, *, executable: bool = False) -> None:
+    """Write a file, with permissions that do not depend on who builds the image."""
+    path = _vacate(root, name)
+    path.write_bytes(content)
+    path.chmod(0o755 if executable else 0o644)
+
+
+def _vacate(root: Path, name: str | Path) -> Path:
+    """Remove what has this name. Overwriting it could follow a link into the cache, or into this machine's files."""
+    path = root / name
+    if not path.parent.resolve().is_relative_to(root.resolve()):
+        raise Failure(
+            f"{name} cannot be added to the image, because its directory is a link: move the file", USAGE
+        )
+    path.parent.mkdir(parents=True, exist_ok=True)
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path)
+    path.unlink(missing_ok=True)
+    return path

@@ -1,0 +1,1 @@
+"""Boots the images of cards in the QEMU emulator."""

@@ -1,0 +1,119 @@
+"""One emulated board. It runs without KVM, and cannot reach any network but that of the other emulated boards."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final, Self
+
+from shoal_host import leash
+from shoal_host.exits import Failure
+from shoal_host.image.programs import require, run
+from shoal_host.image.sources import card_layout
+
+EMULATED_BOARD: Final = "qemu-virt-arm64"
+_QEMU: Final = "qemu-system-aarch64"
+
+
+def bootloader_file(card: Path, name: str) -> str:
+    """Copy a file from the card's first partition to the card's directory, and return its name there."""
+    partition = f"{card.name}@@{card_layout().partitions['bootloader'].offset}"
+    copy = f"{card.stem}-{name}"
+    run("mcopy", "-n", "-i", partition, f"::{name}", copy, cwd=card.parent, env={"MTOOLS_SKIP_CHECK": "1"})
+    return copy
+
+
+def virt_arguments(
+    card: Path, number: int, ports: Mapping[int, int], lan_port: int | None = None
+) -> list[str]:
+    """QEMU's arguments for board `number`, counted from 1.
+
+    `ports` maps ports of the board to ports on 127.0.0.1. Boards with the same `lan_port` are connected by a second
+    interface, whose packets travel over this machine's loopback interface.
+    """
+    forwards = "".join(f",hostfwd=tcp:127.0.0.1:{outer}-:{inner}" for inner, outer in ports.items())
+    networks = [f"user,restrict=on,ipv6=off,net=10.0.{number}.0/24{forwards}"]
+    if lan_port is not None:
+        networks.append(f"socket,mcast=239.255.45.89:{lan_port},localaddr=127.0.0.1")
+    arguments = [
+        "-machine",
+        "virt",
+        "-cpu",
+        "cortex-a53",
+        "-smp",
+        "2",
+        "-m",
+        "512",
+        "-device",
+        "i6300esb",
+        "-device",
+        "virtio-rng-pci",
+    ]
+    arguments += ["-bios", bootloader_file(card, "u-boot.bin")]
+    arguments += [
+        "-drive",
+        f"if=none,id=card,format=raw,file={card.name}",
+        "-device",
+        "virtio-blk-pci,drive=card",
+    ]
+    for index, network in enumerate(networks):
+        arguments += ["-netdev", f"{network},id=net{index}"]
+        arguments += [
+            "-device",
+            f"virtio-net-pci,netdev=net{index},romfile=,mac=52:54:00:00:{index:02}:{number:02}",
+        ]
+    return arguments
+
+
+class Machine:
+    """A running emulator. Leaving its `with` block cuts the power. Its console is a file beside the card."""
+
+    def __init__(self, card: Path, arguments: list[str]) -> None:
+        require(_QEMU)
+        self.console = card.with_suffix(".log")
+        self._read_bytes = 0
+        command = [_QEMU, *arguments, "-accel", "tcg,thread=multi", "-nodefaults", "-display", "none"]
+        with self.console.open("wb") as console:
+            self._process = subprocess.Popen(
+                [
+                    sys.executable,
+                    "-I",
+                    leash.__file__,
+                    str(os.getpid()),
+                    "/usr/bin/env",
+                    *command,
+                    "-serial",
+                    "stdio",
+                ],
+                cwd=card.parent,
+                stdin=subprocess.DEVNULL,
+                stdout=console,
+                stderr=console,
+                process_group=0,  # Ctrl-C is for the caller
+            )
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self.cut_power()
+
+    def cut_power(self) -> None:
+        """End the emulator without warning the board."""
+        self._process.kill()
+        self._process.wait()
+
+    def new_messages(self) -> list[str]:
+        """What shoal has printed on the console since the last call. Raises Failure if the emulator has ended."""
+        if self._process.poll() is not None:
+            last = self.console.read_text(errors="replace").strip().splitlines()[-2:]
+            raise Failure(f"the emulator has ended: {' '.join(last)} (see {self.console})")
+        with self.console.open("rb") as console:
+            console.seek(self._read_bytes)
+            lines, end, _ = console.read().rpartition(b"\n")
+        self._read_bytes += len(lines + end)
+        text = lines.decode(errors="replace")
+        return [line.removeprefix("shoal: ") for line in text.splitlines() if line.startswith("shoal: ")]

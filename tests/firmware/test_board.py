@@ -1,0 +1,109 @@
+"""The life of one card in the emulator. Booting is slow, so the tests share the board and leave it running."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count
+from pathlib import Path
+
+import pytest
+from emulated_board import EmulatedBoard, until
+from firmware_kit import LAYOUT
+
+import shoal.sync
+from shoal import ANY_VERSION, NewEvent
+from shoal.errors import Unauthorized, Unavailable
+from shoal.firmware.blocks import CardFile
+
+
+@pytest.fixture(scope="module")
+def board(image: Path, tmp_path_factory: pytest.TempPathFactory, figure) -> Iterator[EmulatedBoard]:
+    made = EmulatedBoard(image, tmp_path_factory.mktemp("board"), watchdog_s=20, time_zone="Asia/Tokyo")
+    started_s = time.monotonic()
+    made.power_on()
+    try:
+        made.expect("formatted the data partition")
+        made.expect("READY")
+        with made.connect() as store:
+            store.streams.append("first", ANY_VERSION, [NewEvent("booted", {})])
+        figure(f"power on to first append, new card: {time.monotonic() - started_s:.0f} s")
+        yield made
+    finally:
+        made.machine.cut_power()
+
+
+def test_the_first_boot_sets_the_board_up(board: EmulatedBoard) -> None:
+    name, zone, kibibytes = board.ssh("hostname; date +%Z; df -k /data | awk 'NR == 2 { print $2 }'").split()
+    assert (name, zone) == ("barn", "JST")
+    assert int(kibibytes) * 1024 > 5 * LAYOUT.data.size
+    assert " / squashfs ro" in board.ssh("cat /proc/mounts")
+    credentials = LAYOUT.blocks["credentials"]
+    assert not any(CardFile(board.card).read(credentials.offset, credentials.size))
+
+
+def test_nobody_gets_in_without_a_token(board: EmulatedBoard) -> None:
+    with shoal.sync.connect(board.url, timeout_ms=60_000) as store, pytest.raises(Unauthorized):
+        store.streams.read("first")
+
+
+def test_all_services_run_and_readings_are_recorded(board: EmulatedBoard, figure) -> None:
+    with board.connect() as store:
+        until(lambda: store.streams.get_version("board-barn") > 5)
+    status = board.status()
+    assert status.problems == ()
+    assert {name: each.last_exit for name, each in status.services.items() if each.last_exit} == {}
+    memory = {
+        name: int(size) * 1024 for name, size in re.findall(r"(\w+): +(\d+)", board.ssh("cat /proc/meminfo"))
+    }
+    figure(
+        f"idle memory (total less available): {(memory['MemTotal'] - memory['MemAvailable']) / 1e6:.0f} MB"
+    )
+
+
+def test_no_acknowledged_event_is_lost_when_the_power_is_cut(board: EmulatedBoard, figure) -> None:
+    acknowledged: list[int] = []
+
+    def append() -> None:
+        with board.connect(timeout_ms=10_000) as store:
+            for number in count():
+                store.streams.append("cut", number - 1, [NewEvent("counted", {"number": number})])
+                acknowledged.append(number)
+
+    with ThreadPoolExecutor() as pool:
+        appending = pool.submit(append)
+        until(lambda: len(acknowledged) > 100 or appending.done())
+        board.machine.cut_power()
+        # A power cut may also damage a block, and the board has to boot with the copies of these two.
+        for name in ("environment", "provisioning"):
+            CardFile(board.card).write(LAYOUT.blocks[name].offset + 20, b"damage")
+        started_s = time.monotonic()
+        board.power_on()
+        assert isinstance(appending.exception(), Unavailable)
+    board.expect("cannot read its provisioning block")
+    board.expect("READY")
+    figure(f"power on to ready, after a power cut: {time.monotonic() - started_s:.0f} s")
+    assert not any("formatted" in message or "both copies" in message for message in board.messages)
+    with board.connect() as store:
+        stored = [event.data["number"] for event in store.streams.read("cut", count=10_000)]
+    assert len(acknowledged) > 100
+    assert stored[: len(acknowledged)] == acknowledged
+
+
+def test_the_watchdog_resets_a_board_whose_store_hangs(board: EmulatedBoard) -> None:
+    board.ssh(f"kill -STOP {board.status().services['store'].pid}")
+    board.expect("The watchdog will reset the board")
+    board.expect("READY")
+    assert not any("restarts by itself" in message for message in board.messages)
+    assert "stopped responding" in board.status().crashes[-1].reason
+
+
+def test_a_full_card_is_reported_and_can_be_read(board: EmulatedBoard) -> None:
+    board.ssh("fallocate -l $(df -k /data | awk 'NR == 2 { print $4 }')K /data/filler")
+    board.expect("The card is full")
+    with board.connect() as store:
+        assert store.streams.get_version("first") == 0
+    board.ssh("rm /data/filler")
+    until(lambda: board.status().data == "ok")

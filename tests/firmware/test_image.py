@@ -1,0 +1,72 @@
+"""Building and inspecting real images."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from pathlib import Path
+
+import pytest
+from emulated_board import EmulatedBoard, shoal_command
+from firmware_kit import LAYOUT
+
+from shoal.firmware.blocks import CardFile
+from shoal_host.image.card_image import sha256_of
+from shoal_host.image.programs import run
+from shoal_host.qemu.cards import copy_to_card
+from shoal_host.qemu.machine import bootloader_file
+
+
+def test_the_same_inputs_give_the_same_image(image: Path, tmp_path: Path, figure) -> None:
+    started_s = time.monotonic()
+    options = ("--board", "qemu-virt-arm64", "--version", "1", "--output", tmp_path / "my cards/again.img")
+    said = shoal_command(
+        "image", "build", *options, cwd=image.parent, umask=0o077, env=os.environ | {"TZ": "JST-9"}
+    )
+    figure(f"build with a warm cache: {time.monotonic() - started_s:.0f} s")
+    assert f"SHA-256  {sha256_of(image)}" in said
+
+
+def test_the_sbom_lists_what_is_in_the_image_and_nothing_else(image: Path) -> None:
+    names = {each["name"] for each in json.loads(image.with_suffix(".sbom.json").read_text())["components"]}
+    assert {"shoal", "aiohttp", "libc6", "rauc", "chrony", "u-boot-qemu"} <= names
+    assert any(name.startswith("linux-image-") for name in names)
+    assert not {"perl", "systemd", "raspi-firmware"} & names
+
+
+def test_damaged_truncated_and_foreign_images_are_named_as_such(image: Path, tmp_path: Path) -> None:
+    copy = tmp_path / "copy.img"
+    copy_to_card(image, copy)
+    CardFile(copy).write(LAYOUT.root("A").offset + 9999, b"damage")
+    assert "partition root-a" in shoal_command("image", "inspect", copy, exit_code=7)
+    os.truncate(copy, LAYOUT.size // 2)
+    assert "truncated" in shoal_command(
+        "qemu", "run", "--image", copy, "--port", 24589, exit_code=7, cwd=tmp_path
+    )
+    copy.write_text("something else")
+    assert "not a shoal image" in shoal_command("image", "inspect", copy, exit_code=2)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("board", ["rpi4", "zero2w"])
+def test_images_for_boards_that_cannot_be_emulated_have_wifi(board: str, tmp_path: Path) -> None:
+    shoal_command("image", "build", "--board", board, cwd=tmp_path)
+    files = run("unsquashfs", "-offset", LAYOUT.root("A").offset, "-ls", tmp_path / f"build/{board}.img")
+    for name in ("/wpa_supplicant", "/brcmfmac.ko", "-sdio.bin", "/regulatory.db"):
+        assert f"{name}\n" in files
+
+
+@pytest.mark.soak
+def test_the_card_for_a_raspberry_pi_3_boots_without_network_or_clock(tmp_path: Path) -> None:
+    shoal_command("image", "build", "--board", "rpi3", cwd=tmp_path)
+    board = EmulatedBoard(tmp_path / "build/rpi3.img", tmp_path)
+    # QEMU does not run the Raspberry Pi's firmware, so it is given what that would load. The console is UART 1.
+    u_boot, tree = (bootloader_file(board.card, name) for name in ("u-boot.bin", "bcm2837-rpi-3-b.dtb"))
+    card = f"if=sd,format=raw,file={board.card.name}"
+    board.power_on(
+        ["-machine", "raspi3b", "-kernel", u_boot, "-dtb", tree, "-drive", card, "-serial", "null"]
+    )
+    with board.machine:
+        board.expect("formatted the data partition")
+        board.expect("READY")

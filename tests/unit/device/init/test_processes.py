@@ -1,0 +1,76 @@
+"""Supervision of real processes, in fake time."""
+
+from __future__ import annotations
+
+import selectors
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from firmware_kit import board_paths
+
+from shoal_device.init.processes import STOP_S, Processes, Service
+from shoal_device.logs import LOG_BYTES, log_tail
+
+
+class Supervised:
+    def __init__(self, root: Path) -> None:
+        self.paths = board_paths(root)
+        self.selector = selectors.DefaultSelector()
+        self.processes = Processes(self.paths, self.selector)
+
+    def run(self, script: str | None, now_s: float, until) -> None:
+        wanted = {} if script is None else {"app": Service(("sh", "-c", script))}
+        self.processes.reconcile(wanted, now_s)
+        while not until():
+            for key, _ in self.selector.select(0.005):
+                key.data()
+            self.processes.reconcile(wanted, now_s)
+
+    def log(self) -> str:
+        return log_tail(self.paths, "app")
+
+    def all_ended(self) -> bool:
+        return not self.selector.get_map() and all(
+            each.pid is None for each in self.processes.status().values()
+        )
+
+
+@pytest.fixture
+def board(tmp_path: Path) -> Iterator[Supervised]:
+    made = Supervised(tmp_path)
+    with made.selector:
+        yield made
+        made.run(None, 10**6, made.all_ended)
+
+
+def test_a_program_that_fails_is_restarted_less_and_less_often(board: Supervised) -> None:
+    starts = []
+    for now_s in range(9):
+        board.run("exit 3", now_s, board.all_ended)
+        starts.append(board.processes.status()["app"].starts)
+    assert starts == [1, 2, 2, 3, 3, 3, 3, 4, 4]
+    assert board.log().count("app ended (exit code 3)") == 4
+
+
+def test_a_changed_program_starts_after_the_old_one_was_ended_by_force(board: Supervised) -> None:
+    board.run("trap '' TERM; echo old; sleep 999", 0, lambda: "old" in board.log())
+    board.run("echo new", 1, lambda: True)
+    board.run("echo new", 1 + STOP_S, lambda: "new" in board.log())
+    assert board.log().startswith("old\nshoal: app ended (signal 9)\n")
+
+
+def test_children_end_with_their_program(board: Supervised) -> None:
+    board.run("sleep 999 & exit 0", 0, board.all_ended)  # the child would keep the pipe open
+    assert board.processes.status()["app"].last_exit == "exit code 0"
+
+
+def test_the_log_is_limited(board: Supervised) -> None:
+    board.run("seq 300000", 0, board.all_ended)
+    assert "300000\n" in board.log()
+    assert sum(file.stat().st_size for file in (board.paths.run / "log").iterdir()) < 3 * LOG_BYTES
+
+
+def test_a_program_that_cannot_be_started_is_reported(board: Supervised) -> None:
+    board.processes.reconcile({"app": Service(("/no/such/program",))}, 0)
+    assert "cannot be started" in board.log()
