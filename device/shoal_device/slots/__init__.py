@@ -1,0 +1,1 @@
+"""Selects which of the two firmware slots a board boots."""
