@@ -49,53 +49,65 @@ def _parser() -> argparse.ArgumentParser:
         "--node", default=socket.gethostname(), help="name of this board (default: host name)"
     )
     parser.add_argument(
-        "--interval", type=_interval, default=1.0, help="seconds between readings, 0.1 to 86400"
+        "--interval", type=parse_interval, default=1.0, help="seconds between readings, 0.1 to 86400"
     )
     return parser
 
 
-def _interval(text: str) -> float:
+def parse_interval(text: str) -> float:
+    """The value of the option --interval."""
     value = float(text)
     if not 0.1 <= value <= 86_400:
         raise argparse.ArgumentTypeError(f"{text} is not between 0.1 and 86400 seconds")
     return value
 
 
-def _report(line: str) -> None:
+def report(line: str) -> None:
+    """Write a line to the agent's log."""
     print_line(f"board agent: {line}")
 
 
 def _reopen(log_files: LogFiles) -> None:
     complaint = log_files.reopen()
     if complaint:
-        _report(complaint)
+        report(complaint)
 
 
 async def _run(arguments: argparse.Namespace) -> None:
+    loop, stop = asyncio.get_running_loop(), asyncio.Event()
+    log_files = await asyncio.to_thread(LogFiles)
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, stop.set)
+    loop.add_signal_handler(signal.SIGHUP, lambda: loop.run_in_executor(None, _reopen, log_files))
+    settings = Settings(node=arguments.node, interval_s=arguments.interval)
+    await record(arguments.url, arguments.store, settings, PsutilBoard(), stop)
+
+
+async def record(
+    urls: str, store_name: str, settings: Settings, board: PsutilBoard, stop: asyncio.Event
+) -> None:
+    """Append readings and summaries until `stop` is set. Raises a ShoalError that waiting cannot cure."""
     clock = SystemClock()
     ids = EventIds(now_ms=lambda: clock.wall().epoch_us // 1000)
     surroundings = Surroundings(
-        board=PsutilBoard(),
+        board=board,
         clock=clock,
         sleep=asyncio.sleep,
         new_id=lambda: unpack(ids.take(1)[0]),
         random=Random(),  # noqa: S311 - for jitter, not for secrets
-        report=_report,
+        report=report,
     )
-    settings = Settings(node=arguments.node, interval_s=arguments.interval)
     token = os.environ.get("SHOAL_TOKEN")
     ca_file = os.environ.get("SHOAL_CA_FILE") or None
-    async with shoal.connect(
-        *arguments.url.split(), store=arguments.store, token=token, ca_file=ca_file
-    ) as store:
+    async with shoal.connect(*urls.split(), store=store_name, token=token, ca_file=ca_file) as store:
         monitor = Monitor(store.streams, settings, surroundings)
-        loop = asyncio.get_running_loop()
-        for signal_number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(signal_number, monitor.stop)
-        log_files = LogFiles()
-        loop.add_signal_handler(signal.SIGHUP, lambda: loop.run_in_executor(None, _reopen, log_files))
-        summaries = Summaries(store, settings.stream_id, sleep=asyncio.sleep, report=_report)
-        await run_with(monitor.run(), summaries.run())
+        summaries = Summaries(store, settings.stream_id, sleep=asyncio.sleep, report=report)
+        await run_with(run_with(monitor.run(), summaries.run()), _stop_when(stop, monitor))
+
+
+async def _stop_when(stop: asyncio.Event, monitor: Monitor) -> None:
+    await stop.wait()
+    monitor.stop()
 
 
 async def run_with(main: Coroutine[Any, Any, None], beside: Coroutine[Any, Any, None]) -> None:
@@ -122,7 +134,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         asyncio.run(_run(arguments))
     except ShoalError as error:
-        _report(f"{error.code}: {error}")
+        report(f"{error.code}: {error}")
         return 2 if isinstance(error, ConfigError) else 1
     return 0
 

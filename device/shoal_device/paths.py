@@ -28,6 +28,7 @@ class BoardPaths:
         self.current_app = self.apps / "current"
         """A link to the directory of the user's program. When its target changes, the program is restarted."""
         self.app_data = self.data / "app-data"
+        self.app_uploads = self.data / "app-uploads"
 
         self.run = root / "run/shoal"
         self.status = self.run / "status.json"

@@ -12,6 +12,7 @@ import platform
 import socket
 from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Protocol
 
 from shoal.system.cgroups import Memory, limit_memory
@@ -108,11 +109,15 @@ def _space(space: Space) -> dict[str, Any]:
 
 
 class PsutilBoard:
-    """This machine. `cpu_percent` covers the time since the `read` before, or since it was made."""
+    """This machine. `cpu_percent` covers the time since the `read` before, or since it was made.
 
-    def __init__(self) -> None:
+    With `only_disk`, disk space is reported for that directory alone.
+    """
+
+    def __init__(self, only_disk: Path | None = None) -> None:
         import psutil
 
+        self._only_disk = only_disk
         self._psutil = psutil
         psutil.cpu_percent(interval=None)
 
@@ -158,17 +163,22 @@ class PsutilBoard:
     def _disks(self) -> dict[str, Space]:
         """Block devices only, each once; one that cannot be asked (a card pulled out) is left out."""
         disks: dict[str, Space] = {}
-        devices: set[str] = set()
-        for partition in self._psutil.disk_partitions(all=False):
-            if partition.device in devices or partition.fstype in _SEALED:
-                continue
-            devices.add(partition.device)
+        for mount in self._mounts():
             try:
-                usage = self._psutil.disk_usage(partition.mountpoint)
+                usage = self._psutil.disk_usage(mount)
             except OSError:
                 continue
-            disks[partition.mountpoint] = Space(usage.total, usage.used)
+            disks[mount] = Space(usage.total, usage.used)
         return disks
+
+    def _mounts(self) -> list[str]:
+        if self._only_disk is not None:
+            return [str(self._only_disk)]
+        by_device: dict[str, str] = {}
+        for partition in self._psutil.disk_partitions(all=False):
+            if partition.fstype not in _SEALED:
+                by_device.setdefault(partition.device, partition.mountpoint)
+        return list(by_device.values())
 
     def _temperatures(self) -> dict[str, float]:
         """Hottest sensor of each chip; empty where the system has none (virtual machines, not Linux)."""

@@ -17,6 +17,7 @@ from shoal_host.options import expect_json, wants_json
 
 COMMANDS: Final = {
     "aggregate": "aggregate:aggregate",
+    "app": "app:app",
     "append": "append:append",
     "backup": "backup:backup",
     "bench": "bench:bench",
@@ -25,6 +26,7 @@ COMMANDS: Final = {
     "completion": "completion:completion",
     "db": "db:db",
     "delete": "delete:delete",
+    "device": "device:device",
     "discover": "discover:discover",
     "doctor": "doctor:doctor",
     "image": "image:image",
@@ -74,6 +76,8 @@ SECTIONS: Final = {
     "Firmware": {
         "image": "Build and inspect the images of SD cards.",
         "qemu": "Boot the image of a card in an emulator.",
+        "device": "Show the state and logs of a board, and restart it.",
+        "app": "Run your own program on a board.",
     },
     "Data": {
         "backup": "Copy a running board or cluster into a file.",

@@ -66,6 +66,8 @@ def _called(route: Route[object]) -> str:
         "name": "p",
         "event_id": "e",
         "correction": "c",
+        "service": "store",
+        "sha256": "0" * 64,
     }.items():
         path = path.replace(f"{{{name}}}", value)
     return path

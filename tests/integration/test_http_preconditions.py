@@ -16,7 +16,16 @@ from shoal.http.service import ROUTES
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-IDS = {"stream_id": "s", "version": "0", "event_id": "id", "name": "s", "store": "main", "correction": "c"}
+IDS = {
+    "stream_id": "s",
+    "version": "0",
+    "event_id": "id",
+    "name": "s",
+    "store": "main",
+    "correction": "c",
+    "service": "store",
+    "sha256": "0" * 64,
+}
 REFUSING = [route for route in ROUTES if route.method not in {"GET", "HEAD"} and MATCH not in route.headers]
 READING = [route for route in ROUTES if route.method == "GET"]
 CBOR = {"Accept": "application/cbor"}

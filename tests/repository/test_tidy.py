@@ -115,7 +115,9 @@ def test_every_package_has_a_design_page() -> None:
 
 
 def test_every_folder_with_modules_is_a_package_that_ships_its_types() -> None:
-    folders = {path.parent for path in python_files(SOURCES)}
+    folders = {
+        path.parent for path in python_files(SOURCES) if not path.is_relative_to(ROOT / "device/examples")
+    }
     assert [where(folder) for folder in folders if not (folder / "__init__.py").is_file()] == []
     tops = [folder for folder in folders if folder.parent.parent == ROOT]
     assert [where(folder) for folder in tops if not (folder / "py.typed").is_file()] == []

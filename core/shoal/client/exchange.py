@@ -46,6 +46,7 @@ class Outgoing(NamedTuple):
     body: bytes | None = None
     content_type: str = JSON
     history: str = ""
+    headers: Mapping[str, str] = {}
 
 
 class Sending:
@@ -113,7 +114,7 @@ class HttpExchange:
         import aiohttp
 
         sending = sending or Sending()
-        headers = self._headers | _naming(outgoing.history)
+        headers = {**self._headers, **_naming(outgoing.history), **outgoing.headers}
         if outgoing.body is not None:
             headers = headers | {"Content-Type": outgoing.content_type}
         timeout = aiohttp.ClientTimeout(

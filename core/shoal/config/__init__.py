@@ -196,6 +196,7 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
         "--store",
         "NAME",
     ),
+    Key("agent_socket", to_path, "Unix socket of the board's agent; firmware images set it", metavar="FILE"),
     Key("storage.segment_bytes", whole(64 * 1024, 2**30), "size of a journal segment"),
     Key(
         "storage.reserve_bytes",

@@ -107,6 +107,7 @@ class Config(msgspec.Struct, frozen=True):
     limits: Limits = Limits()
     http: HttpConfig = HttpConfig()
     discovery: DiscoveryConfig = DiscoveryConfig()
+    agent_socket: Path | None = None
 
     def store(self, name: str) -> StoreSettings:
         """The settings of a store, which need not be in the configuration."""

@@ -73,7 +73,7 @@ class BoardClock(msgspec.Struct, frozen=True):
 class Health(msgspec.Struct, frozen=True):
     """The health of the board. `level` is the worst of the levels of memory, disk and temperatures.
 
-    `conflict` is the same as in `GET /v1/cluster`.
+    `conflict` is the same as in `GET /v1/cluster`. `problems` are those that the board's firmware reports.
     """
 
     level: Level
@@ -85,6 +85,7 @@ class Health(msgspec.Struct, frozen=True):
     process: Process
     clock: BoardClock = BoardClock()
     conflict: str = ""
+    problems: tuple[str, ...] = ()
 
 
 def read_health(data_dir: Path, now_s: float) -> Health:

@@ -11,6 +11,7 @@ import msgspec
 
 import shoal
 from shoal import errors
+from shoal.firmware.device import CHUNK_BYTES, RANGE_PATTERN, SERVICE_PATTERN, SHA256_PATTERN
 from shoal.http.context import DEFAULT_PAGE, HISTORY
 from shoal.http.params import WITHOUT_DEFAULT
 from shoal.http.preconditions import MATCH, NONE_MATCH, READS
@@ -40,6 +41,10 @@ _HEADERS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     HISTORY: (
         "The id of the history that the positions belong to. A request with the id of another history is refused.",
         {"type": "string"},
+    ),
+    "Content-Range": (
+        f"Which bytes of the file the body has, at most {CHUNK_BYTES}. Every chunk needs it.",
+        {"type": "string", "pattern": RANGE_PATTERN},
     ),
     "ETag": ("The version of the stream, in quotes.", {"type": "string"}),
     "Location": ("The path of what was created; after an append, of its first event.", {"type": "string"}),
@@ -184,6 +189,8 @@ def _path_parameters(path: str, limits: Limits) -> list[dict[str, Any]]:
         },
         "event_id": {"type": "string", "minLength": 1, "maxLength": limits.event_id_bytes},
         "version": {"type": "integer", "minimum": 0, "maximum": 2**53 - 1},
+        "service": {"type": "string", "pattern": SERVICE_PATTERN},
+        "sha256": {"type": "string", "pattern": SHA256_PATTERN},
         "correction": {"type": "string", "pattern": "^[A-Za-z0-9_-]{1,64}$"},
         "name": {
             "type": "string",

@@ -17,6 +17,7 @@ from shoal.errors import InvalidRequest, NoLeader, NoQuorum, ShuttingDown, Stora
 from shoal.http import negotiation
 from shoal.http.board import BoardClock, Health, read_health
 from shoal.http.context import Call
+from shoal.http.device import board_problems
 from shoal.http.params import NoQuery
 from shoal.http.routing import Answer, Route
 from shoal.types import JSON, Limits
@@ -142,7 +143,8 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
     clock = BoardClock(**call.context.node.info().get("clock", {}))
     found = await asyncio.to_thread(read_health, call.context.config.data_dir, time.time())
     conflict = call.context.cluster.view().get("conflict", "")
-    return call.answer(msgspec.structs.replace(found, clock=clock, conflict=conflict))
+    problems = await board_problems(call.context.config.agent_socket)
+    return call.answer(msgspec.structs.replace(found, clock=clock, conflict=conflict, problems=problems))
 
 
 async def verify(call: Call, query: NoQuery) -> web.StreamResponse:

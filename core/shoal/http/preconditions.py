@@ -28,7 +28,7 @@ _UNSUPPORTED: Final = {
     "Content-Range": "nothing is changed in part; send the whole",
     "Idempotency-Key": "it is not supported by this release; give the events ids, then repeating is safe",
 }
-"""Headers that no route supports, and what to do instead. On reads they are harmless, and ignored."""
+"""Headers that are refused unless a route declares them, and what to do instead. Reads ignore them."""
 
 
 def check_known(request: web.BaseRequest, honoured: tuple[str, ...]) -> None:
@@ -36,7 +36,7 @@ def check_known(request: web.BaseRequest, honoured: tuple[str, ...]) -> None:
     headers, reads = request.headers, request.method in READS
     if not reads:
         for name, remedy in _UNSUPPORTED.items():
-            if name in headers:
+            if name in headers and name not in honoured:
                 raise InvalidRequest(f"{name} is refused: {remedy}", pointer=name)
     for name in (MATCH, NONE_MATCH):
         if name not in headers or name in honoured:

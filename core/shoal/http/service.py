@@ -20,6 +20,7 @@ from shoal.http import (
     cluster,
     cluster_time,
     corrections,
+    device,
     events,
     negotiation,
     openapi,
@@ -58,6 +59,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = tuple(
         cluster_time.ROUTES,
         corrections.ROUTES,
         backup.ROUTES,
+        device.ROUTES,
         ops.ROUTES,
     )
 )

@@ -36,16 +36,17 @@ def write_durably(path: Path, content: bytes, *, mode: int = 0o600) -> None:
         file.flush()
         os.fsync(file.fileno())
     partial.replace(path)
-    _sync_directory(path.parent)
+    sync_directory(path.parent)
 
 
 def move_durably(source: Path, target: Path) -> None:
     """Rename a file over another of the same directory; so it is on the disk when this returns. Raises OSError."""
     source.replace(target)
-    _sync_directory(target.parent)
+    sync_directory(target.parent)
 
 
-def _sync_directory(path: Path) -> None:
+def sync_directory(path: Path) -> None:
+    """Make the entries of a directory durable. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)

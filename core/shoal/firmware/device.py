@@ -1,0 +1,56 @@
+"""The requests and answers of `/v1/device`, which a board's agent serves."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from shoal.firmware.status import SystemStatus
+
+SHA256_PATTERN: Final = "^[0-9a-f]{64}$"
+SERVICE_PATTERN: Final = "^[A-Za-z0-9][A-Za-z0-9_.-]{0,63}$"
+RANGE_PATTERN: Final = "^bytes ([0-9]{1,15})-([0-9]{1,15})/([0-9]{1,15})$"
+CHUNK_BYTES: Final = 256 * 1024
+"""The largest chunk of an upload."""
+SLOWEST_ANSWER_S: Final = 300
+"""How long a request that writes to a slow card may take."""
+
+
+class DeviceStatus(msgspec.Struct, frozen=True):
+    """The state of a board. `python` is a version such as `3.11`; `app` is the SHA-256 of the installed program."""
+
+    system: SystemStatus
+    python: str
+    app: str | None
+
+
+class LogQuery(msgspec.Struct, frozen=True):
+    """Returns the recent output of a service, which the board keeps in memory."""
+
+    cursor: (
+        Annotated[str, Meta(min_length=1, description="Continue after the answer that had this cursor.")]
+        | None
+    ) = None
+
+
+class LogText(msgspec.Struct, frozen=True):
+    """Output of a service. With `skipped`, the board no longer has the place that the request's cursor named."""
+
+    text: str
+    cursor: str | None
+    skipped: bool
+
+
+class Upload(msgspec.Struct, frozen=True):
+    """The next chunk has to begin at `received_bytes`. A `complete` file is durable, and has the right SHA-256."""
+
+    received_bytes: int
+    complete: bool
+
+
+class Install(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Names the complete upload to install."""
+
+    sha256: Annotated[str, Meta(pattern=SHA256_PATTERN)]

@@ -1,0 +1,166 @@
+"""Answers the routes of `shoal.http.device`. Access has been checked before a request arrives here."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import re
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from aiohttp import web
+
+from shoal.errors import DiskFull, InvalidRequest, NotFound, ShoalError, StorageError, TooBusy, Unavailable
+from shoal.firmware.device import CHUNK_BYTES, SERVICE_PATTERN, DeviceStatus, Install, LogText, Upload
+from shoal.firmware.status import SystemStatus
+from shoal.http import params, problems
+from shoal.http.bodies import BodyReader, decode
+from shoal.http.device import PREFIX, ROUTES
+from shoal.http.routing import Router, request_target
+from shoal.system.durable import write_durably
+from shoal.types import JSON, Limits
+from shoal_device import apps
+from shoal_device.log_reader import read_log
+from shoal_device.paths import BoardPaths
+from shoal_device.uploads import Uploads
+
+_LIMITS: Final = Limits(body_bytes=CHUNK_BYTES)
+_APP_STOP_S: Final = 20
+"""Longer than the first process waits before it kills a program."""
+
+
+class Request(NamedTuple):
+    """A request whose query and body have the types that its route declares."""
+
+    ids: Mapping[str, str]
+    query: Any
+    body: Any
+    headers: Mapping[str, str]
+
+
+Handler = Callable[[Request], Awaitable[msgspec.Struct | None]]
+
+
+async def system_status(paths: BoardPaths) -> SystemStatus:
+    """What the first process published last. Raises Unavailable."""
+    try:
+        return msgspec.json.decode(await asyncio.to_thread(paths.status.read_bytes), type=SystemStatus)
+    except (OSError, msgspec.DecodeError) as error:
+        raise Unavailable(
+            f"the board has not published its status, try again in a moment: {error}"
+        ) from error
+
+
+class DeviceApi:
+    """A handler for each route."""
+
+    def __init__(self, paths: BoardPaths) -> None:
+        self._paths = paths
+        self._router = Router(ROUTES)
+        self._bodies = BodyReader(_LIMITS, timeout_s=30)
+        self._app_uploads = Uploads(paths.app_uploads, max_bytes=apps.ARCHIVE_BYTES, max_files=2)
+        self._app_lock = asyncio.Lock()
+        self._handlers: dict[tuple[str, str], Handler] = {
+            ("GET", ""): self._status,
+            ("POST", "/reboot"): self._reboot,
+            ("GET", "/logs/{service}"): self._log,
+            **_upload_handlers("/apps/{sha256}", self._app_uploads),
+            ("POST", "/app"): self._install_app,
+            ("DELETE", "/app"): self._remove_app,
+        }
+
+    async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        """The answer to a request. Errors become problem documents."""
+        try:
+            return await self._answer(request)
+        except ShoalError as error:
+            return problems.respond(error)
+        except ConnectionError:
+            raise
+        except OSError as error:
+            kind = DiskFull if error.errno == errno.ENOSPC else StorageError
+            return problems.respond(
+                kind(f"the board cannot use a file ({error}): see `shoal device status`", outcome="unknown")
+            )
+
+    async def _answer(self, request: web.BaseRequest) -> web.Response:
+        path, _, query = request_target(request.raw_path).partition("?")
+        route, raw_ids = self._router.find(request.method, path)
+        ids = {name: params.unquote(raw, name) for name, raw in raw_ids.items()}
+        body = await self._bodies.read(request)
+        if route.body is None and body:
+            raise InvalidRequest("this request takes no body")
+        if route.body is not None and JSON in route.body.media:
+            body = decode(body, request.headers.get("Content-Type"), route.body.type, _LIMITS)
+        handler = self._handlers[route.method, route.path.removeprefix(PREFIX)]
+        result = await handler(Request(ids, params.parse(route.query, query), body, request.headers))
+        (status,) = route.answers
+        if result is None:
+            return web.Response(status=status)
+        return web.Response(status=status, body=msgspec.json.encode(result), content_type=JSON)
+
+    async def _status(self, _request: Request) -> DeviceStatus:
+        return DeviceStatus(
+            system=await system_status(self._paths),
+            python=f"{sys.version_info.major}.{sys.version_info.minor}",
+            app=await asyncio.to_thread(apps.installed, self._paths),
+        )
+
+    async def _reboot(self, _request: Request) -> None:
+        await asyncio.to_thread(write_durably, self._paths.reboot_request, b"")
+
+    async def _log(self, request: Request) -> LogText:
+        service = request.ids["service"]
+        if not re.fullmatch(SERVICE_PATTERN, service):
+            raise InvalidRequest("name a service that `shoal device status` lists", pointer="service")
+        log = await asyncio.to_thread(read_log, self._paths, service, request.query.cursor)
+        if log.cursor is None and service not in (
+            known := {"app", *(await system_status(self._paths)).services}
+        ):
+            raise NotFound(f"the board has no service {service}, only {', '.join(sorted(known))}")
+        return log
+
+    async def _install_app(self, request: Request) -> None:
+        wanted: Install = request.body
+        async with self._replacing_app():
+            archive = await asyncio.to_thread(self._app_uploads.file, wanted.sha256)
+            try:
+                await asyncio.to_thread(apps.install, self._paths, archive, wanted.sha256)
+            finally:
+                await asyncio.to_thread(self._app_uploads.remove, wanted.sha256)
+
+    async def _remove_app(self, _request: Request) -> None:
+        async with self._replacing_app():
+            await asyncio.to_thread(apps.uninstall, self._paths)
+
+    @asynccontextmanager
+    async def _replacing_app(self) -> AsyncIterator[None]:
+        """Afterwards, wait until the old program has ended, because it may need its files until then."""
+        if self._app_lock.locked():
+            raise TooBusy("another request is changing the board's program")
+        async with self._app_lock:
+            old_pid = await self._app_pid()
+            yield
+            for _ in range(_APP_STOP_S * 10):
+                if old_pid is None or await self._app_pid() != old_pid:
+                    break
+                await asyncio.sleep(0.1)
+            await asyncio.to_thread(apps.remove_old_versions, self._paths)
+
+    async def _app_pid(self) -> int | None:
+        service = (await system_status(self._paths)).services.get("app")
+        return None if service is None else service.pid
+
+
+def _upload_handlers(path: str, uploads: Uploads) -> dict[tuple[str, str], Handler]:
+    async def state(request: Request) -> Upload:
+        return await asyncio.to_thread(uploads.state, request.ids["sha256"])
+
+    async def write(request: Request) -> Upload:
+        content_range = request.headers.get("Content-Range", "")
+        return await asyncio.to_thread(uploads.write, request.ids["sha256"], content_range, request.body)
+
+    return {("GET", path): state, ("PUT", path): write}

@@ -1,0 +1,135 @@
+"""Installs the user's program. After a power cut the board has the old version or the new one, complete.
+
+All functions block and raise OSError. The caller makes one change at a time.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+import tempfile
+import zlib
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from shoal.errors import BodyTooLarge, InvalidRequest
+from shoal.system.durable import move_durably, sync_directory
+from shoal_device.paths import BoardPaths
+from shoal_device.uploads import require_space
+
+if TYPE_CHECKING:
+    from zipfile import ZipFile, ZipInfo
+
+ARCHIVE_BYTES: Final = 256 * 2**20
+UNPACKED_BYTES: Final = 1024 * 2**20
+MAX_ENTRIES: Final = 20_000
+_MAX_DEPTH: Final = 32
+_BLOCK_BYTES: Final = 4096
+
+
+def installed(paths: BoardPaths) -> str | None:
+    """The SHA-256 of the current program's archive."""
+    try:
+        return paths.current_app.readlink().name.partition("-")[0]
+    except FileNotFoundError:
+        return None
+
+
+def install(paths: BoardPaths, archive: Path, sha256: str) -> None:
+    """Unpack a ZIP archive, and make it the current program. Raises InvalidRequest, DiskFull."""
+    remove_old_versions(paths)
+    # Each installation has a new directory, so that pushing the same program again restarts it.
+    directory = Path(tempfile.mkdtemp(prefix=f"{sha256}-", dir=paths.apps))
+    link = paths.apps / "next"
+    try:
+        _unpack(archive, directory)
+        _require_program(directory)
+        for folder, _, _ in os.walk(directory):
+            Path(folder).chmod(0o755)
+            sync_directory(Path(folder))
+        link.symlink_to(directory.name)
+        sync_directory(paths.apps)
+    except BaseException:
+        shutil.rmtree(directory)
+        raise
+    move_durably(link, paths.current_app)
+
+
+def uninstall(paths: BoardPaths) -> None:
+    """Leave the board without a current program."""
+    paths.current_app.unlink(missing_ok=True)
+    sync_directory(paths.apps)
+
+
+def remove_old_versions(paths: BoardPaths) -> None:
+    """Delete everything but the current program, including what an interrupted installation left."""
+    kept = {paths.current_app.name, paths.current_app.resolve().name}
+    for entry in paths.apps.iterdir():
+        if entry.name in kept:
+            continue
+        if entry.is_dir() and not entry.is_symlink():
+            shutil.rmtree(entry)
+        else:
+            entry.unlink()
+
+
+def _require_program(directory: Path) -> None:
+    run = directory / "run"
+    if not (run.stat().st_mode & stat.S_IXUSR if run.is_file() else (directory / "main.py").is_file()):
+        raise InvalidRequest("a program needs an executable file `run`, or else a file main.py")
+
+
+def _unpack(file: Path, directory: Path) -> None:
+    from zipfile import BadZipFile, ZipFile
+
+    try:
+        with ZipFile(file) as archive:
+            require_space(directory, _checked_size(archive.infolist()))
+            for entry in archive.infolist():
+                _extract(archive, entry, directory / entry.filename)
+    except (
+        BadZipFile,
+        zlib.error,
+        EOFError,
+        ValueError,
+        RuntimeError,
+        FileExistsError,
+        NotADirectoryError,
+    ) as error:
+        raise InvalidRequest(f"the program is not a usable ZIP archive: {error}") from error
+
+
+def _checked_size(entries: list[ZipInfo]) -> int:
+    """Check all entries, and return the space that they need. Without links, no plain path leads outside."""
+    from zipfile import ZIP_DEFLATED, ZIP_STORED
+
+    size = 0
+    created: set[str] = set()
+    for entry in entries:
+        name, parts = entry.filename[:200], entry.filename.removesuffix("/").split("/")
+        if {"", ".", ".."} & set(parts) or len(parts) > _MAX_DEPTH:
+            raise InvalidRequest(
+                f"{name!r} is not a path inside the program, at most {_MAX_DEPTH} levels deep"
+            )
+        if stat.S_IFMT(entry.external_attr >> 16) not in {0, stat.S_IFREG, stat.S_IFDIR}:
+            raise InvalidRequest(f"{name!r} is a link or a special file: send only files and directories")
+        if entry.compress_type not in {ZIP_STORED, ZIP_DEFLATED} or entry.header_offset < 0:
+            raise InvalidRequest(f"{name!r} is damaged, or compressed with another method than Deflate")
+        size += entry.file_size
+        created.update("/".join(parts[: depth + 1]) for depth in range(len(parts)))
+        if size > UNPACKED_BYTES or len(created) > MAX_ENTRIES:
+            raise BodyTooLarge(
+                f"a program may have {MAX_ENTRIES} files with {UNPACKED_BYTES // 2**20} MiB in all"
+            )
+    return size + len(created) * _BLOCK_BYTES
+
+
+def _extract(archive: ZipFile, entry: ZipInfo, target: Path) -> None:
+    (target if entry.is_dir() else target.parent).mkdir(parents=True, exist_ok=True)
+    if not entry.is_dir():
+        with archive.open(entry) as source, target.open("xb") as file:
+            shutil.copyfileobj(source, file)
+            file.flush()
+            os.fchmod(file.fileno(), 0o755 if entry.external_attr >> 16 & stat.S_IXUSR else 0o644)
+            os.fsync(file.fileno())

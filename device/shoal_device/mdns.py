@@ -1,0 +1,167 @@
+"""Answers multicast DNS queries (RFC 6762) for the IPv4 addresses of NAME.local.
+
+The zeroconf package would keep a cache of the whole network's services in memory, for the sake of one name.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import struct
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, NamedTuple, cast
+
+import psutil
+
+from shoal_device.paths import BoardPaths
+
+GROUP: Final = ("224.0.0.251", 5353)
+_A, _AAAA, _NSEC, _ANY = 1, 28, 47, 255
+_HEADER: Final = struct.Struct("!6H")
+_MAX_QUESTIONS: Final = 64
+_MAX_LABELS: Final = 64
+
+
+def encode_name(node: str) -> bytes:
+    """NODE.local as DNS writes it. Raises ValueError."""
+    labels = f"{node}.local".lower().encode().split(b".")
+    if not all(0 < len(label) < 64 for label in labels):
+        raise ValueError(f"{node}.local is not a valid host name: give the board another name")
+    return b"".join(bytes([len(label)]) + label for label in labels) + b"\0"
+
+
+def question_about(name: bytes, packet: bytes) -> bytes | None:
+    """The packet's question for an address of `name`; None if it has none, or is malformed."""
+    with suppress(struct.error, IndexError, ValueError):
+        _, flags, questions, *_ = _HEADER.unpack_from(packet)
+        if flags & 0xF80F:  # a response, or not a standard query
+            return None
+        offset = _HEADER.size
+        for _ in range(min(questions, _MAX_QUESTIONS)):
+            asked, offset = _read_name(packet, offset)
+            kind, _ = struct.unpack_from("!HH", packet, offset)
+            if asked.lower() == name and kind in {_A, _AAAA, _ANY}:
+                return asked + packet[offset : offset + 4]
+            offset += 4
+    return None
+
+
+def _read_name(packet: bytes, offset: int) -> tuple[bytes, int]:
+    """The name at `offset` without compression, and the offset after it."""
+    name, end = b"", 0
+    for _ in range(_MAX_LABELS):
+        length = packet[offset]
+        if length >= 0xC0:
+            end = end or offset + 2
+            offset = (length & 0x3F) << 8 | packet[offset + 1]
+            continue
+        name += packet[offset : offset + length + 1]
+        offset += length + 1
+        if length == 0:
+            return name, end or offset
+    raise ValueError("the name has no end")
+
+
+def response(name: bytes, addresses: Sequence[str], query_id: int = 0, question: bytes = b"") -> bytes:
+    """The addresses, and an NSEC record so that nobody waits for IPv6. An ordinary resolver needs its `question`."""
+    record_class, ttl_s = (1, 10) if question else (0x8001, 120)  # the high bit replaces cached addresses
+    records = [*((_A, socket.inet_aton(address)) for address in addresses), (_NSEC, name + b"\0\x01\x40")]
+    body = b"".join(
+        name + struct.pack("!HHIH", kind, record_class, ttl_s, len(data)) + data for kind, data in records
+    )
+    return _HEADER.pack(query_id, 0x8400, bool(question), len(addresses), 0, 1) + question + body
+
+
+class Interface(NamedTuple):
+    """A network interface. An adapter that is plugged in again has a new `number`."""
+
+    name: str
+    number: int
+    addresses: tuple[str, ...]
+
+
+def interfaces(paths: BoardPaths) -> set[Interface]:
+    """The board's interfaces that have IPv4 addresses. Blocks."""
+    found: dict[str, list[str]] = {}
+    for label, addresses in psutil.net_if_addrs().items():
+        found.setdefault(label.partition(":")[0], []).extend(
+            each.address for each in addresses if each.family == socket.AF_INET
+        )
+    return {
+        Interface(name, number, tuple(found[name]))
+        for number, name in socket.if_nameindex()
+        if found.get(name) and (paths.root / "sys/class/net" / name).exists()
+    }
+
+
+class MdnsResponder:
+    """Answers on each interface with the addresses of that interface."""
+
+    def __init__(self, node: str, report: Callable[[str], None]) -> None:
+        self._node = node
+        self._report = report
+        self._open: dict[Interface, asyncio.BaseTransport] = {}
+
+    async def update(self, wanted: set[Interface]) -> None:
+        """Answer on exactly these interfaces, and announce new addresses. Raises OSError, ValueError."""
+        for gone in self._open.keys() - wanted:
+            self._open.pop(gone).close()
+        for new in wanted - self._open.keys():
+            protocol = partial(_Protocol, encode_name(self._node), new.addresses, self._report)
+            self._open[new], _ = await asyncio.get_running_loop().create_datagram_endpoint(
+                protocol, sock=_join(new)
+            )
+
+
+def _join(interface: Interface) -> socket.socket:
+    joined = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    membership = struct.pack("4s4xi", socket.inet_aton(GROUP[0]), interface.number)
+    try:
+        joined.setsockopt(
+            socket.SOL_SOCKET, socket.SO_REUSEADDR, 1
+        )  # the store's discovery may use the port too
+        joined.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.name.encode())
+        joined.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, 255)
+        joined.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, membership)
+        joined.bind(GROUP)  # routers do not forward this group, so only neighbours can ask
+    except OSError:
+        joined.close()
+        raise
+    return joined
+
+
+class _Protocol(asyncio.DatagramProtocol):
+    def __init__(self, name: bytes, addresses: Sequence[str], report: Callable[[str], None]) -> None:
+        self._name = name
+        self._addresses = addresses
+        self._report = report
+        self._announced_s = float("-inf")
+        self._failed = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.DatagramTransport", transport)
+        self._announce()
+
+    def datagram_received(self, data: bytes, addr: tuple[str | Any, int]) -> None:
+        question = question_about(self._name, data)
+        if question is None or cast("asyncio.WriteTransport", self._transport).get_write_buffer_size():
+            return
+        if addr[1] == GROUP[1]:
+            self._announce()
+        else:
+            self._transport.sendto(
+                response(self._name, self._addresses, int.from_bytes(data[:2]), question), addr
+            )
+
+    def error_received(self, exc: Exception) -> None:
+        if not self._failed:
+            self._report(f"an mDNS answer could not be sent from {self._addresses[0]}: {exc}")
+        self._failed = True
+
+    def _announce(self) -> None:
+        now_s = asyncio.get_running_loop().time()
+        if now_s - self._announced_s >= 1:  # the standard's rate limit
+            self._announced_s = now_s
+            self._transport.sendto(response(self._name, self._addresses), GROUP)

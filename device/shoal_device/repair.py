@@ -1,0 +1,122 @@
+"""Serves the agent's API on the network while the store cannot pass requests on."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from typing import Final
+
+from aiohttp import web
+
+from shoal import config
+from shoal.base.address import join_address, split_address
+from shoal.errors import ConfigError, Forbidden, Unauthorized
+from shoal.firmware.status import REPAIR_PORT, SystemStatus
+from shoal.http import problems
+from shoal.http.auth import Authenticator
+from shoal.http.connections import Connections, Handler
+from shoal.http.tls import load_certificate
+from shoal.security.tokens import TokenFile
+from shoal.system.listening import take_address
+from shoal_device.paths import BoardPaths
+
+PATIENCE_S: Final = 60
+"""How long the store may be not ready before the port opens."""
+
+
+def public_reason(status: SystemStatus) -> str:
+    """Why the board needs repair. Anybody may read this, so it quotes nothing from logs or settings."""
+    if status.data != "ok":
+        why = f"its data partition is {'missing or damaged' if status.data == 'missing' else status.data}"
+    elif "store" not in status.services:
+        why = "its card has no usable settings from `shoal provision`"
+    elif status.repair:
+        why = "its store failed repeatedly"
+    else:
+        why = "its store does not become ready"
+    return f"This board needs repair because {why}."
+
+
+class RepairPort:
+    """Listens at the store's address, with its certificate, for its admin tokens."""
+
+    def __init__(self, paths: BoardPaths, api: Handler, report: Callable[[str], None]) -> None:
+        self._paths = paths
+        self._api = api
+        self._report = report
+        self._authenticator = Authenticator(TokenFile(paths.store), needs_tokens=True)
+        self._ready_s: float | None = None
+        self._reason = ""
+        self._listening: AsyncExitStack | None = None
+
+    async def update(self, status: SystemStatus, now_s: float) -> None:
+        """Open or close the port as the status requires. Raises OSError."""
+        if status.store_ready or self._ready_s is None:
+            self._ready_s = now_s
+        self._reason = public_reason(status)
+        if not status.repair and now_s - self._ready_s < PATIENCE_S:
+            await self.close()
+        elif self._listening is None:
+            await self._open()
+
+    async def close(self) -> None:
+        """Stop listening, and end all connections."""
+        listening, self._listening = self._listening, None
+        if listening is not None:
+            await listening.aclose()
+
+    async def _open(self) -> None:
+        settings = await asyncio.to_thread(self._store_settings)
+        handler, tls = self._handle, None
+        try:
+            tls = await asyncio.to_thread(self._certificate, settings)
+        except ConfigError as error:
+            # A board that was set up for HTTPS must not invite people to send tokens in the clear.
+            handler = self._refuse
+            self._report(f"the repair port accepts no tokens: {error}")
+        address = join_address(split_address(settings.listen)[0], REPAIR_PORT)
+        connections = Connections(handler, limit=32, header_timeout_s=10)
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(connections.drain, 2)
+            for each in await take_address(address):
+                server = await asyncio.get_running_loop().create_server(connections, sock=each, ssl=tls)
+                stack.callback(server.close)
+            self._listening = stack.pop_all()
+        self._report(f"{self._reason} The agent answers at {'http' if tls is None else 'https'}://{address}")
+
+    def _store_settings(self) -> config.Config:
+        """Without a usable configuration: all addresses, and any certificate that the board has."""
+        try:
+            return config.load({}, {}, self._paths.store_config.read_text("utf-8"))
+        except (FileNotFoundError, ConfigError) as error:
+            self._report(f"the repair port cannot use the store's settings: {error}")
+        keys, http = self._paths.keys, config.HttpConfig()
+        for prefix in ("", "https-"):
+            if (keys / f"{prefix}cert.pem").exists():
+                http = config.HttpConfig(
+                    tls_cert=keys / f"{prefix}cert.pem", tls_key=keys / f"{prefix}key.pem"
+                )
+        return config.Config(listen=f"0.0.0.0:{REPAIR_PORT}", http=http)
+
+    def _certificate(self, settings: config.Config) -> ssl.SSLContext | None:
+        http, keys = settings.http, settings.tls_dir or self._paths.keys
+        if http.tls == "cluster":
+            return load_certificate(keys / "cert.pem", keys / "key.pem")
+        if http.tls_cert is not None and http.tls_key is not None:
+            return load_certificate(http.tls_cert, http.tls_key)
+        return None
+
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        try:
+            access = await self._authenticator.authorize("admin", request.headers.get("Authorization"))
+            access.check_unlimited("this")
+        except Forbidden as error:
+            return problems.respond(error)
+        except (Unauthorized, ConfigError):  # the authenticator logs a damaged token file
+            return await self._refuse(request)
+        return await self._api(request)
+
+    async def _refuse(self, request: web.BaseRequest) -> web.StreamResponse:  # noqa: ARG002 - a handler
+        return problems.respond(Unauthorized(self._reason))

@@ -1,0 +1,100 @@
+"""Packing, uploading and unpacking programs, and following their logs."""
+
+from contextlib import suppress
+from hashlib import sha256
+from zipfile import ZipFile, ZipInfo
+
+import pytest
+from device_kit import board_paths
+
+from shoal.errors import BodyTooLarge, DiskFull, InvalidRequest
+from shoal.firmware.device import Upload
+from shoal_device import apps
+from shoal_device.log_reader import read_log
+from shoal_device.logs import LOG_BYTES, append_log
+from shoal_device.uploads import Uploads
+from shoal_host.app_archive import pack
+from shoal_host.exits import Failure
+
+HASH = sha256(b"abcd").hexdigest()
+
+
+def archive(tmp_path, modes):
+    with ZipFile(tmp_path / "a.zip", "w") as made:
+        for name, mode in modes.items():
+            entry = ZipInfo(name)
+            entry.external_attr = mode << 16
+            made.writestr(entry, b"content")
+    return tmp_path / "a.zip"
+
+
+def test_uploads_ignore_gaps_accept_repeats_and_check_the_hash(tmp_path):
+    uploads = Uploads(tmp_path, max_bytes=4, max_files=1)
+    with pytest.raises(InvalidRequest, match="another SHA-256"):
+        uploads.write(HASH, "bytes 0-3/4", b"abcx")
+    assert uploads.write(HASH, "bytes 2-3/4", b"cd") == Upload(0, complete=False)
+    assert uploads.write(HASH, "bytes 0-1/4", b"ab") == Upload(2, complete=False)
+    assert uploads.write(HASH, "bytes 1-3/4", b"bcd") == Upload(4, complete=True)
+
+
+def test_uploads_are_limited(tmp_path):
+    uploads = Uploads(tmp_path, max_bytes=10**14, max_files=2)
+    for header, error in {
+        f"0-0/{10**14 + 1}": BodyTooLarge,
+        f"0-0/{10**14}": DiskFull,
+        "0-1/4": InvalidRequest,
+    }.items():
+        with pytest.raises(error):
+            uploads.write(HASH, f"bytes {header}", b"a")
+    with pytest.raises(InvalidRequest):
+        uploads.state("../x")
+    for digit in "123":
+        uploads.write(digit * 64, "bytes 0-0/2", b"a")
+    assert len(list(tmp_path.iterdir())) == 2
+
+
+@pytest.mark.parametrize("bad", [{"../x": 0o644}, {"link": 0o120777}, {"main.py/x": 0o644}, {"run": 0o644}])
+def test_a_refused_program_changes_nothing(tmp_path, bad):
+    paths = board_paths(tmp_path)
+    apps.install(paths, archive(tmp_path, {"run": 0o4777, "a/b": 0o600}), "old")
+    with pytest.raises(InvalidRequest):
+        apps.install(paths, archive(tmp_path, {"main.py": 0o644} | bad), "new")
+    assert (apps.installed(paths), len(list(paths.apps.iterdir()))) == ("old", 2)
+    assert [(paths.current_app / name).stat().st_mode & 0o7777 for name in ("", "run", "a/b")] == [
+        0o755,
+        0o755,
+        0o644,
+    ]
+
+
+def test_an_archive_with_any_byte_damaged_is_refused_or_still_right(tmp_path):
+    paths, file = board_paths(tmp_path), archive(tmp_path, {"main.py": 0o644})
+    good = file.read_bytes()
+    for index, byte in enumerate(good):
+        file.write_bytes(good[:index] + bytes([byte ^ 255]) + good[index + 1 :])
+        with suppress(InvalidRequest):
+            apps.install(paths, file, HASH)
+            assert (paths.current_app / "main.py").read_bytes() == b"content"
+
+
+def test_packing_leaves_out_tools_and_refuses_links_to_the_outside(tmp_path):
+    source = tmp_path / "source"
+    for name in ("main.py", "lib/a.py", ".git/HEAD", "env/pyvenv.cfg"):
+        (source / name).parent.mkdir(exist_ok=True)
+        (source / name).touch()
+    with ZipFile(pack(source, "3.11", tmp_path)) as packed:
+        assert packed.namelist() == ["lib/", "lib/a.py", "main.py"]
+    (source / "link").symlink_to(tmp_path / "app.zip")
+    with pytest.raises(Failure, match="copy or remove"):
+        pack(source, "3.11", tmp_path)
+
+
+def test_a_log_is_followed_through_rotation_and_split_characters(tmp_path):
+    paths, text, cursor = board_paths(tmp_path), "", None
+    parts = [b"a\xc3", b"\xa4", b"x" * LOG_BYTES, b"end"]
+    for part in parts:
+        append_log(paths, "app", part)
+        log = read_log(paths, "app", cursor)
+        text, cursor = text + log.text, log.cursor
+    assert text.encode() == b"".join(parts)
+    assert (log.skipped, read_log(paths, "app", "0:0").skipped) == (False, True)
