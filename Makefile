@@ -73,6 +73,10 @@ test: $(DEV)  ## Every test but the long sets of `make soak`. ARGS goes to pytes
 firmware-test: $(DEV)  ## Build real images and test them in an emulator. .ci/packages lists what that needs.
 	$(BIN)/pytest tests/firmware -m 'not soak' --timeout=900 -o faulthandler_timeout=0 $(ARGS)
 
+.PHONY: buildroot-check
+buildroot-check:  ## Check buildroot/ with the tools of the Buildroot in BUILDROOT=../buildroot.
+	buildroot/check.sh "$(BUILDROOT)"
+
 .PHONY: soak
 soak: $(DEV)  ## The long sets of tests with new seeds, for MINUTES=10. ONLY=nodes SEED=7 runs one round again.
 	$(BIN)/python tests/support/soak.py --minutes $(MINUTES) $(if $(ONLY),--only $(ONLY)) $(if $(SEED),--seed $(SEED))

@@ -1,0 +1,16 @@
+################################################################################
+#
+# python-cbor2-wheel
+#
+################################################################################
+
+PYTHON_CBOR2_WHEEL_VERSION = 6.3.0
+PYTHON_CBOR2_WHEEL_SOURCE = cbor2-$(PYTHON_CBOR2_WHEEL_VERSION)-cp314-cp314-manylinux_2_28_aarch64.whl
+PYTHON_CBOR2_WHEEL_SITE = $(SHOAL_WHEEL_SITE)/63/7e/4418c6403a8bd88655bd06d1c453be3e923a8104a46296a1a895d054e9ab
+PYTHON_CBOR2_WHEEL_LICENSE = MIT
+PYTHON_CBOR2_WHEEL_LICENSE_FILES = cbor2-$(PYTHON_CBOR2_WHEEL_VERSION).dist-info/licenses/LICENSE.txt
+PYTHON_CBOR2_WHEEL_DEPENDENCIES = python3
+PYTHON_CBOR2_WHEEL_EXTRACT_CMDS = $(SHOAL_EXTRACT_WHEEL)
+PYTHON_CBOR2_WHEEL_INSTALL_TARGET_CMDS = $(SHOAL_INSTALL_WHEEL)
+
+$(eval $(generic-package))

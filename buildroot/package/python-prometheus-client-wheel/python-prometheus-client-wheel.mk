@@ -1,0 +1,16 @@
+################################################################################
+#
+# python-prometheus-client-wheel
+#
+################################################################################
+
+PYTHON_PROMETHEUS_CLIENT_WHEEL_VERSION = 0.26.0
+PYTHON_PROMETHEUS_CLIENT_WHEEL_SOURCE = prometheus_client-$(PYTHON_PROMETHEUS_CLIENT_WHEEL_VERSION)-py3-none-any.whl
+PYTHON_PROMETHEUS_CLIENT_WHEEL_SITE = $(SHOAL_WHEEL_SITE)/eb/a3/b69efbf4143b5b9859b977770bbbabcc2796b702fa69dc40271e45cd5a56
+PYTHON_PROMETHEUS_CLIENT_WHEEL_LICENSE = Apache-2.0, BSD-2-Clause
+PYTHON_PROMETHEUS_CLIENT_WHEEL_LICENSE_FILES = prometheus_client-$(PYTHON_PROMETHEUS_CLIENT_WHEEL_VERSION).dist-info/licenses/LICENSE prometheus_client-$(PYTHON_PROMETHEUS_CLIENT_WHEEL_VERSION).dist-info/licenses/NOTICE
+PYTHON_PROMETHEUS_CLIENT_WHEEL_DEPENDENCIES = python3
+PYTHON_PROMETHEUS_CLIENT_WHEEL_EXTRACT_CMDS = $(SHOAL_EXTRACT_WHEEL)
+PYTHON_PROMETHEUS_CLIENT_WHEEL_INSTALL_TARGET_CMDS = $(SHOAL_INSTALL_WHEEL)
+
+$(eval $(generic-package))

@@ -1,0 +1,106 @@
+"""The BR2_EXTERNAL tree, as far as it can be tested without Buildroot."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import tomllib
+from pathlib import Path
+
+import msgspec
+import pytest
+from buildroot_lint import mistakes, variables
+
+from shoal.firmware.blocks import CardFile
+from shoal.firmware.layout import SLOTS
+from shoal_device.slots.tryboot import TrybootSelector
+from shoal_host.exits import Failure
+from shoal_host.image.card_image import read_extent, read_manifest, sha256_of
+from shoal_host.image.programs import run
+from shoal_host.image.sources import card_layout
+
+ROOT = Path(__file__).parents[2]
+TREE = ROOT / "buildroot"
+LAYOUT = card_layout()
+FIRMWARE = {
+    "BOOTCODE_BIN": "bootcode.bin",
+    "VARIANT_PI": "start.elf fixup.dat",
+    "VARIANT_PI4": "start4.elf fixup4.dat",
+}
+
+
+def test_the_linters_find_nothing(tmp_path, monkeypatch):
+    monkeypatch.setenv("BR2_EXTERNAL_SHOAL_PATH", str(TREE))
+    assert list(mistakes(tmp_path)) == []
+    run("shellcheck", *TREE.rglob("*.sh"))
+
+
+@pytest.mark.parametrize(
+    ("file", "old", "new", "message"),
+    [
+        ("configs/shoal_rpi5_defconfig", "CHRONY", "CRONY", "undefined symbol BR2_PACKAGE_CRONY"),
+        ("configs/shoal_rpi5_defconfig", "BR2_PACKAGE_PYTHON3=y", "", "does not build python-shoal"),
+        ("configs/shoal_rpi5_defconfig", "post-image", "image", "image.sh is missing"),
+        ("Config.in", "source", "# source", "does not build python-lz4-wheel"),
+        ("package/python-shoal/Config.in", "PSUTIL", "PSUTILS", "PSUTILS is unknown"),
+        ("package/python-shoal/python-shoal.mk", "_LICENSE =", "_LICENCE =", "has no licence"),
+        ("package/python-lz4-wheel/python-lz4-wheel.mk", "VERSION = ", "VERSION = 1", "whl has no hash"),
+    ],
+)
+def test_the_linter_finds_a_mistake(tmp_path, monkeypatch, file, old, new, message):
+    tree = shutil.copytree(TREE, tmp_path / "tree")
+    (tree / file).write_text((tree / file).read_text().replace(old, new))
+    monkeypatch.setenv("BR2_EXTERNAL_SHOAL_PATH", str(tree))
+    assert message in "\n".join(mistakes(tmp_path))
+
+
+def test_the_packages_follow_the_project():
+    selected = (TREE / "package/python-shoal/Config.in").read_text()
+    for requirement in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]:
+        assert f"select BR2_PACKAGE_PYTHON_{requirement.split('>')[0].upper().replace('-', '_')}" in selected
+    for package in TREE.glob("package/*-wheel"):
+        assert (
+            "==".join(variables(package)["SOURCE"].split("-")[:2])
+            in (ROOT / "constraints.txt").read_text().split()
+        )
+    assert sha256_of(ROOT / "LICENSE") in (TREE / "package/python-shoal/python-shoal.hash").read_text()
+
+
+@pytest.mark.parametrize("name", ["rpi3_64", "rpi4_64", "rpi5", "zero2w", "qemu_aarch64_virt"])
+def test_the_scripts_make_a_card_whose_boot_image_has_arguments_for_both_slots(tmp_path, name):
+    config = (TREE / f"configs/shoal_{name}_defconfig").read_text()
+    (board,) = re.findall(r'POST_SCRIPT_ARGS="(.*)"', config)
+    files = ["Image", "rootfs.squashfs", "u-boot.bin", "board.dtb", "target/sbin/init"]
+    for option, names in FIRMWARE.items():
+        files += [f"rpi-firmware/{each}" for each in names.split() if f"{option}=y" in config]
+    for file in files:
+        (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / file).write_text(file)
+    run(str(TREE / "board/post-build.sh"), tmp_path / "target", board)
+    run(str(TREE / "board/post-image.sh"), tmp_path, board)
+    image = tmp_path / "shoal.img"
+    manifest = read_manifest(LAYOUT, image)
+    assert (tmp_path / "target/etc/shoal/release.json").read_bytes() == msgspec.json.encode(manifest.release)
+    assert "shoal_device.init" in (tmp_path / "target/sbin/init").read_text()
+    assert read_extent(image, manifest.extents[-1]) == b"rootfs.squashfs"
+
+    def read(file: str, partition: str = "boot-a") -> str:
+        return run("mtype", "-i", f"{image}@@{LAYOUT.partitions[partition].offset}", f"::{file}")
+
+    assert read("Image") == "Image"
+    for slot in SLOTS:
+        if manifest.release.selector == "tryboot":
+            assert TrybootSelector(CardFile(image), LAYOUT).preferred() == "A"
+            (file,) = re.findall(
+                rf"boot_partition={LAYOUT.boot(slot).number}]\ncmdline=(.*)", read("config.txt")
+            )
+            arguments = read(file)
+        else:
+            assert "kernel.scr" in read("boot.scr", "bootloader")
+            (arguments,) = re.findall(rf"= {slot}; then\n(.*)", read("kernel.scr"))
+        assert re.search(rf"root=/dev/\w+{LAYOUT.root(slot).number} .* rauc.slot={slot} ", arguments)
+
+
+def test_post_image_names_a_missing_file(tmp_path):
+    with pytest.raises(Failure, match=r"post-image failed: .*Image"):
+        run(str(TREE / "board/post-image.sh"), tmp_path, "rpi5-tryboot")
