@@ -234,3 +234,10 @@ class TestEmptyStore:
         first = stamp(event_time, clock, 0)
         clock.advance(3_600_000)
         assert stamp(event_time, clock, first) == first + HOUR_US
+
+
+def test_the_released_name_is_the_same_module() -> None:
+    import shoal.base.clock
+    import shoal.clock
+
+    assert shoal.clock is shoal.base.clock

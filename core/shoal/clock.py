@@ -1,0 +1,11 @@
+"""The public name of `shoal.base.clock`, for programs that pass a clock of their own or replace its functions."""
+
+import sys
+from typing import TYPE_CHECKING
+
+from shoal.base import clock
+
+if TYPE_CHECKING:
+    from shoal.base.clock import *  # noqa: F403 - type checkers do not follow the assignment below
+
+sys.modules[__name__] = clock
