@@ -56,8 +56,9 @@ def _version(_ctx: click.Context, _param: click.Parameter, value: str) -> str:
 def build(
     *, board: str, version: str, output: Path | None, overlay: Path | None, refresh: bool, as_json: bool
 ) -> None:
-    """Build an image from Debian's packages and this installation of shoal. It does not need root.
+    """Build the image of a card.
 
+    It is made of Debian's packages and this installation of shoal, and building it does not need root.
     Downloads are kept in ~/.cache/shoal. The same downloads, code and options give the same image, byte for byte. A
     list of all software in it (an SBOM) is written beside the image.
     """
