@@ -17,13 +17,19 @@ PATIENCE_S: Final = 2.0
 class LongWork:
     """Use as `with`; tell it of each `advance`. Shows itself only to a person, only after two seconds.
 
-    `in_bytes`: what advances are bytes, and their speed is shown too.
+    `in_bytes`: what advances are bytes, and their speed is shown too. With a `total`, it shows the time left.
     """
 
     def __init__(
-        self, what: str, *, in_bytes: bool = False, monotonic: Callable[[], float] = time.monotonic
+        self,
+        what: str,
+        *,
+        in_bytes: bool = False,
+        total: int | None = None,
+        monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self._what = what
+        self._total = total
         self._in_bytes = in_bytes
         self._monotonic = monotonic
         self._started = monotonic()
@@ -59,6 +65,7 @@ class LongWork:
             Progress,
             TextColumn,
             TimeElapsedColumn,
+            TimeRemainingColumn,
             TransferSpeedColumn,
         )
 
@@ -67,9 +74,9 @@ class LongWork:
             TextColumn("{task.description}"),
             BarColumn(),
             *((FileSizeColumn(), TransferSpeedColumn()) if self._in_bytes else (amount,)),
-            TimeElapsedColumn(),
+            TimeElapsedColumn() if self._total is None else TimeRemainingColumn(),
             console=Console(stderr=True),
             transient=True,
         )
         progress.start()
-        return progress, progress.add_task(self._what, total=None)
+        return progress, progress.add_task(self._what, total=self._total, completed=self.done)

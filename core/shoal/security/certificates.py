@@ -69,7 +69,7 @@ def make_ca(cluster_id: str) -> Authority:
     builder = (
         _builder(name, name, key.public_key())
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(_usage(signs_certificates=True), critical=True)
+        .add_extension(key_usage(signs_certificates=True), critical=True)
     )
     return Authority(builder.sign(key, None).public_bytes(Encoding.PEM), _key_pem(key))
 
@@ -88,7 +88,7 @@ def make_request(node_id: str, key_pem: bytes, hosts: Iterable[str] = ()) -> byt
     _check_id("node id", node_id)
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, node_id)])
     builder = x509.CertificateSigningRequestBuilder(name)
-    if called := [_general_name(host) for host in dict.fromkeys(hosts)]:
+    if called := [general_name(host) for host in dict.fromkeys(hosts)]:
         builder = builder.add_extension(x509.SubjectAlternativeName(called), critical=False)
     return builder.sign(_key(key_pem), None).public_bytes(Encoding.PEM)
 
@@ -112,10 +112,10 @@ def sign(authority: Authority, request: bytes, cluster_id: str, node_id: str) ->
     builder = (
         _builder(asked.subject, issuer.subject, public_key)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(_usage(signs_certificates=False), critical=True)
+        .add_extension(key_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
-        .add_extension(x509.SubjectAlternativeName([uri, *map(_general_name, _hosts(asked))]), critical=False)
-        .add_extension(_issuer_key(issuer), critical=False)
+        .add_extension(x509.SubjectAlternativeName([uri, *map(general_name, _hosts(asked))]), critical=False)
+        .add_extension(issuer_key(issuer), critical=False)
     )
     return builder.sign(_key(authority.key), None).public_bytes(Encoding.PEM)
 
@@ -241,7 +241,7 @@ def is_host_name(text: str) -> bool:
     return _HOST.fullmatch(text) is not None
 
 
-def _general_name(host: str) -> x509.GeneralName:
+def general_name(host: str) -> x509.GeneralName:
     """Raises CertificateError, also for a wildcard: a board has names of its own."""
     with suppress(ValueError):
         return x509.IPAddress(ip_address(host))
@@ -303,12 +303,14 @@ def _builder(subject: x509.Name, issuer: x509.Name, key: Ed25519PublicKey) -> x5
     )
 
 
-def _issuer_key(issuer: x509.Certificate) -> x509.AuthorityKeyIdentifier:
+def issuer_key(issuer: x509.Certificate) -> x509.AuthorityKeyIdentifier:
+    """The extension that names the key of the issuer."""
     own = issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
     return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own)
 
 
-def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
+def key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
+    """The extension that says what the key of an authority or a node may do."""
     return x509.KeyUsage(
         digital_signature=not signs_certificates,
         key_cert_sign=signs_certificates,

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import os
-import secrets
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final
 
 import msgspec
 
 from shoal.firmware.blocks import CardFile, encode_record, read_record
-from shoal.firmware.provisioning import Credentials, KeyFile, Provisioning, StaticAddress
-from shoal.security.certificates import Authority, make_ca, make_key, make_request, sign
-from shoal.security.tokens import make_token
+from shoal.firmware.provisioning import Provisioning
 from shoal.system.durable import write_durably
+from shoal_host.cards.provisioner import Provisioner
+from shoal_host.cards.settings_file import BoardTable, SettingsFile
 from shoal_host.exits import USAGE, Failure
 from shoal_host.image.programs import run
 from shoal_host.image.sources import card_layout
@@ -32,26 +32,21 @@ def copy_to_card(image: Path, card: Path) -> None:
 
 def make_cards(image: Path, cards: list[Path]) -> None:
     """Make the cards, which become a cluster if there are several, and last the file with an admin token for them."""
-    text, token = make_token("admin", name="shoal qemu run")
-    authority, secret = make_ca(_CLUSTER), secrets.token_hex(24)
-    for number, card in enumerate(cards, 1):
-        copy_to_card(image, card)
-        settings, files = Provisioning(card.stem), dict[KeyFile, str]()
-        if len(cards) > 1:
-            files = {**_keys(authority, card.stem), "discovery-secret": secret}
-            address = f"10.1.0.{number}"
-            settings = Provisioning(
-                card.stem,
-                static=StaticAddress("eth1", f"{address}/24"),
-                shoald={
-                    "mode": "cluster",
-                    "bootstrap_expect": len(cards),
-                    "advertise_peer": f"{address}:4590",
-                },
-            )
-        _write(card, "provisioning", settings)
-        _write(card, "credentials", Credentials(files, (token,)))
-    write_durably(cards[0].with_name(TOKEN_FILE), f"{text}\n".encode())
+    boards = [
+        BoardTable(
+            card.stem, f"10.1.0.{number}/24", "eth1", shoald={"advertise_peer": f"10.1.0.{number}:4590"}
+        )
+        for number, card in enumerate(cards, 1)
+    ]
+    if len(cards) == 1:
+        boards = [BoardTable(cards[0].stem, shoald={"mode": "single"})]
+    with TemporaryDirectory() as keys_dir:
+        provisioner = Provisioner(SettingsFile(_CLUSTER, https=False), Path(), Path(keys_dir))
+        for card, records in zip(cards, provisioner.new_cards(boards), strict=True):
+            copy_to_card(image, card)
+            for offset, content in records.pieces().items():
+                CardFile(card).write(offset, content)
+        write_durably(cards[0].with_name(TOKEN_FILE), provisioner.keys.token_file.read_bytes())
 
 
 def advertise(card: Path, port: int) -> None:
@@ -63,16 +58,6 @@ def advertise(card: Path, port: int) -> None:
     if settings is not None and settings.shoald.get("mode") == "cluster":
         shoald = settings.shoald | {"advertise": f"127.0.0.1:{port}"}
         _write(card, "provisioning", msgspec.structs.replace(settings, shoald=shoald))
-
-
-def _keys(authority: Authority, name: str) -> dict[KeyFile, str]:
-    key = make_key()
-    certificate = sign(authority, make_request(name, key), _CLUSTER, name)
-    return {
-        "ca.pem": authority.certificate.decode(),
-        "cert.pem": certificate.decode(),
-        "key.pem": key.decode(),
-    }
 
 
 def _write(card: Path, block_name: str, record: msgspec.Struct) -> None:

@@ -1,0 +1,1 @@
+"""Writes images to cards, and gives each card the settings and keys of its board."""

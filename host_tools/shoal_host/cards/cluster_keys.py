@@ -1,0 +1,123 @@
+"""The private directory with the keys of a cluster, and the list of the cards that were made with them."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+
+from shoal.errors import ConfigError
+from shoal.firmware.provisioning import KeyFile
+from shoal.security.authority import create_authority, load_authority
+from shoal.security.certificates import Authority, cluster_of, make_key, make_request, sign
+from shoal.security.tokens import Token, make_token
+from shoal.system.durable import locked, write_durably
+from shoal.system.ownership import make_directories
+from shoal_host.cards.https import issue_https, make_https_ca
+from shoal_host.cards.settings_file import blaming, read_small_file
+from shoal_host.cards.sudo import give_to_caller
+
+
+class MadeCard(msgspec.Struct, frozen=True):
+    """What a board was given. Its card no longer shows this once it has booted."""
+
+    https: bool
+    join_token_sha256: str
+
+
+class Inventory(msgspec.Struct, frozen=True):
+    """`cards.json`. The `founders` are the boards that form the cluster when they first start."""
+
+    founders: tuple[str, ...] = ()
+    cards: dict[str, MadeCard] = {}
+
+
+class ClusterKeys:
+    """Creates each key when it is first needed. Methods raise ConfigError, OSError and ValueError."""
+
+    def __init__(self, directory: Path, cluster_id: str | None) -> None:
+        self.directory = directory
+        self.token_file = directory / "admin-token"
+        self.secret_file = directory / "discovery-secret"
+        self.https_ca_file = directory / "https-ca.pem"
+        self._ca_file = directory / "ca.pem"
+        self._inventory_file = directory / "cards.json"
+        with blaming(str(self._ca_file)):
+            found = cluster_of(self._ca_file.read_bytes()) if self._ca_file.exists() else None
+        if found and cluster_id and found != cluster_id:
+            raise ConfigError(
+                "cluster", f"{directory} has the keys of {found!r}: write that, or name another --ca-dir"
+            )
+        self.cluster_id = found or cluster_id or "shoal"
+
+    def create_directory(self) -> None:
+        """Create the directory, if necessary. Files that are written into it get its owner."""
+        missing = [path for path in (self.directory, *self.directory.parents) if not path.exists()]
+        make_directories(self.directory)
+        for path in missing:
+            give_to_caller(path)
+
+    def inventory(self) -> Inventory:
+        """The cards that were made so far."""
+        file = self._inventory_file
+        with blaming(str(file)):
+            return msgspec.json.decode(file.read_bytes(), type=Inventory) if file.exists() else Inventory()
+
+    def remember(self, change: Inventory, *, forget_others: bool) -> None:
+        """Add cards to the inventory."""
+        with locked(self.directory):
+            cards = ({} if forget_others else self.inventory().cards) | change.cards
+            write_durably(self._inventory_file, msgspec.json.encode(Inventory(change.founders, cards)))
+
+    def identity(self, node_id: str) -> dict[KeyFile, str]:
+        """A new key and certificate by which the other boards know this one."""
+        if not self._ca_file.exists():
+            create_authority(self.directory, self.cluster_id)
+        authorities, key = load_authority(self.directory), make_key()
+        certificate = sign(authorities.signing, make_request(node_id, key), self.cluster_id, node_id)
+        return {
+            "ca.pem": authorities.ca_pem.decode(),
+            "cert.pem": certificate.decode(),
+            "key.pem": key.decode(),
+        }
+
+    def https(self, node_id: str, hosts: Sequence[str]) -> dict[KeyFile, str]:
+        """A new key and certificate for HTTPS."""
+        key_file = self.directory / "https-ca-key.pem"
+        if not self.https_ca_file.exists():
+            made = make_https_ca(self.cluster_id)
+            write_durably(key_file, made.key)
+            write_durably(self.https_ca_file, made.certificate, mode=0o644)
+        authority = Authority(self.https_ca_file.read_bytes(), key_file.read_bytes())
+        certificate, key = issue_https(authority, node_id, hosts)
+        return {
+            "https-ca.pem": authority.certificate.decode(),
+            "https-cert.pem": certificate.decode(),
+            "https-key.pem": key.decode(),
+        }
+
+    def discovery_secret(self) -> str:
+        """The secret by which the boards find each other."""
+        return _kept(self.secret_file, secrets.token_hex(24))
+
+    def admin_token(self) -> Token:
+        """The hash of the first access token."""
+        text = _kept(self.token_file, make_token("admin")[0])
+        with blaming(str(self.token_file)):
+            secret = bytes.fromhex(text.rpartition("_")[2])
+            again, token = make_token("admin", name="shoal provision", random_bytes=lambda _: secret)
+            if again != text or not secret:
+                raise ValueError(
+                    "this is not an access token: restore the file, or remove it to get a new one"
+                )
+        return token
+
+
+def _kept(file: Path, new: str) -> str:
+    if not file.exists():
+        write_durably(file, f"{new}\n".encode())
+    if not (text := read_small_file(file).strip()):
+        raise ConfigError(str(file), "the file is empty: restore it from your backup")
+    return text

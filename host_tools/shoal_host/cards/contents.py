@@ -1,0 +1,66 @@
+"""Checks an image, and selects the parts of it that a card needs."""
+
+from __future__ import annotations
+
+import struct
+from pathlib import Path
+from typing import Final
+
+from shoal.firmware.blocks import FIRST_BOOT, Card, CardFile
+from shoal.firmware.environment import decode_environment
+from shoal.firmware.layout import EXTENDED_PARTITION, MIB, SECTOR, Layout
+from shoal_host.exits import DAMAGED, USAGE, Failure
+from shoal_host.image.card_image import read_extent, read_manifest
+
+Pieces = dict[int, bytes]
+"""Whole sectors, by their offset on the card."""
+
+_FIRST_SECTORS: Final = struct.Struct("<446x" + "8xI4x" * 4 + "2x")
+
+
+def image_pieces(layout: Layout, image: Path) -> Pieces:
+    """All that must be written, whatever a card held before. Raises Failure, OSError."""
+    manifest, card = read_manifest(layout, image), CardFile(image)
+    if has_booted(layout, card):
+        raise Failure(
+            f"{image} is a card that has been booted, and its data would not be copied. Write an image from "
+            "`shoal image build`, and move events with `shoal backup`",
+            USAGE,
+        )
+    # Zeros hide the file systems that a used card has in slot B and in the data partition.
+    pieces = {partition.offset: bytes(MIB) for partition in layout.partitions.values()}
+    pieces |= {block.offset: card.read(block.offset, block.size) for block in layout.blocks.values()}
+    if decode_environment(pieces[layout.blocks["environment"].offset]) is None:
+        raise Failure(f"the environment block of {image} is damaged: build or copy it again", DAMAGED)
+    for extent in manifest.extents:
+        pieces[extent.offset] = read_extent(image, extent) + bytes(-extent.size % SECTOR)
+    return pieces | partition_tables(layout, card, image)
+
+
+def has_booted(layout: Layout, card: Card) -> bool:
+    """Whether a board has formatted the data partition."""
+    return not card.read(layout.blocks["first-boot"].offset, SECTOR).startswith(FIRST_BOOT)
+
+
+def partition_tables(layout: Layout, card: Card, name: Path) -> Pieces:
+    """The MBR and the table of each logical partition. Raises Failure unless they match the layout, and OSError."""
+    tables: Pieces = {}
+    damaged = Failure(
+        f"the partition table of {name} is missing or damaged: build or flash it again", DAMAGED
+    )
+
+    def starts(offset: int) -> list[int]:
+        tables[offset] = card.read(offset, SECTOR)
+        if tables[offset][SECTOR - 2 :] != b"\x55\xaa":
+            raise damaged
+        return [sector * SECTOR for sector in _FIRST_SECTORS.unpack(tables[offset])]
+
+    *found, extended = starts(0)
+    table = extended
+    for _ in range(layout.data.number - EXTENDED_PARTITION):
+        own, following, *_ = starts(table)
+        found.append(table + own)
+        table = extended + following
+    if found != [partition.offset for partition in layout.partitions.values()]:
+        raise damaged
+    return tables

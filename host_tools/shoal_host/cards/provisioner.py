@@ -1,0 +1,196 @@
+"""Decides which settings, keys and tokens each card gets. docs/design/cards.md gives the reasons."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from shoal.base.address import join_address
+from shoal.config import load
+from shoal.errors import ConfigError
+from shoal.firmware.blocks import encode_record
+from shoal.firmware.provisioning import Credentials, KeyFile, Provisioning, store_settings
+from shoal.security.identity import own_hosts
+from shoal.system.durable import locked
+from shoal_host.cards.board_settings import HTTPS_FILES, given_files, given_store_settings, system_settings
+from shoal_host.cards.cluster_keys import ClusterKeys, Inventory, MadeCard
+from shoal_host.cards.contents import Pieces
+from shoal_host.cards.settings_file import BoardTable, SettingsFile, blaming, suggestion
+from shoal_host.cards.sudo import expand_home
+from shoal_host.image.sources import card_layout
+
+
+class BoardRecords(NamedTuple):
+    """The two records of a card, and how clients reach its board."""
+
+    provisioning: Provisioning
+    credentials: Credentials
+    url: str
+    ca_file: Path | None
+
+    def pieces(self) -> Pieces:
+        """The blocks, with the credentials first: a card that has settings is taken to have its keys."""
+        blocks = card_layout().blocks
+        records = ((blocks["credentials"], self.credentials), (blocks["provisioning"], self.provisioning))
+        return {block.offset: encode_record(record, block) for block, record in records}
+
+
+class Provisioner:
+    """Makes the records for the cards of one command. Methods raise ConfigError and OSError."""
+
+    def __init__(self, file: SettingsFile, base: Path, keys_dir: Path) -> None:
+        self.keys = ClusterKeys(keys_dir, file.cluster)
+        self._file = file
+        self._base = base
+        inventory = self.keys.inventory()
+        self._founders, self._made = inventory.founders, inventory.cards
+        self._starts_over = False
+
+    def select(self, node_ids: Sequence[str], count: int) -> list[BoardTable]:
+        """The boards with these names, or else the `count` boards that the file describes."""
+        listed = {board.node_id: board for board in self._file.board}
+        names = list(node_ids or listed) or [
+            f"{self.keys.cluster_id}-{number + 1}" for number in range(count)
+        ]
+        if not len(names) == len(set(names)) == count:
+            raise ConfigError(
+                "--node-id",
+                f"the boards are {', '.join(names)}, but the number of cards is {count}: name one for each card",
+            )
+        for name in names:
+            if listed and name not in listed:
+                raise ConfigError(
+                    "--node-id", f"the file has no [[board]] {name}, {suggestion(name, listed, 'add one')}"
+                )
+        return [listed.get(name, BoardTable(name)) for name in names]
+
+    def new_cards(self, boards: Sequence[BoardTable]) -> list[BoardRecords]:
+        """The records for empty cards. They form a new cluster only if no earlier card is left."""
+        if {board.node_id for board in boards} >= {*self._founders, *self._made}:
+            everybody = self._file.board or boards
+            joins = len(everybody) == 1 and "seeds" in given_store_settings(self._file, boards[0])
+            self._founders = tuple(
+                each.node_id for each in everybody if not joins and not each.join_token_file
+            )
+            self._made, self._starts_over = {}, True
+        founding = set(self._founders).difference(self._made)
+        checked = [
+            self._checked(board, len(self._founders) if board.node_id in founding else 0) for board in boards
+        ]
+        return [self._with_keys(board, records) for board, records in zip(boards, checked, strict=True)]
+
+    def same_card(
+        self, board: BoardTable, previous: Provisioning | None, pending: Credentials
+    ) -> BoardRecords:
+        """New settings for a card that keeps its identity. `pending` is what its board has not taken over yet."""
+        made, before = self._made.get(board.node_id), previous.shoald if previous else {}
+        if made is None or before.get("cluster_id", self.keys.cluster_id) != self.keys.cluster_id:
+            raise ConfigError(
+                "--ca-dir",
+                f"{board.node_id} was not made with {self.keys.directory}: name the directory with its keys",
+            )
+        if made.https and not self._file.https and "key.pem" not in pending.files:
+            raise ConfigError(
+                "https", "the board has stored its certificate, and will go on using it: remove this line"
+            )
+        records = self._checked(board, before.get("bootstrap_expect", 0))
+        given = records.credentials.files
+        files = {name: text for name, text in pending.files.items() if name not in HTTPS_FILES}
+        if "join-token" in given and _join_token_hash(records) != made.join_token_sha256:
+            files["join-token"] = given["join-token"]
+        with locked(self.keys.directory), blaming(board.node_id):
+            records = records._replace(
+                credentials=Credentials(files | self._https(board, records), pending.tokens)
+            )
+            records.pieces()
+        return records
+
+    def written(self, records: BoardRecords) -> None:
+        """Note that a card is complete."""
+        name = records.provisioning.node_id
+        earlier = self._made[name].join_token_sha256 if name in self._made else ""
+        card = MadeCard(self._file.https, _join_token_hash(records) or earlier)
+        self.keys.remember(Inventory(self._founders, {name: card}), forget_others=self._starts_over)
+        self._starts_over = False
+
+    def _checked(self, board: BoardTable, bootstrap_expect: object) -> BoardRecords:
+        """The records with only the files that were given. It creates nothing, so a mistake leaves no trace."""
+        if board.https_dir and not self._file.https:
+            raise ConfigError("https_dir", "remove either this line or https = false")
+        system = system_settings(self._file, board, self._base)
+        files = given_files(board, self.keys.cluster_id, self._base)
+        given = given_store_settings(self._file, board)
+        shoald: dict[str, Any] = {
+            "mode": "cluster",
+            "cluster_id": self.keys.cluster_id,
+            "bootstrap_expect": bootstrap_expect,
+        }
+        if board.join_token_file and not (given.get("seeds") and self._file.cluster):
+            raise ConfigError(
+                "join_token_file", "also set cluster, and seeds to the address of `shoal ca serve`"
+            )
+        if not self._has_secret(board):
+            shoald["discovery.methods"] = ["static"]
+        shoald |= given
+        settings = store_settings(
+            replace(system, shoald=shoald), Path("/data"), Path("/keys"), {*files, "discovery-secret"}
+        )
+        load(settings, {}, None)
+        address = join_address(
+            (*_hosts(board), board.node_id)[0], int(str(settings["listen"]).rpartition(":")[2])
+        )
+        if self._file.https:  # clients would otherwise learn an address from DHCP, which no certificate has
+            shoald.setdefault("advertise", address)
+        with blaming(board.node_id):  # decoded as the board will decode it
+            record = msgspec.json.decode(
+                msgspec.json.encode(replace(system, shoald=shoald)), type=Provisioning
+            )
+        url = f"{'https' if self._file.https else 'http'}://{shoald.get('advertise', address)}"
+        ca_file = (
+            self._base / expand_home(board.https_dir) / "ca.pem"
+            if board.https_dir
+            else self.keys.https_ca_file
+        )
+        return BoardRecords(record, Credentials(files), url, ca_file if self._file.https else None)
+
+    def _has_secret(self, board: BoardTable) -> bool:
+        """A new secret would be of no use in a cluster whose keys were made elsewhere."""
+        return self.keys.secret_file.exists() or not (
+            board.join_token_file or (board.tls_dir and self._file.seeds)
+        )
+
+    def _with_keys(self, board: BoardTable, records: BoardRecords) -> BoardRecords:
+        self.keys.create_directory()
+        with locked(self.keys.directory), blaming(board.node_id):
+            files = records.credentials.files | self._https(board, records)
+            if not board.tls_dir and not board.join_token_file:
+                files |= self.keys.identity(board.node_id)
+            if self._has_secret(board):
+                files["discovery-secret"] = self.keys.discovery_secret()
+            # A board that joins gets the cluster's tokens. Ours may have been revoked there.
+            tokens = (self.keys.admin_token(),) if records.provisioning.shoald["bootstrap_expect"] else ()
+            records = records._replace(credentials=Credentials(files, tokens))
+            records.pieces()
+        return records
+
+    def _https(self, board: BoardTable, records: BoardRecords) -> dict[KeyFile, str]:
+        if not self._file.https:
+            return {}
+        if board.https_dir:
+            return {name: records.credentials.files[name] for name in HTTPS_FILES}
+        advertised = records.url.removeprefix("https://").rpartition(":")[0].strip("[]")
+        return self.keys.https(board.node_id, (*own_hosts(board.node_id), *_hosts(board), advertised))
+
+
+def _hosts(board: BoardTable) -> tuple[str, ...]:
+    return (*board.hosts, board.address.partition("/")[0]) if board.address else board.hosts
+
+
+def _join_token_hash(records: BoardRecords) -> str:
+    token = records.credentials.files.get("join-token")
+    return hashlib.sha256(token.encode()).hexdigest() if token else ""

@@ -1,0 +1,23 @@
+"""Acts for the person who called `sudo`, which writing to a card usually needs."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+
+def give_to_caller(path: Path) -> None:
+    """Under sudo, make the caller the owner of a new file or directory. Raises OSError."""
+    user, group = os.environ.get("SUDO_UID", ""), os.environ.get("SUDO_GID", "")
+    if os.geteuid() == 0 and user.isdecimal() and group.isdecimal():
+        with suppress(PermissionError):  # a file system without owners, such as FAT
+            os.chown(path, int(user), int(group), follow_symlinks=False)
+
+
+def expand_home(name: str) -> Path:
+    """A path in which `~/` stands for the caller's home directory, and not for root's."""
+    if not name.startswith("~/"):
+        return Path(name)
+    user = os.environ.get("SUDO_USER", "") if os.geteuid() == 0 else ""
+    return Path(f"~{user}").expanduser() / name[2:]

@@ -1,0 +1,102 @@
+"""Opens a device or an image file for writing, unless that would be dangerous."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import mmap
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from shoal_host.cards.disks import Disk, backing_files, find_disk
+from shoal_host.cards.sudo import give_to_caller
+from shoal_host.exits import USAGE, Failure
+
+
+class OpenTarget:
+    """A `Target` on a file descriptor. Its buffers are memory maps, because O_DIRECT needs them aligned."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+
+    def size(self) -> int:
+        return os.lseek(self._descriptor, 0, os.SEEK_END)
+
+    def read(self, offset: int, size: int) -> bytes:
+        with mmap.mmap(-1, size) as buffer:
+            return buffer[: os.preadv(self._descriptor, [buffer], offset)]
+
+    def write(self, offset: int, content: bytes) -> None:
+        with mmap.mmap(-1, len(content)) as buffer:
+            buffer.write(content)
+            if os.pwrite(self._descriptor, buffer, offset) != len(content):
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    def sync(self) -> None:
+        os.fsync(self._descriptor)
+        os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)  # files are not opened with O_DIRECT
+
+
+def examine(path: Path, root: Path = Path("/")) -> Disk | None:
+    """The disk at `path`, or None for an image file. Raises Failure if it must not be written, and OSError."""
+    if path.is_block_device():
+        disk = find_disk(root, path.stat().st_rdev)
+        if disk.refusal is not None:
+            raise Failure(f"{path} {disk.refusal}", USAGE)
+        return disk
+    real = path.resolve()
+    among_devices = real.is_relative_to(root / "dev") and not real.is_relative_to(root / "dev/shm")
+    if among_devices or (path.exists() and not path.is_file()):
+        raise Failure(f"there is no disk at {path}: `shoal flash` lists what can be written", USAGE)
+    if str(real) in backing_files(root):
+        raise Failure(f"{path} is used by a loop device: detach that with `losetup -d`", USAGE)
+    return None
+
+
+@contextmanager
+def open_target(path: Path, disk: Disk | None, *, new_size: int | None = None) -> Iterator[OpenTarget]:
+    """Open exclusively what `examine` found. With `new_size`, a file is created or emptied. Raises Failure, OSError."""
+    if examine(path) != disk:
+        raise Failure(f"{path} is no longer the same disk, and was not written: run the command again", USAGE)
+    is_new = not path.exists()
+    descriptor = _open(path, os.O_EXCL | os.O_DIRECT if disk else os.O_CREAT if new_size else 0)
+    try:
+        if disk is None:
+            _lock(path, descriptor)
+            os.fchmod(descriptor, 0o600)  # it may get private keys
+            if is_new:
+                give_to_caller(path)
+            if new_size is not None:
+                os.ftruncate(descriptor, 0)
+                os.ftruncate(descriptor, new_size)
+        yield OpenTarget(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _open(path: Path, flags: int) -> int:
+    try:
+        return os.open(path, os.O_RDWR | flags, 0o600)
+    except PermissionError as error:
+        raise Failure(
+            f"you may not write to {path}: begin the command with `sudo {sys.argv[0]}`", USAGE
+        ) from error
+    except OSError as error:
+        if error.errno == errno.EBUSY:
+            raise _busy(path) from error
+        raise
+
+
+def _lock(path: Path, descriptor: int) -> None:
+    """QEMU holds such locks on the cards of running boards."""
+    try:
+        fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError as error:
+        raise _busy(path) from error
+
+
+def _busy(path: Path) -> Failure:
+    return Failure(f"{path} is in use: unmount it, or end the program that has it open", USAGE)
