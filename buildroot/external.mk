@@ -1,5 +1,5 @@
-# What the packages python-*-wheel share.
-SHOAL_WHEEL_SITE = https://files.pythonhosted.org/packages
+# What the packages python-*-wheel share. They come from where Buildroot gets its own Python packages.
+SHOAL_WHEEL_SITE = $(firstword $(subst /packages/, ,$(PYTHON_ATTRS_SITE)))/packages
 SHOAL_WHEEL_PYTHON = 3.14
 SHOAL_SITE_PACKAGES = $(TARGET_DIR)/usr/lib/python$(PYTHON3_VERSION_MAJOR)/site-packages
 SHOAL_EXTRACT_WHEEL = $(UNZIP) -d $(@D) $($(PKG)_DL_DIR)/$($(PKG)_SOURCE)
