@@ -19,9 +19,11 @@ from shoal_host.exits import Failure
 from shoal_host.image.base_system import compile_script
 from shoal_host.image.build import new_release
 from shoal_host.image.card_image import assemble, make_fat
+from shoal_host.image.certificates import describe_keyring
 from shoal_host.image.generated import boot_script
+from shoal_host.image.keys import KEYRING_FILE, development_keys, read_certificates
 from shoal_host.image.sources import card_layout, recipe
-from shoal_host.image.system_files import add_directory, add_system_files
+from shoal_host.image.system_files import add_directory, add_file, add_system_files
 
 QEMU: Final = "qemu-virt-arm64"
 # The names differ from those of the cards with U-Boot, so that RAUC refuses updates that were made for these.
@@ -44,12 +46,14 @@ PI_MODULES: Final = (
 )
 
 
-def post_build(root: Path, release: Release) -> None:
+def post_build(root: Path, release: Release, keyring: str) -> None:
     """Add the first process and its configuration to Buildroot's root file system."""
     add_system_files(root, release, MODULES if release.board == QEMU else (*MODULES, *PI_MODULES))
+    add_file(root, KEYRING_FILE, keyring.encode())
+    sys.stdout.write(f"The image trusts {describe_keyring(keyring)}. FIRMWARE_KEYS names other keys.\n")
 
 
-def post_image(images: Path, release: Release) -> None:
+def post_image(images: Path, release: Release, keyring: str) -> None:
     """Make `shoal.img` from the files in Buildroot's directory of images."""
     with TemporaryDirectory(dir=images) as temporary:
         bootloader, boot = Path(temporary, "bootloader"), Path(temporary, "boot-a")
@@ -64,7 +68,7 @@ def post_image(images: Path, release: Release) -> None:
         for directory in (bootloader, boot):
             contents[directory.name] = directory.with_suffix(".vfat")
             make_fat(directory, contents[directory.name], release.built_s)
-        assemble(card_layout(), release, contents, images / "shoal.img")
+        assemble(card_layout(), release, contents, images / "shoal.img", keyring)
 
 
 def _slot_arguments(disk: str, slot: Slot) -> str:
@@ -120,7 +124,8 @@ def main() -> None:
     version = os.environ.get("FIRMWARE_VERSION") or shoal.__version__
     release = new_release(given.board, version, "u-boot" if given.board == QEMU else "tryboot")
     try:
-        steps[given.step](given.directory.resolve(), release)
+        keys = Path(os.environ.get("FIRMWARE_KEYS") or development_keys())
+        steps[given.step](given.directory.resolve(), release, read_certificates(keys).keyring)
     except (Failure, OSError) as error:
         sys.exit(f"{given.step} failed: {error}")
 

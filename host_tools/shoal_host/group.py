@@ -31,6 +31,7 @@ COMMANDS: Final = {
     "doctor": "doctor:doctor",
     "flash": "flash:flash",
     "image": "image:image",
+    "keys": "keys:keys",
     "lab": "lab:lab",
     "provision": "provision:provision",
     "qemu": "qemu:qemu",
@@ -76,7 +77,8 @@ SECTIONS: Final = {
         "ca": "Make and renew the keys of a cluster's boards.",
     },
     "Firmware": {
-        "image": "Build and inspect the images of SD cards.",
+        "image": "Build and inspect card images and update bundles.",
+        "keys": "Make and rotate the keys that sign updates.",
         "flash": "Write an image to SD cards.",
         "provision": "Give a card its name, network settings and keys.",
         "qemu": "Boot the image of a card in an emulator.",

@@ -43,3 +43,5 @@ class ImageManifest(msgspec.Struct, frozen=True):
     release: Release
     size: int
     extents: tuple[Extent, ...]
+    keyring: str = ""
+    """A copy of the certificates that the root file system trusts for updates, in PEM."""

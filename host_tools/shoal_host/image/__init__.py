@@ -1,1 +1,1 @@
-"""Builds and inspects the images of SD cards."""
+"""Builds and inspects the images of SD cards, and the bundles that update them."""

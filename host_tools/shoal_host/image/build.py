@@ -16,16 +16,21 @@ from shoal.base.clock import BUILD_EPOCH_US
 from shoal.firmware.release import Release, Selector
 from shoal.model.levels import LATEST_LEVEL
 from shoal.system.durable import locked
+from shoal_host.exits import USAGE, Failure
 from shoal_host.image.base_system import SITE_PACKAGES, compile_python, make_base_system
 from shoal_host.image.cache import cached
 from shoal_host.image.card_image import assemble, make_fat
 from shoal_host.image.downloads import install_wheels, unpack_debian
+from shoal_host.image.keys import KEYRING_FILE
 from shoal_host.image.programs import require, run
 from shoal_host.image.sbom import SBOM_FILE, make_sbom
 from shoal_host.image.sources import SOURCES, card_layout, recipe
 from shoal_host.image.system_files import add_directory, add_file, add_system_files
 
 _PACKAGES: Final = ("shoal", "shoal_device")
+# The cached base system is made again when one of these modules changes, or a source other than these.
+_BASE_MODULES: Final = ("base_system", "generated", "initramfs", "sbom", "selection", "system_files")
+_NOT_IN_BASE: Final = ("README.md", "system.conf.in")
 
 
 def new_release(board: str, version: str, selector: Selector = "u-boot") -> Release:
@@ -37,6 +42,7 @@ def build_image(
     release: Release,
     output: Path,
     *,
+    keyring: str,
     cache: Path,
     step: Callable[[str], None],
     overlay: Path | None = None,
@@ -47,6 +53,8 @@ def build_image(
     The files in `overlay` are added to the root file system. With `refresh`, Debian's packages are downloaded again.
     """
     require("mmdebstrap", "depmod", "mkimage", "mksquashfs", "mkfs.vfat", "mcopy", "genimage")
+    if overlay is not None and (overlay / KEYRING_FILE).exists():
+        raise Failure(f"remove {overlay / KEYRING_FILE}: --keys says what an image trusts", USAGE)
     output.parent.mkdir(parents=True, exist_ok=True)
     cache = cache.resolve()
     with locked(cache), TemporaryDirectory(dir=cache, prefix="build-") as temporary:
@@ -54,12 +62,13 @@ def build_image(
         base = _base_system(release.board, cache, step, refresh=refresh)
         step("adding shoal")
         _make_root(base, release, overlay, work / "root")
+        add_file(work / "root", KEYRING_FILE, keyring.encode())
         step("compressing the root file system")
         _make_squashfs(work / "root", work / "root-a", release.built_s)
         step("writing the image")
         make_fat(base / "bootloader", work / "bootloader", release.built_s)
         make_fat(base / "boot", work / "boot-a", release.built_s)
-        assemble(card_layout(), release, {path.name: path for path in work.iterdir()}, output)
+        assemble(card_layout(), release, {path.name: path for path in work.iterdir()}, output, keyring)
         shutil.copyfile(work / "root" / SBOM_FILE, output.with_suffix(".sbom.json"))
 
 
@@ -77,7 +86,8 @@ def _base_system(board: str, cache: Path, step: Callable[[str], None], *, refres
         lambda directory: install_wheels(requirements, wanted.python, directory, "--no-deps"),
     )
     step("selecting the kernel, programs and libraries")
-    sources = sorted([*filter(Path.is_file, SOURCES.iterdir()), *Path(__file__).parent.glob("*.py")])
+    sources = sorted(path for path in SOURCES.iterdir() if path.is_file() and path.name not in _NOT_IN_BASE)
+    sources += [Path(__file__).with_name(f"{name}.py") for name in _BASE_MODULES]
     versions = sorted(listing.name for listing in (debian / "packages").iterdir())
     inputs = (versions, [file.read_bytes() for file in sources])
     return cached(cache, board, inputs, partial(make_base_system, wanted.boards[board], debian, wheels))

@@ -36,12 +36,19 @@ def make_fat(directory: Path, output: Path, time_s: int) -> None:
             run("mcopy", "-i", output, path, name, env=env)
 
 
-def assemble(layout: Layout, release: Release, contents: Mapping[str, Path], output: Path) -> None:
-    """Write an image, given the file systems of `bootloader`, `boot-a` and `root-a`. Raises Failure, OSError."""
+def assemble(
+    layout: Layout, release: Release, contents: Mapping[str, Path], output: Path, keyring: str = ""
+) -> None:
+    """Write an image, given the file systems of `bootloader`, `boot-a` and `root-a`. Raises Failure, OSError.
+
+    `keyring` is the one in `root-a`, if that has one.
+    """
     extents = tuple(_extent(layout, name, contents[name]) for name in FILLED_PARTITIONS)
     environment = encode_environment({"BOOT_ORDER": "A"}, layout.blocks["environment"].size)
     blocks = {
-        "manifest": encode_record(ImageManifest(release, layout.size, extents), layout.blocks["manifest"]),
+        "manifest": encode_record(
+            ImageManifest(release, layout.size, extents, keyring), layout.blocks["manifest"]
+        ),
         "environment": environment,
         "environment-copy": environment,
         "first-boot": FIRST_BOOT,

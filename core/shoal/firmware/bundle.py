@@ -1,0 +1,136 @@
+"""Reads RAUC's bundles in the format `verity`. Nothing here checks a signature.
+
+A bundle is a payload, its dm-verity hash tree, a CMS signature that contains the manifest, and that signature's length.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from pathlib import Path
+from typing import BinaryIO, Final, NamedTuple
+
+BLOCK_BYTES: Final = 4096
+SIGNATURE_BYTES: Final = 65536
+"""The longest signature that RAUC accepts."""
+LENGTH_BYTES: Final = 8
+SLOT_CLASSES: Final = ("boot", "rootfs")
+LEVEL_PREFIX: Final = "feature-level-"
+"""The level is in the field `build`, because RAUC 1.8 leaves `meta` sections out of the signed manifest."""
+
+# For each level of nesting, the DER tags of the elements up to the one that leads to the manifest (RFC 5652).
+_PATH_TO_MANIFEST: Final = (b"\x30", b"\x06\xa0", b"\x30", b"\x02\x31\x30", b"\x06\xa0", b"\x04")
+_NAME: Final = "([ -~]{1,128})"
+_NUMBER: Final = "([0-9]{1,12})"
+_DIGEST: Final = "([0-9a-f]{64})"
+
+
+class SlotImage(NamedTuple):
+    """What is written to one partition."""
+
+    slot_class: str
+    size: int
+    sha256: str
+
+
+class Bundle(NamedTuple):
+    """What a bundle says about itself. `feature_level` is the highest level whose data its version reads."""
+
+    compatible: str
+    version: str
+    feature_level: int
+    images: tuple[SlotImage, ...]
+    payload_bytes: int
+    tree_bytes: int
+    salt: bytes
+    root_hash: bytes
+
+
+def read_bundle(path: Path) -> Bundle:
+    """Read the manifest of a bundle. Raises ValueError, OSError."""
+    with path.open("rb") as file:
+        end = file.seek(max(0, file.seek(0, os.SEEK_END) - LENGTH_BYTES))
+        length = int.from_bytes(file.read(LENGTH_BYTES))
+        if not 0 < length <= min(SIGNATURE_BYTES, end):
+            raise ValueError("it does not end with a signature, so it is incomplete or not a bundle")
+        start = file.seek(end - length)
+        return _parse_manifest(_signed_content(file.read(length)), start)
+
+
+def check_payload(path: Path, bundle: Bundle) -> None:
+    """Raises ValueError if the payload or the hash tree is not what the manifest says, and OSError."""
+    with path.open("rb") as file:
+        tree, root_hash = hash_tree(file, bundle.payload_bytes, bundle.salt)
+        if (root_hash, len(tree), tree) != (bundle.root_hash, bundle.tree_bytes, file.read(len(tree))):
+            raise ValueError("its content does not match its manifest")
+
+
+def hash_tree(file: BinaryIO, size: int, salt: bytes) -> tuple[bytes, bytes]:
+    """The dm-verity hash tree of the next `size` bytes, and its root hash. The tree is 127 times smaller."""
+    tree = b""
+    hashes = [hashlib.sha256(salt + file.read(BLOCK_BYTES)).digest() for _ in range(0, size, BLOCK_BYTES)]
+    while len(hashes) > 1:
+        level = b"".join(hashes)
+        level += bytes(-len(level) % BLOCK_BYTES)
+        tree = level + tree
+        blocks = (level[at : at + BLOCK_BYTES] for at in range(0, len(level), BLOCK_BYTES))
+        hashes = [hashlib.sha256(salt + block).digest() for block in blocks]
+    return tree, hashes[0]
+
+
+def _signed_content(signature: bytes) -> str:
+    content = signature
+    for tags in _PATH_TO_MANIFEST:
+        rest = content
+        for tag in tags:
+            content, rest = _split_element(rest, tag)
+    return content.decode(errors="replace")
+
+
+def _split_element(der: bytes, tag: int) -> tuple[bytes, bytes]:
+    """The content of the first element, and what follows that element."""
+    start, length = 2, int.from_bytes(der[1:2])
+    if length & 0x80:
+        start += length & 0x7F
+        length = int.from_bytes(der[2:start])
+    if start + length > len(der) or der[0] != tag:
+        raise ValueError("its signature contains no manifest, so it is damaged or not in the format verity")
+    return der[start : start + length], der[start + length :]
+
+
+def _parse_manifest(text: str, signature_offset: int) -> Bundle:
+    values, heading = {}, ""
+    for line in text.split("\n"):
+        if line.startswith("["):
+            heading = line
+        else:
+            name, _, value = line.partition("=")
+            values[heading, name] = value
+
+    def field(section: str, key: str, pattern: str) -> str:
+        found = re.fullmatch(pattern, values.get((f"[{section}]", key), ""))
+        if found is None:
+            raise ValueError(f"its manifest has no valid {key} in [{section}]")
+        return found[1]
+
+    field("bundle", "format", "(verity)")
+    tree_bytes = int(field("bundle", "verity-size", _NUMBER))
+    payload_bytes = signature_offset - tree_bytes
+    if payload_bytes <= 0 or payload_bytes % BLOCK_BYTES:
+        raise ValueError("its size does not match its manifest")
+    return Bundle(
+        compatible=field("update", "compatible", _NAME),
+        version=field("update", "version", _NAME),
+        feature_level=int(field("update", "build", LEVEL_PREFIX + _NUMBER)),
+        images=tuple(
+            SlotImage(
+                name, int(field(f"image.{name}", "size", _NUMBER)), field(f"image.{name}", "sha256", _DIGEST)
+            )
+            for name in SLOT_CLASSES
+        ),
+        payload_bytes=payload_bytes,
+        tree_bytes=tree_bytes,
+        salt=bytes.fromhex(field("bundle", "verity-salt", _DIGEST)),
+        root_hash=bytes.fromhex(field("bundle", "verity-hash", _DIGEST)),
+    )

@@ -1,0 +1,137 @@
+"""Rebuilds a signed bundle from a delta and its base: the running boot image, followed by the running root image.
+
+A delta is a header, the end of the bundle from its signature on, and a zstd patch for each segment of the payload. Each
+patch refers to one window of the base, so the memory that is needed does not grow with the images.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import struct
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import BinaryIO, Final, NamedTuple
+
+from shoal.firmware.bundle import LENGTH_BYTES, SIGNATURE_BYTES, hash_tree
+from shoal.firmware.layout import MIB
+
+MAGIC: Final = b"shoal delta 1\n"
+HEADER: Final = struct.Struct(">32s32sIIIII")
+PATCH: Final = struct.Struct(">II")
+"""Stands before each patch: the offset of its window in the base, and the length of the patch."""
+SEGMENT_BYTES: Final = 8 * MIB
+WINDOW_BYTES: Final = 16 * MIB
+
+_BUNDLE_BYTES: Final = 1024 * MIB
+_MISMATCH: Final = "it was made for another build than the one that is running, or it is damaged"
+
+
+class Header(NamedTuple):
+    """Describes the bundle that a delta makes, and the sizes of the two images of its base."""
+
+    sha256: bytes
+    salt: bytes
+    payload_bytes: int
+    tree_bytes: int
+    end_bytes: int
+    boot_bytes: int
+    root_bytes: int
+
+    @property
+    def bundle_bytes(self) -> int:
+        """The size of the bundle."""
+        return self.payload_bytes + self.tree_bytes + self.end_bytes
+
+
+def delta_target(path: Path) -> tuple[str, int]:
+    """The SHA-256 and the size of the bundle that a delta makes. Raises ValueError, OSError."""
+    with path.open("rb") as file:
+        header = _read_header(file)
+    return header.sha256.hex(), header.bundle_bytes
+
+
+def apply_delta(delta: Path, boot: Path, root: Path, output: Path) -> None:
+    """Write the bundle, given the partitions of the running slot. Raises ValueError, OSError.
+
+    No more is written than the size that `delta_target` gives, and `output` appears only if it has that SHA-256.
+    """
+    with delta.open("rb") as source, TemporaryDirectory(dir=output.parent) as temporary:
+        header, unfinished = _read_header(source), Path(temporary, "bundle")
+        end = _read(source, header.end_bytes)
+        with unfinished.open("w+b") as bundle:
+            for done in range(0, header.payload_bytes, SEGMENT_BYTES):
+                offset, length = PATCH.unpack(_read(source, PATCH.size))
+                if length > SEGMENT_BYTES + MIB:
+                    raise ValueError("it is damaged: a patch is too long")
+                size = min(SEGMENT_BYTES, header.payload_bytes - done)
+                _apply_patch(_chunks(source, length), _window(header, boot, root, offset), size, bundle)
+            bundle.seek(0)
+            tree, _ = hash_tree(bundle, header.payload_bytes, header.salt)
+            if len(tree) != header.tree_bytes or source.read(1):
+                raise ValueError("it is damaged: its sizes do not agree")
+            bundle.write(tree + end)
+            bundle.seek(0)
+            if hashlib.file_digest(bundle, "sha256").digest() != header.sha256:
+                raise ValueError(_MISMATCH)
+        unfinished.replace(output)
+
+
+def _read_header(file: BinaryIO) -> Header:
+    if file.read(len(MAGIC)) != MAGIC:
+        raise ValueError("it is not a delta in a format that this version knows")
+    header = Header(*HEADER.unpack(_read(file, HEADER.size)))
+    too_large = header.bundle_bytes > _BUNDLE_BYTES or header.end_bytes > SIGNATURE_BYTES + LENGTH_BYTES
+    if too_large or header.payload_bytes == 0:
+        raise ValueError("it is damaged: no bundle has these sizes")
+    return header
+
+
+def _window(header: Header, boot: Path, root: Path, offset: int) -> Iterator[bytes]:
+    for path, size, start in (
+        (boot, header.boot_bytes, offset),
+        (root, header.root_bytes, offset - header.boot_bytes),
+    ):
+        with path.open("rb") as file:
+            if file.seek(0, os.SEEK_END) < size:
+                raise ValueError(_MISMATCH)
+            first = file.seek(min(max(0, start), size))
+            yield from _chunks(file, min(size, start + WINDOW_BYTES) - first)
+
+
+def _apply_patch(patch: Iterator[bytes], window: Iterator[bytes], size: int, output: BinaryIO) -> None:
+    # zstd needs regular files. These are in memory, which spares the card.
+    with (
+        os.fdopen(os.memfd_create("patch"), "w+b") as patch_file,
+        os.fdopen(os.memfd_create("window"), "w+b") as window_file,
+    ):
+        for file, chunks in ((patch_file, patch), (window_file, window)):
+            file.writelines(chunks)
+            file.flush()
+            os.lseek(file.fileno(), 0, os.SEEK_SET)
+        command = (
+            "zstd",
+            "-dcq",
+            f"--memory={WINDOW_BYTES}",
+            f"--patch-from=/proc/self/fd/{window_file.fileno()}",
+        )
+        with subprocess.Popen(  # noqa: S603 - no argument comes from the delta
+            command, stdin=patch_file, stdout=subprocess.PIPE, pass_fds=(window_file.fileno(),)
+        ) as zstd:
+            segment = zstd.stdout.read(size + 1) if zstd.stdout else b""
+    if zstd.returncode != 0 or len(segment) != size:
+        raise ValueError(_MISMATCH)
+    output.write(segment)
+
+
+def _chunks(file: BinaryIO, size: int) -> Iterator[bytes]:
+    return (_read(file, min(MIB, size - done)) for done in range(0, size, MIB))
+
+
+def _read(file: BinaryIO, size: int) -> bytes:
+    content = file.read(size)
+    if len(content) != size:
+        raise ValueError("it is incomplete")
+    return content

@@ -1,0 +1,110 @@
+"""Makes, signs and checks update bundles with RAUC."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from shoal.firmware.bundle import LEVEL_PREFIX, SLOT_CLASSES, Bundle, check_payload, read_bundle
+from shoal.firmware.release import Extent, ImageManifest, Release
+from shoal_host.exits import DAMAGED, DENIED, USAGE, Failure
+from shoal_host.image.card_image import read_extent, read_manifest
+from shoal_host.image.certificates import describe_keyring
+from shoal_host.image.keys import read_certificates, require_key
+from shoal_host.image.programs import require, run
+from shoal_host.image.sources import card_layout
+
+
+def slot_extents(manifest: ImageManifest) -> dict[str, Extent]:
+    """The parts of an image that an update replaces, by RAUC's slot class."""
+    extents = {extent.partition: extent for extent in manifest.extents}
+    return dict(zip(SLOT_CLASSES, (extents["boot-a"], extents["root-a"]), strict=True))
+
+
+def make_bundle(image: Path, keys: Path, output: Path) -> None:
+    """Write the bundle of an image. Raises Failure, also if the image does not trust the keys, and OSError."""
+    require("rauc", "mksquashfs")
+    manifest = read_manifest(card_layout(), image)
+    if not read_certificates(keys).trusted_by(manifest.keyring):
+        raise Failure(
+            f"{image} trusts {describe_keyring(manifest.keyring)}, so a board that runs it would refuse further "
+            f"updates signed with {keys}. Use the same --keys for building and bundling. To move boards to other "
+            "keys, sign that bundle again with their present keys: `shoal image sign`",
+            USAGE,
+        )
+    with TemporaryDirectory(dir=output.absolute().parent, prefix=".bundle-") as temporary:
+        work, content = Path(temporary), Path(temporary, "content")
+        signing = _signing_options(keys, work)
+        content.mkdir()
+        for name, extent in slot_extents(manifest).items():
+            (content / f"{name}.img").write_bytes(read_extent(image, extent))
+        (content / "manifest.raucm").write_text(_manifest(manifest.release))
+        # The images are compressed already. Compressing them again would hide from a delta what has not changed.
+        run("rauc", "bundle", *signing, "--mksquashfs-args=-noD -noF", content, work / "new.raucb")
+        (work / "new.raucb").replace(output)
+
+
+def sign_bundle(bundle: Path, keys: Path, output: Path) -> None:
+    """Replace the signature of an undamaged bundle, whoever made it. Raises Failure, OSError."""
+    checked_bundle(bundle)
+    with TemporaryDirectory(dir=output.absolute().parent, prefix=".bundle-") as temporary:
+        work = Path(temporary)
+        run(
+            "rauc",
+            "resign",
+            "--no-verify",
+            *_signing_options(keys, work),
+            bundle.absolute(),
+            work / "new.raucb",
+        )
+        (work / "new.raucb").replace(output)
+
+
+def checked_bundle(path: Path) -> Bundle:
+    """Read a bundle and check its payload, but not its signature. Raises Failure, OSError."""
+    try:
+        bundle = read_bundle(path)
+        check_payload(path, bundle)
+    except ValueError as error:
+        raise Failure(
+            f"{path} cannot be used: {error}. Copy it again, or run `shoal image bundle`", DAMAGED
+        ) from error
+    return bundle
+
+
+def check_signature(bundle: Path, keyring: str) -> None:
+    """Raises Failure if a board with this keyring would refuse the signature, and OSError."""
+    require("rauc")
+    with TemporaryDirectory() as temporary:
+        file = Path(temporary, "keyring.pem")
+        file.write_text(keyring)
+        try:
+            run("rauc", "info", f"--keyring={file}", bundle.absolute())
+        except Failure as error:
+            raise Failure(
+                f"{bundle} has no valid signature of {describe_keyring(keyring)}. Name its keys with --keys, or sign "
+                f"it again if the keys were rotated since ({error.detail})",
+                DENIED,
+            ) from error
+
+
+def _manifest(release: Release) -> str:
+    return (
+        f"[update]\ncompatible={release.compatible}\nversion={release.version}\n"
+        f"build={LEVEL_PREFIX}{release.feature_level}\n[bundle]\nformat=verity\n"
+    ) + "".join(f"[image.{name}]\nfilename={name}.img\n" for name in SLOT_CLASSES)
+
+
+def _signing_options(keys: Path, work: Path) -> list[str]:
+    certificates = read_certificates(keys)
+    files = [
+        ("cert", certificates.release),
+        ("keyring", certificates.keyring),
+        ("signing-keyring", certificates.keyring),
+    ]
+    files += [("intermediate", certificate) for certificate in certificates.chain]
+    options = [f"--key={require_key(keys, certificates, 'release').absolute()}"]
+    for number, (option, content) in enumerate(files):
+        (work / f"{number}.pem").write_text(content)
+        options.append(f"--{option}={work / f'{number}.pem'}")
+    return options

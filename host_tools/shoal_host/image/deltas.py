@@ -1,0 +1,118 @@
+"""Keeps the last versions that this machine built or bundled, and makes deltas against them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from statistics import median_low
+from tempfile import TemporaryDirectory
+from typing import Final
+from urllib.parse import quote
+
+import msgspec
+
+from shoal.firmware.bundle import SLOT_CLASSES, Bundle
+from shoal.firmware.delta import HEADER, MAGIC, PATCH, SEGMENT_BYTES, WINDOW_BYTES, Header
+from shoal.system.durable import locked
+from shoal_host.exits import Failure
+from shoal_host.image.bundles import checked_bundle, slot_extents
+from shoal_host.image.cache import cached, default_cache, entries
+from shoal_host.image.card_image import read_extent, read_manifest, sha256_of
+from shoal_host.image.programs import run
+from shoal_host.image.sources import card_layout
+
+KEPT_VERSIONS: Final = 8
+_SAMPLE_BYTES: Final = 64
+
+
+def remember_version(image: Path) -> None:
+    """Keep an image's boot and root file systems as a base for deltas. Raises Failure, OSError."""
+    manifest = read_manifest(card_layout(), image)
+    extents = slot_extents(manifest)
+    identity = (manifest.release.version, [extent.sha256 for extent in extents.values()])
+
+    def fill(directory: Path) -> None:
+        (directory / "identity.json").write_bytes(msgspec.json.encode(identity))
+        for name, extent in extents.items():
+            (directory / name).write_bytes(read_extent(image, extent))
+
+    with locked(_versions()):
+        cached(_versions(), quote(manifest.release.compatible, safe=""), identity, fill, keep=KEPT_VERSIONS)
+
+
+def make_delta(bundle: Path, running_version: str, output: Path) -> bool:
+    """Write a delta, or return False if that version is not known here for the bundle's board. Raises Failure."""
+    try:
+        described = checked_bundle(bundle)
+        with locked(_versions()):
+            known = _find_base(described, running_version)
+            if known is None:
+                return False
+            boot, root = ((known / name).read_bytes() for name in SLOT_CLASSES)
+        output.write_bytes(_encode(bundle, described, boot, root))
+    except (OSError, msgspec.DecodeError) as error:
+        raise Failure(f"no delta can be made ({error}): check the disk, or remove {_versions()}") from error
+    return True
+
+
+def _versions() -> Path:
+    return default_cache() / "versions"
+
+
+def _find_base(bundle: Bundle, version: str) -> Path | None:
+    """If several builds have this version, the board most likely runs the latest one that is not the bundle itself."""
+    itself = None
+    for entry in entries(_versions(), quote(bundle.compatible, safe="")):
+        found, digests = msgspec.json.decode(
+            (entry / "identity.json").read_bytes(), type=tuple[str, list[str]]
+        )
+        if found == version:
+            if digests != [image.sha256 for image in bundle.images]:
+                return entry
+            itself = entry
+    return itself
+
+
+def _encode(path: Path, bundle: Bundle, boot: bytes, root: bytes) -> bytes:
+    base, patches = boot + root, []
+    with path.open("rb") as file:
+        for done in range(0, bundle.payload_bytes, SEGMENT_BYTES):
+            segment = file.read(min(SEGMENT_BYTES, bundle.payload_bytes - done))
+            offset = _window_offset(base, segment, done)
+            patch = _make_patch(base[offset : offset + WINDOW_BYTES], segment)
+            patches += [PATCH.pack(offset, len(patch)), patch]
+        file.seek(bundle.payload_bytes + bundle.tree_bytes)
+        end = file.read()
+    sizes = (bundle.payload_bytes, bundle.tree_bytes, len(end), len(boot), len(root))
+    header = Header(bytes.fromhex(sha256_of(path)), bundle.salt, *sizes)
+    return b"".join([MAGIC, HEADER.pack(*header), end, *patches])
+
+
+def _window_offset(base: bytes, segment: bytes, position: int) -> int:
+    """Centre the window on where samples of the segment are in the base, since added files move all that follows."""
+    starts = []
+    for at in range(0, len(segment), SEGMENT_BYTES // 8):
+        sample = segment[at : at + _SAMPLE_BYTES]
+        if any(sample) and (found := base.find(sample)) >= 0:
+            starts.append(found - at)
+    offset = median_low(starts or [position]) - (WINDOW_BYTES - SEGMENT_BYTES) // 2
+    return max(0, min(offset, len(base) - WINDOW_BYTES))
+
+
+def _make_patch(window: bytes, segment: bytes) -> bytes:
+    with TemporaryDirectory() as temporary:
+        work = Path(temporary)
+        (work / "window").write_bytes(window)
+        (work / "segment").write_bytes(segment)
+        run(
+            "zstd",
+            "-q",
+            "-3",
+            "--single-thread",
+            "--long=25",
+            "--patch-from=window",
+            "segment",
+            "-o",
+            "patch",
+            cwd=work,
+        )
+        return (work / "patch").read_bytes()
