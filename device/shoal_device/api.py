@@ -16,6 +16,7 @@ from aiohttp import web
 from shoal.errors import DiskFull, InvalidRequest, NotFound, ShoalError, StorageError, TooBusy, Unavailable
 from shoal.firmware.device import CHUNK_BYTES, SERVICE_PATTERN, DeviceStatus, Install, LogText, Upload
 from shoal.firmware.status import SystemStatus
+from shoal.firmware.update import UpdateStatus
 from shoal.http import params, problems
 from shoal.http.bodies import BodyReader, decode
 from shoal.http.device import PREFIX, ROUTES
@@ -25,6 +26,8 @@ from shoal.types import JSON, Limits
 from shoal_device import apps
 from shoal_device.log_reader import read_log
 from shoal_device.paths import BoardPaths
+from shoal_device.updates.service import UpdateService
+from shoal_device.updates.updater import Updater
 from shoal_device.uploads import Uploads
 
 _LIMITS: Final = Limits(body_bytes=CHUNK_BYTES)
@@ -57,8 +60,9 @@ async def system_status(paths: BoardPaths) -> SystemStatus:
 class DeviceApi:
     """A handler for each route."""
 
-    def __init__(self, paths: BoardPaths) -> None:
+    def __init__(self, paths: BoardPaths, updates: UpdateService) -> None:
         self._paths = paths
+        self._updates = updates
         self._router = Router(ROUTES)
         self._bodies = BodyReader(_LIMITS, timeout_s=30)
         self._app_uploads = Uploads(paths.app_uploads, max_bytes=apps.ARCHIVE_BYTES, max_files=2)
@@ -70,6 +74,12 @@ class DeviceApi:
             **_upload_handlers("/apps/{sha256}", self._app_uploads),
             ("POST", "/app"): self._install_app,
             ("DELETE", "/app"): self._remove_app,
+            **_upload_handlers("/bundles/{sha256}", updates.bundles),
+            ("POST", "/deltas"): self._expand_delta,
+            ("POST", "/install"): self._install_bundle,
+            ("GET", "/install"): self._update_status,
+            ("POST", "/confirm"): self._confirm,
+            ("POST", "/rollback"): self._rollback,
         }
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
@@ -103,14 +113,47 @@ class DeviceApi:
         return web.Response(status=status, body=msgspec.json.encode(result), content_type=JSON)
 
     async def _status(self, _request: Request) -> DeviceStatus:
+        system = await system_status(self._paths)
+        updater = await self._updates.updater_if_any(system)
         return DeviceStatus(
-            system=await system_status(self._paths),
+            system=system,
+            update=None if updater is None else updater.status(),
             python=f"{sys.version_info.major}.{sys.version_info.minor}",
             app=await asyncio.to_thread(apps.installed, self._paths),
         )
 
     async def _reboot(self, _request: Request) -> None:
-        await asyncio.to_thread(write_durably, self._paths.reboot_request, b"")
+        system = await system_status(self._paths)
+        updater = await self._updates.updater_if_any(system)
+        if updater is None:
+            await asyncio.to_thread(write_durably, self._paths.reboot_request, b"")
+        else:
+            await updater.reboot(system)
+
+    async def _updater(self) -> tuple[Updater, SystemStatus]:
+        system = await system_status(self._paths)
+        return await self._updates.updater(system), system
+
+    async def _expand_delta(self, request: Request) -> None:
+        await self._updates.expand_delta(request.body.sha256, (await system_status(self._paths)).slot)
+
+    async def _install_bundle(self, request: Request) -> None:
+        updater, system = await self._updater()
+        bundle = await asyncio.to_thread(self._updates.bundles.file, request.body.sha256)
+        await updater.install(system, bundle, request.body)
+
+    async def _update_status(self, _request: Request) -> UpdateStatus:
+        updater, _ = await self._updater()
+        return updater.status()
+
+    async def _confirm(self, _request: Request) -> UpdateStatus:
+        updater, _ = await self._updater()
+        await updater.confirm()
+        return updater.status()
+
+    async def _rollback(self, _request: Request) -> None:
+        updater, system = await self._updater()
+        await updater.rollback(system)
 
     async def _log(self, request: Request) -> LogText:
         service = request.ids["service"]

@@ -1,6 +1,6 @@
 """`python -m shoal_device.board_agent` is the agent of a firmware image.
 
-It records readings, serves `/v1/device`, and answers mDNS. None of these jobs ends because another one fails.
+It records readings, serves `/v1/device`, installs updates and answers mDNS. No job ends because another one fails.
 """
 
 from __future__ import annotations
@@ -26,16 +26,19 @@ from shoal_device.monitor import Settings
 from shoal_device.paths import STORE_USER, BoardPaths
 from shoal_device.readings import PsutilBoard
 from shoal_device.repair import RepairPort
+from shoal_device.updates.rauc import RaucEngine
+from shoal_device.updates.service import UpdateService
 
 
 class BoardAgent:
     """The agent's jobs."""
 
-    def __init__(self, paths: BoardPaths, settings: Settings) -> None:
+    def __init__(self, paths: BoardPaths, settings: Settings, updates: UpdateService) -> None:
         self._paths = paths
         self._settings = settings
         self._stop = asyncio.Event()
-        self._api = DeviceApi(paths)
+        self._updates = updates
+        self._api = DeviceApi(paths, updates)
         self._repair = RepairPort(paths, self._api.handle, report)
         self._mdns = MdnsResponder(settings.node, report)
         self._level = ""
@@ -49,6 +52,7 @@ class BoardAgent:
         server = await loop.create_unix_server(connections, sock=listener)
         async with asyncio.TaskGroup() as jobs:
             jobs.create_task(self._repeat("update the repair port", self._update_repair_port, 2))
+            jobs.create_task(self._repeat("manage updates", self._advance_update, 1))
             jobs.create_task(self._repeat("answer mDNS", self._update_mdns, 5))
             jobs.create_task(self._repeat("read the board's health", self._report_health, 10))
             if "SHOAL_URL" in os.environ:
@@ -77,6 +81,10 @@ class BoardAgent:
 
     async def _update_repair_port(self) -> None:
         await self._repair.update(await system_status(self._paths), time.monotonic())
+
+    async def _advance_update(self) -> None:
+        system = await system_status(self._paths)
+        await (await self._updates.updater(system)).advance(system, time.monotonic())
 
     async def _update_mdns(self) -> None:
         await self._mdns.update(await asyncio.to_thread(interfaces, self._paths))
@@ -110,9 +118,8 @@ def main() -> None:
     arguments = parser.parse_args()
     limit_heap()
     paths = BoardPaths(arguments.root)
-    asyncio.run(
-        BoardAgent(paths, Settings(arguments.node, arguments.interval)).run(_bind(paths.agent_socket))
-    )
+    agent = BoardAgent(paths, Settings(arguments.node, arguments.interval), UpdateService(paths, RaucEngine))
+    asyncio.run(agent.run(_bind(paths.agent_socket)))
 
 
 if __name__ == "__main__":

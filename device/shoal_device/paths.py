@@ -24,6 +24,8 @@ class BoardPaths:
         self.keys = self.data / "keys"
         self.system = self.data / "system"
         self.saved_time = self.system / "time"
+        self.update_record = self.system / "updates.json"
+        self.bundles = self.data / "bundles"
         self.apps = self.data / "apps"
         self.current_app = self.apps / "current"
         """A link to the directory of the user's program. When its target changes, the program is restarted."""

@@ -67,6 +67,15 @@ class Uploads:
                 self._finish(sha256)
             return self.state(sha256)
 
+    def adopt(self, sha256: str, file: Path) -> None:
+        """Take over a file on the same file system, as if it had been uploaded."""
+        with file.open("rb") as content:
+            os.fsync(content.fileno())
+        with self._lock:
+            self._make_room()
+            file.replace(self._paths(sha256)[1])
+            self._finish(sha256)
+
     def file(self, sha256: str) -> Path:
         """The path of a complete file. Raises NotFound."""
         if not self.state(sha256).complete:

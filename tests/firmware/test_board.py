@@ -1,4 +1,4 @@
-"""The life of one card in the emulator. Booting is slow, so the tests share the board and leave it running."""
+"""The life of one card in the emulator. Booting is slow, so the tests share the board; the last one ruins it."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from itertools import count
 from pathlib import Path
 
 import pytest
+from cli_kit import run
 from emulated_board import EmulatedBoard, until
 from firmware_kit import LAYOUT
 
@@ -17,6 +18,7 @@ import shoal.sync
 from shoal import ANY_VERSION, NewEvent
 from shoal.errors import Unauthorized, Unavailable
 from shoal.firmware.blocks import CardFile
+from shoal.firmware.status import REPAIR_PORT
 
 
 @pytest.fixture(scope="module")
@@ -63,6 +65,14 @@ def test_all_services_run_and_readings_are_recorded(board: EmulatedBoard, figure
     )
 
 
+def test_the_example_program_runs_as_its_own_user(board: EmulatedBoard) -> None:
+    board.shoal("app", "push", Path(__file__).parents[2] / "device/examples/thermostat", "--watch", 3)
+    until(lambda: "i2c" in board.shoal("app", "logs").lower())
+    assert board.ssh(f"stat -c %U /proc/{board.status().services['app'].pid}") == "app\n"
+    board.shoal("app", "remove")
+    assert "app" not in board.shoal("device", "status")
+
+
 def test_no_acknowledged_event_is_lost_when_the_power_is_cut(board: EmulatedBoard, figure) -> None:
     acknowledged: list[int] = []
 
@@ -107,3 +117,14 @@ def test_a_full_card_is_reported_and_can_be_read(board: EmulatedBoard) -> None:
         assert store.streams.get_version("first") == 0
     board.ssh("rm /data/filler")
     until(lambda: board.status().data == "ok")
+
+
+def test_a_damaged_data_partition_is_not_formatted_and_the_board_says_so(board: EmulatedBoard) -> None:
+    board.machine.cut_power()
+    card, damage = CardFile(board.card), b"damage" * 1000
+    card.write(LAYOUT.data.offset, damage)
+    board.power_on()
+    board.expect("The data partition cannot be mounted")
+    command = ["device", "status", "--url", f"http://127.0.0.1:{board.ports[REPAIR_PORT]}"]
+    until(lambda: "data partition is missing or damaged" in run(*command).stderr)
+    assert card.read(LAYOUT.data.offset, len(damage)) == damage

@@ -16,6 +16,8 @@ from shoal.security.tokens import TokenFile
 from shoal_device import mdns
 from shoal_device.api import DeviceApi
 from shoal_device.repair import PATIENCE_S, RepairPort
+from shoal_device.updates.rauc import RaucEngine
+from shoal_device.updates.service import UpdateService
 
 HOST = socket.inet_ntoa(b"\x7f" + os.getpid().to_bytes(3))
 """The port is fixed, so each test process has its own loopback address."""
@@ -31,7 +33,10 @@ async def ask(token=""):
 async def test_the_repair_port_listens_only_when_needed_and_only_to_admins(tmp_path):
     paths = await asyncio.to_thread(board_paths, tmp_path)
     paths.store_config.write_text(f'listen = "{HOST}:1"\n')
-    port, tokens = RepairPort(paths, DeviceApi(paths).handle, print), TokenFile(paths.store)
+    port, tokens = (
+        RepairPort(paths, DeviceApi(paths, UpdateService(paths, RaucEngine)).handle, print),
+        TokenFile(paths.store),
+    )
     waiting = publish(paths, store_ready=False)
     await port.update(waiting, 0)
     with pytest.raises(aiohttp.ClientConnectorError):

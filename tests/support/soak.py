@@ -124,6 +124,12 @@ SETS: Final = (
             *("-m", "soak", "-k", "not any_mutants and not schemathesis and not a_broken_rule_is_found"),
         ),
     ),
+    LongSet(
+        "firmware",
+        1,
+        "images for Raspberry Pis, of which one is booted",
+        ("tests/firmware", "-m", "soak", "-n0", "-o", "faulthandler_timeout=0"),
+    ),
 )
 
 

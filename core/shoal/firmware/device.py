@@ -8,6 +8,7 @@ import msgspec
 from msgspec import Meta
 
 from shoal.firmware.status import SystemStatus
+from shoal.firmware.update import UpdateStatus
 
 SHA256_PATTERN: Final = "^[0-9a-f]{64}$"
 SERVICE_PATTERN: Final = "^[A-Za-z0-9][A-Za-z0-9_.-]{0,63}$"
@@ -19,11 +20,15 @@ SLOWEST_ANSWER_S: Final = 300
 
 
 class DeviceStatus(msgspec.Struct, frozen=True):
-    """The state of a board. `python` is a version such as `3.11`; `app` is the SHA-256 of the installed program."""
+    """The state of a board. `python` is a version such as `3.11`; `app` is the SHA-256 of the installed program.
+
+    `update` is null if the card cannot be read.
+    """
 
     system: SystemStatus
     python: str
     app: str | None
+    update: UpdateStatus | None
 
 
 class LogQuery(msgspec.Struct, frozen=True):
@@ -54,3 +59,14 @@ class Install(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Names the complete upload to install."""
 
     sha256: Annotated[str, Meta(pattern=SHA256_PATTERN)]
+
+
+class InstallBundle(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Names the uploaded bundle to install. `force` installs a banned one.
+
+    Without `reboot`, the new version is tried at the next `POST /v1/device/reboot`.
+    """
+
+    sha256: Annotated[str, Meta(pattern=SHA256_PATTERN)]
+    reboot: bool = True
+    force: bool = False

@@ -51,3 +51,4 @@ class SystemStatus(msgspec.Struct, frozen=True):
     problems: tuple[str, ...]
     services: dict[str, ServiceStatus]
     crashes: tuple[CrashNote, ...]
+    addresses: tuple[str, ...] = ()

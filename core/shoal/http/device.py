@@ -11,8 +11,17 @@ import msgspec
 from aiohttp import web
 from yarl import URL
 
-from shoal.errors import NotFound, Unavailable
-from shoal.firmware.device import SLOWEST_ANSWER_S, DeviceStatus, Install, LogQuery, LogText, Upload
+from shoal.errors import AlreadyExists, NotFound, Unavailable
+from shoal.firmware.device import (
+    SLOWEST_ANSWER_S,
+    DeviceStatus,
+    Install,
+    InstallBundle,
+    LogQuery,
+    LogText,
+    Upload,
+)
+from shoal.firmware.update import UpdateStatus
 from shoal.http.negotiation import BINARY
 from shoal.http.params import NoQuery
 from shoal.http.routing import Answer, Body, Route, request_target
@@ -81,7 +90,7 @@ def _route(
 ) -> Route[Any]:
     answers = {status: Answer("Accepted" if status == 202 else "Success", answer, (JSON,))}
     query = more.pop("query", NoQuery)
-    more |= {"problems": (NotFound,), "of_store": False, "all_streams": True}
+    more = {"problems": (NotFound,), "of_store": False, "all_streams": True} | more
     return Route(method, PREFIX + path, pass_to_agent, query, "admin", summary, answers, **more)
 
 
@@ -100,4 +109,19 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
     *_upload_routes("/apps/{sha256}", "a program's ZIP archive"),
     _route("POST", "/app", "Install an uploaded program", status=204, body=Body(Install, (JSON,))),
     _route("DELETE", "/app", "Stop and remove the program", status=204),
+    *_upload_routes("/bundles/{sha256}", "a firmware bundle or a delta"),
+    _route(
+        "POST", "/deltas", "Turn an uploaded delta into its bundle", status=204, body=Body(Install, (JSON,))
+    ),
+    _route(
+        "POST",
+        "/install",
+        "Check an uploaded bundle, and begin to install it",
+        status=202,
+        body=Body(InstallBundle, (JSON,)),
+        problems=(NotFound, AlreadyExists),
+    ),
+    _route("GET", "/install", "Get the state of updates", UpdateStatus),
+    _route("POST", "/confirm", "Keep the version that is being tried", UpdateStatus),
+    _route("POST", "/rollback", "Restart with the previous version", status=202),
 )

@@ -23,6 +23,7 @@ from shoal_device.init.linux import Linux
 from shoal_device.init.network import write_network_files
 from shoal_device.init.problems import Problems
 from shoal_device.paths import APP_USER, STORE_USER, BoardPaths
+from shoal_device.slots.bootloaders import SELECTORS
 
 _PROVISION: Final = "Put the card into your computer and run `shoal provision`."
 
@@ -71,6 +72,12 @@ class Boot:
             host_keys = self.paths.system if os.access(self.paths.system, os.W_OK) else self.paths.run
             (self.paths.run / "ssh").symlink_to(host_keys)
             write_network_files(self.paths, self.settings)
+
+    def is_on_trial(self) -> bool:
+        """Whether the running version is not confirmed, so that a restart boots the other slot."""
+        with self.problems.trying("tell which slot is preferred"):
+            return SELECTORS[self.release.selector](self._card, self._layout).preferred() != self.slot
+        return False
 
     def _hardware_name(self) -> str:
         """The name of a board that was not provisioned: the end of its serial number or MAC address."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-START_S: Final = 60.0
-"""Additional time until the first heartbeat: a slow board needs some of it just to load Python."""
+START_S: Final = 180.0
+"""Additional time until the store is ready: a slow board needs some of it just to load Python."""
 
 
 class Heartbeat:
@@ -24,10 +24,10 @@ class Heartbeat:
     def hear(self, message: bytes, now_s: float) -> None:
         """Take note of a message from the store."""
         for line in message.decode(errors="replace").splitlines():
-            if line in {"READY=1", "WATCHDOG=1"}:
-                self._due_s = now_s + self._timeout_s
             if line == "READY=1" and self.ready_since_s is None:
-                self.ready_since_s = now_s
+                self.ready_since_s, self._due_s = now_s, now_s + self._timeout_s
+            elif line == "WATCHDOG=1":
+                self._due_s = max(self._due_s, now_s + self._timeout_s)
             elif line.startswith("STATUS="):
                 self.status = line.removeprefix("STATUS=")
 

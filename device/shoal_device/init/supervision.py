@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from shoal.firmware.status import DataState, SystemStatus
+from shoal.firmware.status import CrashNote, DataState, SystemStatus
 from shoal.system.durable import write_durably
 from shoal_device.init.boot import Boot
 from shoal_device.init.clock_floor import SAVE_EVERY_S, save_time
@@ -21,6 +21,8 @@ from shoal_device.init.heartbeat import Heartbeat
 from shoal_device.init.network import addresses, network_services
 from shoal_device.init.processes import STOP_S, Processes, Service
 from shoal_device.init.programs import Programs
+from shoal_device.init.trial import failed_trial
+from shoal_device.logs import log_tail
 from shoal_device.paths import STORE_USER
 
 NETWORK_PATIENCE_S: Final = 60
@@ -39,6 +41,7 @@ class Supervision:
         self._heartbeat = Heartbeat(boot.settings.watchdog_s, now_s)
         self._health = StoreHealth(paths, boot.release, boot.slot, self._heartbeat, boot.notes, boot.problems)
         self._started_s = self._time_saved_s = now_s
+        self._on_trial = True  # until the card says otherwise, which is only asked when it matters
         self._status: SystemStatus | None = None
         self._addresses: list[str] = []
         self._notifications = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -55,6 +58,7 @@ class Supervision:
         if action == "restart-store":
             self._processes.send("store", signal.SIGKILL)
         self._check_network(now_s)
+        self._check_trial(now_s)
         with self._boot.problems.trying("publish its status"):
             self._publish(data)
         if now_s - self._time_saved_s > SAVE_EVERY_S:
@@ -96,6 +100,23 @@ class Supervision:
         overdue = not found and now_s - self._started_s > NETWORK_PATIENCE_S
         self._boot.problems.report("network", _NO_NETWORK if overdue else None)
 
+    def _check_trial(self, now_s: float) -> None:
+        boot = self._boot
+        failed = failed_trial(self._processes.status(), now_s) if self._on_trial else None
+        if failed is None:
+            return
+        self._on_trial = boot.is_on_trial()
+        if self._on_trial:
+            boot.say(f"{failed.reason} The board falls back to the previous version.")
+            log = log_tail(boot.paths, failed.service)
+            with boot.problems.trying("write its crash notes"):
+                boot.notes.add(
+                    CrashNote(
+                        failed.reason, boot.release.version, boot.slot, int(time.time()), int(now_s), log
+                    )
+                )
+            boot.paths.reboot_request.touch()
+
     def _save_time(self) -> None:
         self._time_saved_s = time.monotonic()
         with self._boot.problems.trying("save the time"):
@@ -114,6 +135,7 @@ class Supervision:
             problems=boot.problems.all(),
             services=self._processes.status(),
             crashes=boot.notes.notes,
+            addresses=tuple(self._addresses),
         )
         if status != self._status:
             write_durably(boot.paths.status, msgspec.json.encode(status))

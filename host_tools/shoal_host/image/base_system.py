@@ -94,7 +94,12 @@ def _root(board: BoardModel, tree: Path, root: Path) -> list[Path]:
     for file in list(root.glob("lib/firmware/regulatory.db*-upstream")):
         file.rename(file.with_name(file.name.removesuffix("-upstream")))
     authorities = sorted(tree.glob("usr/share/ca-certificates/*/*.crt"))
-    add_file(root, "usr/lib/ssl/cert.pem", b"".join(file.read_bytes() for file in authorities))
+    # OpenSSL reads a directory on demand. It would parse one file with all certificates whenever aiohttp is imported.
+    for file in authorities:
+        add_file(root, f"etc/ssl/certs/{file.name}", file.read_bytes())
+    run("openssl", "rehash", root / "etc/ssl/certs")
+    (root / "usr/lib/ssl").mkdir()
+    (root / "usr/lib/ssl/certs").symlink_to("/etc/ssl/certs")
     return used + authorities
 
 

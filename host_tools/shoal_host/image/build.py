@@ -52,7 +52,7 @@ def build_image(
 
     The files in `overlay` are added to the root file system. With `refresh`, Debian's packages are downloaded again.
     """
-    require("mmdebstrap", "depmod", "mkimage", "mksquashfs", "mkfs.vfat", "mcopy", "genimage")
+    require("mmdebstrap", "depmod", "mkimage", "mksquashfs", "mkfs.vfat", "mcopy", "genimage", "openssl")
     if overlay is not None and (overlay / KEYRING_FILE).exists():
         raise Failure(f"remove {overlay / KEYRING_FILE}: --keys says what an image trusts", USAGE)
     output.parent.mkdir(parents=True, exist_ok=True)

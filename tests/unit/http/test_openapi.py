@@ -71,7 +71,13 @@ def test_each_operation_is_whole(method: str, path: str, operation: dict[str, An
     assert {status for status in responses if not status.startswith("2")} <= known
     if "requestBody" in operation:
         assert {"408", "413", "415"} <= responses.keys()
-    without_body = {"/v1/stores/{store}", "/v1/verify", "/v1/device/reboot"}
+    without_body = {
+        "/v1/stores/{store}",
+        "/v1/verify",
+        "/v1/device/reboot",
+        "/v1/device/confirm",
+        "/v1/device/rollback",
+    }
     assert ("requestBody" in operation) is (
         method in {"post", "put", "patch"} and path not in without_body and not path.endswith("/replay")
     )

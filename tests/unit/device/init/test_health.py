@@ -107,7 +107,7 @@ def test_no_reset_without_a_note(tmp_path: Path) -> None:
 
 def test_a_store_that_never_starts_resets_the_board(tmp_path: Path) -> None:
     board, failed = Booted(tmp_path), ServiceStatus(None, 3, "exit code 1")
-    assert [board.check(at_s, failed) for at_s in (10, 170, 190)] == ["none", "none", "reset-board"]
+    assert [board.check(at_s, failed) for at_s in (10, 290, 310)] == ["none", "none", "reset-board"]
     assert "did not start (exit code 1)" in board.notes.notes[0].reason
 
 

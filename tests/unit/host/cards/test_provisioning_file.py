@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from shoal.errors import ConfigError
 from shoal.firmware.provisioning import Wifi
@@ -56,3 +60,28 @@ def test_existing_keys_are_used(tmp_path: Path) -> None:
     issue(create_authority(tmp_path / "ca", "shoal").signing, "a", tmp_path / "tls")
     files = records(tmp_path, BOARD + 'tls_dir = "tls"\nhttps_dir = "tls"').credentials.files
     assert files["key.pem"] == files["https-key.pem"] == (tmp_path / "tls/key.pem").read_text()
+
+
+KEYS = (
+    "cluster",
+    "time_zone",
+    "seeds",
+    "ssh_keys",
+    "ntp_servers",
+    "dns",
+    "wifi.ssid",
+    "shoald.listen",
+    "board",
+)
+
+
+@given(
+    st.sampled_from([*KEYS, *(BOARD + key for key in ("address", "hosts", "tls_dir", "join_token_file"))]),
+    st.recursive(st.text("a1.:-\0ü ", max_size=6) | st.integers() | st.booleans(), st.lists, max_leaves=3),
+)
+def test_any_value_is_taken_or_refused_with_a_reason(key: str, value: object) -> None:
+    with TemporaryDirectory() as directory:
+        try:
+            assert records(Path(directory), f"{key} = {json.dumps(value)}").pieces()
+        except ConfigError as error:
+            assert str(error)

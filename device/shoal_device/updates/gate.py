@@ -1,0 +1,92 @@
+"""Examines whether a version that is being tried works."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import msgspec
+
+from shoal.client.exchange import Outgoing
+from shoal.errors import DiskFull, InvalidRequest, ShoalError, Unavailable
+from shoal.firmware.status import SystemStatus
+from shoal.firmware.update import Firmware
+from shoal_device.updates.record import Contacts, Objection
+
+
+class Gate:
+    """`ask` sends a request to the board's own store, and raises ShoalError."""
+
+    def __init__(self, ask: Callable[[Outgoing], Awaitable[Any]]) -> None:
+        self._ask = ask
+
+    async def contacts(self, system: SystemStatus) -> Contacts:
+        """What the board is in contact with now. A store that is broken has no contacts, and may still be updated."""
+        try:
+            return _contacts(system, await self._ask(Outgoing("GET", "/v1/cluster")))
+        except ShoalError:
+            return Contacts(network=_has_network(system))
+
+    async def examine(self, system: SystemStatus, before: Contacts) -> Objection | None:
+        """What speaks against the running version, if anything. Its own faults come first.
+
+        The store is only ready when it has opened its databases and checked its journal.
+        """
+        if not system.store_ready:
+            return Objection(
+                " ".join(("The store is not ready.", *system.problems)), own_fault=system.data == "ok"
+            )
+        try:
+            cluster = await self._ask(Outgoing("GET", "/v1/cluster"))
+        except ShoalError as error:
+            return Objection(f"The store does not answer: {error}", own_fault=True)
+        now = _contacts(system, cluster)
+        if before.network and not now.network:
+            return Objection("The board has no network address.", own_fault=False)
+        if missing := (before.peers & {member["id"] for member in cluster["members"]}) - now.peers:
+            return Objection(f"The board has no contact with {', '.join(sorted(missing))}.", own_fault=False)
+        if cluster["role"] == "witness" or not (before.quorum or now.quorum):
+            return None
+        try:
+            await self._append_and_read(system)
+        except ShoalError as error:
+            outside = isinstance(error, DiskFull) or (
+                isinstance(error, Unavailable) and len(cluster["members"]) > 1
+            )
+            return Objection(
+                f"The store cannot append an event and read it back: {error}", own_fault=not outside
+            )
+        return None
+
+    async def require_readable(self, firmware: Firmware, running: Firmware) -> None:
+        """Raises InvalidRequest if `firmware` cannot read the data, and Unavailable if that is not known."""
+        if firmware.feature_level >= running.feature_level:
+            return
+        level = (await self._ask(Outgoing("GET", "/v1/cluster/level")))["confirmed"]
+        if firmware.feature_level < level:
+            raise InvalidRequest(
+                f"version {firmware.version} reads data up to feature level {firmware.feature_level}, but level {level} "
+                "has been confirmed. To go back that far, restore a backup from before `shoal cluster confirm`"
+            )
+
+    async def _append_and_read(self, system: SystemStatus) -> None:
+        """The read succeeds only when this board has caught up. The event's id makes it one event for each boot."""
+        stores = (await self._ask(Outgoing("GET", "/v1/info")))["stores"]
+        store = "main" if "main" in stores or not stores else stores[0]
+        path = f"/v1/stores/{store}/streams/firmware-{system.name}"
+        data = {"version": system.release.version, "slot": system.slot}
+        event = {"event_id": system.boot_id, "event_type": "firmware_tried", "data": data}
+        await self._ask(Outgoing("POST", path, body=msgspec.json.encode({"events": [event]})))
+        await self._ask(Outgoing("GET", path, {"limit": "1", "consistency": "linearizable"}))
+
+
+def _has_network(system: SystemStatus) -> bool:
+    """A board gives itself a link-local address when it hears nobody, so that proves nothing."""
+    return any(not address.startswith("169.254.") for address in system.addresses)
+
+
+def _contacts(system: SystemStatus, cluster: Any) -> Contacts:
+    peers = frozenset(member["id"] for member in cluster["members"] if member["alive"]) - {cluster["node_id"]}
+    return Contacts(
+        _has_network(system), peers, cluster["leader"] is not None and cluster["quorum"]["margin"] >= 0
+    )

@@ -1,0 +1,48 @@
+"""What a board remembers about updates. Both the old and the new version read it, so fields may only be added."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from shoal.firmware.layout import Slot
+from shoal.firmware.status import CrashNote
+from shoal.firmware.update import Firmware, UpdateFailure
+
+
+class Contacts(msgspec.Struct, frozen=True):
+    """What a board is in contact with. A new version has to restore what the old one had, and no more."""
+
+    network: bool = False
+    peers: frozenset[str] = frozenset()
+    quorum: bool = False
+
+
+class Objection(msgspec.Struct, frozen=True):
+    """Why a version is not confirmed. Without `own_fault`, the cause may lie outside the firmware."""
+
+    reason: str
+    own_fault: bool
+    log: str = ""
+
+
+class Pending(msgspec.Struct, frozen=True):
+    """An update in progress. `boot_id`, `contacts` and `last_crash` are from just before the restart."""
+
+    slot: Slot
+    firmware: Firmware
+    stage: Literal["writing", "written", "restarting"]
+    boot_id: str = ""
+    contacts: Contacts = Contacts()
+    last_crash: CrashNote | None = None
+    objection: Objection | None = None
+
+
+class UpdateRecord(msgspec.Struct, frozen=True):
+    """`working` has the slots whose content has been confirmed. `banned` has the SHA-256 of bundles."""
+
+    working: dict[Slot, Firmware] = {}
+    pending: Pending | None = None
+    failures: tuple[UpdateFailure, ...] = ()
+    banned: tuple[str, ...] = ()

@@ -1,0 +1,85 @@
+"""Puts the updater of a board together when it is first needed, and keeps the uploaded bundles."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from shoal.errors import InvalidRequest
+from shoal.firmware.blocks import CardFile
+from shoal.firmware.delta import apply_delta, delta_target
+from shoal.firmware.layout import MIB, Layout, Slot, parse_layout
+from shoal.firmware.status import SystemStatus
+from shoal_device.agent import report
+from shoal_device.paths import BoardPaths
+from shoal_device.slots.bootloaders import SELECTORS
+from shoal_device.updates.engine import UpdateEngine
+from shoal_device.updates.gate import Gate
+from shoal_device.updates.local_store import ask_local_store
+from shoal_device.updates.updater import Updater, open_steps
+from shoal_device.uploads import Uploads, require_space
+
+BUNDLE_BYTES: Final = 352 * MIB
+"""A whole slot, and a tenth more for checksums."""
+
+
+class UpdateService:
+    """The agent has to answer even if the card cannot be read, so nothing is read before it is needed."""
+
+    def __init__(self, paths: BoardPaths, make_engine: Callable[[Layout], UpdateEngine]) -> None:
+        self._paths = paths
+        self._make_engine = make_engine
+        self._opening = asyncio.Lock()
+        self._expanding = asyncio.Lock()
+        self._updater: Updater | None = None
+        self.bundles = Uploads(paths.bundles, max_bytes=BUNDLE_BYTES, max_files=2)
+
+    async def updater(self, system: SystemStatus) -> Updater:
+        """Raises OSError."""
+        async with self._opening:
+            if self._updater is None:
+                self._updater = await asyncio.to_thread(self._open, system)
+            return self._updater
+
+    async def updater_if_any(self, system: SystemStatus) -> Updater | None:
+        """None if the card cannot be used. The agent's job that advances updates logs the reason."""
+        try:
+            return await self.updater(system)
+        except OSError:
+            return None
+
+    async def expand_delta(self, sha256: str, running: Slot) -> None:
+        """Replace an uploaded delta by the bundle that it describes. Raises ShoalError, OSError."""
+        async with self._expanding:
+            await asyncio.to_thread(self._expand, sha256, running)
+
+    def _expand(self, sha256: str, running: Slot) -> None:
+        layout, delta = parse_layout(self._paths.layout.read_bytes()), self.bundles.file(sha256)
+        boot, root = (self._paths.root / of(running).device.lstrip("/") for of in (layout.boot, layout.root))
+        work = self._paths.bundles.with_suffix(".work")
+        shutil.rmtree(work, ignore_errors=True)  # what a power cut left
+        work.mkdir(0o700)
+        try:
+            target, size = delta_target(delta)
+            if size > BUNDLE_BYTES:
+                raise ValueError("its bundle is larger than a slot")
+            require_space(work, 2 * size)
+            apply_delta(delta, boot, root, work / "bundle")
+            self.bundles.adopt(target, work / "bundle")
+        except ValueError as error:
+            raise InvalidRequest(f"the delta cannot be used ({error}): send the whole bundle") from error
+        finally:
+            shutil.rmtree(work)
+            self.bundles.remove(sha256)
+
+    def _open(self, system: SystemStatus) -> Updater:
+        layout = parse_layout(self._paths.layout.read_bytes())
+        selector = SELECTORS[system.release.selector](CardFile(self._paths.card), layout)
+        steps = open_steps(self._paths, system, selector, report)
+        return Updater(
+            self._paths, steps, self._make_engine(layout), Gate(partial(ask_local_store, os.environ))
+        )

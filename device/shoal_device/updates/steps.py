@@ -1,0 +1,168 @@
+"""The steps of an update. Their writes are ordered so that the power may be cut between or during any of them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from msgspec.structs import replace
+
+from shoal.errors import AlreadyExists, InvalidRequest, NotFound
+from shoal.firmware.layout import Slot
+from shoal.firmware.status import SystemStatus
+from shoal.firmware.update import Firmware, Phase, UpdateFailure, UpdateStatus
+from shoal_device.slots.selector import SlotSelector
+from shoal_device.updates.record import Contacts, Objection, Pending, UpdateRecord
+
+KEPT_FAILURES: Final = 10
+KEPT_BANS: Final = 100
+UNEXPLAINED_TRIES: Final = 3
+_UNEXPLAINED: Final = (
+    "The board restarted before the version was confirmed: the power failed, or it does not boot."
+)
+
+
+class UpdateSteps:
+    """The updates of one boot. `save` replaces the record durably. All steps block and raise OSError."""
+
+    def __init__(
+        self,
+        system: SystemStatus,
+        selector: SlotSelector,
+        record: UpdateRecord,
+        save: Callable[[UpdateRecord], None],
+    ) -> None:
+        self._system = system
+        self._selector = selector
+        self._save = save
+        self._other: Slot = "B" if system.slot == "A" else "A"
+        self.record = record
+        self.on_trial = selector.preferred() != system.slot
+
+    def status(self) -> UpdateStatus:
+        """The state of updates. This does not block."""
+        record, phase = self.record, self._phase()
+        pending = None if record.pending is None else record.pending.firmware
+        return UpdateStatus(phase, self._running(), pending, record.working.get(self._other), record.failures)
+
+    def recover(self) -> None:
+        """Work out what became of an update that was in progress when the agent last ran."""
+        pending = self.record.pending
+        if pending is None or self.on_trial:
+            return
+        if pending.slot == self._system.slot:
+            self.confirm()
+        elif pending.stage == "writing":
+            self._fail(pending, Objection("The installation was interrupted.", own_fault=False))
+        elif pending.stage == "restarting" and pending.boot_id != self._system.boot_id:
+            self._fail(pending, pending.objection or self._explain_fall_back(pending))
+
+    def admit(self, sha256: str, *, force: bool) -> None:
+        """Raises InvalidRequest or AlreadyExists if this bundle must not be installed now."""
+        if self.on_trial:
+            raise InvalidRequest(
+                "the running version is not confirmed yet, and an installation would overwrite the one to fall back "
+                "to: wait, or use `shoal ota confirm` or `shoal ota rollback`"
+            )
+        if sha256 == self._running().sha256 and not force:
+            raise AlreadyExists("the board runs this bundle already")
+        if sha256 in self.record.banned and not force:
+            reasons = [each.reason for each in self.record.failures if each.firmware.sha256 == sha256]
+            raise InvalidRequest(
+                " ".join(("this bundle has failed here.", *reasons[-1:], "--force tries it again"))
+            )
+
+    def begin(self, firmware: Firmware) -> Pending:
+        """Give up the other slot, so that `write` can fill it."""
+        pending = Pending(self._other, firmware, "writing")
+        self._selector.disable(self._other)
+        self._store(replace(self.record, working={self._system.slot: self._running()}, pending=pending))
+        return pending
+
+    def write(self, pending: Pending, fill: Callable[[Slot], None]) -> bool:
+        """Have `fill` write the slot. Returns whether it succeeded; a failure is recorded."""
+        try:
+            fill(pending.slot)
+        except OSError as error:
+            self._fail(pending, Objection(f"The slot could not be written: {error}", own_fault=False))
+            return False
+        self._store(replace(self.record, pending=replace(pending, stage="written")))
+        return True
+
+    def choose_previous(self) -> None:
+        """Make the previous version the one to try next. Raises NotFound."""
+        previous = self.record.working.get(self._other)
+        if previous is None:
+            raise NotFound(
+                "the other slot has no version that is known to work: push the bundle of an earlier version"
+            )
+        self._store(replace(self.record, pending=Pending(self._other, previous, "written")))
+
+    def prepare_restart(self, contacts: Contacts) -> str:
+        """Arrange one try of the version that waits, if there is one. Returns the argument for the restart."""
+        pending, system = self.record.pending, self._system
+        if pending is None or self._phase() != "installed":
+            return ""
+        last_crash = system.crashes[-1] if system.crashes else None
+        pending = replace(
+            pending, stage="restarting", boot_id=system.boot_id, contacts=contacts, last_crash=last_crash
+        )
+        self._store(replace(self.record, pending=pending))
+        return self._selector.try_once(pending.slot)
+
+    def confirm(self) -> None:
+        """Keep the running version. This does not change the feature level of the data."""
+        record, running = self.record, self._running()
+        self._selector.confirm(self._system.slot)
+        banned = tuple(each for each in record.banned if each != running.sha256)
+        working = record.working | {self._system.slot: running}
+        self._store(replace(record, working=working, pending=None, banned=banned))
+        self.on_trial = False
+
+    def give_up(self, objection: Objection) -> None:
+        """Leave the reason for the previous version, which the next restart boots."""
+        if self.record.pending is not None:
+            self._store(replace(self.record, pending=replace(self.record.pending, objection=objection)))
+
+    def _phase(self) -> Phase:
+        pending = self.record.pending
+        if self.on_trial:
+            return "trying"
+        if pending is None:
+            return "idle"
+        return "installing" if pending.stage == "writing" else "installed"
+
+    def _running(self) -> Firmware:
+        record, slot, release = self.record, self._system.slot, self._system.release
+        if record.pending is not None and record.pending.slot == slot:
+            return record.pending.firmware
+        return record.working.get(slot, Firmware(release.version, release.feature_level))
+
+    def _explain_fall_back(self, pending: Pending) -> Objection:
+        for crash in reversed(self._system.crashes):
+            if crash == pending.last_crash:
+                break
+            if crash.slot == pending.slot:
+                return Objection(crash.reason, own_fault=True, log=crash.log)
+        # A kernel that does not boot looks like a power cut, except that it happens every time.
+        before = sum(
+            (each.firmware, each.reason) == (pending.firmware, _UNEXPLAINED) for each in self.record.failures
+        )
+        return Objection(_UNEXPLAINED, own_fault=before + 1 >= UNEXPLAINED_TRIES)
+
+    def _fail(self, pending: Pending, objection: Objection) -> None:
+        record, firmware = self.record, pending.firmware
+        number, booted = (
+            record.failures[-1].number + 1 if record.failures else 1,
+            pending.stage == "restarting",
+        )
+        failure = UpdateFailure(
+            number, firmware, objection.reason, booted, objection.own_fault, objection.log
+        )
+        if objection.own_fault and firmware.sha256 is not None:
+            record = replace(record, banned=(*record.banned, firmware.sha256)[-KEPT_BANS:])
+        self._store(replace(record, pending=None, failures=(*record.failures, failure)[-KEPT_FAILURES:]))
+
+    def _store(self, record: UpdateRecord) -> None:
+        self._save(record)
+        self.record = record

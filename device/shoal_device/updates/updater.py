@@ -1,0 +1,198 @@
+"""Carries out the requests about updates, one at a time, and concludes the trial of a new version."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from shoal.errors import InvalidRequest, TooBusy, Unavailable
+from shoal.firmware.device import InstallBundle
+from shoal.firmware.status import SystemStatus
+from shoal.firmware.update import TRIAL_S, Firmware, UpdateStatus
+from shoal.system.durable import write_durably
+from shoal_device.logs import log_tail
+from shoal_device.paths import BoardPaths
+from shoal_device.slots.selector import SlotSelector
+from shoal_device.updates.engine import UpdateEngine
+from shoal_device.updates.gate import Gate
+from shoal_device.updates.record import Contacts, Objection, Pending, UpdateRecord
+from shoal_device.updates.steps import UpdateSteps
+
+STEADY_S: Final = 10
+"""How long a new version must pass the gate without a restart of its store."""
+GIVE_UP_S: Final = TRIAL_S - 60
+"""Before the first process gives up, which knows less about the reason."""
+
+
+def open_steps(
+    paths: BoardPaths, system: SystemStatus, selector: SlotSelector, report: Callable[[str], None]
+) -> UpdateSteps:
+    """The steps for this boot, with their record on the data partition. Blocks. Raises OSError."""
+    record = UpdateRecord()
+    try:
+        with suppress(FileNotFoundError):
+            record = msgspec.json.decode(paths.update_record.read_bytes(), type=UpdateRecord)
+    except ValueError as error:
+        report(f"the record of earlier updates is damaged, and is begun again: {error}")
+    steps = UpdateSteps(
+        system, selector, record, lambda new: write_durably(paths.update_record, msgspec.json.encode(new))
+    )
+    steps.recover()
+    return steps
+
+
+class Updater:
+    """Its calls raise ShoalError and OSError. `advance` has to be called regularly, and does the long work."""
+
+    def __init__(self, paths: BoardPaths, steps: UpdateSteps, engine: UpdateEngine, gate: Gate) -> None:
+        self._paths = paths
+        self._steps = steps
+        self._engine = engine
+        self._gate = gate
+        self._lock = asyncio.Lock()
+        self._to_write: tuple[Pending, Path, bool] | None = None
+        self._restarting = self._engine_works = False
+        self._percent = 0
+        self._waiting_for = ""
+        self._steady: tuple[object, float] | None = None
+
+    def status(self) -> UpdateStatus:
+        """The state of updates."""
+        return msgspec.structs.replace(
+            self._steps.status(), percent=self._percent, waiting_for=self._waiting_for
+        )
+
+    async def install(self, system: SystemStatus, bundle: Path, wanted: InstallBundle) -> None:
+        """Check a bundle, and have it written in the background. If it is refused, nothing has changed."""
+        async with self._alone():
+            self._steps.admit(wanted.sha256, force=wanted.force)
+            signed = await asyncio.to_thread(self._engine.verify, bundle)
+            if signed.compatible != system.release.compatible:
+                raise InvalidRequest(
+                    f"the bundle is for {signed.compatible}: build one with --board {system.release.board}"
+                )
+            firmware = Firmware(signed.version, signed.feature_level, wanted.sha256)
+            await self._gate.require_readable(firmware, self.status().running)
+            self._to_write = (await asyncio.to_thread(self._steps.begin, firmware), bundle, wanted.reboot)
+
+    async def reboot(self, system: SystemStatus) -> None:
+        """Restart the board, with the version that waits for that if there is one."""
+        async with self._alone():
+            if self._steps.on_trial:
+                await self._fall_back(Objection("The board was restarted on request.", own_fault=False))
+            else:
+                await self._restart(system)
+
+    async def confirm(self) -> None:
+        """Keep the version that is being tried, whatever the gate says."""
+        async with self._alone():
+            if self._steps.on_trial:
+                await self._confirm()
+
+    async def rollback(self, system: SystemStatus) -> None:
+        """Restart with the previous version."""
+        async with self._alone():
+            await self._require_way_back()
+            if self._steps.on_trial:
+                await self._fall_back(Objection("It was rolled back on request.", own_fault=False))
+            else:
+                await asyncio.to_thread(self._steps.choose_previous)
+                await self._restart(system)
+
+    async def advance(self, system: SystemStatus, uptime_s: float) -> None:
+        """Write the bundle that was accepted, or examine the version that is being tried."""
+        async with self._lock:
+            if self._to_write is not None:
+                await self._write(system, *self._to_write)
+            elif self._steps.on_trial and not self._restarting:
+                await self._judge(system, uptime_s)
+
+    @asynccontextmanager
+    async def _alone(self) -> AsyncIterator[None]:
+        self._require_idle()  # at once, and not after a whole installation
+        async with self._lock:
+            self._require_idle()
+            yield
+
+    def _require_idle(self) -> None:
+        if self._to_write is not None or self._restarting:
+            raise TooBusy(
+                "the board is restarting" if self._restarting else "the board is installing an update"
+            )
+
+    async def _write(self, system: SystemStatus, pending: Pending, bundle: Path, reboot: bool) -> None:  # noqa: FBT001 - unpacked
+        def progress(percent: int) -> None:
+            self._percent = percent
+
+        try:
+            fill = partial(self._engine.write, bundle, progress=progress)
+            written = await asyncio.to_thread(self._steps.write, pending, fill)
+        finally:
+            self._to_write, self._percent = None, 0
+        if written and reboot:
+            await self._restart(system)
+
+    async def _judge(self, system: SystemStatus, uptime_s: float) -> None:
+        pending, store = self._steps.record.pending, system.services.get("store")
+        before = Contacts() if pending is None else pending.contacts
+        objection = await self._gate.examine(system, before) or await self._examine_engine()
+        if objection is not None or self._steady is None or self._steady[0] != store:
+            self._steady = None if objection else (store, uptime_s)
+        elif uptime_s - self._steady[1] >= STEADY_S:
+            await self._confirm()
+            return
+        if system.store_ready and not await self._has_way_back():
+            await self._confirm()
+            return
+        self._waiting_for = (
+            objection.reason if objection else f"The store has to keep working for {STEADY_S} s."
+        )
+        if objection is not None and uptime_s >= GIVE_UP_S:
+            log = await asyncio.to_thread(log_tail, self._paths, "store")
+            await self._fall_back(msgspec.structs.replace(objection, log=log))
+
+    async def _examine_engine(self) -> Objection | None:
+        """A version that cannot be updated would be the last one that the board ever gets."""
+        if not self._engine_works:
+            try:
+                await asyncio.to_thread(self._engine.check)
+            except OSError as error:
+                return Objection(f"This version could not install further updates: {error}", own_fault=True)
+            self._engine_works = True
+        return None
+
+    async def _require_way_back(self) -> None:
+        status = self.status()
+        if status.previous is not None:
+            await self._gate.require_readable(status.previous, status.running)
+
+    async def _has_way_back(self) -> bool:
+        """False if somebody confirmed a feature level during the trial, so that the previous version is useless."""
+        try:
+            with suppress(Unavailable):
+                await self._require_way_back()
+        except InvalidRequest:
+            return False
+        return True
+
+    async def _confirm(self) -> None:
+        await asyncio.to_thread(self._steps.confirm)
+        self._waiting_for = ""
+
+    async def _fall_back(self, objection: Objection) -> None:
+        await asyncio.to_thread(self._steps.give_up, objection)
+        await self._request_restart("")
+
+    async def _restart(self, system: SystemStatus) -> None:
+        contacts = await self._gate.contacts(system)
+        await self._request_restart(await asyncio.to_thread(self._steps.prepare_restart, contacts))
+
+    async def _request_restart(self, argument: str) -> None:
+        await asyncio.to_thread(write_durably, self._paths.reboot_request, argument.encode())
+        self._restarting = True

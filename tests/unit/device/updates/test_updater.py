@@ -1,0 +1,157 @@
+"""What a board accepts, and how it concludes a trial, in fake time."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from firmware_kit import LAYOUT, RELEASE, MemoryCard, board_paths
+from msgspec.structs import replace
+
+from shoal.errors import DiskFull, InvalidRequest, NoQuorum, StorageError, TooBusy
+from shoal.firmware.device import InstallBundle
+from shoal.firmware.status import ServiceStatus, SystemStatus
+from shoal.firmware.update import TRIAL_S
+from shoal_device.init.trial import failed_trial
+from shoal_device.slots.u_boot import UBootSelector
+from shoal_device.updates.engine import SignedBundle
+from shoal_device.updates.fake_engine import FakeEngine
+from shoal_device.updates.gate import Gate
+from shoal_device.updates.updater import GIVE_UP_S, STEADY_S, Updater, open_steps
+
+BUNDLES = {
+    "new": SignedBundle(RELEASE.compatible, "2", 3),
+    "old": SignedBundle(RELEASE.compatible, "0", 1),
+    "other": SignedBundle("shoal-rpi4", "2", 2),
+}
+RUNNING = ServiceStatus(7, 1, None)
+
+
+class Member:
+    """Board `a` of a cluster of three, whose store answers as the attributes say."""
+
+    def __init__(self, root: Path) -> None:
+        self.paths, self.card, self.said = board_paths(root), MemoryCard(), []
+        self.alive, self.level, self.append_error = "abc", 2, None
+        self.system = SystemStatus(
+            "a", RELEASE, "A", "", "ok", True, False, (), {"store": RUNNING}, (), ("192.0.2.1",)
+        )
+
+    async def ask(self, request):
+        if request.method == "POST" and self.append_error:
+            raise self.append_error
+        members = [{"id": name, "alive": name in self.alive} for name in "abc"]
+        view = {"node_id": "a", "role": "follower", "leader": "b", "quorum": {"margin": len(self.alive) - 2}}
+        return view | {"members": members, "confirmed": self.level, "stores": ["main"]}
+
+    async def boot(self, slot: str) -> None:
+        self.paths.reboot_request.unlink(missing_ok=True)
+        self.system = replace(self.system, slot=slot, boot_id=self.system.boot_id + "+")
+        selector = UBootSelector(self.card, LAYOUT)
+        steps = await asyncio.to_thread(open_steps, self.paths, self.system, selector, self.said.append)
+        self.updater = Updater(self.paths, steps, FakeEngine(self.card, LAYOUT, BUNDLES), Gate(self.ask))
+
+    async def install(self, name: str) -> None:
+        await self.updater.install(self.system, Path(name), InstallBundle(name))
+
+    async def try_new(self) -> None:
+        await self.install("new")
+        await self.at(0)
+        assert self.paths.reboot_request.exists()
+        await self.boot("B")
+
+    async def at(self, *uptimes_s: float, **changes) -> str:
+        for uptime_s in uptimes_s:
+            await self.updater.advance(replace(self.system, **changes), uptime_s)
+        return self.updater.status().phase
+
+
+@pytest.fixture
+async def board(tmp_path: Path) -> Member:
+    made = Member(tmp_path)
+    await made.boot("A")
+    return made
+
+
+@pytest.mark.parametrize(
+    ("name", "why"), [("foreign", "signature"), ("other", "for shoal-rpi4"), ("old", "level 2")]
+)
+async def test_a_refused_bundle_changes_nothing(board: Member, name: str, why: str) -> None:
+    with pytest.raises(InvalidRequest, match=why):
+        await board.install(name)
+    assert (await board.at(0), board.card.sectors, board.paths.update_record.exists()) == ("idle", {}, False)
+
+
+async def test_an_older_release_is_accepted_until_the_level_is_confirmed(board: Member) -> None:
+    board.level = 1
+    await board.install("old")
+    for call in (
+        board.install("new"),
+        board.updater.reboot(board.system),
+        board.updater.rollback(board.system),
+    ):
+        with pytest.raises(TooBusy, match="installing"):
+            await call
+
+
+async def test_a_version_is_confirmed_when_its_store_has_kept_working(board: Member) -> None:
+    await board.try_new()
+    assert await board.at(0, STEADY_S - 1) == "trying"
+    restarted = {"store": ServiceStatus(8, 2, "exit code 1")}
+    assert await board.at(STEADY_S, services=restarted) == "trying"
+    assert await board.at(2 * STEADY_S, services=restarted) == "idle"
+    assert UBootSelector(board.card, LAYOUT).preferred() == "B"
+
+
+@pytest.mark.parametrize(
+    ("alive", "error", "changes", "why", "banned"),
+    [
+        ("ab", None, {}, "no contact with c", False),
+        ("abc", NoQuorum("no quorum"), {}, "cannot append", False),
+        ("abc", DiskFull("full"), {}, "cannot append", False),
+        ("abc", None, {"addresses": ("169.254.1.1",)}, "no network", False),
+        ("abc", StorageError("broken"), {}, "broken", True),
+        ("a", None, {"store_ready": False}, "not ready", True),
+    ],
+)
+async def test_only_its_own_faults_ban_a_version(board: Member, alive, error, changes, why, banned) -> None:
+    await board.try_new()
+    board.alive, board.append_error = alive, error
+    assert await board.at(0, GIVE_UP_S - 1, **changes) == "trying"
+    assert why in board.updater.status().waiting_for
+    assert not board.paths.reboot_request.exists()
+    await board.at(GIVE_UP_S, **changes)
+    assert board.paths.reboot_request.exists()
+    await board.boot("A")
+    (failure,) = board.updater.status().failures
+    assert (why in failure.reason, failure.banned) == (True, banned)
+
+
+async def test_peers_that_were_away_before_are_not_waited_for(board: Member) -> None:
+    board.alive, board.append_error = "a", NoQuorum("no quorum")
+    await board.try_new()
+    assert await board.at(0, STEADY_S) == "idle"
+
+
+async def test_there_is_no_way_back_to_a_version_that_cannot_read_the_data(board: Member) -> None:
+    await board.try_new()
+    board.level, board.alive = 3, "ab"
+    assert await board.at(GIVE_UP_S) == "idle"
+    with pytest.raises(InvalidRequest, match="level 3"):
+        await board.updater.rollback(board.system)
+    assert not board.paths.reboot_request.exists()
+
+
+async def test_a_damaged_record_is_reported_and_stops_no_update(board: Member) -> None:
+    board.paths.update_record.write_text("{")
+    await board.boot("A")
+    await board.try_new()
+    assert "damaged" in board.said[0]
+
+
+def test_the_first_process_ends_a_trial_that_the_agent_cannot() -> None:
+    services = {"store": RUNNING, "agent": ServiceStatus(None, 2, "exit code 1")}
+    assert failed_trial(services, TRIAL_S) is None
+    assert "10 minutes" in failed_trial(services, TRIAL_S + 1).reason
+    assert failed_trial(services | {"agent": ServiceStatus(None, 3, "exit code 1")}, 9).service == "agent"
