@@ -15,6 +15,7 @@ from shoal.client.exchange import HttpExchange, Outgoing, Reply, trusting
 from shoal.client.members import all_tls, is_base, leads_on
 from shoal.errors import ConfigError, InternalError, NoLeader, NotFound, ShoalError, Unavailable, Unreachable
 from shoal.security.tokens import check_sendable
+from shoal_host.device_client import DeviceClient
 from shoal_host.options import Target
 
 ANSWER_MS: Final = 3_000
@@ -46,6 +47,10 @@ class ClusterClient:
         self.urls = tuple(_base(url) for url in target.urls)
         self._exchange = exchange
         self._tls = all_tls(self.urls)
+
+    def device(self, url: str) -> DeviceClient:
+        """The client of one board's agent."""
+        return DeviceClient(url, self._exchange)
 
     async def get(self, url: str, path: str) -> Reply:
         """An answer of one board. Raises ShoalError."""

@@ -33,6 +33,7 @@ COMMANDS: Final = {
     "image": "image:image",
     "keys": "keys:keys",
     "lab": "lab:lab",
+    "ota": "ota:ota",
     "provision": "provision:provision",
     "qemu": "qemu:qemu",
     "query": "query:query",
@@ -83,6 +84,7 @@ SECTIONS: Final = {
         "provision": "Give a card its name, network settings and keys.",
         "qemu": "Boot the image of a card in an emulator.",
         "device": "Show the state and logs of a board, and restart it.",
+        "ota": "Update the firmware of boards over the network.",
         "app": "Run your own program on a board.",
     },
     "Data": {

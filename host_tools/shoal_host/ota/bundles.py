@@ -1,0 +1,89 @@
+"""The bundles that an operator names, and how they get to a board."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+from shoal.errors import ShoalError
+from shoal.firmware.bundle import read_bundle
+from shoal.firmware.device import Install, Upload
+from shoal.firmware.update import Firmware
+from shoal_host.device_client import DeviceClient
+from shoal_host.exits import USAGE, Failure
+from shoal_host.image.card_image import sha256_of
+from shoal_host.image.deltas import make_delta
+from shoal_host.ota.waiting import Narrator
+from shoal_host.progress import LongWork
+
+
+class BundleFile(NamedTuple):
+    """A bundle on this machine. Its signature is checked by the board."""
+
+    path: Path
+    sha256: str
+    compatible: str
+    firmware: Firmware
+
+
+def open_bundle(path: Path) -> BundleFile:
+    """Blocks. Raises Failure, OSError."""
+    try:
+        bundle = read_bundle(path)
+    except ValueError as error:
+        raise Failure(
+            f"{path} cannot be used ({error}): make a bundle with `shoal image bundle`", USAGE
+        ) from error
+    sha256 = sha256_of(path)
+    return BundleFile(path, sha256, bundle.compatible, Firmware(bundle.version, bundle.feature_level, sha256))
+
+
+class Sender:
+    """Sends bundles to one board, and counts the bytes."""
+
+    def __init__(self, client: DeviceClient, narrator: Narrator) -> None:
+        self._client = client
+        self._narrator = narrator
+        self.sent_bytes = 0
+
+    async def send(self, bundle: BundleFile, running_version: str) -> None:
+        """Send a delta if that works, and then whatever the board still lacks. Raises ShoalError."""
+        if await self._has(bundle):
+            return
+        try:
+            await self._send_delta(bundle, running_version)
+        except (ShoalError, OSError) as error:
+            self._narrator.tell(f"the delta failed: {error}")
+        if not await self._has(bundle):
+            await self._upload("the whole bundle", bundle.path)
+
+    async def _has(self, bundle: BundleFile) -> bool:
+        return (await self._client.get(f"/bundles/{bundle.sha256}", Upload)).complete
+
+    async def _send_delta(self, bundle: BundleFile, running_version: str) -> None:
+        directory = await asyncio.to_thread(TemporaryDirectory)
+        try:
+            delta = Path(directory.name, "delta")
+            if await asyncio.to_thread(make_delta, bundle.path, running_version, delta):
+                sha256 = await self._upload(f"a delta against version {running_version}", delta)
+                self._narrator.tell("applying the delta")
+                await self._client.change("POST", "/deltas", Install(sha256))
+        finally:
+            await asyncio.to_thread(directory.cleanup)
+
+    async def _upload(self, what: str, file: Path) -> str:
+        size = (await asyncio.to_thread(file.stat)).st_size
+        self._narrator.tell(f"sending {what}, {size:,} bytes")
+        begun = False
+
+        def progress(received: int, _total: int) -> None:
+            nonlocal begun
+            if begun:  # the first call tells what the board had already
+                self.sent_bytes += max(0, received - work.done)
+            begun = True
+            work.advance(received - work.done)
+
+        with LongWork("Sending", in_bytes=True, total=size) as work:
+            return await self._client.upload("/bundles", file, progress)

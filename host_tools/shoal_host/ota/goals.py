@@ -1,0 +1,62 @@
+"""What a rollout is to achieve: new bundles, or a version that the boards still have."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from shoal.firmware.device import DeviceStatus
+from shoal.firmware.update import Firmware
+from shoal_host.exits import USAGE, Failure
+from shoal_host.ota.board import require_suitable, update_of
+from shoal_host.ota.bundles import BundleFile
+
+
+class Goal:
+    """What the operator has named. Its text is the same on every machine. All calls raise Failure."""
+
+    def __init__(self, bundles: Sequence[BundleFile], back_to: str | None, *, force: bool) -> None:
+        self._bundles = {each.compatible: each for each in bundles}
+        self.back_to = back_to
+        self.force = force
+        if bool(bundles) == bool(back_to) or len(self._bundles) < len(bundles):
+            raise Failure("name either one bundle for each kind of board, or a version with --back-to", USAGE)
+
+    def __str__(self) -> str:
+        if self.back_to:
+            return f"going back to version {self.back_to}"
+        return ", ".join(
+            f"version {each.firmware.version} for {kind} (SHA-256 {each.sha256})"
+            for kind, each in sorted(self._bundles.items())
+        )
+
+    def bundle_for(self, status: DeviceStatus) -> BundleFile:
+        """The bundle that this board gets."""
+        system = status.system
+        bundle = self._bundles.get(system.release.compatible)
+        if bundle is None:
+            raise Failure(
+                f"no bundle fits {system.name}: add one built with --board {system.release.board}", USAGE
+            )
+        require_suitable(status, bundle, force=self.force)
+        return bundle
+
+    def firmware_for(self, status: DeviceStatus) -> Firmware:
+        """What this board is to run in the end."""
+        if not self.back_to:
+            return self.bundle_for(status).firmware
+        update = update_of(status)
+        for firmware in (update.running, update.previous):
+            if firmware is not None and firmware.version == self.back_to:
+                return firmware
+        raise Failure(
+            f"{status.system.name} does not have version {self.back_to}: roll out its bundle instead", USAGE
+        )
+
+    def is_reached(self, status: DeviceStatus) -> bool:
+        """Whether the board runs it."""
+        return update_of(status).running == self.firmware_for(status)
+
+    def is_installed(self, status: DeviceStatus) -> bool:
+        """Whether it waits in the board's other slot."""
+        update = update_of(status)
+        return (update.previous if self.back_to else update.pending) == self.firmware_for(status)

@@ -1,0 +1,96 @@
+"""The plan of a rollout, kept in the store. Each event has the whole plan, so only the last one counts.
+
+Whoever may append can write this stream. A plan is therefore only compared with what the operator has named: it
+supplies no bundle, no address and no option.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+import msgspec
+
+from shoal.errors import StreamNotFound, WrongExpectedVersion
+from shoal.store.api import Store
+from shoal.types import NO_STREAM, NewEvent
+from shoal_host.exits import CONFLICT, NOT_FOUND, Failure
+
+STREAM: Final = "ota-rollout"
+_TRIES: Final = 5
+
+
+class Restart(msgspec.Struct, frozen=True):
+    """A restart that may have been requested, with the board's boot id and number of failures before it."""
+
+    board: str
+    boot_id: str
+    failures: int
+
+
+class Plan(msgspec.Struct, frozen=True):
+    """`goal` names the bundles, or the version to go back to. `runner` identifies the one command that may act."""
+
+    goal: str
+    state: Literal["running", "paused", "aborted", "failed", "finished"]
+    runner: str = ""
+    remaining: tuple[str, ...] = ()
+    restart: Restart | None = None
+    reason: str = ""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it can be resumed."""
+        return self.state in {"running", "paused"}
+
+
+async def read_plan(store: Store) -> tuple[Plan | None, int]:
+    """The latest plan, and the version of its stream. Raises ShoalError."""
+    try:
+        page = await store.streams.read_page(STREAM, count=1, direction="backward")
+    except StreamNotFound:
+        return None, NO_STREAM
+    try:
+        return msgspec.convert(page.events[0].data, Plan) if page.events else None, page.version
+    except ValueError as error:
+        return Plan(
+            "unknown", "failed", reason=f"the last event of {STREAM} is not a plan: {error}"
+        ), page.version
+
+
+async def write_plan(store: Store, plan: Plan, version: int) -> int:
+    """Returns the new version. Raises WrongExpectedVersion if somebody else has written since `version`."""
+    data = msgspec.json.decode(msgspec.json.encode(plan))
+    return await store.streams.append(STREAM, version, [NewEvent(f"rollout_{plan.state}", data)])
+
+
+def require_open(plan: Plan | None) -> Plan:
+    """Raises Failure unless a rollout is running or paused."""
+    if plan is None or not plan.is_open:
+        raise Failure("no rollout is running or paused: `shoal ota rollout` begins one", NOT_FOUND)
+    return plan
+
+
+def claim(found: Plan | None, goal: str, runner: str, *, resume: bool) -> Plan:
+    """The plan with which `runner` begins or takes over. Raises Failure if that does not fit the plan it `found`."""
+    if resume and (planned := require_open(found).goal) != goal:
+        raise Failure(
+            f"the rollout is not for what you named, but for {planned}: `shoal ota abort` ends it", CONFLICT
+        )
+    if found is None:
+        return Plan(goal, "running", runner)
+    if found.is_open and not resume:
+        raise Failure(f"a rollout is {found.state}: use `shoal ota resume` or `shoal ota abort`", CONFLICT)
+    return Plan(goal, "running", runner, found.remaining if resume else (), found.restart)
+
+
+async def interrupt(store: Store, state: Literal["paused", "aborted"]) -> Plan:
+    """Take the rollout away from the command that runs it. Raises ShoalError."""
+    for _ in range(_TRIES):
+        found, version = await read_plan(store)
+        plan = msgspec.structs.replace(require_open(found), state=state, runner="")
+        try:
+            await write_plan(store, plan, version)
+        except WrongExpectedVersion:
+            continue
+        return plan
+    raise Failure("the plan keeps changing: try again", CONFLICT)

@@ -1,0 +1,194 @@
+"""Carries out the planner's steps on a cluster.
+
+What is left to do is always read from the boards. The plan decides who may act: each step is appended to it first, with
+the expected version, so a command that was paused or replaced begins no further step.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
+
+import msgspec
+
+import shoal
+from shoal.errors import ShoalError, Unavailable, WrongExpectedVersion
+from shoal.firmware.device import DeviceStatus
+from shoal.store.api import Store
+from shoal_host.cluster_boards import ClusterClient, boards_of, views
+from shoal_host.exits import CONFLICT, UNAVAILABLE, Failure
+from shoal_host.options import Target
+from shoal_host.ota.board import Board, failure_count, require_no_failure, update_of
+from shoal_host.ota.goals import Goal
+from shoal_host.ota.plan import Plan, Restart, claim, read_plan, write_plan
+from shoal_host.ota.planner import Step, in_order, next_step, problems
+from shoal_host.ota.survey import Survey, hand_over, survey
+from shoal_host.ota.waiting import OUTCOME_S, Narrator, polls
+
+_REREAD_S: Final = 2
+REQUEST_S: Final = 15
+"""A restart is requested this soon after it was appended to the plan, or not at all."""
+TAKE_OVER_S: Final = 3 * REQUEST_S
+"""How long a command waits for a restart that its predecessor has appended, before it acts itself."""
+
+
+async def roll_out(target: Target, goal: Goal, *, resume: bool, allow_outage: bool, watch_s: float) -> Plan:
+    """Begin or resume a rollout, and return the finished plan. Raises ShoalError if it ends in any other way."""
+    async with boards_of(target) as cluster:
+        asked = await cluster.ask_all()
+    views(asked)  # raises if no board answers
+    # The board that was named will restart too, so the others have to be known by then.
+    target = replace(target, urls=tuple(each.url for each in asked))
+    store = shoal.connect(
+        *target.urls,
+        store=target.store,
+        token=target.token,
+        ca_file=target.ca_file,
+        timeout_ms=30_000,
+        attempt_ms=5_000,
+    )
+    async with store, boards_of(target) as cluster:
+        found, version = await read_plan(store)
+        plan = claim(found, str(goal), secrets.token_hex(8), resume=resume)
+        return await _Rollout(cluster, store, goal, allow_outage, watch_s, plan, version).run(resume=resume)
+
+
+@dataclass(slots=True)
+class _Rollout:
+    cluster: ClusterClient
+    store: Store
+    goal: Goal
+    allow_outage: bool
+    watch_s: float
+    plan: Plan
+    version: int
+    narrator: Narrator = field(default_factory=lambda: Narrator("rollout"))
+
+    async def run(self, *, resume: bool) -> Plan:
+        with suppress(WrongExpectedVersion):
+            await self._record()
+            work = asyncio.create_task(self._work(resume=resume))
+            try:
+                while not (await asyncio.wait([work], timeout=_REREAD_S))[0]:
+                    if await self._is_replaced():
+                        break
+                else:
+                    return work.result()
+            finally:
+                work.cancel()
+                await asyncio.gather(work, return_exceptions=True)
+        found, _ = await read_plan(self.store)
+        what = found.state if found is not None and found.state in {"paused", "aborted"} else "taken over"
+        raise Failure(f"the rollout was {what} by another command: see `shoal ota status`", CONFLICT)
+
+    async def _is_replaced(self) -> bool:
+        try:
+            found, _ = await read_plan(self.store)
+        except Unavailable:  # no step can begin meanwhile, because it cannot be appended
+            return False
+        return found is None or found.runner != self.plan.runner
+
+    async def _record(self, **changes: Any) -> None:
+        self.plan = msgspec.structs.replace(self.plan, **changes)
+        self.version = await write_plan(self.store, self.plan, self.version)
+
+    async def _work(self, *, resume: bool) -> Plan:
+        try:
+            if self.plan.restart is not None:
+                await self._take_over(self.plan.restart, resume=resume)
+            while self.plan.state == "running":
+                await self._step(await self._healthy())
+        except WrongExpectedVersion:
+            raise
+        except ShoalError as error:
+            try:
+                await self._record(state="failed", reason=str(error))
+            except ShoalError as second:
+                self.narrator.tell(f"the failure could not be recorded in the plan: {second}")
+            raise
+        return self.plan
+
+    async def _take_over(self, restart: Restart, *, resume: bool) -> None:
+        async for _ in polls(TAKE_OVER_S):
+            status = (await self._healthy()).devices.get(restart.board)
+            if status is None:
+                break
+            if status.system.boot_id != restart.boot_id:
+                if resume:
+                    require_no_failure(status, restart.failures)
+                    await self._watch(restart.board, status)
+                break
+            self.narrator.tell(f"waiting, because an earlier command may be restarting {restart.board}")
+        await self._record(restart=None)
+
+    async def _healthy(self) -> Survey:
+        async for _ in polls(OUTCOME_S):
+            try:
+                found = await survey(self.cluster)
+                why = problems(found.members)
+            except Unavailable as error:
+                why = str(error)
+            if not why:
+                return found
+            self.narrator.tell(f"waiting, because {why}")
+        raise Failure(f"the cluster does not become healthy ({why}): see `shoal doctor`", UNAVAILABLE)
+
+    def _decide(self, found: Survey) -> tuple[Step, tuple[str, ...]]:
+        """The next step, and the boards that remain."""
+        outdated = [name for name, status in found.devices.items() if not self.goal.is_reached(status)]
+        installed = [name for name in outdated if self.goal.is_installed(found.devices[name])]
+        try:
+            step = next_step(found.members, outdated, installed, allow_outage=self.allow_outage)
+        except ValueError as error:
+            raise Failure(f"{error}: add a voter, or accept that with --allow-outage", UNAVAILABLE) from error
+        return step, tuple(in_order(found.members, outdated))
+
+    async def _step(self, found: Survey) -> None:
+        if not found.devices:
+            raise Failure(
+                "no member runs shoal's firmware image: upgrade them as docs/upgrading.md describes"
+            )
+        step, remaining = self._decide(found)
+        await self._record(remaining=remaining, restart=None, state="running" if remaining else "finished")
+        if step.action == "install":
+            board = self._board(found, step.board)
+            await board.install(self.goal.bundle_for(board.status), force=self.goal.force)
+        elif step.action == "hand-over":
+            await hand_over(self.cluster, step.board)
+        elif step.action == "restart":
+            await self._restart(step, self._board(found, step.board))
+        elif others := [each.name for each in found.members if each.name not in found.devices]:
+            self.narrator.tell(f"left out, because they do not run the firmware image: {', '.join(others)}")
+
+    def _board(self, found: Survey, name: str) -> Board:
+        return Board(found.devices[name], self.cluster.device(found.urls[name]))
+
+    async def _restart(self, step: Step, board: Board) -> None:
+        begun_s = time.time()  # unlike the monotonic clock, this one goes on while a laptop sleeps
+        await self._record(
+            restart=Restart(step.board, board.status.system.boot_id, failure_count(board.status))
+        )
+        if self._decide(await self._healthy())[0] == step and time.time() - begun_s < REQUEST_S:
+            await board.restart(
+                "/rollback" if self.goal.back_to else "/reboot", self.goal.firmware_for(board.status)
+            )
+            await self._watch(step.board, board.status)
+
+    async def _watch(self, name: str, confirmed: DeviceStatus) -> None:
+        await self._healthy()
+        version = update_of(confirmed).running.version
+        Narrator(name).tell(f"runs version {version} and has caught up; watching it for {self.watch_s:g} s")
+        await asyncio.sleep(self.watch_s)
+        later = (await self._healthy()).devices.get(name)
+        if later is not None and _processes(later) != _processes(confirmed):
+            raise Failure(
+                f"{name}, its store or its agent has restarted with version {version}: see `shoal device status`"
+            )
+
+
+def _processes(status: DeviceStatus) -> tuple[object, ...]:
+    return status.system.boot_id, status.system.services.get("store"), status.system.services.get("agent")

@@ -1,0 +1,86 @@
+"""Updates one board or takes it back, without costing its cluster the quorum."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from urllib.parse import urlsplit
+
+from shoal.base.address import join_address
+from shoal.errors import NotFound
+from shoal.firmware.device import DeviceStatus
+from shoal.firmware.status import REPAIR_PORT
+from shoal_host.cluster_boards import ClusterClient, boards_of
+from shoal_host.exits import NOT_FOUND, USAGE, Failure
+from shoal_host.options import DEFAULT_URL, Target
+from shoal_host.ota.board import Board, failure_count, require_suitable, update_of
+from shoal_host.ota.bundles import BundleFile
+from shoal_host.ota.survey import prepare_restart
+
+
+@dataclass(frozen=True, slots=True)
+class SingleUpdate:
+    """`target` names one board. If that is by its repair port, it answers at `store_url` when its store works.
+
+    All calls raise ShoalError.
+    """
+
+    target: Target
+    store_url: str | None
+    allow_outage: bool
+
+    async def push(self, bundle: BundleFile, *, force: bool, reboot: bool) -> tuple[DeviceStatus, int]:
+        """Returns the state of the board afterwards, and how many bytes were sent."""
+        async with boards_of(self.target) as cluster:
+            board, store_url = await self._find(cluster)
+            require_suitable(board.status, bundle, force=force)
+            update = update_of(board.status)
+            if update.running == bundle.firmware and (update.phase == "trying" or not force):
+                await board.until_confirmed(bundle.firmware, failure_count(board.status))
+                return board.status, 0
+            sent_bytes = await board.install(bundle, force=force)
+            if reboot:
+                await self._prepare_restart(board, store_url)
+                await board.restart("/reboot", bundle.firmware)
+            return board.status, sent_bytes
+
+    async def rollback(self) -> DeviceStatus:
+        """Returns the state of the board when it has confirmed its previous version."""
+        async with boards_of(self.target) as cluster:
+            board, store_url = await self._find(cluster)
+            update = update_of(board.status)
+            if update.previous is None and update.phase != "trying":
+                raise Failure(
+                    "the board has no previous version: push the bundle of an earlier one", NOT_FOUND
+                )
+            await self._prepare_restart(board, store_url)
+            await board.restart("/rollback", update.previous)
+            return board.status
+
+    async def _find(self, cluster: ClusterClient) -> tuple[Board, str]:
+        (url,) = cluster.urls
+        client = cluster.device(url)
+        status = await client.status()
+        try:
+            await cluster.view(url)
+        except NotFound:  # the repair port serves only /v1/device
+            store_url = self.store_url or usual_store_url(url)
+            return Board(status, client, cluster.device(store_url)), store_url
+        return Board(status, client), url
+
+    async def _prepare_restart(self, board: Board, store_url: str) -> None:
+        store_runs = board.status.system.store_ready or store_url == self.target.urls[0].rstrip("/")
+        if store_runs and not self.allow_outage:
+            async with boards_of(replace(self.target, urls=(store_url,))) as cluster:
+                await prepare_restart(cluster)
+
+
+def usual_store_url(repair_url: str) -> str:
+    """Raises Failure for a forwarded port, because the token must not be sent to an address that is a guess."""
+    parts = urlsplit(repair_url)
+    if parts.port != REPAIR_PORT:
+        raise Failure(
+            f"{repair_url} is a repair port, which closes when the store works: add the board's usual address with "
+            "--store-url",
+            USAGE,
+        )
+    return f"{parts.scheme}://{join_address(parts.hostname or '', urlsplit(DEFAULT_URL).port or 0)}"

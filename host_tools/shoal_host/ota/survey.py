@@ -1,0 +1,110 @@
+"""Asks the members of a cluster how they are, and prepares the restart of one."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final, NamedTuple
+
+from shoal.errors import Forbidden, NoLeader, NotFound, ShoalError, Unauthorized, Unavailable
+from shoal.firmware.device import DeviceStatus
+from shoal_host.cluster_boards import ClusterClient, View, views
+from shoal_host.exits import UNAVAILABLE, Failure
+from shoal_host.ota.planner import Member, costs_quorum, problems, successor
+from shoal_host.ota.waiting import Narrator, polls
+
+_ELECTION_S: Final = 5
+
+
+class Survey(NamedTuple):
+    """By name: the `urls` of the members that answer, and the `devices` among them that run the firmware image."""
+
+    members: list[Member]
+    urls: dict[str, str]
+    devices: dict[str, DeviceStatus]
+
+
+async def device_status(cluster: ClusterClient, url: str) -> DeviceStatus | ShoalError:
+    """The state of a board, or the error in its place. Raises only if the token is refused."""
+    try:
+        return await cluster.device(url).status()
+    except (Unauthorized, Forbidden):
+        raise
+    except ShoalError as error:
+        return error
+
+
+async def survey(cluster: ClusterClient) -> Survey:
+    """The members as they are now. Raises Unavailable if no leader answers."""
+    asked = await cluster.ask_all()
+    own = {view["node_id"]: view for view in views(asked)}
+    if len({view["cluster_id"] for view in own.values()}) > 1:
+        raise Failure("these boards are not one cluster: name the boards of only one with --url")
+    urls = {each.view["node_id"]: each.url for each in asked if each.view is not None}
+    answers = await asyncio.gather(*(device_status(cluster, url) for url in urls.values()))
+    states = dict(zip(urls, answers, strict=True))
+    earlier = max(own.values(), key=lambda view: (view["term"], view["role"] == "leader"))
+    leader = await cluster.view(urls[earlier["node_id"]])
+    if leader["role"] != "leader":
+        raise NoLeader("no leader of the cluster answers")
+    members = [
+        Member(
+            each["id"],
+            each["role"],
+            problem_of(each, own.get(each["id"]), states.get(each["id"]), earlier["commit_index"]),
+        )
+        for each in leader["members"]
+    ]
+    devices = {
+        each.name: state for each in members if isinstance(state := states.get(each.name), DeviceStatus)
+    }
+    return Survey(members, urls, devices)
+
+
+def problem_of(
+    member: View, own: View | None, device: DeviceStatus | ShoalError | None, committed: int
+) -> str:
+    """Why a member cannot be relied on, by what the leader, its own store and its agent say; otherwise empty.
+
+    Under load a lag is rarely 0, so a member has caught up if it has what was `committed` a moment earlier.
+    """
+    if own is None or not member["alive"]:
+        return "does not answer"
+    if own["status"] or own["disk_full"]:
+        return f"has a problem ({own['status'] or 'its disk is full'})"
+    if member["match_index"] < committed:
+        return "has not caught up"
+    if not isinstance(device, DeviceStatus):
+        return "" if isinstance(device, NotFound) else f"does not report its firmware ({device})"
+    if device.update is not None and device.update.phase in {"installing", "trying"}:
+        return f"is {device.update.phase} a version"
+    return ""
+
+
+async def hand_over(cluster: ClusterClient, leader: str) -> None:
+    """Make this member the leader. Raises ShoalError."""
+    Narrator(leader).tell("taking over as the leader")
+    await cluster.change("transfer-leader", {"node_id": leader}, lambda view: view["leader"] == leader)
+
+
+async def prepare_restart(cluster: ClusterClient) -> None:
+    """Return when the cluster can do without the board at its first URL. Raises Failure if it cannot."""
+    why = "it is still the leader"
+    async for _ in polls(_ELECTION_S):
+        try:
+            view = await cluster.view(cluster.urls[0])
+            if len(view["members"]) <= 1 or view["removed"]:
+                return
+            members = (await survey(cluster)).members
+            if costs_quorum(members, view["node_id"]):
+                why = problems(members) or "it has too few voters"
+            elif leader := successor(members, view["node_id"]):
+                await hand_over(cluster, leader)
+            else:
+                return
+        except Unavailable as error:
+            why = str(error)
+    raise Failure(
+        f"the board was not restarted, because the cluster might lose its quorum ({why}). Repeat the command when "
+        "that is repaired, or with --allow-outage",
+        UNAVAILABLE,
+    )
