@@ -16,6 +16,7 @@ from shoal.firmware.layout import SLOTS
 from shoal_device.slots.tryboot import TrybootSelector
 from shoal_host.exits import Failure
 from shoal_host.image.card_image import read_extent, read_manifest, sha256_of
+from shoal_host.image.keys import create_keys, read_certificates
 from shoal_host.image.programs import run
 from shoal_host.image.sources import card_layout
 
@@ -76,11 +77,15 @@ def test_the_scripts_make_a_card_whose_boot_image_has_arguments_for_both_slots(t
     for file in files:
         (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / file).write_text(file)
-    run(str(TREE / "board/post-build.sh"), tmp_path / "target", board)
-    run(str(TREE / "board/post-image.sh"), tmp_path, board)
+    create_keys(tmp_path / "keys")
+    env = {"FIRMWARE_KEYS": str(tmp_path / "keys")}
+    run(str(TREE / "board/post-build.sh"), tmp_path / "target", board, env=env)
+    run(str(TREE / "board/post-image.sh"), tmp_path, board, env=env)
     image = tmp_path / "shoal.img"
     manifest = read_manifest(LAYOUT, image)
     assert (tmp_path / "target/etc/shoal/release.json").read_bytes() == msgspec.json.encode(manifest.release)
+    keyring = read_certificates(tmp_path / "keys").keyring
+    assert (tmp_path / "target/etc/rauc/keyring.pem").read_text() == manifest.keyring == keyring
     assert "shoal_device.init" in (tmp_path / "target/sbin/init").read_text()
     assert read_extent(image, manifest.extents[-1]) == b"rootfs.squashfs"
 

@@ -161,7 +161,7 @@ def sign(file: Path, *, output: Path | None, keys: Path | None, as_json: bool) -
 @_keys_option
 @json_option
 def inspect(file: Path, *, keys: Path | None, as_json: bool) -> None:
-    """Check that an image or a bundle is complete and undamaged, and show what it is.
+    """Check an image or a bundle, and show what it is.
 
     A bundle must be signed with the keys. An image must trust them if --keys is given.
     """

@@ -33,31 +33,29 @@ def make_bundle(image: Path, keys: Path, output: Path) -> None:
             USAGE,
         )
     with TemporaryDirectory(dir=output.absolute().parent, prefix=".bundle-") as temporary:
-        work, content = Path(temporary), Path(temporary, "content")
-        signing = _signing_options(keys, work)
+        content = Path(temporary, "content")
         content.mkdir()
         for name, extent in slot_extents(manifest).items():
             (content / f"{name}.img").write_bytes(read_extent(image, extent))
-        (content / "manifest.raucm").write_text(_manifest(manifest.release))
-        # The images are compressed already. Compressing them again would hide from a delta what has not changed.
-        run("rauc", "bundle", *signing, "--mksquashfs-args=-noD -noF", content, work / "new.raucb")
-        (work / "new.raucb").replace(output)
+        _pack(content, manifest.release, keys).replace(output)
 
 
 def sign_bundle(bundle: Path, keys: Path, output: Path) -> None:
-    """Replace the signature of an undamaged bundle, whoever made it. Raises Failure, OSError."""
-    checked_bundle(bundle)
+    """Pack the images of an undamaged bundle again, with a new signature. Raises Failure, OSError.
+
+    `rauc resign` of version 1.8 would add the old hash tree to the payload, and so to every delta.
+    """
+    require("rauc", "mksquashfs", "unsquashfs")
+    described = checked_bundle(bundle)
     with TemporaryDirectory(dir=output.absolute().parent, prefix=".bundle-") as temporary:
-        work = Path(temporary)
-        run(
-            "rauc",
-            "resign",
-            "--no-verify",
-            *_signing_options(keys, work),
-            bundle.absolute(),
-            work / "new.raucb",
-        )
-        (work / "new.raucb").replace(output)
+        content = Path(temporary, "content")
+        run("unsquashfs", "-dest", content, bundle.absolute(), *(f"{name}.img" for name in SLOT_CLASSES))
+        packed = _pack(content, described, keys)
+        if read_bundle(packed).images != described.images:
+            raise Failure(
+                f"{bundle} has other images than its manifest says: run `shoal image bundle`", DAMAGED
+            )
+        packed.replace(output)
 
 
 def checked_bundle(path: Path) -> Bundle:
@@ -88,7 +86,16 @@ def check_signature(bundle: Path, keyring: str) -> None:
             ) from error
 
 
-def _manifest(release: Release) -> str:
+def _pack(content: Path, release: Release | Bundle, keys: Path) -> Path:
+    """Make a bundle beside the directory with its images."""
+    (content / "manifest.raucm").write_text(_manifest(release))
+    bundle, signing = content.with_suffix(".raucb"), _signing_options(keys, content.parent)
+    # The images are compressed already. Compressing them again would hide from a delta what has not changed.
+    run("rauc", "bundle", *signing, "--mksquashfs-args=-noD -noF", content, bundle)
+    return bundle
+
+
+def _manifest(release: Release | Bundle) -> str:
     return (
         f"[update]\ncompatible={release.compatible}\nversion={release.version}\n"
         f"build={LEVEL_PREFIX}{release.feature_level}\n[bundle]\nformat=verity\n"
@@ -99,7 +106,6 @@ def _signing_options(keys: Path, work: Path) -> list[str]:
     certificates = read_certificates(keys)
     files = [
         ("cert", certificates.release),
-        ("keyring", certificates.keyring),
         ("signing-keyring", certificates.keyring),
     ]
     files += [("intermediate", certificate) for certificate in certificates.chain]
