@@ -162,9 +162,10 @@ def test_the_way_back_is_paused_and_resumed_and_no_second_board_restarts_meanwhi
     fleet: Fleet, bundles
 ) -> None:
     back = ("--back-to", "1", "--watch", 0)
-    for board in fleet.boards:
-        board.may_boot.clear()
-    with ThreadPoolExecutor() as pool:
+    with ThreadPoolExecutor() as pool, ExitStack() as held:
+        for board in fleet.boards:
+            board.may_boot.clear()
+            held.callback(board.may_boot.set)
         first = pool.submit(fleet.ota, "rollout", *back, code=3)
         until(lambda: any(board.is_down.is_set() for board in fleet.boards))
         other = ("--url", next(board.url for board in fleet.boards if not board.is_down.is_set()))
@@ -174,9 +175,9 @@ def test_the_way_back_is_paused_and_resumed_and_no_second_board_restarts_meanwhi
         assert "was paused" in first.result()
         assert "not for what you named" in fleet.ota("resume", bundles["2"], *other, code=3)
         second = pool.submit(fleet.ota, "resume", *back, *other)
-        assert "might lose its quorum" in by_hand.result()
+        assert "might lose its quorum" in by_hand.result(60)
         assert sum(board.is_down.is_set() for board in fleet.boards) == 1
-        for board in fleet.boards:
-            board.may_boot.set()
+        held.close()
         assert "Rollout finished" in second.result()
+    assert "nothing to do" in fleet.ota("rollout", *back)
     assert sorted(fleet.boots()) == [("a", "1"), ("b", "1"), ("c", "1")]

@@ -153,6 +153,8 @@ class _Rollout:
                 "no member runs shoal's firmware image: upgrade them as docs/upgrading.md describes"
             )
         step, remaining = self._decide(found)
+        if not remaining and not self.plan.remaining:
+            self.narrator.tell("nothing to do, because every board runs that version already")
         await self._record(remaining=remaining, restart=None, state="running" if remaining else "finished")
         if step.action == "install":
             board = self._board(found, step.board)
