@@ -90,7 +90,8 @@ def _route(
 ) -> Route[Any]:
     answers = {status: Answer("Accepted" if status == 202 else "Success", answer, (JSON,))}
     query = more.pop("query", NoQuery)
-    more = {"problems": (NotFound,), "of_store": False, "all_streams": True} | more
+    more.setdefault("problems", (NotFound,))
+    more |= {"of_store": False, "all_streams": True}
     return Route(method, PREFIX + path, pass_to_agent, query, "admin", summary, answers, **more)
 
 

@@ -75,9 +75,10 @@ class Boot:
 
     def is_on_trial(self) -> bool:
         """Whether the running version is not confirmed, so that a restart boots the other slot."""
+        preferred = self.slot
         with self.problems.trying("tell which slot is preferred"):
-            return SELECTORS[self.release.selector](self._card, self._layout).preferred() != self.slot
-        return False
+            preferred = SELECTORS[self.release.selector](self._card, self._layout).preferred()
+        return preferred != self.slot
 
     def _hardware_name(self) -> str:
         """The name of a board that was not provisioned: the end of its serial number or MAC address."""

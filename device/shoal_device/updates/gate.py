@@ -47,11 +47,14 @@ class Gate:
             return Objection(f"The board has no contact with {', '.join(sorted(missing))}.", own_fault=False)
         if cluster["role"] == "witness" or not (before.quorum or now.quorum):
             return None
+        return await self._examine_writing(system, alone=len(cluster["members"]) == 1)
+
+    async def _examine_writing(self, system: SystemStatus, *, alone: bool) -> Objection | None:
         try:
             await self._append_and_read(system)
         except ShoalError as error:
             outside = isinstance(error, DiskFull) or (
-                isinstance(error, Unavailable) and len(cluster["members"]) > 1
+                isinstance(error, Unavailable) and not alone
             )
             return Objection(
                 f"The store cannot append an event and read it back: {error}", own_fault=not outside
@@ -65,8 +68,8 @@ class Gate:
         level = (await self._ask(Outgoing("GET", "/v1/cluster/level")))["confirmed"]
         if firmware.feature_level < level:
             raise InvalidRequest(
-                f"version {firmware.version} reads data up to feature level {firmware.feature_level}, but level {level} "
-                "has been confirmed. To go back that far, restore a backup from before `shoal cluster confirm`"
+                f"version {firmware.version} reads data up to feature level {firmware.feature_level}, but level "
+                f"{level} has been confirmed. To go back that far, restore a backup from before `shoal cluster confirm`"
             )
 
     async def _append_and_read(self, system: SystemStatus) -> None:

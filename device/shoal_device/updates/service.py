@@ -67,7 +67,7 @@ class UpdateService:
             target, size = delta_target(delta)
             if size > BUNDLE_BYTES:
                 raise ValueError("its bundle is larger than a slot")
-            require_space(work, 2 * size)
+            require_space(work, size)
             apply_delta(delta, boot, root, work / "bundle")
             self.bundles.adopt(target, work / "bundle")
         except ValueError as error:

@@ -48,17 +48,17 @@ def qemu() -> None:
     help=f"The first board's port on 127.0.0.1. Each further board's is higher by {_PORT_STEP}.",
 )
 @click.option(
-    "--data-dir",
+    "--cards-dir",
     type=click.Path(file_okay=False, path_type=Path),
     help="Directory for the cards, console logs and token; by default shoal-qemu, or shoal-qemu-NODES for a cluster.",
 )
-def run(*, board: str, image: Path | None, nodes: int, port: int, data_dir: Path | None) -> None:
+def run(*, board: str, image: Path | None, nodes: int, port: int, cards_dir: Path | None) -> None:
     """Boot boards in QEMU until Ctrl-C, which cuts their power.
 
     The first run copies the image to a card for each board, and provisions the cards. Later runs boot the same cards,
     with their events and their firmware. The boards cannot reach your network.
     """
-    directory = data_dir or Path("shoal-qemu" if nodes == 1 else f"shoal-qemu-{nodes}")
+    directory = cards_dir or Path("shoal-qemu" if nodes == 1 else f"shoal-qemu-{nodes}")
     ports = {directory / f"board-{index + 1}.img": port + index * _PORT_STEP for index in range(nodes)}
     for each in ports.values():
         _require_free(each)
@@ -89,7 +89,7 @@ def _prepare(board: str, image: Path, cards: list[Path]) -> None:
     if existing := sorted(directory.glob("board-?.img")):
         if existing != cards or not (directory / TOKEN_FILE).exists():
             raise Failure(
-                f"{directory} does not hold {len(cards)} cards and their token: name another --data-dir, or remove it",
+                f"{directory} does not hold {len(cards)} cards and their token: name another --cards-dir, or remove it",
                 USAGE,
             )
         say(
