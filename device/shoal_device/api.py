@@ -122,8 +122,9 @@ class DeviceApi:
             app=await asyncio.to_thread(apps.installed, self._paths),
         )
 
-    async def _reboot(self, _request: Request) -> None:
+    async def _reboot(self, request: Request) -> None:
         system = await system_status(self._paths)
+        _require_same_boot(request, system)
         updater = await self._updates.updater_if_any(system)
         if updater is None:
             await asyncio.to_thread(write_durably, self._paths.reboot_request, b"")
@@ -151,8 +152,9 @@ class DeviceApi:
         await updater.confirm()
         return updater.status()
 
-    async def _rollback(self, _request: Request) -> None:
+    async def _rollback(self, request: Request) -> None:
         updater, system = await self._updater()
+        _require_same_boot(request, system)
         await updater.rollback(system)
 
     async def _log(self, request: Request) -> LogText:
@@ -196,6 +198,12 @@ class DeviceApi:
     async def _app_pid(self) -> int | None:
         service = (await system_status(self._paths)).services.get("app")
         return None if service is None else service.pid
+
+
+def _require_same_boot(request: Request, system: SystemStatus) -> None:
+    """A late or repeated request would otherwise end the trial that the first one began."""
+    if request.query.boot_id not in {None, system.boot_id}:
+        raise InvalidRequest("the board has restarted meanwhile: see `shoal ota status`", pointer="boot_id")
 
 
 def _upload_handlers(path: str, uploads: Uploads) -> dict[tuple[str, str], Handler]:

@@ -49,9 +49,11 @@ class DeviceClient:
         """Read a resource."""
         return await self._ask(Outgoing("GET", _PREFIX + path, query), shape)
 
-    async def change(self, method: str, path: str, body: msgspec.Struct | None = None) -> None:
+    async def change(self, method: str, path: str, body: msgspec.Struct | None = None, **query: str) -> None:
         """Request a change. It is sent only once."""
-        outgoing = Outgoing(method, _PREFIX + path, body=None if body is None else msgspec.json.encode(body))
+        outgoing = Outgoing(
+            method, _PREFIX + path, query, None if body is None else msgspec.json.encode(body)
+        )
         await self._exchange.send(self.url, outgoing, SLOWEST_ANSWER_S * 1000 + _CONNECT_MS, _CONNECT_MS)
 
     async def upload(self, collection: str, file: Path, progress: Callable[[int, int], None]) -> str:

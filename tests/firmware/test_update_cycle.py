@@ -150,6 +150,8 @@ def test_an_update_under_load_keeps_all_events_and_the_program(
 
 
 def test_the_board_goes_back_on_request(board: EmulatedBoard) -> None:
+    with pytest.raises(InvalidRequest, match="restarted meanwhile"):
+        ask(board, lambda client: client.change("POST", "/rollback", boot_id="an earlier one"))
     board.shoal("ota", "rollback")
     found = state(board)
     assert (found.phase, found.running.version, found.previous.version) == ("idle", "1", "2")

@@ -40,6 +40,18 @@ class LogQuery(msgspec.Struct, frozen=True):
     ) = None
 
 
+class RestartQuery(msgspec.Struct, frozen=True):
+    """Stops the board's services and restarts it."""
+
+    boot_id: (
+        Annotated[
+            str,
+            Meta(min_length=1, description="Refuse if the board has restarted since it had this boot id."),
+        ]
+        | None
+    ) = None
+
+
 class LogText(msgspec.Struct, frozen=True):
     """Output of a service. With `skipped`, the board no longer has the place that the request's cursor named."""
 

@@ -19,6 +19,7 @@ from shoal.firmware.device import (
     InstallBundle,
     LogQuery,
     LogText,
+    RestartQuery,
     Upload,
 )
 from shoal.firmware.update import UpdateStatus
@@ -105,7 +106,7 @@ def _upload_routes(path: str, what: str) -> tuple[Route[Any], ...]:
 
 ROUTES: Final[tuple[Route[Any], ...]] = (
     _route("GET", "", "Get the state of the board's firmware and services", DeviceStatus),
-    _route("POST", "/reboot", "Restart the board", status=202),
+    _route("POST", "/reboot", "Restart the board", status=202, query=RestartQuery),
     _route("GET", "/logs/{service}", "Get the log of a service", LogText, query=LogQuery),
     *_upload_routes("/apps/{sha256}", "a program's ZIP archive"),
     _route("POST", "/app", "Install an uploaded program", status=204, body=Body(Install, (JSON,))),
@@ -124,5 +125,5 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
     ),
     _route("GET", "/install", "Get the state of updates", UpdateStatus),
     _route("POST", "/confirm", "Keep the version that is being tried", UpdateStatus),
-    _route("POST", "/rollback", "Restart with the previous version", status=202),
+    _route("POST", "/rollback", "Restart with the previous version", status=202, query=RestartQuery),
 )

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any
 
 import msgspec
 
 from shoal.client.exchange import Outgoing
-from shoal.errors import DiskFull, InvalidRequest, ShoalError, Unavailable
+from shoal.errors import DiskFull, ShoalError, StreamTombstoned, Unavailable
 from shoal.firmware.status import SystemStatus
 from shoal.firmware.update import Firmware
 from shoal_device.updates.record import Contacts, Objection
@@ -51,26 +52,32 @@ class Gate:
 
     async def _examine_writing(self, system: SystemStatus, *, alone: bool) -> Objection | None:
         try:
-            await self._append_and_read(system)
+            with suppress(StreamTombstoned):  # somebody deleted the stream for good, and the store knows that
+                await self._append_and_read(system)
         except ShoalError as error:
-            outside = isinstance(error, DiskFull) or (
-                isinstance(error, Unavailable) and not alone
-            )
+            outside = isinstance(error, DiskFull) or (isinstance(error, Unavailable) and not alone)
             return Objection(
                 f"The store cannot append an event and read it back: {error}", own_fault=not outside
             )
         return None
 
-    async def require_readable(self, firmware: Firmware, running: Firmware) -> None:
-        """Raises InvalidRequest if `firmware` cannot read the data, and Unavailable if that is not known."""
-        if firmware.feature_level >= running.feature_level:
-            return
-        level = (await self._ask(Outgoing("GET", "/v1/cluster/level")))["confirmed"]
-        if firmware.feature_level < level:
-            raise InvalidRequest(
-                f"version {firmware.version} reads data up to feature level {firmware.feature_level}, but level "
-                f"{level} has been confirmed. To go back that far, restore a backup from before `shoal cluster confirm`"
-            )
+    async def why_unreadable(self, firmware: Firmware | None, running: Firmware) -> str | None:
+        """Why `firmware` cannot read the data, if that is known.
+
+        A store that cannot be asked must not prevent its own repair. At worst, the version is tried and falls back.
+        """
+        if firmware is None or firmware.feature_level >= running.feature_level:
+            return None
+        try:
+            level = (await self._ask(Outgoing("GET", "/v1/cluster/level")))["confirmed"]
+        except ShoalError:
+            return None
+        if firmware.feature_level >= level:
+            return None
+        return (
+            f"Version {firmware.version} reads data up to feature level {firmware.feature_level}, but level {level} "
+            "has been confirmed. To go back that far, restore a backup from before `shoal cluster confirm`."
+        )
 
     async def _append_and_read(self, system: SystemStatus) -> None:
         """The read succeeds only when this board has caught up. The event's id makes it one event for each boot."""

@@ -124,6 +124,11 @@ class UpdateSteps:
         if self.record.pending is not None:
             self._store(replace(self.record, pending=replace(self.record.pending, objection=objection)))
 
+    def discard(self, reason: str) -> None:
+        """Do not try the version that waits."""
+        if self.record.pending is not None:
+            self._fail(self.record.pending, Objection(reason, own_fault=False))
+
     def _phase(self) -> Phase:
         pending = self.record.pending
         if self.on_trial:

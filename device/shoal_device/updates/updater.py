@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from shoal.errors import InvalidRequest, TooBusy, Unavailable
+from shoal.errors import InvalidRequest, TooBusy
 from shoal.firmware.device import InstallBundle
 from shoal.firmware.status import SystemStatus
 from shoal.firmware.update import TRIAL_S, Firmware, UpdateStatus
@@ -78,7 +78,8 @@ class Updater:
                     f"the bundle is for {signed.compatible}: build one with --board {system.release.board}"
                 )
             firmware = Firmware(signed.version, signed.feature_level, wanted.sha256)
-            await self._gate.require_readable(firmware, self.status().running)
+            if reason := await self._why_unreadable(firmware):
+                raise InvalidRequest(reason)
             self._to_write = (await asyncio.to_thread(self._steps.begin, firmware), bundle, wanted.reboot)
 
     async def reboot(self, system: SystemStatus) -> None:
@@ -98,7 +99,8 @@ class Updater:
     async def rollback(self, system: SystemStatus) -> None:
         """Restart with the previous version."""
         async with self._alone():
-            await self._require_way_back()
+            if reason := await self._why_unreadable(self.status().previous):
+                raise InvalidRequest(reason)
             if self._steps.on_trial:
                 await self._fall_back(Objection("It was rolled back on request.", own_fault=False))
             else:
@@ -147,8 +149,8 @@ class Updater:
         elif uptime_s - self._steady[1] >= STEADY_S:
             await self._confirm()
             return
-        if system.store_ready and not await self._has_way_back():
-            await self._confirm()
+        if system.store_ready and await self._why_unreadable(self.status().previous):
+            await self._confirm()  # a feature level was confirmed during the trial, so there is no way back
             return
         self._waiting_for = (
             objection.reason if objection else f"The store has to keep working for {STEADY_S} s."
@@ -167,29 +169,23 @@ class Updater:
             self._engine_works = True
         return None
 
-    async def _require_way_back(self) -> None:
-        status = self.status()
-        if status.previous is not None:
-            await self._gate.require_readable(status.previous, status.running)
-
-    async def _has_way_back(self) -> bool:
-        """False if somebody confirmed a feature level during the trial, so that the previous version is useless."""
-        try:
-            with suppress(Unavailable):
-                await self._require_way_back()
-        except InvalidRequest:
-            return False
-        return True
+    async def _why_unreadable(self, firmware: Firmware | None) -> str | None:
+        return await self._gate.why_unreadable(firmware, self.status().running)
 
     async def _confirm(self) -> None:
         await asyncio.to_thread(self._steps.confirm)
         self._waiting_for = ""
 
     async def _fall_back(self, objection: Objection) -> None:
-        await asyncio.to_thread(self._steps.give_up, objection)
-        await self._request_restart("")
+        try:
+            await asyncio.to_thread(self._steps.give_up, objection)
+        finally:  # the new version may be the reason why the card cannot be written
+            await self._request_restart("")
 
     async def _restart(self, system: SystemStatus) -> None:
+        if reason := await self._why_unreadable(self.status().pending):
+            await asyncio.to_thread(self._steps.discard, reason)
+            raise InvalidRequest(reason)
         contacts = await self._gate.contacts(system)
         await self._request_restart(await asyncio.to_thread(self._steps.prepare_restart, contacts))
 

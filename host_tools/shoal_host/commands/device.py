@@ -22,7 +22,7 @@ def device() -> None:
     """
 
 
-@device.command(epilog="\b\nExamples:\n  shoal device status --url http://barn.local:4589\n")
+@device.command(epilog="\b\nExamples:\n  shoal device status --url https://barn.local:4589\n")
 @target_options
 def status(*, target: Target, as_json: bool) -> None:
     """Show a board's version, services, problems and resets."""
@@ -56,7 +56,7 @@ def logs(*, service: str, follow: bool, target: Target, as_json: bool) -> None:
     with_device(target, lambda client: print_log(client, service, follow=follow, as_json=as_json))
 
 
-@device.command(epilog="\b\nExamples:\n  shoal device reboot --url http://barn.local:4589\n")
+@device.command(epilog="\b\nExamples:\n  shoal device reboot --url https://barn.local:4589\n")
 @target_options
 def reboot(*, target: Target, as_json: bool) -> None:
     """Stop a board's services and restart it."""

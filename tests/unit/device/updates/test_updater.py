@@ -9,7 +9,15 @@ import pytest
 from firmware_kit import LAYOUT, RELEASE, MemoryCard, board_paths
 from msgspec.structs import replace
 
-from shoal.errors import DiskFull, InvalidRequest, NoQuorum, StorageError, TooBusy
+from shoal.errors import (
+    DiskFull,
+    InvalidRequest,
+    NoQuorum,
+    StorageError,
+    StreamTombstoned,
+    TooBusy,
+    Unreachable,
+)
 from shoal.firmware.device import InstallBundle
 from shoal.firmware.status import ServiceStatus, SystemStatus
 from shoal.firmware.update import TRIAL_S
@@ -41,6 +49,8 @@ class Member:
     async def ask(self, request):
         if request.method == "POST" and self.append_error:
             raise self.append_error
+        if not self.alive:
+            raise Unreachable("the store is down")
         members = [{"id": name, "alive": name in self.alive} for name in "abc"]
         view = {"node_id": "a", "role": "follower", "leader": "b", "quorum": {"margin": len(self.alive) - 2}}
         return view | {"members": members, "confirmed": self.level, "stores": ["main"]}
@@ -141,6 +151,32 @@ async def test_there_is_no_way_back_to_a_version_that_cannot_read_the_data(board
     with pytest.raises(InvalidRequest, match="level 3"):
         await board.updater.rollback(board.system)
     assert not board.paths.reboot_request.exists()
+
+
+async def test_the_level_is_checked_again_at_the_restart(board: Member) -> None:
+    board.level = 1
+    await board.updater.install(board.system, Path("old"), InstallBundle("old", reboot=False))
+    assert await board.at(0) == "installed"
+    board.level = 2
+    with pytest.raises(InvalidRequest, match="level 2"):
+        await board.updater.reboot(board.system)
+    assert (await board.at(1), board.paths.reboot_request.exists()) == ("idle", False)
+
+
+async def test_a_trial_is_rolled_back_without_a_store_and_without_a_writable_card(board: Member) -> None:
+    await board.try_new()
+    board.alive = ""
+    board.paths.update_record.unlink()
+    board.paths.update_record.mkdir()
+    with pytest.raises(IsADirectoryError):
+        await board.updater.rollback(board.system)
+    assert board.paths.reboot_request.exists()
+
+
+async def test_a_tombstone_on_the_stream_of_the_gate_stops_no_update(board: Member) -> None:
+    await board.try_new()
+    board.append_error = StreamTombstoned("firmware-a")
+    assert await board.at(0, STEADY_S) == "idle"
 
 
 async def test_a_damaged_record_is_reported_and_stops_no_update(board: Member) -> None:
