@@ -177,9 +177,11 @@ class DeviceApi:
             finally:
                 await asyncio.to_thread(self._app_uploads.remove, wanted.sha256)
 
-    async def _remove_app(self, _request: Request) -> None:
+    async def _remove_app(self, request: Request) -> None:
         async with self._replacing_app():
             await asyncio.to_thread(apps.uninstall, self._paths)
+        if request.query.home:
+            await asyncio.to_thread(apps.empty_directory, self._paths.app_data)
 
     @asynccontextmanager
     async def _replacing_app(self) -> AsyncIterator[None]:

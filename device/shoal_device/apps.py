@@ -64,8 +64,12 @@ def uninstall(paths: BoardPaths) -> None:
 
 def remove_old_versions(paths: BoardPaths) -> None:
     """Delete everything but the current program, including what an interrupted installation left."""
-    kept = {paths.current_app.name, paths.current_app.resolve().name}
-    for entry in paths.apps.iterdir():
+    empty_directory(paths.apps, kept=(paths.current_app.name, paths.current_app.resolve().name))
+
+
+def empty_directory(directory: Path, kept: tuple[str, ...] = ()) -> None:
+    """Delete what is in a directory, except for the names in `kept`. Links are not followed."""
+    for entry in directory.iterdir():
         if entry.name in kept:
             continue
         if entry.is_dir() and not entry.is_symlink():

@@ -19,6 +19,7 @@ from shoal import ANY_VERSION, NewEvent
 from shoal.errors import Unauthorized, Unavailable
 from shoal.firmware.blocks import CardFile
 from shoal.firmware.status import REPAIR_PORT
+from shoal_device.slots.u_boot import UBootSelector
 
 
 @pytest.fixture(scope="module")
@@ -123,8 +124,11 @@ def test_a_damaged_data_partition_is_not_formatted_and_the_board_says_so(board: 
     board.machine.cut_power()
     card, damage = CardFile(board.card), b"damage" * 1000
     card.write(LAYOUT.data.offset, damage)
+    UBootSelector(card, LAYOUT).confirm("B")  # which is empty, as if its kernel had been destroyed too
     board.power_on()
+    board.expect("The other slot is damaged")
     board.expect("The data partition cannot be mounted")
     command = ["device", "status", "--url", f"http://127.0.0.1:{board.ports[REPAIR_PORT]}"]
     until(lambda: "data partition is missing or damaged" in run(*command).stderr)
     assert card.read(LAYOUT.data.offset, len(damage)) == damage
+    assert UBootSelector(card, LAYOUT).preferred() == "A"

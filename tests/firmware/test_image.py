@@ -70,3 +70,4 @@ def test_the_card_for_a_raspberry_pi_3_boots_without_network_or_clock(tmp_path: 
     with board.machine:
         board.expect("formatted the data partition")
         board.expect("READY")
+    assert b"Hit any key" not in board.machine.console.read_bytes()

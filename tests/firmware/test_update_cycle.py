@@ -33,6 +33,8 @@ from shoal_host.image.system_files import add_file
 PROGRAM = """
 import os, time, markupsafe._speedups
 open(os.path.expanduser("~/starts"), "a").write("x")
+if os.fork() == 0:
+    os.setsid()
 time.sleep(10**6)
 """
 
@@ -147,6 +149,8 @@ def test_an_update_under_load_keeps_all_events_and_the_program(
     assert (found.phase, found.running.sha256, found.previous.version) == ("idle", sha256_of(bundle), "1")
     assert "This is version 2." in board.shoal("device", "logs", "store")
     assert board.ssh("cat /data/app-data/starts") == "xx"
+    board.shoal("app", "remove", "--home")
+    assert board.ssh("ls /data/app-data; ps -o user | grep -c app; true") == "0\n"
 
 
 def test_the_board_goes_back_on_request(board: EmulatedBoard) -> None:

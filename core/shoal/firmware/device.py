@@ -52,6 +52,12 @@ class RestartQuery(msgspec.Struct, frozen=True):
     ) = None
 
 
+class RemoveAppQuery(msgspec.Struct, frozen=True):
+    """Stops the user's program and removes it. Its events are kept."""
+
+    home: Annotated[bool, Meta(description="Delete the files in its home directory too.")] = False
+
+
 class LogText(msgspec.Struct, frozen=True):
     """Output of a service. With `skipped`, the board no longer has the place that the request's cursor named."""
 

@@ -24,6 +24,7 @@ class CrashNote(msgspec.Struct, frozen=True):
     time_s: int
     uptime_s: int
     log: str = ""
+    data: DataState = "ok"
 
 
 class ServiceStatus(msgspec.Struct, frozen=True):

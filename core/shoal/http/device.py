@@ -19,6 +19,7 @@ from shoal.firmware.device import (
     InstallBundle,
     LogQuery,
     LogText,
+    RemoveAppQuery,
     RestartQuery,
     Upload,
 )
@@ -110,7 +111,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
     _route("GET", "/logs/{service}", "Get the log of a service", LogText, query=LogQuery),
     *_upload_routes("/apps/{sha256}", "a program's ZIP archive"),
     _route("POST", "/app", "Install an uploaded program", status=204, body=Body(Install, (JSON,))),
-    _route("DELETE", "/app", "Stop and remove the program", status=204),
+    _route("DELETE", "/app", "Stop and remove the program", status=204, query=RemoveAppQuery),
     *_upload_routes("/bundles/{sha256}", "a firmware bundle or a delta"),
     _route(
         "POST", "/deltas", "Turn an uploaded delta into its bundle", status=204, body=Body(Install, (JSON,))

@@ -62,6 +62,10 @@ def _say(text: str) -> None:
     append_log(_PATHS, "system", line)
     with suppress(OSError):  # a board may have no console
         os.write(1, line)
+    with suppress(OSError):  # the console is the serial port; this is the display
+        display = os.open("/dev/tty0", os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY)
+        with os.fdopen(display, "wb", buffering=0) as file:
+            file.write(line)
 
 
 if __name__ == "__main__":

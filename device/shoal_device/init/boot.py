@@ -25,6 +25,8 @@ from shoal_device.init.problems import Problems
 from shoal_device.paths import APP_USER, STORE_USER, BoardPaths
 from shoal_device.slots.bootloaders import SELECTORS
 
+_SPARE: Final = "shoal.spare"
+"""The kernel argument by which the boot script says that it could not start the slot that it tried first."""
 _PROVISION: Final = "Put the card into your computer and run `shoal provision`."
 
 
@@ -36,13 +38,15 @@ class Boot:
         self.say = say
         self.problems = Problems(say)
         self.release = msgspec.json.decode(paths.release.read_bytes(), type=Release)
-        self.slot: Slot = "B" if "rauc.slot=B" in (paths.root / "proc/cmdline").read_text().split() else "A"
+        self._arguments = (paths.root / "proc/cmdline").read_text().split()
+        self.slot: Slot = "B" if "rauc.slot=B" in self._arguments else "A"
         self.boot_id = (paths.root / "proc/sys/kernel/random/boot_id").read_text().strip()
         self.notes = CrashNotes(paths.system / "crash-notes.json")
         self.settings = Provisioning(self._hardware_name())
         self.client: dict[str, str] | None = None
         self._layout = parse_layout(paths.layout.read_bytes())
         self._card = CardFile(paths.card)
+        self._selector = SELECTORS[self.release.selector](self._card, self._layout)
 
     def prepare(self) -> None:
         """Take all steps."""
@@ -62,6 +66,7 @@ class Boot:
         with trying("read its crash notes"):
             self.notes.load()
             self._note_kernel_crash()
+        self._replace_broken_slot()
         self._provision()
         socket.sethostname(self.settings.node_id)
         with trying("set its time zone", _PROVISION):
@@ -75,10 +80,22 @@ class Boot:
 
     def is_on_trial(self) -> bool:
         """Whether the running version is not confirmed, so that a restart boots the other slot."""
+        return _SPARE not in self._arguments and not self._is_preferred()
+
+    def _is_preferred(self) -> bool:
         preferred = self.slot
         with self.problems.trying("tell which slot is preferred"):
-            preferred = SELECTORS[self.release.selector](self._card, self._layout).preferred()
-        return preferred != self.slot
+            preferred = self._selector.preferred()
+        return preferred == self.slot
+
+    def _replace_broken_slot(self) -> None:
+        """If the preferred slot cannot be started, falling back to it would go on for ever."""
+        if _SPARE in self._arguments and not self._is_preferred():
+            self.problems.report(
+                "slot", "The other slot is damaged, so this earlier version runs. Update the board."
+            )
+            with self.problems.trying("make this slot the preferred one"):
+                self._selector.confirm(self.slot)
 
     def _hardware_name(self) -> str:
         """The name of a board that was not provisioned: the end of its serial number or MAC address."""

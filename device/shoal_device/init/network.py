@@ -58,11 +58,16 @@ def interfaces(paths: BoardPaths) -> list[str]:
 
 
 def addresses(paths: BoardPaths) -> list[str]:
-    """The IPv4 addresses of these interfaces."""
+    """The IPv4 addresses of those interfaces that are connected. A static address is set without a connection too."""
     found = []
     with socket.socket(type=socket.SOCK_DGRAM) as probe:
         for name in interfaces(paths):
             with suppress(OSError):  # it has none
+                if (paths.root / f"sys/class/net/{name}/operstate").read_text().strip() not in {
+                    "up",
+                    "unknown",
+                }:
+                    continue
                 found.append(
                     socket.inet_ntoa(
                         fcntl.ioctl(probe, _GET_ADDRESS, struct.pack("40s", name.encode()))[20:24]

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from shoal.errors import ShoalError
-
 
 class Problems:
     """One sentence for each subject. `say` gets it when it is new."""
@@ -32,7 +30,7 @@ class Problems:
         """Report an error in the block, and go on: a board that has booted can say what is wrong with it."""
         try:
             yield
-        except (OSError, ValueError, ShoalError) as error:
+        except Exception as error:  # noqa: BLE001 - reported; if the first process ended, the board would boot in a loop
             self.report(action, f"The board cannot {action}: {error}. {advice}".strip())
         else:
             self.report(action, None)

@@ -6,7 +6,7 @@ import os
 import selectors
 import signal
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -46,9 +46,18 @@ class _Supervised:
 
 
 class Processes:
-    """The supervised processes. Their pipes are registered with `selector`, each with the function that reads it."""
+    """The supervised processes. Their pipes are registered with `selector`, each with the function that reads it.
 
-    def __init__(self, paths: BoardPaths, selector: selectors.BaseSelector) -> None:
+    `clean_up` is called when the process of a service has ended.
+    """
+
+    def __init__(
+        self,
+        paths: BoardPaths,
+        selector: selectors.BaseSelector,
+        clean_up: Callable[[Service], None] = lambda _: None,
+    ) -> None:
+        self._clean_up = clean_up
         self._paths = paths
         self._selector = selector
         self._all: dict[str, _Supervised] = {}
@@ -126,6 +135,7 @@ class Processes:
     def _ended(self, name: str, how: str, now_s: float) -> None:
         self.send(name, signal.SIGKILL)  # what it started must not run twice after the restart
         each = self._all[name]
+        self._clean_up(each.service)
         ran_long = now_s - each.start_s > 2 * LONGEST_DELAY_S
         each.delay_s = 1.0 if ran_long else min(max(1.0, 2 * each.delay_s), LONGEST_DELAY_S)
         each.process, each.kill_s, each.last_exit, each.start_s = None, None, how, now_s + each.delay_s

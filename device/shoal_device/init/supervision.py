@@ -6,6 +6,7 @@ import os
 import selectors
 import signal
 import socket
+import subprocess
 import time
 from typing import Final
 
@@ -23,7 +24,7 @@ from shoal_device.init.processes import STOP_S, Processes, Service
 from shoal_device.init.programs import Programs
 from shoal_device.init.trial import failed_trial
 from shoal_device.logs import log_tail
-from shoal_device.paths import STORE_USER
+from shoal_device.paths import APP_USER, STORE_USER
 
 NETWORK_PATIENCE_S: Final = 60
 _NO_NETWORK: Final = "The board has no network. Check the cable, or the name and password of the Wi-Fi."
@@ -36,7 +37,7 @@ class Supervision:
         paths, now_s = boot.paths, time.monotonic()
         self._boot = boot
         self._selector = selectors.DefaultSelector()
-        self._processes = Processes(paths, self._selector)
+        self._processes = Processes(paths, self._selector, self._clean_up)
         self._programs = Programs(paths, boot.settings, boot.client, boot.problems)
         self._heartbeat = Heartbeat(boot.settings.watchdog_s, now_s)
         self._health = StoreHealth(paths, boot.release, boot.slot, self._heartbeat, boot.notes, boot.problems)
@@ -58,7 +59,7 @@ class Supervision:
         if action == "restart-store":
             self._processes.send("store", signal.SIGKILL)
         self._check_network(now_s)
-        self._check_trial(now_s)
+        self._check_trial(now_s, data)
         with self._boot.problems.trying("publish its status"):
             self._publish(data)
         if now_s - self._time_saved_s > SAVE_EVERY_S:
@@ -80,6 +81,14 @@ class Supervision:
     def _wanted(self) -> dict[str, Service]:
         return network_services(self._boot.paths, self._boot.settings) | self._programs.services()
 
+    def _clean_up(self, service: Service) -> None:
+        """End what the user's program left in sessions of their own, so that no two copies drive one relay."""
+        if service.user == APP_USER:
+            with self._boot.problems.trying("end the processes of the program"):
+                subprocess.run(
+                    ("/bin/sh", "-c", "kill -KILL -1"), user=APP_USER, capture_output=True, check=False
+                )
+
     def _listen(self, seconds: float) -> None:
         deadline_s = time.monotonic() + seconds
         while (left_s := deadline_s - time.monotonic()) > 0:
@@ -100,7 +109,7 @@ class Supervision:
         overdue = not found and now_s - self._started_s > NETWORK_PATIENCE_S
         self._boot.problems.report("network", _NO_NETWORK if overdue else None)
 
-    def _check_trial(self, now_s: float) -> None:
+    def _check_trial(self, now_s: float, data: DataState) -> None:
         boot = self._boot
         failed = failed_trial(self._processes.status(), now_s) if self._on_trial else None
         if failed is None:
@@ -112,7 +121,13 @@ class Supervision:
             with boot.problems.trying("write its crash notes"):
                 boot.notes.add(
                     CrashNote(
-                        failed.reason, boot.release.version, boot.slot, int(time.time()), int(now_s), log
+                        failed.reason,
+                        boot.release.version,
+                        boot.slot,
+                        int(time.time()),
+                        int(now_s),
+                        log,
+                        data,
                     )
                 )
             boot.paths.reboot_request.touch()

@@ -148,7 +148,7 @@ class UpdateSteps:
             if crash == pending.last_crash:
                 break
             if crash.slot == pending.slot:
-                return Objection(crash.reason, own_fault=True, log=crash.log)
+                return Objection(crash.reason, own_fault=crash.data == "ok", log=crash.log)
         # A kernel that does not boot looks like a power cut, except that it happens every time.
         before = sum(
             (each.firmware, each.reason) == (pending.firmware, _UNEXPLAINED) for each in self.record.failures

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import load_ssh_public_key
 from shoal.enrolment.join_tokens import read_token
 from shoal.errors import ConfigError
 from shoal.firmware.provisioning import HostName, KeyFile, Provisioning, StaticAddress, Wifi
-from shoal.security.certificates import general_name
+from shoal.security.certificates import general_name, hosts_of
 from shoal.security.identity import load_identity
 from shoal_host.cards.settings_file import (
     BoardTable,
@@ -118,6 +118,12 @@ def given_files(board: BoardTable, cluster_id: str, base: Path) -> dict[KeyFile,
                 "https_dir",
                 "it needs certificates in ca.pem and cert.pem, and the unencrypted key of cert.pem",
             ) from error
+        with blaming("https_dir"):
+            names = hosts_of(files["https-cert.pem"].encode())
+        if "127.0.0.1" not in names:
+            raise ConfigError(
+                "https_dir", "cert.pem must also name 127.0.0.1, where the board's own programs connect"
+            )
     return files
 
 

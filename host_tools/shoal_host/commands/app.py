@@ -110,10 +110,11 @@ def logs(*, follow: bool, target: Target, as_json: bool) -> None:
 
 
 @app.command(epilog="\b\nExamples:\n  shoal app remove\n")
+@click.option("--home", is_flag=True, help="Delete the files in its home directory too.")
 @target_options
-def remove(*, target: Target, as_json: bool) -> None:
-    """Stop and remove the program. Its events and its home directory are kept."""
-    with_device(target, lambda client: client.change("DELETE", "/app"))
+def remove(*, home: bool, target: Target, as_json: bool) -> None:
+    """Stop and remove the program. Its events are kept."""
+    with_device(target, lambda client: client.change("DELETE", "/app", home=str(home).lower()))
     if as_json:
         print_json({"removed": True})
     else:

@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from shoal.firmware.environment import encode_environment
 from shoal_host.image.downloads import kernel_version
 from shoal_host.image.generated import boot_script, initramfs_script, kernel_script
 from shoal_host.image.initramfs import make_initramfs
@@ -20,6 +21,7 @@ from shoal_host.image.sources import SOURCES, BoardModel, card_layout, recipe
 from shoal_host.image.system_files import add_directory, add_file
 
 SITE_PACKAGES: Final = "usr/lib/python3/dist-packages"
+_U_BOOT_ENVIRONMENT_BYTES: Final = 0x4000
 
 
 def make_base_system(board: BoardModel, debian: Path, wheels: Path, output: Path) -> None:
@@ -65,8 +67,16 @@ def _bootloader(board: BoardModel, tree: Path, directory: Path) -> list[Path]:
         shutil.copy(file, directory)
     if board.bootloader_files:
         shutil.copy(SOURCES / "config.txt", directory)
+        add_file(directory, "uboot.env", _unattended_environment((directory / "u-boot.bin").read_bytes()))
     compile_script(boot_script(card_layout(), board), directory / "boot.scr")
     return files
+
+
+def _unattended_environment(u_boot: bytes) -> bytes:
+    """U-Boot's built-in settings, except that a byte from a sensor on the serial port does not stop the boot."""
+    built_in = u_boot[u_boot.index(b"bootcmd=run ") :].partition(b"\0\0")[0].decode()
+    variables = dict(entry.split("=", 1) for entry in built_in.split("\0"))
+    return encode_environment(variables | {"bootdelay": "-2"}, _U_BOOT_ENVIRONMENT_BYTES)
 
 
 def _kernel(board: BoardModel, tree: Path, directory: Path) -> None:

@@ -12,7 +12,7 @@ from shoal.firmware.blocks import encode_record
 from shoal.firmware.provisioning import Credentials, Provisioning, StaticAddress, Wifi
 from shoal.security.tokens import TokenFile, find, make_token
 from shoal_device.init.clock_floor import save_time, starting_time
-from shoal_device.init.network import network_services, write_network_files
+from shoal_device.init.network import addresses, network_services, write_network_files
 from shoal_device.init.settings import ProgramTokens, configure_store, move_credentials
 
 BLOCK = LAYOUT.blocks["credentials"]
@@ -97,3 +97,10 @@ def test_only_a_clock_that_is_older_than_the_image_is_set(tmp_path: Path) -> Non
     for damaged in (b"\xff\0", b"9" * 30):
         file.write_bytes(damaged)
         assert starting_time(5, 1000, file) == 1000
+
+
+@pytest.mark.parametrize(("state", "expected"), [("up", ["127.0.0.1"]), ("down", []), ("dormant", [])])
+def test_an_address_counts_only_with_a_connection(tmp_path: Path, state: str, expected: list[str]) -> None:
+    (tmp_path / "sys/class/net/lo/device").mkdir(parents=True)
+    (tmp_path / "sys/class/net/lo/operstate").write_text(f"{state}\n")
+    assert addresses(board_paths(tmp_path)) == expected

@@ -163,3 +163,11 @@ def test_a_slot_that_cannot_be_written_is_neither_tried_nor_rolled_back_to() -> 
     with pytest.raises(NotFound):
         board.steps.choose_previous()
     assert board.restart() == "2"
+
+
+def test_a_crash_on_a_full_card_allows_another_try() -> None:
+    board = SimulatedBoard()
+    board.install("2")
+    board.restart()
+    board.crashes = (CrashNote("The store ended.", "2", "B", 0, 9, data="full"),)
+    assert (board.boot(), board.record.banned) == ("1", ())
