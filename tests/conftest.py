@@ -53,6 +53,7 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 def pytest_collection_finish() -> None:
     """From now on garbage is looked for again, and not among the tests."""
     gc.freeze()
+    gc.set_threshold(20_000)  # by default, Python looks after every 700 new objects
     gc.enable()
 
 

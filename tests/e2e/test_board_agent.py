@@ -99,9 +99,9 @@ async def test_an_admin_manages_the_board_through_the_store(board: Board) -> Non
         await board.shoal("device", "reboot")
         assert paths.reboot_request.read_bytes() == b""
         await check_that_uploads_resume(board)
-        while len(events := (await board.get("/v1/streams/board-barn")).get("events", ())) < 2:
+        while not (events := (await board.get("/v1/events?types=board_measured"))["events"]):
             pass
-        assert list(events[1]["data"]["disks"]) == [str(paths.data)]
+        assert list(events[0]["data"]["disks"]) == [str(paths.data)]
 
 
 async def check_that_uploads_resume(board: Board) -> None:

@@ -89,6 +89,7 @@ async def cluster(data_dir: Path, listen: str) -> AsyncIterator[Cluster]:
             yield Cluster(process, nodes, session)
 
 
+@pytest.mark.soak
 async def test_three_boards_are_one_store_and_the_same_command_brings_it_back(tmp_path: Path) -> None:
     listen = free_block()
     async with cluster(tmp_path / "data", listen) as boards:

@@ -73,6 +73,7 @@ async def test_a_new_leader_that_knows_the_old_key_only_brings_it_not_back(clust
     assert retired(leader, "n2", heard.key_hash)
 
 
+@pytest.mark.soak
 async def test_boards_that_come_back_with_new_keys_find_together(cluster: Reef) -> None:
     """Power was cut before anybody had heard of them: no lock-out, since their authority vouches for them."""
     await cluster.grow()

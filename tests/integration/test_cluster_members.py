@@ -157,6 +157,7 @@ async def test_a_removed_board_with_its_data_is_not_added_again(cluster: Reef) -
     assert "--adopt" in refused.json["detail"]
 
 
+@pytest.mark.soak
 async def test_a_board_that_was_met_and_turned_off_is_forgotten_after_a_while(
     cluster: Reef, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -253,6 +254,7 @@ async def test_a_board_that_was_removed_and_wiped_is_added_at_once(cluster: Reef
     await until(lambda: voters(leader) == 3)
 
 
+@pytest.mark.soak
 async def test_who_does_not_take_over_in_time_may_still_do_so(
     cluster: Reef, monkeypatch: pytest.MonkeyPatch
 ) -> None:

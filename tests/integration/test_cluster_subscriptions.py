@@ -147,17 +147,18 @@ async def test_a_token_for_some_streams_changes_no_other_subscription_through_a_
     """What was its own there is, by now, another of the name."""
     leader = await cluster.grow()
     follower = cluster.up["n2"]
+    admin = bearer(await add(cluster.directory / "n1", "admin"))  # the other token will close the leader too
     text = await add(cluster.directory / "n2", "append", ["pub"])
-    assert (await leader.board.call("PUT", ONE, PUBLIC)).status == 201
+    assert (await leader.board.call("PUT", ONE, PUBLIC, headers=admin)).status == 201
     await until(lambda: "s" in known(follower))
     go_on = lag(follower)
-    await leader.board.call("DELETE", ONE)
-    await leader.board.call("PUT", ONE, ALL)
+    await leader.board.call("DELETE", ONE, headers=admin)
+    await leader.board.call("PUT", ONE, ALL, headers=admin)
     call = asyncio.create_task(follower.board.call(method, ONE + path, body, headers=bearer(text)))
     await stays_open(follower, call)
     go_on()
     assert ((await call).status, (await call).code) == (403, "forbidden")
-    left = (await leader.board.call("GET", f"{ONE}?consistency=local")).json
+    left = (await leader.board.call("GET", f"{ONE}?consistency=local", headers=admin)).json
     assert (left["type"], left["max_retries"], left["checkpoint"]) == ("all", 10, 0)
 
 

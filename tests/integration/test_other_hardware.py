@@ -84,6 +84,7 @@ async def test_a_member_on_other_hardware_waits_for_one_command_at_any_board(
     assert not waits(cluster.up["n3"])
 
 
+@pytest.mark.soak
 async def test_the_others_remember_what_a_card_does_not(cluster: Reef) -> None:
     """Also one that remembers nothing hears that the board waits, and may be asked."""
     await cluster.grow()
@@ -119,6 +120,7 @@ async def test_who_waits_acknowledges_nothing_to_boards_that_would_count_it(
     await until(lambda: third.node._driver.core.log.last_index > had)
 
 
+@pytest.mark.soak
 async def test_a_cluster_that_moved_as_a_whole_is_accepted_without_a_leader(cluster: Reef) -> None:
     first = await cluster.grow()
     await first.board.append("s", 1)
@@ -136,6 +138,7 @@ async def test_a_cluster_that_moved_as_a_whole_is_accepted_without_a_leader(clus
     assert (await members[0].board.call("GET", "/v1/streams/s")).status == 200
 
 
+@pytest.mark.soak
 async def test_nobody_is_sent_to_recover_from_a_board_that_only_waits(cluster: Reef) -> None:
     first = await cluster.grow(2)
     await move(cluster, "n2")

@@ -72,7 +72,8 @@ def test_a_seed_is_the_same_each_time() -> None:
 
 
 @pytest.mark.timeout(0)
-@pytest.mark.parametrize("mutant", [*MUTANTS, *(pytest.param(name, marks=pytest.mark.soak) for name in SLOW)])
+@pytest.mark.parametrize("mutant", [*MUTANTS, *SLOW])
+@pytest.mark.soak
 def test_a_broken_rule_is_found(mutant: str) -> None:
     with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
         found = pool.submit(node_sim.outcomes, range(MUTANT_SEEDS), mutant, enough=1).result()

@@ -49,6 +49,7 @@ SAMPLES: dict[str, tuple[str, str, Any]] = {
     "log_level": ('"debug"', "debug", "debug"),
     "tls_dir": ('"/tls"', "/tls", Path("/tls")),
     "join_token_file": ('"/token"', "/token", Path("/token")),
+    "agent_socket": ('"/agent"', "/agent", Path("/agent")),
     "storage.segment_bytes": ("65536", "65536", 65536),
     "storage.reserve_bytes": ("0", "0", 0),
     "storage.commit_rows": ("10", "10", 10),
