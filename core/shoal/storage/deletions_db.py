@@ -119,7 +119,7 @@ def keep_ids(
         "position = excluded.position, stored = excluded.stored WHERE excluded.version > version",
         ids,
     )
-    if life_from is not None:
+    if life_from is not None and known_from > 0:  # this reads all ids of the stream
         _forget_ids_of(connection, stream, known_from)
 
 
