@@ -107,7 +107,7 @@ def _prepare(board: str, image: Path, cards: list[Path]) -> None:
         read_extent(image, extent)
     directory.mkdir(parents=True, exist_ok=True)
     make_cards(image, cards)
-    say(one_line(f"Booting new cards in {directory}. That takes about half a minute for each."))
+    say(one_line(f"Booting new cards in {directory}. That takes up to a minute for each."))
 
 
 def _follow(machines: dict[str, Machine], export: str) -> None:

@@ -41,7 +41,9 @@ def make_cards(image: Path, cards: list[Path]) -> None:
     if len(cards) == 1:
         boards = [BoardTable(cards[0].stem, shoald={"mode": "single"})]
     with TemporaryDirectory() as keys_dir:
-        provisioner = Provisioner(SettingsFile(_CLUSTER, https=False), Path(), Path(keys_dir))
+        # Several emulated boards that each replicate a reading a second leave a small machine no time for requests.
+        settings = SettingsFile(_CLUSTER, https=False, reading_interval_s=1 if len(cards) == 1 else 60)
+        provisioner = Provisioner(settings, Path(), Path(keys_dir))
         for card, records in zip(cards, provisioner.new_cards(boards), strict=True):
             copy_to_card(image, card)
             for offset, content in records.pieces().items():
