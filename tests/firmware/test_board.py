@@ -66,6 +66,14 @@ def test_all_services_run_and_readings_are_recorded(board: EmulatedBoard, figure
     )
 
 
+def test_an_idle_board_writes_its_readings_and_little_else(board: EmulatedBoard, figure) -> None:
+    sectors = "awk '{ print $7 }' /sys/block/vda/stat"
+    before, after = map(int, board.ssh(f"sync; {sectors}; sleep 30; {sectors}").split())
+    hourly_mb = (after - before) * 512 * 120 / 1e6
+    figure(f"written in an idle hour, from 30 s with a reading a second: {hourly_mb:.0f} MB")
+    assert 0 < hourly_mb < 200
+
+
 def test_the_example_program_runs_as_its_own_user(board: EmulatedBoard) -> None:
     board.shoal("app", "push", Path(__file__).parents[2] / "device/examples/thermostat", "--watch", 3)
     until(lambda: "i2c" in board.shoal("app", "logs").lower())
