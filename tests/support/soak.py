@@ -128,7 +128,7 @@ SETS: Final = (
         "firmware",
         1,
         "images for Raspberry Pis, of which one is booted",
-        ("tests/firmware", "-m", "soak", "-n0", "-o", "faulthandler_timeout=0"),
+        ("tests/firmware", "-m", "soak", "-n0"),
     ),
 )
 
@@ -185,6 +185,7 @@ def run_round(chosen: LongSet, seed: int) -> bool:
         "pytest",
         "-q",
         f"--timeout={ROUND_LIMIT_S}",
+        "--override-ini=faulthandler_timeout=0",  # dumping the stack of a long test can crash its process
         "--numprocesses=logical",
         "--dist=worksteal",
     )
