@@ -129,6 +129,8 @@ def stream_rows_within(
         return rows, part.low if backward else part.high
 
     rows, reached = read_within(connection, span, bounds, read)
+    if not backward and reached >= bounds.high:
+        return rows, None
     following = after(reached - 1) - 1 if backward else after(reached)
     return rows, following if low <= following <= high else None
 

@@ -138,6 +138,11 @@ def test_what_is_found_in_a_stream_is_what_happened_then(files, which, span, wit
     assert found == wanted
 
 
+def test_pages_end_even_if_versions_beyond_the_head_are_asked_for(files):
+    beyond, bounds = EVENTS // 2, Bounds(0, EVENTS, "forward", 100, 1 << 20)
+    assert queries.stream_rows_within(files.known, "b", beyond, beyond, bounds, Span(0, 1)) == ([], None)
+
+
 @pytest.mark.parametrize("backward", [False, True])
 def test_only_blocks_where_the_time_can_be_are_looked_at(files, backward):
     hour = Span(happened_us(7_000), happened_us(7_600))
