@@ -71,7 +71,7 @@ test: $(DEV)  ## Every test but the long sets of `make soak`. ARGS goes to pytes
 
 .PHONY: firmware-test
 firmware-test: $(DEV)  ## Build real images and test them in an emulator. .ci/packages lists what that needs.
-	$(BIN)/pytest tests/firmware -m 'not soak' --timeout=900 -o faulthandler_timeout=0 $(ARGS)
+	$(BIN)/pytest tests/firmware -m 'not soak' --timeout=900 $(ARGS)
 
 .PHONY: buildroot-check
 buildroot-check:  ## Check buildroot/ with the tools of the Buildroot in BUILDROOT=../buildroot.

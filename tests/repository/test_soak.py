@@ -34,6 +34,13 @@ def test_each_set_gets_its_share_and_every_round_new_seeds() -> None:
     assert [done.seed for done in rounds] == [7 + SEEDS_A_ROUND * number for number in range(40)]
 
 
+def test_short_runs_reach_every_set_with_some_seed() -> None:
+    runs = Runs({each.name: 10 for each in SETS})
+    seeds = range(0, len(SETS) * SEEDS_A_ROUND, SEEDS_A_ROUND)
+    reached = [done.of for seed in seeds for done in take_turns(SETS, seed, 10, runs.run, runs.now)]
+    assert reached == list(SETS)
+
+
 def test_no_round_begins_that_would_not_end_in_time() -> None:
     runs = Runs({"large": 50, "small": 8})
     rounds = list(take_turns((LARGE, SMALL), 0, 100, runs.run, runs.now))

@@ -161,7 +161,12 @@ def take_turns(
     run: Callable[[LongSet, int], bool],
     now: Callable[[], float],
 ) -> Iterator[Round]:
-    """Run rounds until the time is over; one that has begun is finished."""
+    """Run rounds until the time is over; one that has begun is finished.
+
+    The seed chooses the set to begin with, because a short run does not reach all of them.
+    """
+    first = first_seed // SEEDS_A_ROUND % len(sets)
+    sets = [*sets[first:], *sets[:first]]
     end, rounds = now() + budget_s, list[Round]()
     while (chosen := next_set(sets, rounds, end - now())) is not None:
         seed, begun = first_seed + len(rounds) * SEEDS_A_ROUND, now()
@@ -185,7 +190,6 @@ def run_round(chosen: LongSet, seed: int) -> bool:
         "pytest",
         "-q",
         f"--timeout={ROUND_LIMIT_S}",
-        "--override-ini=faulthandler_timeout=0",  # dumping the stack of a long test can crash its process
         "--numprocesses=logical",
         "--dist=worksteal",
     )
