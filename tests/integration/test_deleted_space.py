@@ -60,6 +60,22 @@ async def test_a_file_gets_shorter_after_a_delete_for_ever_without_further_write
         assert (await node.verify()).problems == []
 
 
+async def test_removal_pauses_for_appends_but_keeps_up_with_many(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(writer, "BUSY_FACTOR", 3_600_000)
+    async with opened(small(tmp_path)) as node:
+        streams, store = node.store("main").streams, node._engine.stores["main"]
+        for _ in range(5):
+            await streams.append("gone", ANY_VERSION, events(1_000))
+        await streams.delete("gone", hard=True)
+        an_hour_away = asyncio.get_running_loop().time() + 3_000
+        await until(node, lambda: (step := node._writer._tidying) is not None and step.when() > an_hour_away)
+        assert store.reclaiming
+        await streams.append("new", ANY_VERSION, events(1_000, size=300))
+        await until(node, lambda: not store.reclaiming)
+
+
 async def test_many_small_streams_make_room_too(tmp_path: Path) -> None:
     """Their rows go with the delete itself."""
     async with opened(small(tmp_path)) as node:

@@ -7,6 +7,7 @@ tables and removes nothing.
 
 from __future__ import annotations
 
+import itertools
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -26,6 +27,8 @@ DELETION_COLUMNS: Final = "epoch_us, total, known_from, life_from, uncounted"
 """The fields of a Deletion, in their order."""
 FORGET_IDS: Final = 5_000
 """Ids removed at once."""
+_BATCH_IDS: Final = 50
+"""Ids inserted at once. The event loop gets the GIL during such a statement, while one for a single row is too short."""
 _FOR_EVER: Final = 2**62
 _SHORT_BYTES: Final = 16
 
@@ -98,14 +101,14 @@ def keep_ids(
         known_from = head.deletion.first_known(head.visible_from, state.epoch_us, state.deleted_ids)
         life_from = head.deletion.life_from
     deleted_before = through + 1 if life_from is None else min(life_from, through + 1)
-    ids: list[tuple[Any, ...]] = [
+    deleted = (
         (stream, _short(event_id), version, None, None)
         for event_id, version in connection.execute(
             "SELECT event_id, version FROM event WHERE stream = ? AND version >= ? AND version < ?",
             (stream, known_from, deleted_before),
         )
-    ]
-    ids += [
+    )
+    cut = (
         (stream, _short(event_id), version, position, stored_digest(content))
         for event_id, version, position, *content in connection.execute(
             "SELECT e.event_id, e.version, e.position, t.name, e.data, e.content_type, e.metadata, e.metadata_type, "
@@ -113,12 +116,15 @@ def keep_ids(
             "WHERE e.stream = ? AND e.version BETWEEN ? AND ?",
             (stream, max(known_from, deleted_before), through),
         )
-    ]
-    connection.executemany(
-        "INSERT INTO deleted_id VALUES (?,?,?,?,?) ON CONFLICT DO UPDATE SET version = excluded.version, "
-        "position = excluded.position, stored = excluded.stored WHERE excluded.version > version",
-        ids,
     )
+    ids = itertools.chain(deleted, cut)
+    while batch := list(itertools.islice(ids, _BATCH_IDS)):
+        connection.execute(
+            f"INSERT INTO deleted_id VALUES {','.join(['(?,?,?,?,?)'] * len(batch))} "  # noqa: S608 - placeholders
+            "ON CONFLICT DO UPDATE SET version = excluded.version, position = excluded.position, "
+            "stored = excluded.stored WHERE excluded.version > version",
+            [value for row in batch for value in row],
+        )
     if life_from is not None and known_from > 0:  # this reads all ids of the stream
         _forget_ids_of(connection, stream, known_from)
 

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import chain as flatten
 from pathlib import Path
-from typing import Any
+from typing import Any, LiteralString
 
 import apsw
 import msgspec
@@ -362,11 +362,7 @@ class StoreDb:
         for stream_id, event_id in ids:
             number = self._one("SELECT id FROM stream WHERE name=?", stream_id)
             forget_id(self.db.connection, number, event_id)
-            self._remove(
-                self.db.connection.execute(
-                    "SELECT position FROM event WHERE event_id=? AND stream=?", (event_id, number)
-                ).fetchall()
-            )
+            self._remove("event_id=? AND stream=?", event_id, number)
 
     def reclaim(self) -> None:
         """Remove some rows of deleted streams, or expired ids. They are invisible, so this may be arbitrarily slow."""
@@ -385,26 +381,27 @@ class StoreDb:
         """Remove some of a stream's deleted events, and of one deleted for ever its ids; whether more may be left."""
         if head is None:
             return False
-        rows: list[Any] = self.db.connection.execute(
-            "SELECT position, version FROM event WHERE stream=? AND version < ? ORDER BY version LIMIT ?",
+        count, last = self.db.connection.execute(
+            "SELECT count(*), max(version) FROM "
+            "(SELECT version FROM event WHERE stream=? AND version < ? ORDER BY version LIMIT ?)",
             (number, head.version + 1 if head.tombstoned else head.visible_from, RECLAIM_ROWS),
-        ).fetchall()
-        if rows and not head.tombstoned:
-            keep_ids(self.db.connection, number, head, self.state, rows[-1][1])
-        self._remove([row[:1] for row in rows])
-        return len(rows) == RECLAIM_ROWS or (head.tombstoned and forget_deletion(self.db.connection, number))
+        ).get
+        if count and not head.tombstoned:
+            keep_ids(self.db.connection, number, head, self.state, last)
+        self._remove("stream=? AND version <= ?", number, last)
+        return count == RECLAIM_ROWS or (head.tombstoned and forget_deletion(self.db.connection, number))
 
-    def _remove(self, positions: list[tuple[Any, ...]]) -> None:
-        for (position,) in positions:
-            kind, tags = self.db.connection.execute(
-                "SELECT type, tags FROM event WHERE position=?", (position,)
-            ).fetchone() or (0, None)
-            for name in dict.fromkeys(decode_tags(tags)) if tags else ():
+    def _remove(self, condition: LiteralString, *values: Any) -> None:
+        """Remove events with few statements, since Python code on this thread delays the event loop."""
+        execute, events = self.db.connection.execute, f"FROM event WHERE {condition}"
+        for kind, count in execute(f"SELECT type, count(*) {events} GROUP BY +type", values):
+            self._type_counts[kind] = self._type_counts.get(kind, 0) - count
+        for position, tags in list(execute(f"SELECT position, tags {events} AND tags NOT NULL", values)):
+            for name in dict.fromkeys(decode_tags(tags)):
                 tag = self._tag(name)
-                self.db.connection.execute("DELETE FROM tagged WHERE tag=? AND position=?", (tag, position))
+                execute("DELETE FROM tagged WHERE tag=? AND position=?", (tag, position))
                 self._tag_counts[tag] = self._tag_counts.get(tag, 0) - 1
-            self._type_counts[kind] = self._type_counts.get(kind, 0) - 1
-        self.db.connection.executemany("DELETE FROM event WHERE position=?", positions)
+        execute(f"DELETE {events}", values)
 
     def _save_snapshot(self, change: SnapshotSaved) -> None:
         command = change.command

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from shoal.storage.database import Database
 from shoal.storage.engine import Engine
+from shoal.storage.store_db import RECLAIM_ROWS
 
 IDLE_WAL_BYTES = 2 * 1024 * 1024
 """What SQLite's log of a database may keep while nothing is written."""
@@ -18,6 +19,13 @@ def is_unfinished(engine: Engine) -> bool:
     """Whether further commits are to remove rows of deleted streams, give pages back to the disk, or note times."""
     return any(
         store.reclaiming or store.db.shrinking or store.lacks_blocks for store in engine.stores.values()
+    )
+
+
+def falls_behind(engine: Engine) -> bool:
+    """Whether so many rows came since the last step that the files would grow during a longer pause."""
+    return engine.rows_pending >= RECLAIM_ROWS // 2 and any(
+        store.reclaiming for store in engine.stores.values()
     )
 
 

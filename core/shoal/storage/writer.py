@@ -15,7 +15,7 @@ from shoal.raft.log import level_at
 from shoal.storage.engine import Engine, Report
 from shoal.storage.journal import Journal
 from shoal.storage.no_room import is_disk_full
-from shoal.storage.tidying import empty_logs, frees_much, has_long_logs, is_unfinished
+from shoal.storage.tidying import empty_logs, falls_behind, frees_much, has_long_logs, is_unfinished
 from shoal.storage.workers import Worker, run_job
 from shoal.store.ports import ApplyEntry
 
@@ -23,6 +23,8 @@ BACKLOG_LOW = 2_000
 ROW_BYTES = 1024
 STEP_PAUSE_S = 0.05
 """The pause between two steps that remove deleted rows or release their space."""
+BUSY_FACTOR = 6
+"""The pause is this much longer while entries come, because each step competes with the journal for the disk."""
 QUIET_S = 30.0
 """After this long without an applied entry the WALs are truncated; otherwise they would keep their space for ever."""
 
@@ -60,6 +62,7 @@ class Writer:
         self._release_reserve = release_reserve
         self._taken = 0
         self._last_index = 0
+        self._tidied_index = 0
         self._done = 0
         self._timer: asyncio.TimerHandle | None = None
         self._tidying: asyncio.TimerHandle | None = None
@@ -125,8 +128,8 @@ class Writer:
             self._call(self._resumed)
         if self._engine.commit_due:
             self._commit()
-        elif any(map(_deletes, entries)) and frees_much(self._engine):
-            # the caller of a delete may need the space now
+        elif falls_behind(self._engine) or (any(map(_deletes, entries)) and frees_much(self._engine)):
+            # the space may be needed now
             self._call(partial(self._later, STEP_PAUSE_S, self.commit))
 
     def _commit(self) -> None:
@@ -209,8 +212,10 @@ class Writer:
         self._loop.call_soon_threadsafe(callback)
 
     def _go_on_tidying(self) -> None:
+        pause_s = STEP_PAUSE_S * (1 if self._tidied_index == self._last_index else BUSY_FACTOR)
+        self._tidied_index = self._last_index
         if is_unfinished(self._engine):
-            self._call(partial(self._later, STEP_PAUSE_S, self.commit))
+            self._call(partial(self._later, pause_s, self.commit))
         elif has_long_logs(self._engine):
             self._call(partial(self._later, QUIET_S, partial(self._empty_logs_if_quiet, self._last_index)))
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 _STORE: Final = "main"
 _PAUSE_S: Final = 0.005
 """Between appends. Without it, fast appends between two steps of the removal would outnumber the delayed ones."""
-_POLL_S: Final = 0.25
+_POLL_S: Final = 1.0
 _PATIENCE_S: Final = 1_800
 
 
