@@ -28,7 +28,7 @@ DELETION_COLUMNS: Final = "epoch_us, total, known_from, life_from, uncounted"
 FORGET_IDS: Final = 5_000
 """Ids removed at once."""
 _BATCH_IDS: Final = 50
-"""Ids inserted at once. The event loop gets the GIL during such a statement, while one for a single row is too short."""
+"""Ids inserted at once. The event loop gets the GIL during such a statement; that for a single row is too short."""
 _FOR_EVER: Final = 2**62
 _SHORT_BYTES: Final = 16
 
