@@ -172,7 +172,7 @@ def timestamp(epoch_us: int) -> str:
 @lru_cache(maxsize=64)
 def _second(seconds: int) -> str:
     """Format a second. It is cached, because events close together share it and formatting is slow."""
-    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}"
+    return datetime.fromtimestamp(seconds, UTC).isoformat().removesuffix("+00:00")
 
 
 class Appended(int):

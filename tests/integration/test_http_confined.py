@@ -23,9 +23,18 @@ from shoal.types import CaughtUp, EventFilter, Query, QueryItem
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-EVENT = {"event_type": "t", "data": 1}
+EVENT = {"event_type": "t", "data": {"n": 1}, "metadata": {"correlation_id": "x"}}
 STREAMS = ("pub-1", "pub-10", "pub-2", "log", "secret")
-CONFINED = {"/streams", "/events", "/events/{event_id}", "/query", "/append", "/scavenge"}
+CONFINED = {
+    "/streams",
+    "/events",
+    "/events/{event_id}",
+    "/query",
+    "/append",
+    "/scavenge",
+    "/series",
+    "/related",
+}
 """Routes without a stream in their path that a token for some streams may take, since each confines its answer."""
 OF_THE_BOARD = {
     "/metrics",
@@ -117,6 +126,14 @@ async def test_no_route_forgets_that_a_token_may_be_for_some_streams() -> None:
         if route.role is not None and "{stream_id}" not in route.path and not route.all_streams
     }
     assert unclear == CONFINED | OF_THE_BOARD | {route.path for route in subscriptions.ROUTES}
+
+
+async def test_series_and_related_events_are_of_the_streams_of_the_token(guarded: Guarded) -> None:
+    own = (await guarded.call("two", "GET", "/v1/events")).json["events"]
+    assert (await guarded.call("two", "GET", "/v1/related?correlation_id=x")).json["events"] == own
+    series = await guarded.call("two", "GET", "/v1/series?type=t&field=n&points=1")
+    assert series.json["points"][0]["count"] == len(own)
+    assert (await guarded.call("two", "GET", "/v1/series?stream=secret&field=n")).code == "forbidden"
 
 
 async def test_events_are_removed_only_within_the_patterns_of_the_token(guarded: Guarded) -> None:

@@ -26,6 +26,7 @@ READS = sorted(
         for route in ROUTES
         if issubclass(route.query, ReadQuery)
         and not {"subscriptions", "subscription-stats", "retention"} & {*route.path.split("/")}
+        and route.path not in {"/series", "/related"}  # they need SQLite: see test_http_scans.py
     }
 )
 """Subscriptions and retention policies are read from the state that is settled: the store has no choice there."""

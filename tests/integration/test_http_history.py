@@ -15,7 +15,7 @@ from shoal.http.context import HISTORY
 from shoal.http.service import ROUTES
 
 OF_STORE = [route for route in ROUTES if route.of_store]
-REQUIRED = {"/streams/{stream_id}/version_at": "?at=1", "/scavenge": "?pattern=s"}
+REQUIRED = {"/streams/{stream_id}/version_at": "?at=1", "/scavenge": "?pattern=s", "/series": "?field=n"}
 IDS = {"stream_id": "orders", "version": "0", "event_id": "id", "name": "s", "correction": "c"}
 
 

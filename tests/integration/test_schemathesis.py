@@ -34,6 +34,10 @@ checks.positive_data_acceptance.enabled = false
 generation.allow-extra-parameters = false  # headers that nobody knows are ignored, as everywhere in HTTP
 
 [[operations]]
+include-path-regex = "^/v1/(series|related)$"  # each needs one of two optional parameters
+checks.positive_data_acceptance.enabled = false
+
+[[operations]]
 include-path = "/v1/backup"
 checks.positive_data_acceptance.enabled = false
 

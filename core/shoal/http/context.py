@@ -26,6 +26,7 @@ from shoal.model.shared_time import BoardTime
 from shoal.observe.metrics import HANDLER_ID, Metrics
 from shoal.store.api import Snapshots, Streams, SubscriptionCheck, Subscriptions
 from shoal.store.retention_api import Retention
+from shoal.store.scans import LocalScans
 from shoal.types import (
     JSON,
     AggregateResult,
@@ -132,6 +133,8 @@ class ServedStore(Protocol):
     def subscriptions(self) -> ServedSubscriptions: ...
     @property
     def corrections(self) -> ServedCorrections: ...
+    @property
+    def scans(self) -> LocalScans: ...
     @property
     def retention(self) -> Retention: ...
     @property

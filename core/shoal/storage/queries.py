@@ -23,6 +23,7 @@ from shoal.model.sizes import EVENT_ROOM
 from shoal.model.stored_ids import StoredId, stored_id_of
 from shoal.storage.clock_blocks import CLOCK_US, read_within
 from shoal.storage.deletions_db import deletion_of, has_deletions, last_removed, removed_event
+from shoal.storage.related_db import related_rows as related_rows  # noqa: PLC0414 - a part of Queries
 from shoal.storage.selecting import (
     EVERYTHING,
     JOINS,
@@ -34,8 +35,11 @@ from shoal.storage.selecting import (
     glob_literal,
     happened_in,
     in_order,
+    page_of,
     select,
 )
+from shoal.storage.selecting import version_after as version_after  # noqa: PLC0414 - a part of Queries
+from shoal.storage.series_db import series as series  # noqa: PLC0414 - a part of Queries
 from shoal.storage.sizes_db import surplus as surplus  # noqa: PLC0414 - a part of shoal.store.ports.Queries
 from shoal.store.pages import take
 from shoal.store.ports import Bounds, Hit, Removable
@@ -158,29 +162,6 @@ def removable(connection: apsw.Connection, stream_id: str, low: int, high: int) 
     return Removable(sum(size for *_, size in types), removed)
 
 
-def version_after(connection: apsw.Connection, stream_id: str, position: int) -> int | None:
-    """Version of the stream's first event past a position, or its next one; None for an unknown stream.
-
-    By bisection: versions grow with positions.
-    """
-    found = connection.execute("SELECT id, version FROM stream WHERE name = ?", (stream_id,)).fetchone()
-    if found is None:
-        return None
-    number, last = found
-    low, high = 0, last + 1
-    while low < high:
-        middle = (low + high) // 2
-        row = connection.execute(
-            "SELECT version, position FROM event WHERE stream = ? AND version >= ? ORDER BY version LIMIT 1",
-            (number, middle),
-        ).fetchone()
-        if row is None or row[1] > position:
-            high = middle
-        else:
-            low = row[0] + 1
-    return low
-
-
 def event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> tuple[list[Row], int]:
     """Readable events that match, in position order, and the last position that was looked at, in that order."""
     span = span_of(selection)
@@ -198,7 +179,7 @@ def _event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Bou
         rows = connection.execute(
             *select(connection, f"s.name, {fields(connection)}", sql, arguments, selection, bounds)
         )
-        return _page(rows, bounds)
+        return page_of(rows, bounds)
     positions: set[int] = set()
     for sql, arguments in branches:
         found = connection.execute(*select(connection, "e.position", sql, arguments, selection, bounds))
@@ -209,28 +190,17 @@ def _event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Bou
         "ORDER BY j.key",
         (json.dumps(chosen),),
     )
-    return _page(rows, bounds)
-
-
-def _page(rows: Iterable[Any], bounds: Bounds) -> tuple[list[Row], int]:
-    """One page of rows, and the position up to which the page is complete."""
-    taken, full = take(rows, bounds.max_bytes)
-    if full or len(taken) == bounds.limit:
-        return taken, taken[-1][2]
-    return taken, bounds.low if bounds.direction == "backward" else bounds.high
+    return page_of(rows, bounds)
 
 
 def _scan(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> tuple[list[Row], int]:
     """All events in position order; with a pattern, at most SCAN_ROWS of them per page."""
-    if selection.stream_pattern is not None and bounds.high - bounds.low >= SCAN_ROWS:
-        if bounds.direction == "backward":
-            bounds = bounds._replace(low=bounds.high - SCAN_ROWS + 1)
-        else:
-            bounds = bounds._replace(high=bounds.low + SCAN_ROWS - 1)
+    if selection.stream_pattern is not None:
+        bounds = bounds.first(SCAN_ROWS)
     rows = connection.execute(
         *select(connection, f"s.name, {fields(connection)}", EVERYTHING, (), selection, bounds)
     )
-    return _page(rows, bounds)
+    return page_of(rows, bounds)
 
 
 def first_match(

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import apsw
 
+from shoal.model.machine import Row
 from shoal.model.moments import Span, span_of
 from shoal.model.query import items_of
 from shoal.storage.clock_blocks import CLOCK_US, HAPPENED_US, has_times
+from shoal.store.pages import take
 from shoal.store.ports import Bounds
 from shoal.types import EventFilter, QueryItem
 
@@ -35,11 +37,16 @@ def fields(connection: apsw.Connection) -> str:
     return f"{_FIELDS}, {'e.occurred_us' if has_times(connection) else 'NULL'}"
 
 
+def happened_at(connection: apsw.Connection) -> str:
+    """SQL for an event's `clock_time`, in microseconds."""
+    return HAPPENED_US if has_times(connection) else CLOCK_US
+
+
 def happened_in(connection: apsw.Connection, span: Span | None) -> tuple[str, tuple[int, ...]]:
     """The condition on an event's time, and its arguments."""
     if span is None:
         return "", ()
-    return f" AND {HAPPENED_US if has_times(connection) else CLOCK_US} BETWEEN ? AND ?", span
+    return f" AND {happened_at(connection)} BETWEEN ? AND ?", span
 
 
 def all_branches(connection: apsw.Connection, selection: EventFilter) -> list[Branch]:
@@ -122,6 +129,37 @@ def select(
     when, times = happened_in(connection, span_of(selection))
     sql, extra = sql + when, extra + times
     return f"{sql} ORDER BY {driver} {in_order(bounds)} LIMIT ?", (*arguments, *extra, bounds.limit)
+
+
+def version_after(connection: apsw.Connection, stream_id: str, position: int) -> int | None:
+    """Version of the stream's first event past a position, or its next one; None for an unknown stream.
+
+    By bisection: versions grow with positions.
+    """
+    found = connection.execute("SELECT id, version FROM stream WHERE name = ?", (stream_id,)).fetchone()
+    if found is None:
+        return None
+    number, last = found
+    low, high = 0, last + 1
+    while low < high:
+        middle = (low + high) // 2
+        row = connection.execute(
+            "SELECT version, position FROM event WHERE stream = ? AND version >= ? ORDER BY version LIMIT 1",
+            (number, middle),
+        ).fetchone()
+        if row is None or row[1] > position:
+            high = middle
+        else:
+            low = row[0] + 1
+    return low
+
+
+def page_of(rows: Iterable[Any], bounds: Bounds) -> tuple[list[Row], int]:
+    """One page of rows, and the position up to which the page is complete."""
+    taken, full = take(rows, bounds.max_bytes)
+    if full or len(taken) == bounds.limit:
+        return taken, taken[-1][2]
+    return taken, bounds.low if bounds.direction == "backward" else bounds.high
 
 
 def glob_literal(text: str) -> str:

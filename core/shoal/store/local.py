@@ -13,6 +13,7 @@ from shoal.store.checks import check_range
 from shoal.store.context import StoreContext
 from shoal.store.correcting import LocalCorrections
 from shoal.store.retention import LocalRetention
+from shoal.store.scans import LocalScans
 from shoal.store.snapshots import LocalSnapshots
 from shoal.store.streams import LocalStreams
 from shoal.store.subscriptions import LocalSubscriptions
@@ -34,6 +35,7 @@ class LocalStore:
         self.snapshots = LocalSnapshots(context)
         self.subscriptions = LocalSubscriptions(context, self.streams)
         self.corrections = LocalCorrections(context)
+        self.scans = LocalScans(context)
         self.retention = LocalRetention(context, self.streams)
 
     @property

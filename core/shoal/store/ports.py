@@ -11,6 +11,7 @@ from shoal.model.commands import CatalogCommand
 from shoal.model.machine import Change, Head, Row, StoreState
 from shoal.model.moments import Span
 from shoal.model.removed import NOTHING_REMOVED, Removed
+from shoal.model.series import Series, SeriesQuery
 from shoal.model.stored_ids import StoredId
 from shoal.types import Direction, EventFilter, Query, Snapshot, StreamInfo
 
@@ -167,6 +168,38 @@ class Bounds(NamedTuple):
     limit: int
     max_bytes: int
 
+    def first(self, count: int) -> Bounds:
+        """The bounds narrowed to their first `count` positions, in their order."""
+        if self.direction == "backward":
+            return self._replace(low=max(self.low, self.high - count + 1))
+        return self._replace(high=min(self.high, self.low + count - 1))
+
+
+class Scope(NamedTuple):
+    """The streams that match one of `patterns`, or all if there are none. Those of the store itself need `system`."""
+
+    patterns: tuple[str, ...] = ()
+    system: bool = False
+
+
+class ScanView(NamedTuple):
+    """What a scan sees: the database up to position `base`, then `tail`, the rows in memory that it has selected.
+
+    `hidden` is as in `Search`. All are copies, which a reader thread can use while the store changes.
+    """
+
+    scope: Scope
+    base: int
+    hidden: dict[str, int]
+    tail: list[Row]
+
+
+class Relation(NamedTuple):
+    """Selects the events whose metadata has the string `value` under `key`."""
+
+    key: str
+    value: str
+
 
 class Removable(msgspec.Struct, frozen=True):
     """Events to be removed: their size, and what conditions must know about them."""
@@ -225,6 +258,14 @@ class Queries(Protocol):
 
     def event_rows(self, connection: Any, selection: EventFilter, bounds: Bounds) -> tuple[list[Row], int]:
         """Readable events that match, and the last position that was searched, in the requested order."""
+
+    def related_rows(
+        self, connection: Any, view: ScanView, relation: Relation, bounds: Bounds
+    ) -> tuple[list[Row], int]:
+        """Like `event_rows`, for the events with a value in their metadata."""
+
+    def series(self, connection: Any, view: ScanView, query: SeriesQuery) -> Series:
+        """A numeric field over time. Limited in rows and bytes; beyond the limits it is computed from a sample."""
 
     def events_of_id(self, connection: Any, event_id: bytes | str, stream_id: str | None) -> list[Row]:
         """Readable events with that id."""
