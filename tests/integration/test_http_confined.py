@@ -40,8 +40,10 @@ OF_THE_BOARD = {
     "/metrics",
     "/v1/info",
     "/v1/health",
+    "/v1/access",
     "/v1/cluster",
     "/v1/cluster/level",
+    "/v1/cluster/progress",
     "/v1/cluster/time",
     "/corrections",
 }
@@ -104,6 +106,8 @@ async def guarded(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Gua
         ("PUT", "/v1/stores/other"),
         ("DELETE", "/v1/stores/main"),
         ("POST", "/v1/verify"),
+        ("GET", "/v1/board"),
+        ("GET", "/v1/log"),
     ],
 )
 async def test_what_is_about_all_streams_is_not_for_a_token_for_some(

@@ -34,6 +34,8 @@ CALLS: list[tuple[str, str, object, str | None]] = [
     ("GET", "/v1/streams/a/snapshots", None, "read"),
     ("GET", "/v1/info", None, "read"),
     ("GET", "/v1/health", None, "read"),
+    ("GET", "/v1/board", None, "read"),
+    ("GET", "/v1/log", None, "admin"),
     ("GET", "/metrics", None, "read"),
     ("POST", "/v1/streams/a", [EVENT], "append"),
     ("POST", "/v1/append", {"writes": [{"stream_id": "a", "events": [EVENT]}]}, "append"),
@@ -213,7 +215,7 @@ async def test_a_door_is_shut_until_it_has_looked_and_looks_no_more_than_needed(
     assert authenticator.stale
     await authenticator.refresh()
     assert not authenticator.stale
-    assert authenticator.authorize_cached("read", f"Bearer {source.text}").token_id == source.token.id
+    assert authenticator.authorize_cached("read", f"Bearer {source.text}").token == source.token
     now = auth.FRESH_S + 0.01
     assert authenticator.stale
     assert not await authenticator.still_valid(EVERYTHING)
@@ -252,7 +254,7 @@ async def test_nobody_is_judged_by_an_older_list_while_the_next_one_is_read() ->
         await asyncio.sleep(0)
     assert not any(each.done() for each in both)
     source.may_come.set()
-    assert {(await each).token_id for each in both} == {new.id}
+    assert {(await each).token for each in both} == {new}
     assert source.looks == 2
 
 
@@ -272,4 +274,4 @@ async def test_a_token_that_was_made_a_moment_ago_is_known() -> None:
     with pytest.raises(Unauthorized):
         await authenticator.authorize("read", None)
     assert source.looks == 1
-    assert (await authenticator.authorize("read", f"Bearer {text}")).token_id == new.id
+    assert (await authenticator.authorize("read", f"Bearer {text}")).token == new

@@ -41,13 +41,13 @@ class Tokens(Protocol):
 class Access:
     """The streams that a request may use: those that match one of `patterns`, or all if there are none."""
 
-    __slots__ = ("forwarded", "patterns", "token_id")
+    __slots__ = ("forwarded", "patterns", "token")
 
     def __init__(
-        self, patterns: tuple[str, ...] = (), token_id: str | None = None, *, forwarded: bool = False
+        self, patterns: tuple[str, ...] = (), token: Token | None = None, *, forwarded: bool = False
     ) -> None:
         self.patterns = patterns
-        self.token_id = token_id
+        self.token = token
         self.forwarded = forwarded
         """The request came through another member, which has checked the token and watches for its revocation."""
 
@@ -167,7 +167,7 @@ class Authenticator:
             )
         if not token.grants(role):
             raise Forbidden(f"this needs the role {role}, the token has {token.role}")
-        return Access(token.streams, token.id)
+        return Access(token.streams, token)
 
     @property
     def _open(self) -> bool:
@@ -218,9 +218,9 @@ class Authenticator:
             await self.refresh()
         if self._closed is not None:
             return False
-        if access.token_id is None:
+        if access.token is None:
             return self._open
-        return any(token.id == access.token_id for token in self._tokens)
+        return any(token.id == access.token.id for token in self._tokens)
 
 
 def _within(pattern: str, own: str) -> bool:

@@ -22,7 +22,7 @@ async def stop_signals(call: Call) -> AsyncIterator[set[asyncio.Task[None]]]:
     protocol = call.request.protocol
     if isinstance(protocol, Connection):
         watching.add(asyncio.create_task(protocol.lost()))
-    if call.access.token_id is not None:
+    if call.access.token is not None:
         watching.add(asyncio.create_task(context.authenticator.wait_revoked(call.access)))
     try:
         yield watching

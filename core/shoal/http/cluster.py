@@ -126,6 +126,11 @@ async def show(call: Call, query: NoQuery) -> web.StreamResponse:
     return _view(call)
 
 
+async def progress(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Answer with the cluster as the leader sees it, which alone knows `match_index` and `lag` of the members."""
+    return _view(call)
+
+
 async def join(call: Call, query: NoQuery) -> web.StreamResponse:
     """Add an empty board."""
     sent = await call.decoded(Join, call.context.limits)
@@ -222,6 +227,18 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "Get the members and the state of the cluster",
         {200: Answer("The cluster", Cluster)},
         of_store=False,
+    ),
+    Route(
+        "GET",
+        "/v1/cluster/progress",
+        progress,
+        NoQuery,
+        "read",
+        "Get from the leader how far each member is",
+        {200: Answer("The cluster, as the leader sees it", Cluster)},
+        problems=(NoLeader,),
+        of_store=False,
+        by_leader=True,
     ),
     Route(
         "GET",

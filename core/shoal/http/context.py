@@ -18,6 +18,7 @@ from shoal.http import pacing
 from shoal.http.auth import Access, Authenticator
 from shoal.http.bodies import LARGE_BYTES, BodyReader, decode
 from shoal.http.browsers import Browsers
+from shoal.http.diagnostics import Diagnostics
 from shoal.http.routing import Route
 from shoal.model.commands import SaveSnapshot, Write
 from shoal.model.corrections import Correction, Corrections
@@ -336,6 +337,7 @@ class Context:
         self.backups: MakesBackups | None = None
         """Set if the node keeps its stores in files."""
         self.peers: Callable[[], list[dict[str, Any]]] = list
+        self.diagnostics = Diagnostics()
         self.metrics = Metrics(handler_id=f"{HANDLER_ID}-{id(self)}")
 
     def ids_for_a_thread(self) -> EventIds:

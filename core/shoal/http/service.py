@@ -21,6 +21,7 @@ from shoal.http import (
     cluster_time,
     corrections,
     device,
+    diagnostics,
     events,
     negotiation,
     openapi,
@@ -62,6 +63,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = tuple(
         corrections.ROUTES,
         backup.ROUTES,
         device.ROUTES,
+        diagnostics.ROUTES,
         ops.ROUTES,
     )
 )

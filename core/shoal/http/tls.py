@@ -35,6 +35,15 @@ def _mistake(*files: Path) -> str:
     return ""
 
 
+def _load_with_pem(certificate: Path, key: Path) -> tuple[ssl.SSLContext, bytes]:
+    """As `load_certificate`, and the certificate's file, because a context does not tell what it has loaded."""
+    context = load_certificate(certificate, key)
+    try:
+        return context, certificate.read_bytes()
+    except OSError as error:
+        raise ConfigError("http.tls_cert", f"{certificate} cannot be read: {error.strerror}") from error
+
+
 class ServedCertificate:
     """The certificate of a listener, replaced when its files change.
 
@@ -42,14 +51,15 @@ class ServedCertificate:
     """
 
     def __init__(self, certificate: Path, key: Path) -> None:
-        files, load = (certificate, key), partial(load_certificate, certificate, key)
+        files, load = (certificate, key), partial(_load_with_pem, certificate, key)
         before = stamp_of(files)
-        self._current = self.context = load()
+        self._current, self.pem = load()
+        self.context = self._current
         self.context.sni_callback = self._show
         self.watch = KeyWatch(files, load, self._use, loaded=before)
 
-    def _use(self, renewed: ssl.SSLContext) -> None:
-        self._current = renewed
+    def _use(self, renewed: tuple[ssl.SSLContext, bytes]) -> None:
+        self._current, self.pem = renewed
 
     def _show(self, connection: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
         """Use the current certificate. Called in every handshake, even if the client sends no server name."""

@@ -53,6 +53,7 @@ class TlsIdentity:
     node_id: str
     key_hash: bytes
     ca_pem: bytes
+    certificate: bytes
     dial: ssl.SSLContext
     http: ssl.SSLContext
     accept: ssl.SSLContext
@@ -84,7 +85,9 @@ def load_identity(directory: Path) -> TlsIdentity:
     dial.set_alpn_protocols([PEERS])
     http.set_alpn_protocols([HTTP])
     accept.set_alpn_protocols([PEERS, HTTP, ENROLMENT])
-    return TlsIdentity(subject.cluster_id, subject.node_id, subject.key_hash, ca_pem, dial, http, accept)
+    return TlsIdentity(
+        subject.cluster_id, subject.node_id, subject.key_hash, ca_pem, certificate, dial, http, accept
+    )
 
 
 def joining_context() -> ssl.SSLContext:

@@ -14,6 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from shoal.config import Config
+from shoal.observe.recent_log import RecentLog
 from shoal.system.printed import STDERR
 from shoal.system.repeats import CALM_S, Repeats
 
@@ -59,6 +60,7 @@ class PrintingHandler(logging.Handler):
 
     def __init__(self) -> None:
         super().__init__()
+        self.recent = RecentLog()
         self._repeats: Repeats[logging.LogRecord] = Repeats(time.monotonic)
         self._waiting: queue.Queue[tuple[int, str] | None] = queue.Queue(WAITING_LINES)
         self._deciding = threading.Lock()
@@ -81,11 +83,13 @@ class PrintingHandler(logging.Handler):
                     return
                 if left_out:
                     record = _with_count(record, left_out)
-            line = self.format(record)
+            self._print(record)
         except Exception:  # noqa: BLE001 - the contract of logging: a wrong record is reported, not raised
             self.handleError(record)
-        else:
-            self.put(line)
+
+    def _print(self, record: logging.LogRecord) -> None:
+        self.put(self.format(record))
+        self.recent.add_record(record)
 
     def put(self, line: str, descriptor: int = STDERR) -> None:
         """Write a line after those that are buffered."""
@@ -127,7 +131,7 @@ class PrintingHandler(logging.Handler):
             with self._deciding:
                 calm, waits = self._repeats.calm(), self._repeats.leaves_out
             for record, left_out in calm:
-                self.put(self.format(_with_count(record, left_out) if left_out else record))
+                self._print(_with_count(record, left_out) if left_out else record)
             with suppress(queue.Empty):
                 return self._waiting.get(timeout=CALM_S if waits else None)
 

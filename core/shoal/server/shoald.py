@@ -26,9 +26,12 @@ from shoal.base.clock import Clock, SystemClock
 from shoal.config import Config
 from shoal.errors import AlreadyExists, ConfigError, DataDirLocked, ShoalError
 from shoal.http import Connections, Service
+from shoal.http.diagnostics import Diagnostics
 from shoal.http.tls import ServedCertificate
 from shoal.node.backups import Backups
 from shoal.node.node import Means, Node
+from shoal.observe.recent_log import RecentLog
+from shoal.observe.wear import WARM_UP_S
 from shoal.security.token_record import stand_alone
 from shoal.security.tokens import TokenFile
 from shoal.server.kept_time import boot_id, keep_time, read_time
@@ -68,9 +71,10 @@ Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 class Shoald:
     """A running node with its HTTP server. Use as `async with`. Simulations pass `means` of their own."""
 
-    def __init__(self, config: Config, means: Means | None = None) -> None:
+    def __init__(self, config: Config, means: Means | None = None, log: RecentLog | None = None) -> None:
         self._config = config
         self._means = means
+        self._diagnostics = Diagnostics(log or RecentLog())
         self._stack = AsyncExitStack()
         self._cluster: ClusterNode | None = None
         self._never = asyncio.Event()
@@ -117,6 +121,7 @@ class Shoald:
         )
         self._service.context.backups = Backups(self._node)
         self._attach_telemetry()
+        self._attach_diagnostics(served, self._cluster)
         self._supervisor = await stack.enter_async_context(Supervisor(clock=clock))
         if served is not None:
             self._watches.append(served.watch)
@@ -136,6 +141,7 @@ class Shoald:
             self.urls += [f"{scheme}://{_shown(sock)}" for sock in listener.sockets]
         if self._cluster is not None:
             await self._join_others(self._cluster, clock)
+        self._diagnostics.log.add(clock.wall().epoch_us, "info", self.ready_line())
 
     def _with_trimming(self, handle: Handler) -> Handler:
         """Wrap `handle` so that the memory of large requests and responses is returned to the system afterwards."""
@@ -207,6 +213,16 @@ class Shoald:
         metrics = self._service.context.metrics
         metrics.attach()
         self._stack.callback(_quietly, metrics.detach)
+
+    def _attach_diagnostics(self, served: ServedCertificate | None, cluster: ClusterNode | None) -> None:
+        """Give the HTTP API the log, the wear of the disk, and the certificates in use."""
+        diagnostics = self._service.context.diagnostics = self._diagnostics
+        if served is not None:
+            diagnostics.certificates["https"] = lambda: served.pem
+        if cluster is not None:
+            diagnostics.certificates["cluster"] = lambda: cluster.transport.identity.certificate
+        warm_up = asyncio.get_running_loop().call_later(WARM_UP_S, diagnostics.wear.end_warm_up)
+        self._stack.callback(warm_up.cancel)
 
     def _forward_to_leader(self, cluster: ClusterNode) -> None:
         """Forward requests that only the leader can answer to it, and accept those that other members forward.
@@ -307,7 +323,11 @@ class Shoald:
 
 
 async def serve(
-    config: Config, ready: Callable[[str], None] = print_ready, *, means: Means | None = None
+    config: Config,
+    ready: Callable[[str], None] = print_ready,
+    *,
+    means: Means | None = None,
+    log: RecentLog | None = None,
 ) -> None:
     """Run a node until SIGTERM or SIGINT. A second signal ends the process immediately. Raises ShoalError."""
     with Daemon(ready, await asyncio.to_thread(LogFiles), this_manager()) as daemon:
@@ -316,7 +336,7 @@ async def serve(
 
             token_file, seeds = config.join_token_file, config.seeds
             await enrol_at_first_start(config.tls_dir, token_file, seeds, config.node_id, stop=daemon.stop)
-        await daemon.run(lambda: Shoald(config, means))
+        await daemon.run(lambda: Shoald(config, means, log))
 
 
 def run(
@@ -330,7 +350,7 @@ def run(
     output = configure_logging(config)
     try:
         with asyncio.Runner(loop_factory=loop_factory or _loop_factory()) as runner:
-            runner.run(serve(config, partial(output.put, descriptor=STDOUT), means=means))
+            runner.run(serve(config, partial(output.put, descriptor=STDOUT), means=means, log=output.recent))
     except (ConfigError, DataDirLocked) as error:
         output.put(f"shoald: {error}")
         return EXIT_USAGE

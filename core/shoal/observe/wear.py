@@ -1,0 +1,62 @@
+"""Measures how much a node writes to its disk, from which the life of a memory card can be estimated."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from shoal.observe.metrics import bytes_written
+
+WARM_UP_S: Final = 10
+"""For so long after a node is ready, it may still allocate files and create its first store."""
+SAMPLE_S: Final = 60
+"""The shortest time from which a day is extrapolated."""
+_DAY_S: Final = 86_400
+
+
+class Wear(msgspec.Struct, frozen=True):
+    """In the `seconds` since its start, the node wrote `written_bytes` to disks for `payload_bytes` of events.
+
+    `amplification` is their ratio. `bytes_per_day` leaves out the writes of the start, and is null for a little more
+    than the first minute. What needs `written_bytes` is null if the kernel does not count them.
+    """
+
+    seconds: int
+    written_bytes: int | None
+    payload_bytes: int
+    amplification: float | None
+    bytes_per_day: int | None
+
+
+class WearMeter:
+    """Counts from its creation. `written` gives the kernel's count for the process."""
+
+    def __init__(
+        self, written: Callable[[], int | None] = bytes_written, now_s: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._written = written
+        self._now_s = now_s
+        self._started_s = now_s()
+        self._started_bytes = written() or 0
+        self._warm_s: float | None = None
+        self._warm_bytes = 0
+
+    def end_warm_up(self) -> None:
+        """Count what is written from now on towards `bytes_per_day`."""
+        self._warm_s, self._warm_bytes = self._now_s(), self._written() or 0
+
+    def read(self, payload_bytes: int) -> Wear:
+        """The wear until now, given the bytes of the events that were appended."""
+        seconds, total = int(self._now_s() - self._started_s), self._written()
+        if total is None:
+            return Wear(seconds, None, payload_bytes, None, None)
+        written = total - self._started_bytes
+        amplification = round(written / payload_bytes, 2) if payload_bytes else None
+        return Wear(seconds, written, payload_bytes, amplification, self._per_day(total))
+
+    def _per_day(self, total: int) -> int | None:
+        sample_s = 0 if self._warm_s is None else self._now_s() - self._warm_s
+        return round((total - self._warm_bytes) * _DAY_S / sample_s) if sample_s >= SAMPLE_S else None
