@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Iterator
 from itertools import chain, product
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import apsw
 
@@ -26,6 +25,8 @@ from shoal.storage.candidates import LISTED, candidates, matching
 from shoal.storage.selecting import happened_at
 from shoal.store.ports import ScanView
 from shoal.types import CBOR, decode_payload
+
+_INFINITY: Final = "9e999"
 
 
 class _Events(NamedTuple):
@@ -123,6 +124,11 @@ def _text_at(paths: dict[str, str]) -> str:
 
 def _number_in(text: str) -> str:
     """SQL for the number that a JSON text is, plain or as `{"$sum": n}`. NULL for anything else."""
-    plain = f"iif({text} GLOB '{{*' AND json_remove({text}, '$.$sum') = '{{}}', {text} -> '$.$sum', {text})"
-    number = f"CAST({plain} AS REAL)"
-    return f"iif({plain} GLOB '[-0-9]*' AND abs({number}) <= {sys.float_info.max}, {number}, NULL)"
+    summed = f"({text} -> '$.$sum')"
+    # Of all JSON texts, only numbers sort between these two characters. That is much faster than json_type().
+    numeric = "BETWEEN '-' AND ':'"
+    number = (
+        f"CASE WHEN {text} {numeric} THEN {text} "
+        f"WHEN {summed} {numeric} AND json_remove({text}, '$.$sum') = '{{}}' THEN {summed} END"
+    )
+    return f"nullif(nullif(CAST({number} AS REAL), {_INFINITY}), -{_INFINITY})"

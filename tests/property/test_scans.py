@@ -1,0 +1,149 @@
+"""Series and related events equal what a naive reader computes from all events, wherever these are kept."""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+from collections import defaultdict
+from decimal import Decimal
+from fnmatch import fnmatchcase
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import cbor2
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+from node_kit import commit, opened, small
+
+from shoal.model.corrections import Correction
+from shoal.model.series import Fields, SeriesQuery, field_path
+from shoal.store.pages import following
+from shoal.store.ports import Relation, Scope
+from shoal.testing.power_cut import scratch_root
+from shoal.types import CBOR, Event, NewEvent
+
+NUMBERS = [0, -3, 7, 0.1 + 0.2, -1e300, 2**70, Decimal("1.25"), {"$sum": 4}, {"$sum": -0.5}]
+OTHERS = [
+    True,
+    None,
+    "5",
+    [1],
+    {},
+    10**400,
+    -(10**400),
+    {"$sum": "1"},
+    {"$sum": True},
+    {"$sum": 1, "x": 2},
+    '{"$sum":1}',
+]
+STREAMS = ["a1", "a2", "b"]
+SCOPES = [Scope(), Scope(), Scope(("a*",)), Scope(("a1", "?"))]
+keys = st.sampled_from(["0", "", "$sum", "~1"]) | st.text("a.\"'\\/~[]$ é😀\n", max_size=4)
+
+
+def new_event(random: Random, key: str) -> NewEvent:
+    values = {name: random.choice(NUMBERS * 2 + OTHERS) for name in ("value", "low", "high")}
+    data: Any = [values] if key == "0" and random.random() < 0.5 else {key: values}
+    data, media = random.choice(
+        [(data, None), (data, None), (cbor2.dumps(data), CBOR), (b"\xff", "image/png")]
+    )
+    metadata = {random.choice(["correlation_id", "other"]): random.choice(["[1]", "[1]", [1], "[1]0"])}
+    return NewEvent(
+        random.choice("ttu"),
+        data,
+        random.choice([None, metadata, metadata | {"makes it CBOR": b"[1]"}]),
+        data_content_type=media,
+        occurred_at=random.choice([None, *range(-3, 9)]),
+    )
+
+
+async def write_history(node: Any, random: Random, key: str) -> None:
+    """Appends, deletes, removals and corrections, of which the last may be in memory only."""
+    store = node.store("main")
+    for step in range(10):
+        stream = random.choice(STREAMS)
+        await store.streams.append(stream, -2, [new_event(random, key) for _ in range(8)])
+        if random.random() < 0.3:
+            await commit(node)
+        match random.randrange(10):
+            case 0:
+                await store.streams.delete(stream)
+            case 1:
+                await store.streams.scavenge(stream, keep_versions=3, require_snapshot=False)
+            case 2:
+                await store.corrections.add(Correction(str(step), 2, store.head, 1_000))
+
+
+def number(event: Event, key: str, name: str) -> float | None:
+    if isinstance(event.data, bytes):
+        return None
+    value = event.data[0 if isinstance(event.data, list) else key][name]
+    return None if value in OTHERS else float(value["$sum"] if isinstance(value, dict) else value)
+
+
+def naive_series(events: list[Event], key: str, query: SeriesQuery) -> list[tuple[Any, ...]]:
+    events = [
+        e
+        for e in events
+        if query.event_type in {None, e.event_type} and query.stream_id in {None, e.stream_id}
+    ]
+    times = [event.clock_us for event in events] or [0]
+    since = min(times) if query.since_us is None else query.since_us
+    until = max(times) if query.until_us is None else query.until_us
+    length = max(1, (until - since + query.points - 1) // query.points)
+    starts = [since + index * length for index in range(query.points)]
+    groups = defaultdict(list)
+    for event in sorted(events, key=lambda each: each.clock_us):
+        found = [number(event, key, name) for name in ("value", "low", "high")]
+        if found[0] is not None and since <= event.clock_us <= until:
+            start = max(each for each in starts if each <= event.clock_us)
+            groups[start].append([found[0] if each is None else each for each in found])
+    return [
+        (start, min(row[1] for row in rows), max(row[2] for row in rows), rows[-1][0], len(rows))
+        for start, rows in groups.items()
+    ]
+
+
+async def compare_series(store: Any, random: Random, key: str, scope: Scope, events: list[Event]) -> None:
+    pointer = "/" + key.replace("~", "~0").replace("/", "~1")
+    fields = Fields(*(field_path(f"{pointer}/{name}", "field") for name in ("value", "low", "high")))
+    names = random.choice([("t", None), ("t", None), (None, "a1"), ("u", "b"), ("unknown", "unknown")])
+    times = random.choice([None, -2, 0, 5]), random.choice([None, 4, 8])
+    query = SeriesQuery(*names, fields, *times, random.randint(1, 5))
+    found = await store.scans.series(query, scope)
+    points = [(at, p.minimum, p.maximum, p.last.number, p.events) for at, p in found.points.items()]
+    assert (points, found.sampled) == (naive_series(events, key, query), False)
+
+
+async def compare_related(store: Any, random: Random, scope: Scope, events: list[Event]) -> None:
+    direction, limit = random.choice(["forward", "backward"]), random.choice([1, 3, 100])
+    found, after = [], None
+    while True:
+        page = await store.scans.related(Relation("correlation_id", "[1]"), scope, after, limit, direction)
+        assert len(page.events) <= limit
+        found += page.events
+        if (after := following(page, direction)) is None:
+            break
+    wanted = [event for event in events if (event.metadata or {}).get("correlation_id") == "[1]"]
+    assert found == (wanted if direction == "forward" else wanted[::-1])
+
+
+@settings(max_examples=settings().max_examples // 3)
+@given(random=st.randoms(use_true_random=True), key=keys)
+@example(random=Random(1), key="0")
+@example(random=Random(2), key='a."\\/~1😀')
+def test_scans_agree_with_reading_every_event(random: Random, key: str) -> None:
+    async def compare(folder: Path) -> None:
+        async with opened(small(folder)) as node:
+            await write_history(node, random, key)
+            store = node.store("main")
+            everything = await store.streams.read_all(count=1_000)
+            for scope in SCOPES:
+                patterns = scope.patterns or ("*",)
+                events = [e for e in everything if any(fnmatchcase(e.stream_id, each) for each in patterns)]
+                await compare_series(store, random, key, scope, events)
+                await compare_related(store, random, scope, events)
+
+    with tempfile.TemporaryDirectory(dir=scratch_root()) as folder:
+        asyncio.run(compare(Path(folder)))
