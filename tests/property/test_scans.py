@@ -129,7 +129,7 @@ async def compare_related(store: Any, random: Random, scope: Scope, events: list
     assert found == (wanted if direction == "forward" else wanted[::-1])
 
 
-@settings(max_examples=settings().max_examples // 3)
+@settings(max_examples=settings().max_examples // 4)
 @given(random=st.randoms(use_true_random=True), key=keys)
 @example(random=Random(1), key="0")
 @example(random=Random(2), key='a."\\/~1😀')

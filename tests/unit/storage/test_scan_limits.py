@@ -116,6 +116,14 @@ def test_rows_that_were_committed_during_a_scan_are_left_to_the_tail(file):
     assert rows[0][2] == 4_001
 
 
+@pytest.mark.parametrize("deletion", ["tombstoned = 1", "visible_from = version + 1"])
+def test_deleted_rows_that_are_still_in_the_file_are_not_counted(file, deletion):
+    with closing(apsw.Connection(":memory:")) as copy:
+        copy.deserialize("main", file.serialize("main"))
+        copy.execute(f"UPDATE stream SET {deletion} WHERE name = 'a'")
+        assert counted(queries.series(copy, VIEW, ALL._replace(event_type="summary"))) == 40
+
+
 def test_a_sample_has_all_boards_that_append_in_turn():
     assert {key % 3 for key in spread([range(3_000)], [1], 100)} == {0, 1, 2}
 
