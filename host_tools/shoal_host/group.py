@@ -17,6 +17,7 @@ from shoal_host.options import expect_json, wants_json
 
 COMMANDS: Final = {
     "aggregate": "aggregate:aggregate",
+    "alarm": "alarm:alarm",
     "app": "app:app",
     "append": "append:append",
     "backup": "backup:backup",
@@ -73,6 +74,7 @@ SECTIONS: Final = {
         "up": "Start a board, or a cluster, on this machine.",
         "discover": "Find boards in the network.",
         "doctor": "Find out why a board or a cluster does not work.",
+        "alarm": "Be notified when something is wrong.",
         "cluster": "Show a cluster, add and remove boards, set the time.",
         "tokens": "Make, list and revoke access tokens of clients.",
         "ca": "Make and renew the keys of a cluster's boards.",

@@ -42,7 +42,7 @@ include-path = "/v1/backup"
 checks.positive_data_acceptance.enabled = false
 
 [[operations]]
-include-path-regex = "/(subscriptions|retention)/.name.$"
+include-path-regex = "/(subscriptions|retention|alarms)/.name.$"
 checks.positive_data_acceptance.enabled = false
 """
 

@@ -32,6 +32,8 @@ from shoal.types import AggregateResult, Consistency, decode_payload
 if TYPE_CHECKING:
     import ssl
 
+    from shoal.client.alarms import RemoteAlarms
+
 
 class RemoteStore:
     """A store on other boards. Implements `shoal.store.api.Store`. Use it with `async with`, or call `close`."""
@@ -48,6 +50,13 @@ class RemoteStore:
     def history(self) -> str:
         """See shoal.store.api.Store; "" before the first answer."""
         return self._transport.history
+
+    @property
+    def alarms(self) -> RemoteAlarms:
+        """The store's alarms. An embedded store has none, because only shoald judges them."""
+        from shoal.client.alarms import RemoteAlarms
+
+        return RemoteAlarms(self._transport)
 
     async def aggregate(
         self,

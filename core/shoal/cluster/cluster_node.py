@@ -296,6 +296,10 @@ class ClusterNode:
             raise NoLeader(f"the leader, {leader}, cannot be reached from here", leader=leader)
         return leader, address
 
+    def address_of(self, node_id: str) -> str | None:
+        """See shoal.http.leader_proxy.Leader."""
+        return self.transport.address_of(node_id)
+
     def _why_leaderless(self) -> Unavailable:
         return self.watch.obstacle() or NoLeader("no leader is known at the moment: try again")
 

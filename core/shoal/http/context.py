@@ -11,6 +11,7 @@ from typing import Any, Final, Literal, Protocol, TypeVar
 import msgspec
 from aiohttp import web
 
+from shoal.alarms.runner import AlarmRunner
 from shoal.base.ids import EventIds
 from shoal.config import DEFAULT_STORE, Config
 from shoal.errors import InvalidRequest, Unavailable
@@ -336,6 +337,7 @@ class Context:
         """Set if the node is in a cluster."""
         self.backups: MakesBackups | None = None
         """Set if the node keeps its stores in files."""
+        self.alarms: AlarmRunner | None = None
         self.peers: Callable[[], list[dict[str, Any]]] = list
         self.diagnostics = Diagnostics()
         self.metrics = Metrics(handler_id=f"{HANDLER_ID}-{id(self)}")

@@ -17,7 +17,7 @@ from yarl import URL
 
 from shoal.errors import NoLeader, OutcomeUnknown, ShuttingDown
 from shoal.http import cancellation
-from shoal.http.auth import ACCESS, encode_access
+from shoal.http.auth import ACCESS, EVERYTHING, encode_access
 from shoal.http.connections import Connection
 from shoal.http.context import HISTORY, Call
 from shoal.http.negotiation import SSE
@@ -39,6 +39,9 @@ class Leader(Protocol):
 
     def where(self) -> tuple[str, str]:
         """The leader's node id and the HOST:PORT of its peer port. Raises NoLeader, also if this node is the leader."""
+
+    def address_of(self, node_id: str) -> str | None:
+        """The HOST:PORT of a member's peer port; None if it cannot be reached."""
 
     async def until_other(self, node_id: str) -> None:
         """Wait until the node `node_id` is not the leader any more."""
@@ -144,8 +147,26 @@ class LeaderProxy:
                 raise ConnectionResetError("the leader's answer is cut short") from error
             raise OutcomeUnknown(f"the leader's answer is incomplete: {error!r}") from error
 
+    async def ask_member(self, node_id: str, path: str) -> bytes | None:
+        """The body of any other member's answer to a GET request; None if it gives none, or an error."""
+        address = self._leader.address_of(node_id)
+        if address is None:
+            return None
+        try:
+            async with self._session_to(node_id).get(
+                f"https://{address}{path}",
+                headers={ACCESS: encode_access(EVERYTHING)},
+                ssl=self._leader.http_context(),
+                server_hostname="",
+                allow_redirects=False,
+                timeout=aiohttp.ClientTimeout(total=2 * CONNECT_S),
+            ) as answer:
+                return await answer.read() if answer.status == 200 else None
+        except (aiohttp.ClientError, TimeoutError, NoLeader):
+            return None
+
     def _session_to(self, node_id: str) -> aiohttp.ClientSession:
-        """The session for a node. They are kept, because only few nodes become leaders."""
+        """The session for a node. They are kept, because a cluster has few members."""
         session = self._sessions.get(node_id)
         if session is None:
             session = self._sessions[node_id] = aiohttp.ClientSession(

@@ -15,6 +15,7 @@ from shoal.base.address import is_loopback, split_address
 from shoal.config import Config, valid_store_name
 from shoal.errors import ConfigError, InvalidRequest, ShoalError
 from shoal.http import (
+    alarms,
     append,
     backup,
     cluster,
@@ -56,6 +57,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = tuple(
         snapshots.ROUTES,
         scavenging.ROUTES,
         retention.ROUTES,
+        alarms.ROUTES,
         subscriptions.ROUTES,
         stores.ROUTES,
         cluster.ROUTES,

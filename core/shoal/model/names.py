@@ -12,6 +12,8 @@ from shoal.types import Limits
 
 SYSTEM_PREFIX = "$"
 """Streams whose ids begin with this are written by the store only."""
+PRIVATE_PREFIX = "$\0"
+"""Snapshots whose ids begin with this belong to the store. No client can name one, since all releases refuse NUL."""
 
 
 def check_stream_id(value: Any, limits: Limits, pointer: str = "stream_id") -> None:

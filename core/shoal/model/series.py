@@ -124,14 +124,15 @@ def is_index(step: str) -> bool:
 
 def summary_of(data: Any, fields: Fields, clock_us: int, position: int) -> Summary | None:
     """The summary of one event, or None if its data has no number in the field."""
-    value, minimum, maximum = (None if path is None else _number_at(data, path) for path in fields)
+    value, minimum, maximum = (None if path is None else number_at(data, path) for path in fields)
     if value is None:
         return None
     last = Value(clock_us, position, value)
     return Summary(value if minimum is None else minimum, value if maximum is None else maximum, last, 1)
 
 
-def _number_at(data: Any, path: FieldPath) -> float | None:
+def number_at(data: Any, path: FieldPath) -> float | None:
+    """The number at a path in the data of an event, or None if there is none. `{"$sum": n}` counts as n."""
     for step in path:
         if isinstance(data, dict):
             data = data.get(step)

@@ -21,6 +21,7 @@ import msgspec
 from aiohttp import web
 
 from shoal import telemetry
+from shoal.alarms.runner import AlarmRunner
 from shoal.base.address import is_loopback, join_address, split_address
 from shoal.base.clock import Clock, SystemClock
 from shoal.config import Config
@@ -34,6 +35,7 @@ from shoal.observe.recent_log import RecentLog
 from shoal.observe.wear import WARM_UP_S
 from shoal.security.token_record import stand_alone
 from shoal.security.tokens import TokenFile
+from shoal.server.boards import ClusterBoards
 from shoal.server.kept_time import boot_id, keep_time, read_time
 from shoal.server.log_lines import configure_logging
 from shoal.server.service_manager import this_manager
@@ -49,6 +51,7 @@ from shoal.system.printed import STDOUT, LogFiles, print_ready
 
 if TYPE_CHECKING:
     from shoal.cluster.cluster_node import ClusterNode
+    from shoal.http.leader_proxy import LeaderProxy
     from shoal.observe.otel import Export
     from shoal.security.key_watch import KeyWatch
 
@@ -132,8 +135,8 @@ class Shoald:
             limit=config.http.max_connections,
             header_timeout_s=config.http.header_timeout_ms / 1000,
         )
-        if self._cluster is not None:
-            self._forward_to_leader(self._cluster)
+        proxy = None if self._cluster is None else self._forward_to_leader(self._cluster)
+        self._start_alarms(proxy)
         stack.push_async_callback(self._drain, listeners)
         scheme = "http" if tls is None else "https"
         for listener in listeners:
@@ -224,7 +227,7 @@ class Shoald:
         warm_up = asyncio.get_running_loop().call_later(WARM_UP_S, diagnostics.wear.end_warm_up)
         self._stack.callback(warm_up.cancel)
 
-    def _forward_to_leader(self, cluster: ClusterNode) -> None:
+    def _forward_to_leader(self, cluster: ClusterNode) -> LeaderProxy:
         """Forward requests that only the leader can answer to it, and accept those that other members forward.
 
         At shutdown they are finished after the requests of this board's own clients.
@@ -240,6 +243,18 @@ class Shoald:
         )
         self._stack.push_async_callback(forwarded.drain, DRAIN_S)
         cluster.peer_http = forwarded
+        return proxy
+
+    def _start_alarms(self, proxy: LeaderProxy | None) -> None:
+        """Judge the alarms whenever this node leads."""
+        context = self._service.context
+        boards = ClusterBoards(
+            context.cluster, self._config.data_dir, None if proxy is None else proxy.ask_member
+        )
+        runner = context.alarms = AlarmRunner(self._node, boards)
+        self._node.leadership.on_change.append(runner.wake)
+        self._supervisor.start("alarms", runner.run)
+        self._stack.push_async_callback(runner.close)  # before the proxy, which they use
 
     async def _join_others(self, cluster: ClusterNode, clock: Clock) -> None:
         """Connect to the other members, and start discovery."""

@@ -17,7 +17,9 @@ import apsw
 import msgspec
 
 from shoal.errors import StorageError, TooBusy
+from shoal.model.names import PRIVATE_PREFIX
 from shoal.raft.log import Configuration
+from shoal.storage.chain import row_digest
 from shoal.storage.database import open_connection
 from shoal.storage.engine import Engine
 from shoal.storage.schema import SCHEMAS
@@ -58,7 +60,8 @@ class Exporter:
     therefore call `close` if the receiver stalls for some seconds; the receiver later resumes from its
     cursor.
 
-    An `anonymous` transfer is for a backup. It names neither the cluster, nor the node, nor the members.
+    An `anonymous` transfer is for a backup. It names neither the cluster, nor the node, nor the members, and it
+    leaves out the secrets of private documents (shoal.store.private).
     """
 
     def __init__(self, engine: Engine, *, anonymous: bool = False) -> None:
@@ -211,6 +214,8 @@ class Exporter:
         for table in other_tables(connection):
             digest = TableDigest()
             found = rows_of(connection, table, left_out)
+            if self._anonymous and table == "snapshot":
+                found = map(_without_secrets, found)
             while True:
                 _, rows = _packed(found)
                 if not rows:
@@ -256,6 +261,15 @@ class Exporter:
 
     def _release(self, path: Path) -> None:
         self._connections.pop(path).close()
+
+
+def _without_secrets(row: tuple[Any, ...]) -> tuple[Any, ...]:
+    """A row of the table of snapshots; that of a private one without its metadata."""
+    stream_id, *kept, _metadata, _metadata_type, _digest = row
+    if not stream_id.startswith(PRIVATE_PREFIX):
+        return row
+    fields = (stream_id, *kept, None, None)
+    return (*fields, row_digest(fields))
 
 
 def _packed(found: Iterable[tuple[Any, ...]]) -> tuple[tuple[Any, ...] | None, list[msgspec.Raw]]:

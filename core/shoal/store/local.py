@@ -12,6 +12,7 @@ from shoal.model.payload import check_stream_id, exact_value
 from shoal.store.checks import check_range
 from shoal.store.context import StoreContext
 from shoal.store.correcting import LocalCorrections
+from shoal.store.private import PrivateDocument
 from shoal.store.retention import LocalRetention
 from shoal.store.scans import LocalScans
 from shoal.store.snapshots import LocalSnapshots
@@ -31,6 +32,7 @@ class LocalStore:
         self.on_close: Callable[[], Awaitable[None]] | None = None
         self._closing: asyncio.Future[None] | None = None
         self.name = context.name
+        self.limits = context.limits
         self.streams = LocalStreams(context)
         self.snapshots = LocalSnapshots(context)
         self.subscriptions = LocalSubscriptions(context, self.streams)
@@ -42,6 +44,15 @@ class LocalStore:
     def head(self) -> int:
         """The last position that was given, or 0 if the store is empty."""
         return self._context.memory.state.position
+
+    @property
+    def deletes(self) -> int:
+        """A number that changes whenever a stream is deleted."""
+        return self._context.memory.deletes
+
+    def private_document(self, name: str) -> PrivateDocument:
+        """A document that this node can keep in the store for as long as it leads."""
+        return PrivateDocument(self._context, name)
 
     @property
     def history(self) -> str:

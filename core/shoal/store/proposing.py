@@ -22,7 +22,7 @@ from shoal.model.commands import (
     encode,
 )
 from shoal.model.event_time import Disagreement, EventTime, Times, disagreement
-from shoal.model.names import SYSTEM_PREFIX
+from shoal.model.names import PRIVATE_PREFIX, SYSTEM_PREFIX
 from shoal.store.conditions import proposed_command
 from shoal.store.deciding import Decidable, Decider
 from shoal.store.lanes import Pending
@@ -53,11 +53,14 @@ class UnderWay(msgspec.Struct, eq=False):
 def needs_room(command: Command) -> bool:
     """Whether the command is refused while the disk is full. All others free space, or settle events that use it.
 
-    An append to a system stream is part of a removal, which frees more space than the append takes.
+    An append to a system stream is part of a removal, which frees more space than the append takes. A private
+    snapshot replaces the one before it, and alarms need it to report that the disk is full.
     """
     if isinstance(command, Append):
         return not command.writes[0].stream_id.startswith(SYSTEM_PREFIX)
-    return isinstance(command, SaveSnapshot | CreateStore | CreateSubscription)
+    if isinstance(command, SaveSnapshot):
+        return not command.stream_id.startswith(PRIVATE_PREFIX)
+    return isinstance(command, CreateStore | CreateSubscription)
 
 
 def make_proposal(

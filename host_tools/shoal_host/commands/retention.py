@@ -2,50 +2,14 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Mapping
-from typing import Any, Final
-
 import click
 
 from shoal.types import MAX_VERSION, RetentionPlan, RetentionPolicy
+from shoal_host.amounts import DURATIONS_MS, SIZES_BYTES, Amount
 from shoal_host.exits import visible
 from shoal_host.options import NAME, Target, target_options, with_store
 from shoal_host.output import note, print_json, print_table
 from shoal_host.reading_line import human_bytes
-
-_AGES: Final = {
-    "s": 1_000,
-    "m": 60_000,
-    "h": 3_600_000,
-    "d": 86_400_000,
-    "w": 7 * 86_400_000,
-    "y": 365 * 86_400_000,
-}
-_SIZES: Final = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12}
-
-
-class _Amount(click.ParamType[int]):
-    """A number with a unit, such as 90d or 2G."""
-
-    def __init__(self, name: str, units: Mapping[str, int], example: str) -> None:
-        self.name = name
-        self._units = units
-        self._example = example
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        found = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?)([a-zA-Z]?)B?", str(value))
-        if found is None or found[2] not in self._units:
-            units = ", ".join(filter(None, self._units))
-            self.fail(
-                f"{value!r} is no {self.name}: say a number and one of {units}, such as {self._example}",
-                param,
-                ctx,
-            )
-        amount = round(float(found[1]) * self._units[found[2]])
-        if not 1 <= amount <= MAX_VERSION:
-            self.fail(f"{value!r} is too small or too large", param, ctx)
-        return amount
 
 
 @click.group()
@@ -62,10 +26,12 @@ Examples:
 """,
 )
 @click.argument("pattern", metavar="PATTERN", type=NAME)
-@click.option("--max-age", type=_Amount("age", _AGES, "90d"), help="How old events may be: 12h, 90d, 2y.")
+@click.option(
+    "--max-age", type=Amount("age", DURATIONS_MS, "90d"), help="How old events may be: 12h, 90d, 2y."
+)
 @click.option("--max-count", type=click.IntRange(1, MAX_VERSION), help="How many events a stream may have.")
 @click.option(
-    "--max-bytes", type=_Amount("size", _SIZES, "2G"), help="How much disk space they may take: 500M, 2G."
+    "--max-bytes", type=Amount("size", SIZES_BYTES, "2G"), help="How much disk space they may take: 500M, 2G."
 )
 @click.option("--name", type=NAME, help="Name of the policy; by default its pattern.")
 @target_options
@@ -121,7 +87,7 @@ def list_(target: Target, *, as_json: bool) -> None:
         (
             visible(each.name),
             visible(each.pattern),
-            "" if each.max_age_ms is None else f"{each.max_age_ms / _AGES['d']:g} days",
+            "" if each.max_age_ms is None else f"{each.max_age_ms / DURATIONS_MS['d']:g} days",
             "" if each.max_count is None else f"{each.max_count:,}",
             "" if each.max_bytes is None else human_bytes(each.max_bytes),
         )

@@ -79,7 +79,9 @@ def test_each_operation_is_whole(method: str, path: str, operation: dict[str, An
         "/v1/device/rollback",
     }
     assert ("requestBody" in operation) is (
-        method in {"post", "put", "patch"} and path not in without_body and not path.endswith("/replay")
+        method in {"post", "put", "patch"}
+        and path not in without_body
+        and not path.endswith(("/replay", "/test"))
     )
 
 

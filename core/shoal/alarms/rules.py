@@ -1,0 +1,144 @@
+"""The rules of alarms: their conditions, what makes one valid, and how it reads as a sentence."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import isfinite
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from shoal.alarms.targets import hide_secrets, lacks_secrets, parse_target
+from shoal.errors import InvalidRequest
+from shoal.model.names import check_event_type, check_stream_id, check_text
+from shoal.model.series import field_path
+from shoal.types import MAX_VERSION, Limits
+
+MAX_TARGETS: Final = 8
+_DAY_MS: Final = 86_400_000
+_UNITS: Final = {"day": _DAY_MS, "hour": 3_600_000, "minute": 60_000, "second": 1_000, "millisecond": 1}
+
+
+class _Condition(
+    msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag_field="kind"
+):
+    pass
+
+
+class SilentCondition(_Condition, frozen=True, tag="silent"):
+    """A stream gets no event. `stream` is an id or a pattern; each stream that matches is judged on its own."""
+
+    stream: str
+
+
+class ValueCondition(_Condition, frozen=True, tag="value"):
+    """The latest number at `field` in the events of a stream is greater than `above`, or less than `below`."""
+
+    field: str
+    stream: str | None = None
+    type: str | None = None
+    above: float | None = None
+    below: float | None = None
+
+
+class DiskCondition(_Condition, frozen=True, tag="disk"):
+    """More than `above` percent of a board's disk is used."""
+
+    above: Annotated[float, Meta(ge=0, lt=100)]
+
+
+class LagCondition(_Condition, frozen=True, tag="lag"):
+    """A subscription is more than `above` events behind, or does not exist."""
+
+    subscription: str
+    above: Annotated[int, Meta(ge=0, le=MAX_VERSION)]
+
+
+class AwayCondition(_Condition, frozen=True, tag="away"):
+    """A member of the cluster does not answer the leader."""
+
+
+AlarmCondition = SilentCondition | ValueCondition | DiskCondition | LagCondition | AwayCondition
+
+
+class AlarmRule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An alarm fires when its condition has held for `for_ms`.
+
+    `notify` has URLs: `http(s)://HOST/PATH`, `mqtt(s)://USER:PASSWORD@HOST/TOPIC`, or
+    `smtp(s)://USER:PASSWORD@HOST:PORT?from=ADDRESS&to=ADDRESS`. To keep a target that the alarm has, it is enough to
+    send it as it is shown, with its secrets hidden.
+    """
+
+    condition: AlarmCondition
+    for_ms: Annotated[int, Meta(ge=0, le=366 * _DAY_MS)] = 0
+    notify: Annotated[tuple[Annotated[str, Meta(max_length=2048)], ...], Meta(max_length=MAX_TARGETS)] = ()
+
+
+def check_rule(rule: AlarmRule, former_targets: Sequence[str], limits: Limits) -> AlarmRule:
+    """The rule, with hidden targets replaced by the former ones that they stand for. Raises InvalidRequest."""
+    match rule.condition:
+        case SilentCondition(stream):
+            check_stream_id(stream, limits, "/condition/stream")
+            if not rule.for_ms:
+                raise InvalidRequest("say for how long a stream may be silent: for_ms", pointer="/for_ms")
+        case ValueCondition() as condition:
+            _check_value(condition, limits)
+        case LagCondition(subscription):
+            check_text(subscription, limits.subscription_name_bytes, "/condition/subscription")
+    targets: list[str] = []
+    for index, url in enumerate(rule.notify):
+        try:
+            parse_target(url)
+            targets += _meant_by(url, rule.notify.count(url), former_targets) if lacks_secrets(url) else [url]
+        except ValueError as error:
+            raise InvalidRequest(str(error), pointer=f"/notify/{index}") from None
+    return msgspec.structs.replace(rule, notify=tuple(dict.fromkeys(targets)))
+
+
+def _meant_by(hidden: str, count: int, former_targets: Sequence[str]) -> list[str]:
+    """The targets that are shown as `hidden`. If several look alike, it cannot be told which of them is left out."""
+    meant = [url for url in former_targets if hide_secrets(url) == hidden]
+    if len(meant) != count:
+        raise ValueError("it is not known what *** in this target stands for: give the whole URL")
+    return meant
+
+
+def _check_value(condition: ValueCondition, limits: Limits) -> None:
+    field_path(condition.field, "/condition/field")
+    if condition.stream is not None:
+        check_stream_id(condition.stream, limits, "/condition/stream")
+    if condition.type is not None:
+        check_event_type(condition.type, limits, "/condition/type")
+    bounds = [bound for bound in (condition.below, condition.above) if bound is not None]
+    if not bounds or not all(map(isfinite, bounds)):
+        raise InvalidRequest("give a number as above, as below, or both", pointer="/condition")
+    if bounds[0] > bounds[-1]:
+        raise InvalidRequest(
+            "below is greater than above, so every value would fire: swap them", pointer="/condition/below"
+        )
+
+
+def describe(rule: AlarmRule) -> str:
+    """The rule as one sentence."""
+    match rule.condition:
+        case SilentCondition(stream):
+            what = f"{stream} gets no event"
+        case ValueCondition(field, stream, event_type, above, below):
+            sides = (("above", above), ("below", below))
+            bounds = " or ".join(f"{side} {bound:.15g}" for side, bound in sides if bound is not None)
+            of_type = "" if event_type is None else f" of {event_type} events"
+            what = f"{field}{of_type} in {stream or 'any stream'} is {bounds}"
+        case DiskCondition(percent):
+            what = f"the disk of a board is more than {percent:g} % full"
+        case LagCondition(subscription, events):
+            what = f"subscription {subscription} is more than {events:,} events behind"
+        case AwayCondition():
+            what = "a board of the cluster does not answer"
+    return f"Fires when {what} for {duration(rule.for_ms)}." if rule.for_ms else f"Fires when {what}."
+
+
+def duration(ms: int) -> str:
+    """A duration in the largest unit that gives a whole number, such as `10 minutes`."""
+    unit, count = next((unit, ms // size) for unit, size in _UNITS.items() if ms % size == 0)
+    return f"{count} {unit}" if count == 1 else f"{count} {unit}s"

@@ -1,0 +1,128 @@
+"""The alarms of one store during one term of its leader: changes them, saves them, and keeps their tasks."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from shoal.alarms.probes import Boards
+from shoal.alarms.rules import AlarmRule, check_rule
+from shoal.alarms.running import RunningAlarm, Surroundings
+from shoal.alarms.state import AlarmState, decode, encode
+from shoal.alarms.views import Alarm, AlarmList
+from shoal.base.clock import Clock
+from shoal.errors import InvalidRequest, NotFound
+from shoal.store.local import LocalStore
+
+MAX_ALARMS: Final = 50
+
+
+class StoreAlarms:
+    """Call `start` first. `on_failure` gets the error if the tasks of an alarm end unexpectedly."""
+
+    def __init__(
+        self, store: LocalStore, boards: Boards, clock: Clock, on_failure: Callable[[BaseException], None]
+    ) -> None:
+        self._store = store
+        self._document = store.private_document("alarms")
+        self._surroundings = Surroundings(store, boards, clock, self._changed, self._save_changes)
+        self._on_failure = on_failure
+        self._alarms: dict[str, RunningAlarm] = {}
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._saving = asyncio.Lock()
+        self._unsaved = self._closed = False
+
+    @property
+    def current(self) -> bool:
+        """Whether the term lasts and the store exists."""
+        return self._document.writable
+
+    async def start(self) -> None:
+        """Load the alarms, and begin to judge them. Raises Unavailable."""
+        for name, state in decode(*await self._document.load()).items():
+            self._start(name, state)
+
+    async def close(self) -> None:
+        """Stop judging and delivering."""
+        self._closed = True
+        for task in self._tasks.values():
+            task.cancel()
+        await asyncio.gather(*self._tasks.values(), return_exceptions=True)  # `_ended` reports errors
+
+    def list(self) -> AlarmList:
+        """All alarms."""
+        return AlarmList([self._alarms[name].view() for name in sorted(self._alarms)])
+
+    def get(self, name: str) -> RunningAlarm:
+        """Raises NotFound."""
+        if name not in self._alarms:
+            raise NotFound(f"there is no alarm {name!r}", alarm=name)
+        return self._alarms[name]
+
+    async def set(self, name: str, rule: AlarmRule) -> Alarm:
+        """Create or replace an alarm. Raises InvalidRequest, Unavailable."""
+        await self._save_changes()
+        async with self._saving:
+            former = self._alarms.get(name)
+            rule = check_rule(rule, () if former is None else former.state.rule.notify, self._store.limits)
+            if former is None:
+                if len(self._alarms) >= MAX_ALARMS:
+                    raise InvalidRequest(
+                        f"a store has at most {MAX_ALARMS} alarms: remove one", pointer="name"
+                    )
+                await self._replace(name, AlarmState(rule, self._store.head, [0] * len(rule.notify)))
+            elif rule != former.state.rule:
+                await self._replace(name, former.state_with(rule))
+            return self._alarms[name].view()
+
+    async def remove(self, name: str) -> None:
+        """Remove an alarm with its undelivered notifications. Raises NotFound, Unavailable."""
+        await self._save_changes()
+        async with self._saving:
+            await self._replace(self.get(name).name, None)
+
+    async def _replace(self, name: str, state: AlarmState | None) -> None:
+        """Save an alarm, or its removal. Only then does the change take effect."""
+        states = self._states()
+        if state is None:
+            del states[name]
+        else:
+            states[name] = state
+        await self._write(states)
+        self._alarms.pop(name, None)
+        if name in self._tasks:
+            self._tasks.pop(name).cancel()
+        if state is not None:
+            self._start(name, state)
+
+    def _start(self, name: str, state: AlarmState) -> None:
+        alarm = self._alarms[name] = RunningAlarm(name, state, self._surroundings)
+        if not self._closed:
+            self._tasks[name] = asyncio.create_task(alarm.run())
+            self._tasks[name].add_done_callback(self._ended)
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        # The tasks of a store that was dropped end with NotFound, which is no failure.
+        if not task.cancelled() and (error := task.exception()) is not None and self.current:
+            self._on_failure(error)
+
+    def _states(self) -> dict[str, AlarmState]:
+        return {name: alarm.state for name, alarm in self._alarms.items()}
+
+    def _changed(self) -> None:
+        self._unsaved = True
+
+    async def _save_changes(self) -> None:
+        """Make the store equal to what is in memory, after a change or after a write whose outcome is unknown."""
+        async with self._saving:
+            if self._unsaved:
+                await self._write(self._states())
+
+    async def _write(self, states: dict[str, AlarmState]) -> None:
+        self._unsaved = False
+        try:
+            await self._document.save(*encode(states))
+        except BaseException:
+            self._unsaved = True  # it is not known what the store has now
+            raise

@@ -1,0 +1,104 @@
+"""Where notifications go: reads the URLs of targets, and hides their secrets. No error quotes a URL."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+from urllib.parse import SplitResult, parse_qs, unquote, urlsplit
+
+HIDDEN: Final = "***"
+
+_PORTS: Final = {"http": 80, "https": 443, "mqtt": 1883, "mqtts": 8883, "smtp": 25, "smtps": 465}
+_ADDRESS: Final = re.compile(r"[A-Za-z0-9_+'-]+(\.[A-Za-z0-9_+'-]+)*@[A-Za-z0-9-]+(\.[A-Za-z0-9-]+)*")
+_HOST: Final = re.compile(r"([\w-]{1,63}\.)*[\w-]{1,63}\.?|[0-9a-f:.]*:[0-9a-f:.]*", re.ASCII)
+_ESCAPE: Final = "write / ? # @ in a password as %2F %3F %23 %40"
+
+
+class Server(NamedTuple):
+    """A server and the login for it. `tls` says that the connection begins with TLS."""
+
+    host: str
+    port: int
+    tls: bool
+    user: str
+    password: str
+
+
+class Webhook(NamedTuple):
+    """A URL to post to."""
+
+    url: str
+
+
+class Topic(NamedTuple):
+    """A topic of an MQTT broker."""
+
+    server: Server
+    name: str
+
+
+class Mailbox(NamedTuple):
+    """Recipients of e-mail, and the server that takes it."""
+
+    server: Server
+    sender: str
+    recipients: list[str]
+
+
+Target = Webhook | Topic | Mailbox
+
+
+def parse_target(url: str) -> Target:
+    """The target that a URL names. Raises ValueError."""
+    if not url.isprintable() or " " in url or "#" in url:
+        raise ValueError(f"a target must not contain spaces, control characters or #; {_ESCAPE}")
+    try:
+        parts = urlsplit(url)
+        port = parts.port
+    except ValueError:
+        raise ValueError(f"the host or port of the target is not valid; {_ESCAPE}") from None
+    if parts.scheme not in _PORTS or not _HOST.fullmatch(host := parts.hostname or ""):
+        raise ValueError(f"a target begins with one of {', '.join(_PORTS)}, followed by :// and a host")
+    if parts.scheme.startswith("http"):
+        return Webhook(url)
+    login = unquote(parts.username or ""), unquote(parts.password or "")
+    server = Server(host, port or _PORTS[parts.scheme], parts.scheme.endswith("s"), *login)
+    return _topic(server, parts) if parts.scheme.startswith("mqtt") else _mailbox(server, parts)
+
+
+def _topic(server: Server, parts: SplitResult) -> Topic:
+    name = unquote(parts.path[1:])
+    if "@" in parts.path:  # probably the end of a password, which would be shown as the topic
+        raise ValueError(f"write @ in a topic as %40; {_ESCAPE}")
+    if parts.query or not name or not name.isprintable() or {"+", "#"} & {*name}:
+        raise ValueError("write mqtt://HOST/TOPIC, with a topic that has no wildcards")
+    return Topic(server, name)
+
+
+def _mailbox(server: Server, parts: SplitResult) -> Mailbox:
+    query = parse_qs(parts.query.replace("+", "%2B"), keep_blank_values=True)  # in an address, + is no space
+    if parts.path not in {"", "/"} or query.keys() != {"from", "to"} or len(query["from"]) > 1:
+        raise ValueError("write smtp://HOST:PORT?from=ADDRESS&to=ADDRESS,ADDRESS")
+    sender, recipients = query["from"][0], ",".join(query["to"]).split(",")
+    if not all(map(_ADDRESS.fullmatch, [sender, *recipients])):
+        raise ValueError("from and to must be plain addresses, such as ada@example.org")
+    if not (server.user + server.password).isascii():
+        raise ValueError("the user and password for a mail server must be ASCII")
+    return Mailbox(server, sender, recipients)
+
+
+def hide_secrets(url: str) -> str:
+    """A valid URL without its login. Of a webhook, the path and query are hidden too, since they often hold a key."""
+    parts = urlsplit(url)
+    _, at, host = parts.netloc.rpartition("@")
+    if at:
+        parts = parts._replace(netloc=f"{HIDDEN}@{host}")
+    if parts.scheme.startswith("http") and (parts.path.strip("/") or parts.query):
+        parts = parts._replace(path=f"/{HIDDEN}", query="")
+    return parts.geturl()
+
+
+def lacks_secrets(url: str) -> bool:
+    """Whether a valid URL has the mark of `hide_secrets` in place of its login or path."""
+    parts = urlsplit(url)
+    return parts.username == HIDDEN or parts.path == f"/{HIDDEN}"

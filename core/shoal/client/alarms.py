@@ -1,0 +1,43 @@
+"""The alarms of a remote store."""
+
+from __future__ import annotations
+
+from urllib.parse import quote
+
+import msgspec
+
+from shoal.alarms.attempt import TIMEOUT_S
+from shoal.alarms.rules import AlarmRule
+from shoal.alarms.views import Alarm, AlarmList, AlarmTest
+from shoal.client import wire
+from shoal.client.retry import Effect
+from shoal.client.transport import HttpTransport, Request
+
+
+class RemoteAlarms:
+    """The routes below `/alarms`. All calls raise ShoalError."""
+
+    def __init__(self, transport: HttpTransport) -> None:
+        self._transport = transport
+
+    async def set(self, name: str, rule: AlarmRule) -> Alarm:
+        """Create or replace an alarm."""
+        request = Request("PUT", _path(name), Effect.KEYED, body=msgspec.json.encode(rule))
+        return wire.decode((await self._transport.call(request)).body, Alarm)
+
+    async def list(self) -> AlarmList:
+        """All alarms, and what they fire for."""
+        return wire.decode((await self._transport.call(Request("GET", "/alarms"))).body, AlarmList)
+
+    async def test(self, name: str) -> AlarmTest:
+        """Send a test notification to each target."""
+        request = Request("POST", f"{_path(name)}/test", Effect.ONCE, wait_ms=round(2 * TIMEOUT_S * 1_000))
+        return wire.decode((await self._transport.call(request)).body, AlarmTest)
+
+    async def remove(self, name: str) -> None:
+        """Remove an alarm."""
+        await self._transport.call(Request("DELETE", _path(name), Effect.ONCE))
+
+
+def _path(name: str) -> str:
+    return f"/alarms/{quote(name, safe='')}"

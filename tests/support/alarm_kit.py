@@ -1,0 +1,90 @@
+"""A webhook that records what it gets, and short ways to set and ask for alarms."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+from cluster_kit import PATIENCE_S
+from http_board import Board
+
+from shoal.alarms import probes, running
+
+SECRET = "s3cret"
+HOT = {"kind": "value", "field": "celsius", "above": 30}
+
+
+class Hook:
+    """Answers with `status`. `attempts` has the body of every request."""
+
+    def __init__(self) -> None:
+        self.url = ""
+        self.status = 200
+        self.attempts: list[Any] = []
+        self._accepted: asyncio.Queue[Any] = asyncio.Queue()
+
+    async def handle(self, request: web.BaseRequest) -> web.Response:
+        assert request.path == f"/{SECRET}"
+        self.attempts.append(body := await request.json())
+        assert request.headers["Idempotency-Key"] == body["id"]
+        if self.status == 200:
+            self._accepted.put_nowait(body)
+        return web.Response(status=self.status, reason=SECRET, text=SECRET, headers={"Location": self.url})
+
+    async def next(self) -> str:
+        """Wait for the next notification that is accepted, and return its text."""
+        return (await asyncio.wait_for(self._accepted.get(), PATIENCE_S))["text"]
+
+
+@asynccontextmanager
+async def webhook(tls: ssl.SSLContext | None = None) -> AsyncIterator[Hook]:
+    hook = Hook()
+    server = RawTestServer(hook.handle)
+    await server.start_server(ssl=tls, access_log=None)
+    hook.url = str(server.make_url(f"/{SECRET}"))
+    try:
+        yield hook
+    finally:
+        await server.close()
+
+
+def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Have alarms look and retry many times a second."""
+    monkeypatch.setattr(probes.Probe, "interval_s", 0.02)
+    monkeypatch.setattr(running, "RETRY_FIRST_S", 0.02)
+
+
+async def set_alarm(board: Board, name: str, condition: Any, *notify: str, for_ms: int = 0) -> Any:
+    reply = await board.call(
+        "PUT", f"/v1/alarms/{name}", {"condition": condition, "for_ms": for_ms, "notify": notify}
+    )
+    assert reply.status == 200, reply.body
+    return reply.json
+
+
+async def measure(board: Board, stream: str, *values: Any) -> None:
+    reply = await board.append(
+        stream, *({"event_type": "read", "data": {"celsius": value}} for value in values)
+    )
+    assert reply.status < 300, reply.body
+
+
+async def shown(board: Board, name: str, field: str, *, empty: bool = False) -> Any:
+    """Wait until a field of an alarm has something, or nothing, and return it."""
+    async with asyncio.timeout(PATIENCE_S):
+        while bool(value := (await board.call("GET", f"/v1/alarms/{name}")).json[field]) == empty:  # noqa: ASYNC110 - the board tells nobody
+            await asyncio.sleep(0.01)
+    return value
+
+
+async def accept_from_now_on(board: Board, name: str, hook: Hook) -> None:
+    """End the refusals of a webhook, and wait until the board has stored that everything is delivered."""
+    await shown(board, name, "delivery_error")
+    hook.status = 200
+    await shown(board, name, "delivery_error", empty=True)

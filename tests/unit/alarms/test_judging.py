@@ -1,0 +1,80 @@
+"""When alarms fire and are over, and which notices wait."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from shoal.alarms.judging import FORGET_MS, MAX_FIRING, Judge, Observation
+from shoal.alarms.rules import AlarmRule, AwayCondition
+from shoal.alarms.state import MAX_WAITING, AlarmState, Notice
+
+
+def play(judge, steps):
+    """Observe (time, holds) and look at once. Returns the changes in the same form."""
+    changes = []
+    for at_ms, holds in steps:
+        judge.observe(Observation("s", holds, "", at_ms))
+        changes += [(at_ms, change.holds) for change in judge.changes(at_ms)]
+    return changes
+
+
+def test_a_condition_must_hold_without_a_break():
+    steps = [(0, True), (99, False), (100, True), (199, True), (200, True), (300, True), (301, False)]
+    assert play(Judge(100, []), steps) == [(200, True), (301, False)]
+
+
+def test_an_observation_lasts_until_the_next():
+    judge = Judge(100, [])
+    assert play(judge, [(0, True)]) == []
+    assert [change.holds for change in judge.changes(100)] == [True]
+
+
+def test_a_spike_between_two_looks_fires_if_it_was_long_enough():
+    assert play(Judge(100, []), [(0, True), (100, False)]) == [(100, True), (100, False)]
+
+
+def test_a_hovering_value_is_reported_a_few_times_and_then_keeps_firing():
+    judge = Judge(0, [])
+    day = [(minute * 60_000, minute % 10 == 0) for minute in range(1_440)]
+    assert [holds for _, holds in play(judge, day)] == [True, False] * 3 + [True]
+    later = day[-1][0] + FORGET_MS
+    assert play(judge, [(later, False)] * 2) == [(later, False)]
+    assert play(judge, [(later, True), (later, False)]) == [(later, True), (later, False)]
+
+
+def test_subjects_beyond_the_limit_fire_when_there_is_room():
+    judge = Judge(0, map(str, range(MAX_FIRING)))
+    assert play(judge, [(0, True)]) == []
+    judge.observe(Observation("0", holds=False, message="", at_ms=1))
+    assert [(change.subject, change.holds) for change in judge.changes(1)] == [("0", False), ("s", True)]
+
+
+@given(
+    st.lists(st.tuples(st.integers(0, FORGET_MS), st.booleans(), st.booleans())), st.sampled_from([0, 60_000])
+)
+def test_firing_and_over_alternate_whenever_the_judge_is_replaced(steps, for_ms):
+    judge, now_ms, fires = Judge(for_ms, []), 0, False
+    for pause_ms, holds, restart in steps:
+        now_ms += pause_ms
+        if restart:
+            judge = Judge(for_ms, ["s"] * fires)
+        for _, change in play(judge, [(now_ms, holds)]):
+            assert change != fires
+            fires = change
+        assert fires or for_ms or not holds
+
+
+def test_a_dead_target_keeps_the_latest_notices_and_costs_others_none():
+    state = AlarmState(AlarmRule(AwayCondition(), notify=("http://live", "http://dead")), 0, [0, 0])
+    notices = [Notice(str(n), "over" if n % 2 else "firing", "s", "", "") for n in range(MAX_WAITING + 2)]
+    for notice in notices:
+        state.record(notice)
+        assert state.waiting_for(0) == [notice]
+        state.delivered(0, notice)
+    state.delivered(1, notices[0])  # it was dropped while it was being sent
+    assert state.waiting_for(1) == state.outbox == notices[2:]
+    assert state.with_rule(AlarmRule(AwayCondition(), notify=("http://dead", "http://new"))).waiting == [
+        MAX_WAITING,
+        0,
+    ]
