@@ -356,6 +356,13 @@ async def test_a_defect_in_what_a_node_does_each_second_ends_the_node(
     assert "in breaks" in caplog.text
 
 
+async def test_a_follower_tells_how_far_each_board_is(cluster: Reef) -> None:
+    await cluster.grow(2)
+    view = (await cluster.up["n2"].board.call("GET", "/v1/cluster/progress")).json
+    assert view["node_id"] == "n1"
+    assert [member["match_index"] > 0 for member in view["members"]] == [True, True]
+
+
 async def test_a_new_cluster_begins_at_the_latest_feature_level(cluster: Reef) -> None:
     leader = await cluster.grow()
     level = await leader.board.call("GET", "/v1/cluster/level")

@@ -135,6 +135,17 @@ async def test_a_peer_that_comes_back_and_connects_is_dialled_at_once(cluster: R
     await until(lambda: one.transport.connected("two"))
 
 
+async def test_a_peer_does_not_respond_from_a_short_silence_until_its_next_pong(cluster: Reef) -> None:
+    one, _ = await cluster.pair()
+    await until(lambda: sum(link.ready for link in one.transport._links) == 2)
+    one.clock.advance(1_200)
+    assert one.transport.responds("two")
+    one.clock.advance(100)
+    assert not one.transport.responds("two")
+    assert one.transport.connected("two")
+    await until(lambda: one.transport.responds("two"))  # without a tick: asking has sent a ping
+
+
 async def test_a_silent_peer_is_dropped_and_dialled_again(cluster: Reef) -> None:
     one, two = await cluster.pair()
     control = one.transport._diallers["two"].control

@@ -467,7 +467,7 @@ class ClusterNode:
             self.node.info(),
             self._driver.core,
             self._identity.cluster_id,
-            alive=self.is_alive,
+            alive=self.transport.responds,
             strangers=self.members.strangers(),
             removed=self.watch.removed,
             conflict=self._conflict(),

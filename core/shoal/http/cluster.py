@@ -61,7 +61,7 @@ class Confirm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ClusterMember(msgspec.Struct, frozen=True):
-    """A member of the cluster. `alive` says whether the node that answers is in contact with it.
+    """A member of the cluster. `alive` says whether the node that answers has heard from it in the last 1.25 s.
 
     `match_index` is the last log entry that it has, and `lag` the number of committed entries that it lacks. Only the
     leader knows these.

@@ -17,6 +17,9 @@ BACKOFF_S_MIN: Final = 0.05
 BACKOFF_S_MAX: Final = 2.0
 RTT_SAMPLES: Final = 16
 """One sample is taken per second. The window is short, so that past latency does not slow elections for long."""
+SILENT_MS: Final = 1_250
+"""A peer answers a ping each second, so one that is silent for longer is shown as away. Its connections stay."""
+EXTRA_PING_MS: Final = 250
 
 _log: Final = logging.getLogger("shoal.transport")
 
@@ -101,6 +104,7 @@ class Dialler:
         self._random = source
         self._sleep = sleep
         self._good = ""
+        self._heard_ms = self._pinged_ms = clock.monotonic_ms()
         self._pauses: set[asyncio.Future[None]] = set()
         self._trying: set[asyncio.Future[tuple[Link | None, bool]]] = set()
         self._tasks = [asyncio.ensure_future(self._keep(bulk=bulk)) for bulk in (False, True)]
@@ -117,6 +121,23 @@ class Dialler:
     def rtt_ms(self) -> float | None:
         """See PeerTransport.rtt_ms."""
         return self._round_trips.usual_ms()
+
+    def heard(self) -> None:
+        """Note that the peer has sent something, on any connection."""
+        self._heard_ms = self._clock.monotonic_ms()
+
+    def responds(self) -> bool:
+        """Whether the peer is connected, and was heard within `SILENT_MS` and a round trip.
+
+        Asking also pings a quiet peer, so that whoever keeps asking does not see it as away because of one late pong.
+        """
+        if self.control is None or not self.control.ready:
+            return False
+        now_ms = self._clock.monotonic_ms()
+        if now_ms - max(self._heard_ms, self._pinged_ms) >= EXTRA_PING_MS:
+            self._pinged_ms = now_ms
+            self.control.ping(0)
+        return now_ms - self._heard_ms <= SILENT_MS + (self.rtt_ms() or 0)
 
     def tick(self) -> None:
         """Send pings. Called once a second."""

@@ -49,6 +49,9 @@ class Owner(Protocol):
     def link_ready(self, link: Link) -> None:
         """Both ends trust each other."""
 
+    def link_heard(self, link: Link) -> None:
+        """Bytes came from a trusted peer."""
+
     def link_received(self, node_id: str, value: Any) -> None:
         """A message came. May raise FrameError."""
 
@@ -153,6 +156,8 @@ class Link(asyncio.Protocol):
                 self._take(value)
         except FrameError as error:
             self.end(str(error))
+        if self.ready:
+            self._owner.link_heard(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Clean up after either side has closed the connection."""

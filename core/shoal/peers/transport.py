@@ -177,6 +177,11 @@ class PeerTransport:
         dialler = self._diallers.get(node_id)
         return dialler is not None and dialler.control is not None and dialler.control.ready
 
+    def responds(self, node_id: str) -> bool:
+        """Whether the node is this one, or is connected and was heard a moment ago. See Dialler.responds."""
+        dialler = self._diallers.get(node_id)
+        return node_id == self._identity.node_id if dialler is None else dialler.responds()
+
     def hears(self, node_id: str) -> bool:
         """Whether the node keeps a connection to this one: it runs, also where this one cannot connect to it."""
         peers = (link.peer for link in self._links if link.ready and not link.dialled)
@@ -292,6 +297,10 @@ class PeerTransport:
         self._acceptor.proven(link)
         if link.dialled:  # who connects from there says so itself, and some only ask who is here
             self._say(link, logging.INFO, f"connected to {_node_id(link)} at {link.address}")
+
+    def link_heard(self, link: Link) -> None:
+        if (dialler := self._diallers.get(_node_id(link))) is not None:
+            dialler.heard()
 
     def link_received(self, node_id: str, value: Any) -> None:
         self._receive(node_id, value)
