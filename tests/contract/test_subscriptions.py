@@ -85,6 +85,7 @@ async def test_what_is_not_there(store):
         subscriptions.ack_through("sub", 1),
         subscriptions.parked("sub"),
         subscriptions.replay_parked("sub"),
+        subscriptions.skip_parked("sub"),
         subscriptions.reset("sub", "end"),
         subscriptions.stats("sub"),
     ):

@@ -242,6 +242,42 @@ async def test_parked_events_are_delivered_again_a_few_at_a_time(store):
     assert await checkpoint(store) == 5
 
 
+async def test_skipped_events_leave_the_parked_ones_and_do_not_come_again(store):
+    await parked_all(store, 4)
+    assert await store.subscriptions.skip_parked("sub", position=2) == 1
+    assert await store.subscriptions.skip_parked("sub", position=2) == 0
+    assert await store.subscriptions.replay_parked("sub", position=2) == 0
+    with pytest.raises(InvalidRequest):
+        await store.subscriptions.skip_parked("sub", position=0)
+    assert positions(await store.subscriptions.parked("sub")) == [1, 3, 4]
+    assert await store.subscriptions.replay_parked("sub", position=3) == 1
+    assert await store.subscriptions.skip_parked("sub") == 2
+    assert positions(await store.subscriptions.parked("sub")) == [3]
+    assert positions(await pull(store, 1)) == [3]
+    assert await nothing(store)
+
+
+async def test_an_ordered_stream_goes_on_when_its_last_parked_event_is_skipped(store):
+    await prepared(store, 1, ordered=True)
+    await store.subscriptions.nack("sub", leases(await pull(store, 1)), "park")
+    assert await store.subscriptions.skip_parked("sub") == 1
+    await append(store, 2, 3)
+    await store.subscriptions.nack("sub", leases(await pull(store, 2)), "park")
+    assert await store.subscriptions.skip_parked("sub", position=2) == 1
+    await append(store, 4)
+    assert await nothing(store)
+
+
+async def test_a_replayed_event_does_not_overtake_in_an_ordered_stream(store):
+    await prepared(store, ordered=True)
+    await store.subscriptions.nack("sub", leases(await pull(store, 3)), "park")
+    with pytest.raises(InvalidRequest, match="position 1 of the same stream"):
+        await store.subscriptions.replay_parked("sub", position=3)
+    for position in (1, 2):
+        assert await store.subscriptions.replay_parked("sub", position=position) == 1
+    assert positions(await pull(store, 2)) == [1, 2]
+
+
 async def test_a_replayed_event_that_fails_is_parked_again(store):
     await parked_all(store, 1)
     await store.subscriptions.update("sub", max_retries=0)

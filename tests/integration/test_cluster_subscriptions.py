@@ -75,6 +75,7 @@ COMMANDS = [
     ("DELETE", "", None, 204),
     ("POST", "/reset", {"to": "end"}, 200),
     ("POST", "/parked/replay", None, 200),
+    ("POST", "/parked/skip", None, 200),
 ]
 """What changes a subscription through any board."""
 

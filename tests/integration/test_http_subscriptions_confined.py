@@ -28,6 +28,7 @@ USES: list[tuple[str, str, Any, str]] = [
     ("POST", "/leave", {"consumer": "c"}, "read"),
     ("GET", "/parked", None, "read"),
     ("POST", "/parked/replay", None, "append"),
+    ("POST", "/parked/skip", None, "append"),
     ("POST", "/reset", {"to": "end"}, "append"),
     ("GET", "/stats", None, "read"),
 ]

@@ -10,7 +10,7 @@ import pytest
 from node_kit import events, opened, small
 from subscribed_node import LONG_MS, append, leases, places, until
 
-from shoal.errors import AlreadyExists, DiskFull, LeaseExpired, NoLeader, NotFound, ShuttingDown
+from shoal.errors import AlreadyExists, DiskFull, LeaseExpired, NoLeader, NotFound, ShuttingDown, Timeout
 from shoal.model.commands import Settle
 from shoal.node.leadership import RaftLeadership
 from shoal.node.node import Means
@@ -109,6 +109,36 @@ async def all_of(subscriptions: Any) -> list[int]:
         found += places(batch)
         await subscriptions.ack_leases("sub", leases(batch))
     return sorted(found)
+
+
+async def test_a_skip_takes_all_pages_of_parked_events(node, subscriptions, monkeypatch):
+    monkeypatch.setattr(pump_module, "REPLAY_ROWS", 5)
+    await parked_events(node, subscriptions, 12)
+    assert await subscriptions.skip_parked("sub") == 12
+    assert await subscriptions.parked("sub") == []
+
+
+@pytest.mark.parametrize("decided", [False, True])
+async def test_a_skip_that_timed_out_frees_its_stream_only_if_it_is_decided(
+    node, subscriptions, monkeypatch, decided
+):
+    await append(node)
+    await subscriptions.create("all", None, "sub", ordered=True)
+    await subscriptions.nack("sub", leases(await subscriptions.pull("sub")), "park")
+    proposed: list[Any] = []
+
+    async def time_out(*arguments: Any) -> None:
+        proposed.extend(arguments)
+        raise Timeout("no answer", outcome="unknown")
+
+    with monkeypatch.context() as patched:
+        patched.setattr(subscriptions._context, "submit", time_out)
+        with pytest.raises(Timeout):
+            await subscriptions.skip_parked("sub")
+    if decided:
+        await subscriptions._context.submit(*proposed)
+    await append(node)
+    assert await all_of(subscriptions) == ([2] if decided else [])
 
 
 async def test_a_reset_in_the_middle_of_a_replay_loses_none_of_it(node, subscriptions, monkeypatch):

@@ -28,6 +28,6 @@ def test_nothing_is_lost(tmp_path: Path) -> None:
         reports = [block.result() for block in blocks]
     did = sum((report.did for report in reports), Counter[str]())
     assert min(did.values()) >= 5, did  # every kind of step was taken
-    assert len(did) == 10
+    assert len(did) == 11
     assert sum(report.lost_answers for report in reports) > SEEDS // 2
     assert sum(report.delivered for report in reports) > 20 * SEEDS

@@ -15,7 +15,7 @@ from http_board import Board, configured
 
 from shoal.errors import NotFound, ShoalError
 from shoal.http import Connections, Service
-from shoal.http.context import ServedSubscriptions
+from shoal.http.served_subscriptions import ServedSubscriptions
 from shoal.security.tokens import TokenFile
 from shoal.store.api import SubscriptionCheck
 from shoal.testing.clock import FakeClock
@@ -164,11 +164,16 @@ class ScriptedSubscriptions:
         return ParkedPage([set_aside(8)], 8)
 
     async def replay_parked(
-        self, name: str, limit: int | None, check: SubscriptionCheck | None = None
+        self, name: str, limit: int | None, check: SubscriptionCheck | None = None, *, position: int | None
     ) -> int:
         await self._meant(name, check)
-        self._note("replay_parked", name, limit)
+        self._note("replay_parked", name, limit, position)
         return 2
+
+    async def skip_parked(self, name: str, *, position: int | None, check: SubscriptionCheck | None) -> int:
+        await self._meant(name, check)
+        self._note("skip_parked", name, position)
+        return 1
 
     async def reset(self, name: str, to: str | int, check: SubscriptionCheck | None = None) -> Subscription:
         await self._meant(name, check)

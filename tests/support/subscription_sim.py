@@ -62,6 +62,7 @@ class Simulation:
         self.had: Counter[int] = Counter()
         self.answered: set[int] = set()
         self.parked: set[int] = set()
+        self.skipped: set[int] = set()
         self.hands: dict[str, list[Delivered]] = {
             f"c{number}": [] for number in range(self.rng.randint(1, 4))
         }
@@ -81,6 +82,7 @@ class Simulation:
             (self._crash, 1),
             (self._wait, 3),
             (self._replay, 0.5),
+            (self._skip, 0.5),
             (self._delete, 0.3),
             (self._kill_node, 0.3),
             (self._change, 0.3),
@@ -134,6 +136,7 @@ class Simulation:
         done = self.answered | self.parked
         for event in got or []:
             assert event.position in self.expected, f"{event.position} does not match"
+            assert event.position not in self.skipped, f"{event.position} was skipped"
             if self.options["ordered"]:
                 before = {
                     at for at, of in self.expected.items() if of == event.stream_id and at < event.position
@@ -183,6 +186,14 @@ class Simulation:
         limit = self.rng.choice((None, 1, 5))
         replayed = await self._subscriptions.replay_parked(NAME, limit)
         self.trace.append(f"replay {replayed}")
+
+    async def _skip(self) -> None:
+        parked = await self._subscriptions.parked(NAME)
+        for event in self.rng.sample(parked, min(len(parked), 5)):
+            if await self._subscriptions.skip_parked(NAME, position=event.position):
+                self.skipped.add(event.position)
+                self.answered.add(event.position)
+                self.trace.append(f"skip {event.position}")
 
     async def _delete(self) -> None:
         stream = self.rng.choice(STREAMS)

@@ -276,13 +276,21 @@ class RemoteSubscriptions:
         page = wire.decode((await self._get(f"{_path(name)}/parked", params)).body, wire.ParkedEvents)
         return ParkedPage([event.event() for event in page.events], page.next)
 
-    async def replay_parked(self, name: str, limit: int | None = None) -> int:
-        params = {} if limit is None else {"limit": str(whole(limit, "limit"))}
-        # Repeating it would also replay events that were parked again since.
-        reply = await self._transport.call(
-            Request("POST", f"{_path(name)}/parked/replay", Effect.ONCE, params)
+    async def replay_parked(self, name: str, limit: int | None = None, *, position: int | None = None) -> int:
+        body = await self._change_parked(name, "replay", limit=limit, position=position)
+        return wire.decode(body, wire.ReplayedAnswer).replayed
+
+    async def skip_parked(self, name: str, *, position: int | None = None) -> int:
+        body = await self._change_parked(name, "skip", position=position)
+        return wire.decode(body, wire.SkippedAnswer).skipped
+
+    async def _change_parked(self, name: str, action: str, **numbers: int | None) -> bytes:
+        params = {key: str(whole(value, key)) for key, value in numbers.items() if value is not None}
+        # Repeating it would also affect events that were parked since.
+        request = Request(
+            "POST", f"{_path(name)}/parked/{action}", Effect.ONCE, params, names_place="position" in params
         )
-        return wire.decode(reply.body, wire.ReplayedAnswer).replayed
+        return (await self._transport.call(request)).body
 
     async def reset(self, name: str, to: Beginning | int) -> Subscription:
         path, names_place = f"{_path(name)}/reset", _is_place(to)

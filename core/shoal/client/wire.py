@@ -184,6 +184,12 @@ class ReplayedAnswer(msgspec.Struct):
     replayed: int
 
 
+class SkippedAnswer(msgspec.Struct):
+    """How many parked events were skipped."""
+
+    skipped: int
+
+
 class FoldedAnswer(msgspec.Struct):
     """A folded stream."""
 

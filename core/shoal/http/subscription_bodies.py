@@ -268,3 +268,9 @@ class Replayed(msgspec.Struct, frozen=True):
     """How many parked events will be delivered again."""
 
     replayed: int
+
+
+class Skipped(msgspec.Struct, frozen=True):
+    """How many parked events were skipped."""
+
+    skipped: int

@@ -7,11 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Annotated, Any, Final
+from typing import Any, Final
 
-import msgspec
 from aiohttp import web
-from msgspec import UNSET, Meta
+from msgspec import UNSET
 
 from shoal.errors import (
     AlreadyExists,
@@ -26,47 +25,17 @@ from shoal.errors import (
 from shoal.http import cancellation, negotiation, sse
 from shoal.http import subscription_bodies as bodies
 from shoal.http.auth import Access
-from shoal.http.context import Call, ServedSubscriptions
+from shoal.http.context import Call
 from shoal.http.pacing import Paced
-from shoal.http.params import WITHOUT_DEFAULT, History, NoQuery, PageLimit, Position, ReadQuery, Text
+from shoal.http.params import NoQuery, ReadQuery
 from shoal.http.routing import Answer, Body, Q, Route
+from shoal.http.served_subscriptions import ServedSubscriptions
+from shoal.http.subscription_queries import ParkedRead, Push, Replay, Skip
 from shoal.security.tokens import Role
 from shoal.store.api import SubscriptionCheck
-from shoal.types import MAX_VERSION, Delivered, SubscriptionStats
+from shoal.types import Delivered, SubscriptionStats
 
 Handler = Callable[[Call, Q], Awaitable[web.StreamResponse]]
-
-
-class Push(msgspec.Struct, frozen=True, kw_only=True):
-    """Pushes events to `consumer` as they are stored, with at most `prefetch` of them not yet acknowledged."""
-
-    consumer: Text = bodies.DEFAULT_CONSUMER
-    prefetch: PageLimit | None = None
-    history: History | None = None
-
-
-class ParkedRead(ReadQuery, frozen=True, kw_only=True):
-    """Returns parked events in the order of their positions, beginning after the position `after`."""
-
-    after: Position = 0
-    limit: PageLimit | None = None
-
-
-class Replay(msgspec.Struct, frozen=True, kw_only=True):
-    """Delivers all parked events again, or only the first ones if there is a `limit`."""
-
-    limit: (
-        Annotated[
-            int,
-            Meta(
-                ge=1,
-                le=MAX_VERSION,
-                description="How many events to deliver again, at most; without it, all.",
-                extra_json_schema={WITHOUT_DEFAULT: True},
-            ),
-        ]
-        | None
-    ) = None
 
 
 async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
@@ -221,8 +190,20 @@ async def replay(call: Call, query: Replay) -> web.StreamResponse:
     """Deliver parked events again."""
     if await call.body():
         raise InvalidRequest("a replay takes no body", pointer="")
-    replayed = await _subscriptions(call).replay_parked(call.subscription, query.limit, _check_of(call))
+    replayed = await _subscriptions(call).replay_parked(
+        call.subscription, query.limit, _check_of(call), position=query.position
+    )
     return call.answer(bodies.Replayed(replayed))
+
+
+async def skip(call: Call, query: Skip) -> web.StreamResponse:
+    """Settle parked events without delivering them. Those that are being delivered again are left to consumers."""
+    if await call.body():
+        raise InvalidRequest("a skip takes no body; name one event with ?position=", pointer="")
+    skipped = await _subscriptions(call).skip_parked(
+        call.subscription, position=query.position, check=_check_of(call)
+    )
+    return call.answer(bodies.Skipped(skipped))
 
 
 async def reset(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -447,6 +428,16 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "append",
         "Deliver parked events again",
         Answer("The number of events", bodies.Replayed),
+    ),
+    _route(
+        "POST",
+        "/parked/skip",
+        skip,
+        Skip,
+        "append",
+        "Skip parked events",
+        Answer("The number of events", bodies.Skipped),
+        by_leader=True,
     ),
     _route(
         "POST",

@@ -78,6 +78,7 @@ class Delivery(EventStates):
             self.consumers.count
             or self._changes
             or self._changes.settling
+            or self._parked.skipping
             or (self._suspects and self.scanned < self._suspects_through)
             or any(item.taken or item.suspect or item.state == WAITING for item in self._window)
         )

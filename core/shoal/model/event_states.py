@@ -115,6 +115,10 @@ class EventStates:
         """The items of those events, by stream and version, that are in the window."""
         return self._window.find(events)
 
+    def positions(self) -> set[int]:
+        """The positions of the events in the window."""
+        return {item.position for item in self._window}
+
     def is_settled(self, position: int) -> bool:
         """Whether the event at a position is settled, or about to be."""
         item = self._window.get(position)
@@ -258,6 +262,21 @@ class EventStates:
                 item.replay = True
                 self._passed[item.position] = item
                 self._record(item, item.failures, PASSED, replaying=True)
+
+    def expect_skipped(self, streams: Mapping[int, str]) -> None:
+        """Note the streams, by position, of parked events that a command is about to remove.
+
+        They block their streams until `unparked`, because the command may fail, or be decided after its caller gave up.
+        """
+        if self.options.ordered:
+            self._parked.skipping.update(streams)
+
+    def unparked(self, positions: Iterable[int]) -> None:
+        """Note that a command has removed parked events. Those in the window are counted when they are settled."""
+        for position in positions:
+            stream_id = self._parked.skipping.pop(position, None)
+            if stream_id is not None and self._window.get(position) is None:
+                self._parked.skipped(stream_id)
 
     def unblock(self, stream_id: str) -> None:
         """Forget the parked events of a stream, because the stream was deleted."""

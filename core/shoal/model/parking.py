@@ -18,6 +18,8 @@ class ParkedStreams:
         self._counts = {stream_id: (total, 0) for stream_id, total in totals.items()}
         self._joined: set[int] = set()
         self._stopped: set[str] = set()
+        self.skipping: dict[int, str] = {}
+        """The streams, by position, of parked events for which a skip was proposed and may still be decided."""
 
     def blocks(self, stream_id: str) -> bool:
         """Whether the stream has parked events."""
@@ -40,9 +42,9 @@ class ParkedStreams:
         """Count a parked event. If it was being replayed, replaying its stream stops."""
         if item.replay:
             self._stopped.add(item.stream_id)
-            self._count(item, 0, -1)
+            self._count(item.stream_id, 0, -1)
         else:
-            self._count(item, 1, int(joins))
+            self._count(item.stream_id, 1, int(joins))
             if joins:
                 self._joined.add(item.position)
 
@@ -50,34 +52,41 @@ class ParkedStreams:
         """Undo `parked`, because that was not decided."""
         if item.replay:
             self._stopped.discard(item.stream_id)
-            self._count(item, 0, 1)
+            self._count(item.stream_id, 0, 1)
         else:
-            self._count(item, -1, -int(item.position in self._joined))
+            self._count(item.stream_id, -1, -int(item.position in self._joined))
             self._joined.discard(item.position)
 
     def replayed(self, item: Item) -> None:
         """Count a parked event that is being delivered again."""
         if item.position not in self._joined:
-            self._count(item, 0, 1)
+            self._count(item.stream_id, 0, 1)
         self._joined.discard(item.position)
 
     def settled(self, item: Item) -> None:
         """Remove a replayed event that was settled."""
-        self._count(item, -1, -1)
+        self._count(item.stream_id, -1, -1)
 
     def not_settled(self, item: Item) -> None:
         """Undo `settled`, because that was not decided."""
-        self._count(item, 1, 1)
+        self._count(item.stream_id, 1, 1)
+
+    def skipped(self, stream_id: str) -> None:
+        """Remove a parked event that was not being replayed."""
+        self._count(stream_id, -1, 0)
+        if not self.blocks(stream_id):
+            self._stopped.discard(stream_id)
 
     def forget(self, stream_id: str) -> None:
         """Forget a stream that was deleted together with its parked events."""
+        self.skipping = {at: each for at, each in self.skipping.items() if each != stream_id}
         self._counts.pop(stream_id, None)
         self._stopped.discard(stream_id)
 
-    def _count(self, item: Item, more: int, more_replaying: int) -> None:
-        total, replaying = self._counts.get(item.stream_id, (0, 0))
+    def _count(self, stream_id: str, more: int, more_replaying: int) -> None:
+        total, replaying = self._counts.get(stream_id, (0, 0))
         total += more
         if total > 0:
-            self._counts[item.stream_id] = (total, replaying + more_replaying)
+            self._counts[stream_id] = (total, replaying + more_replaying)
         else:  # possibly below zero: events that were parked before the subscription was ordered were not counted
-            self._counts.pop(item.stream_id, None)
+            self._counts.pop(stream_id, None)

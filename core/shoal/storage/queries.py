@@ -370,14 +370,26 @@ def parked_rows(
     return [(row[:-3], row[-3], row[-2], bool(row[-1])) for row in taken], full or len(taken) == count
 
 
-def parked_positions(connection: apsw.Connection, name: str, after: int, count: int) -> list[int]:
-    """Positions after `after` that a subscription has parked and that are not being replayed, ascending."""
+def parked_positions(
+    connection: apsw.Connection, name: str, after: int, through: int, count: int
+) -> dict[int, str]:
+    """The streams, by ascending position, of what a subscription has parked in a range and is not being replayed."""
     rows = connection.execute(
-        "SELECT position FROM parked WHERE subscription = ? AND position > ? AND NOT replaying "
-        "ORDER BY position LIMIT ?",
-        (name, after, count),
+        "SELECT position, stream FROM parked WHERE subscription = ? AND position > ? AND position <= ? "
+        "AND NOT replaying ORDER BY position LIMIT ?",
+        (name, after, through, count),
     )
-    return [position for (position,) in rows]
+    return dict(rows)
+
+
+def parked_before(connection: apsw.Connection, name: str, position: int) -> int | None:
+    """The first earlier position that is parked, and not being replayed, in the stream of a parked event."""
+    first: int | None = connection.execute(
+        "SELECT min(position) FROM parked WHERE subscription = ?1 AND position < ?2 AND NOT replaying "
+        "AND stream = (SELECT stream FROM parked WHERE subscription = ?1 AND position = ?2)",
+        (name, position),
+    ).get
+    return first
 
 
 def replaying(connection: apsw.Connection, name: str, after: int, count: int) -> list[tuple[int, str, int]]:

@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mappi
 from typing import Any, Literal, Protocol, Self
 
 from shoal.store.by_time import ReadsByTime
+from shoal.store.parked_api import Parking
 from shoal.store.retention_api import Retention, Scavenging
 from shoal.types import (
     ANY_VERSION,
@@ -35,8 +36,6 @@ from shoal.types import (
     Moment,
     NackAction,
     NewEventLike,
-    ParkedEvent,
-    ParkedPage,
     Query,
     Snapshot,
     StreamPage,
@@ -331,7 +330,7 @@ SubscriptionCheck = Callable[[Subscription], None]
 """Raises an error if the caller may not use the subscription."""
 
 
-class Subscriptions(Protocol):
+class Subscriptions(Parking, Protocol):
     """Persistent subscriptions. A `key` is a name, or a type and a name. Names are unique within a store."""
 
     def subscribe(
@@ -427,15 +426,6 @@ class Subscriptions(Protocol):
 
     async def leave(self, name: str, consumer: str) -> None:
         """Remove a consumer. Its leased events are delivered again at once. Does nothing if it is not known."""
-
-    async def parked(self, name: str, after: int = 0, count: int = 100) -> builtins.list[ParkedEvent]:
-        """Parked events after position `after`, in the order of their positions."""
-
-    async def parked_page(self, name: str, after: int = 0, count: int = 100) -> ParkedPage:
-        """Read like `parked`, and also return where to continue."""
-
-    async def replay_parked(self, name: str, limit: int | None = None) -> int:
-        """Deliver all parked events again, or the first `limit`. Returns their number. The checkpoint stays."""
 
     async def reset(self, name: str, to: Beginning | int) -> Subscription:
         """Start again after position `to`. All leases end, and parked events after that position are forgotten."""

@@ -188,6 +188,13 @@ class DefinedSubscriptions:
             check(state.subscription)
         return state
 
+    def _require_same(self, name: str, created_us: int) -> SubscriptionState:
+        """Raise NotFound if the subscription was created anew, because the caller may have no access to the new one."""
+        state = self._state(name)
+        if state.created_us != created_us:
+            raise subscription_not_found(name)
+        return state
+
     def _state(self, name: str) -> SubscriptionState:
         check_subscription_name(name, self._context.limits)
         state = self._context.memory.subscriptions.get(name)

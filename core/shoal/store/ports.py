@@ -304,8 +304,13 @@ class Queries(Protocol):
         Also returns whether there may be more.
         """
 
-    def parked_positions(self, connection: Any, name: str, after: int, count: int) -> list[int]:
-        """Positions after `after` of parked events that are not being replayed."""
+    def parked_positions(
+        self, connection: Any, name: str, after: int, through: int, count: int
+    ) -> dict[int, str]:
+        """The streams, by ascending position, of the parked events in a range that are not being replayed."""
+
+    def parked_before(self, connection: Any, name: str, position: int) -> int | None:
+        """The first earlier position that is parked, and not being replayed, in the stream of a parked event."""
 
     def replaying(self, connection: Any, name: str, after: int, count: int) -> list[tuple[int, str, int]]:
         """(position, stream, failures) of parked events after `after` that are being replayed."""

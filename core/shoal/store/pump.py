@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Sequence
 
 from shoal.errors import LeaseExpired, NotFound, ShoalError
+from shoal.model.commands import Settle
 from shoal.model.delivery import Delivery
 from shoal.model.lease import Lease
 from shoal.model.selectors import Selector
@@ -14,9 +15,9 @@ from shoal.model.subscriptions import SubscriptionChanged, SubscriptionState, su
 from shoal.model.window import Item
 from shoal.store.context import StoreContext
 from shoal.store.exchange import Exchange
-from shoal.store.leasing import Leasing
+from shoal.store.leasing import REPLAY_ROWS, Leasing
 from shoal.store.notices import Notices
-from shoal.store.settling import Settling
+from shoal.store.settling import COMMAND_BYTES, POSITION_BYTES, Settling
 from shoal.store.source import Source
 from shoal.store.visits import Visit, Visits
 from shoal.types import Delivered, NackAction
@@ -304,6 +305,27 @@ class Pump:
         self.delivery.ack_items(items)
         return await self._settle()
 
+    async def skip_parked(self, after: int, through: int) -> int:
+        """Remove the parked events in a range of positions that are not being delivered. Returns their number."""
+        context, skipped = self._context, 0
+        async with self._lock:  # so that a simultaneous replay cannot lease them meanwhile
+            delivery = self.delivery
+            busy = delivery.positions()
+            while found := await context.read_applied(
+                context.queries.parked_positions, self._name, after, through, REPLAY_ROWS
+            ):
+                self._check()
+                streams = {
+                    position: stream_id for position, stream_id in found.items() if position not in busy
+                }
+                delivery.expect_skipped(streams)
+                command = Settle(
+                    context.name, self._name, delivery.life, delivery.checkpoint, unpark=[*streams]
+                )
+                await context.submit(command, self._name, COMMAND_BYTES + POSITION_BYTES * len(streams))
+                skipped, after = skipped + len(streams), max(found)
+        return skipped
+
     async def _settle(self) -> int:
         delivery = self.delivery
         self._wake()  # there may be room, or a stream that is free now
@@ -325,13 +347,14 @@ class Pump:
     # -- changes by commands ---------------------------------------------------------------------
 
     def changed(self, change: SubscriptionChanged) -> None:
-        """Apply a change of the subscription: new options, a replay, or a reset."""
+        """Apply a change of the subscription: new options, a replay, a skip, or a reset."""
         state = change.state
         if state.life != self.delivery.life:
             self._restart(state)
         elif state.options != self.delivery.options:
             self.delivery.change(state.options)
             self._wake()
+        self.delivery.unparked(change.unpark)
         if change.replay:
             self._leasing.replay()
             self._wake()

@@ -18,7 +18,7 @@ from shoal.errors import (
     StreamNotFound,
     StreamTombstoned,
 )
-from shoal.model.commands import ExtendLeases, ReplayParked
+from shoal.model.commands import ExtendLeases
 from shoal.model.definitions import join_options
 from shoal.model.lease import read_lease
 from shoal.model.levels import EXTENSIONS_SHARED
@@ -29,18 +29,16 @@ from shoal.model.subscriptions import (
     SubscriptionChange,
     SubscriptionDeleted,
     SubscriptionState,
-    subscription_not_found,
 )
 from shoal.store.api import SubscriptionCheck as Check
 from shoal.store.checks import check_events, check_range, page_size
 from shoal.store.consumer import PullingConsumer, own_name
 from shoal.store.context import StoreContext
-from shoal.store.defined import COMMAND_BYTES, DefinedSubscriptions
+from shoal.store.defined import COMMAND_BYTES
 from shoal.store.exchange import Exchange
 from shoal.store.extensions import Extensions
 from shoal.store.holding import hold_expired_us
-from shoal.store.leasing import REPLAY_ROWS
-from shoal.store.pages import follow
+from shoal.store.parking import ParkingSubscriptions
 from shoal.store.pump import Pump
 from shoal.store.settling import POSITION_BYTES
 from shoal.store.source import Source
@@ -50,8 +48,6 @@ from shoal.types import (
     Beginning,
     Delivered,
     NackAction,
-    ParkedEvent,
-    ParkedPage,
     SubscriptionStats,
     SubscriptionType,
 )
@@ -67,7 +63,7 @@ IDLE_PUMPS = 16
 """How many pumps may exist without consumers. Idle ones are dropped again whenever the number of pumps has doubled."""
 
 
-class LocalSubscriptions(DefinedSubscriptions):
+class LocalSubscriptions(ParkingSubscriptions):
     """See shoal.store.api.Subscriptions."""
 
     def __init__(self, context: StoreContext, streams: LocalStreams) -> None:
@@ -311,13 +307,6 @@ class LocalSubscriptions(DefinedSubscriptions):
             )
         return self._pumps[name]
 
-    def _require_same(self, name: str, created_us: int) -> SubscriptionState:
-        """Raise NotFound if the subscription was created anew, because the caller may have no access to the new one."""
-        state = self._state(name)
-        if state.created_us != created_us:
-            raise subscription_not_found(name)
-        return state
-
     def _led_term(self) -> int:
         """The term in which this node leads. Raises NoLeader."""
         leadership = self._context.leadership
@@ -332,51 +321,6 @@ class LocalSubscriptions(DefinedSubscriptions):
             self._looked[name] = (self._pumps[name].delivery.life, self._pumps[name].reached)
             self._pumps.pop(name).end()
         self._drop_at = 2 * len(self._pumps) + IDLE_PUMPS
-
-    # -- parked events ---------------------------------------------------------------------------
-
-    async def parked(self, name: str, after: int = 0, count: int = 100) -> builtins.list[ParkedEvent]:
-        """See shoal.store.api.Subscriptions."""
-
-        async def read(after: int, left: int) -> tuple[builtins.list[ParkedEvent], int | None]:
-            page = await self.parked_page(name, after, left)
-            return page.events, page.next
-
-        return await follow(read, after, count)
-
-    async def parked_page(self, name: str, after: int = 0, count: int = 100) -> ParkedPage:
-        """See shoal.store.api.Subscriptions."""
-        context = self._context
-        created_us = self._state(name).created_us
-        check_range("after", after, 0, MAX_VERSION)
-        count = page_size("limit", count, context.limits)
-        await context.require_reached(after, "after")
-        found, more = await context.read_applied(
-            context.queries.parked_rows, name, after, count, context.limits.page_bytes
-        )
-        self._require_same(name, created_us)
-        events = [
-            ParkedEvent.of_row(row, reason=reason, attempts=attempts, replaying=replaying)
-            for row, reason, attempts, replaying in found
-        ]
-        return ParkedPage(events, events[-1].position if events and more else None)
-
-    async def replay_parked(self, name: str, limit: int | None = None, check: Check | None = None) -> int:
-        """See shoal.store.api.Subscriptions."""
-        context = self._context
-        if limit is not None:
-            check_range("limit", limit, 1, MAX_VERSION)
-        life = (await self._require_current(name, check)).life
-        replayed, after = 0, 0
-        while limit is None or replayed < limit:
-            count = REPLAY_ROWS if limit is None else min(REPLAY_ROWS, limit - replayed)
-            positions = await context.read_applied(context.queries.parked_positions, name, after, count)
-            if not positions:
-                break
-            size = COMMAND_BYTES + 10 * len(positions)
-            await self._submit(ReplayParked(context.name, name, life, positions), size)
-            replayed, after = replayed + len(positions), positions[-1]
-        return replayed
 
     # -- progress --------------------------------------------------------------------------------
 

@@ -114,8 +114,11 @@ class Subscriptions:
     def parked_page(self, name: str, after: int = 0, count: int = 100) -> ParkedPage:
         return self._loop.call(self._subscriptions.parked_page(name, after, count))
 
-    def replay_parked(self, name: str, limit: int | None = None) -> int:
-        return self._loop.call(self._subscriptions.replay_parked(name, limit))
+    def replay_parked(self, name: str, limit: int | None = None, *, position: int | None = None) -> int:
+        return self._loop.call(self._subscriptions.replay_parked(name, limit, position=position))
+
+    def skip_parked(self, name: str, *, position: int | None = None) -> int:
+        return self._loop.call(self._subscriptions.skip_parked(name, position=position))
 
     def reset(self, name: str, to: Beginning | int) -> Subscription:
         return self._loop.call(self._subscriptions.reset(name, to))

@@ -71,7 +71,7 @@ from shoal.types import (
 )
 
 if TYPE_CHECKING:
-    from shoal.http.context import ServedSubscriptions
+    from shoal.http.served_subscriptions import ServedSubscriptions
 
 
 def _within(

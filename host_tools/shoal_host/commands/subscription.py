@@ -30,7 +30,7 @@ _OPTIONS: Final = SubscriptionOptions.__struct_fields__
 
 @click.group()
 def subscription() -> None:
-    """List, watch, change and delete subscriptions; replay what they have parked."""
+    """List, watch, change and delete subscriptions; replay or skip what they have parked."""
 
 
 subscription.add_command(watch)
@@ -183,23 +183,50 @@ def parked(target: Target, name: str, *, after: int, count: int, as_json: bool) 
 Examples:
   shoal subscription replay alarms
   shoal subscription replay alarms --count 1
+  shoal subscription replay alarms --position 1200
 """
 )
 @click.argument("name", metavar="NAME", type=NAME)
 @click.option("--count", type=click.IntRange(1), help="Replay only this many events, the oldest first.")
 @former_option("--limit", now="--count")
+@click.option("--position", type=click.IntRange(1), help="Replay only the event at this position.")
 @target_options
-def replay(target: Target, name: str, *, count: int | None, as_json: bool) -> None:
+def replay(target: Target, name: str, *, count: int | None, position: int | None, as_json: bool) -> None:
     """Deliver the parked events of NAME again.
 
     The checkpoint stays where it is.
     """
-    replayed = with_store(target, lambda store: store.subscriptions.replay_parked(name, count))
+    replayed = with_store(
+        target, lambda store: store.subscriptions.replay_parked(name, count, position=position)
+    )
     if as_json:
         print_json({"replayed": replayed})
     else:
         events, are = ("event", "is") if replayed == 1 else ("events", "are")
         click.echo(f"{replayed} parked {events} of {visible(name)} {are} delivered again")
+
+
+@subscription.command(
+    epilog="""\b
+Examples:
+  shoal subscription skip alarms --position 1200
+  shoal subscription skip alarms
+"""
+)
+@click.argument("name", metavar="NAME", type=NAME)
+@click.option("--position", type=click.IntRange(1), help="Skip only the event at this position.")
+@target_options
+def skip(target: Target, name: str, *, position: int | None, as_json: bool) -> None:
+    """Give up the parked events of NAME.
+
+    They stay in their streams, but NAME does not deliver them again. Events that are being replayed are left to the
+    consumers.
+    """
+    skipped = with_store(target, lambda store: store.subscriptions.skip_parked(name, position=position))
+    if as_json:
+        print_json({"skipped": skipped})
+    else:
+        click.echo(f"skipped {skipped} parked {'event' if skipped == 1 else 'events'} of {visible(name)}")
 
 
 @subscription.command(

@@ -216,7 +216,7 @@ def test_looking_after_subscriptions(shoal: Shell) -> None:
     assert shoal.json("subscription", "set", "alarms", "ordered=true")["ordered"] is True
     assert shoal("subscription", "reset", "alarms", "beginning").stdout == "alarms goes on after position 0\n"
     assert shoal("subscription", "delete", "alarms").stdout == "deleted the subscription alarms\n"
-    for call in (["show"], ["delete"], ["parked"], ["replay"]):
+    for call in (["show"], ["delete"], ["parked"], ["replay"], ["skip"]):
         assert "alarms" in shoal("subscription", *call, "alarms", code=4).stderr
     assert "OPTION=VALUE" in shoal("subscription", "set", "alarms", "ordered", code=2).stderr
 
@@ -281,4 +281,6 @@ def test_parked_events_are_listed_and_replayed(tmp_path: Path) -> None:
     assert "too loud (delivered again)" in listed.stdout
     (event,) = shell.events("subscribe", "sub", "--count", "1")
     assert (event["version"], event["attempt"]) == (0, 2)
-    assert shell.json("subscription", "replay", "sub") == {"replayed": 1}
+    assert shell.json("subscription", "replay", "sub", "--position", "1") == {"replayed": 0}
+    assert shell.json("subscription", "skip", "sub", "--position", "1") == {"skipped": 0}
+    assert shell("subscription", "skip", "sub").stdout == "skipped 1 parked event of sub\n"
