@@ -35,6 +35,8 @@ HOPELESS = (InvalidRequest, Unauthorized, Forbidden, NotFound, StreamTombstoned,
 BACKOFF_FIRST_S = 0.25
 BACKOFF_MOST_S = 10.0
 FAREWELL_S = 2.0
+FIRST_READING_MS = 100
+"""The first event does not wait for a whole interval, only until the processor's use can be measured."""
 
 
 class Sink(Protocol):
@@ -121,16 +123,17 @@ class Monitor:
         """
         interval_ms = round(self._settings.interval_s * 1000)
         clock, board = self._around.clock, self._around.board
-        due_ms = clock.monotonic_ms()
         before = await board.read()
+        now_ms = clock.monotonic_ms()
+        due_ms = now_ms + FIRST_READING_MS
         while True:
-            now_ms = clock.monotonic_ms()
-            due_ms += interval_ms * max(1, -(-(now_ms - due_ms) // interval_ms))
             await self._around.sleep((due_ms - now_ms) / 1000)
             now = await board.read()
             wall = clock.wall()
             self._put(MEASURED, measured(now, before, wall.epoch_us), wall)
             before = now
+            now_ms = clock.monotonic_ms()
+            due_ms += interval_ms * max(1, -(-(now_ms - due_ms) // interval_ms))
 
     def _put(self, event_type: str, data: dict[str, Any], wall: WallReading) -> None:
         """Queue an event. It gets its own time only from a synchronised clock, because that time is never corrected."""

@@ -92,6 +92,12 @@ def require_unused(data_dir: Path) -> None:
         raise ConfigError("--data-dir", f"{data_dir} is in use by another shoald: stop it, or choose another")
 
 
+def url_of(listen: str) -> str:
+    """Where this machine reaches a board that listens on `HOST:PORT`."""
+    host, _, port = listen.rpartition(":")
+    return f"http://{_EVERYWHERE.get(host, host)}:{port}"
+
+
 async def start_node(
     data_dir: Path,
     listen: str,
@@ -109,8 +115,7 @@ async def start_node(
     await asyncio.to_thread(token.begin)
     arguments = ["-m", "shoal", "--data-dir", str(data_dir), "--listen", listen, *options]
     child = await Child.start(name, arguments, heard=heard)
-    host, _, port = listen.rpartition(":")
-    url = f"http://{_EVERYWHERE.get(host, host)}:{port}"
+    url = url_of(listen)
     try:
         info = await _until_ready(child, url, token.text, "/readyz" if alone else "/livez")
     except Died as error:

@@ -90,6 +90,41 @@ async def cluster(data_dir: Path, listen: str) -> AsyncIterator[Cluster]:
 
 
 @pytest.mark.soak
+async def test_a_frozen_board_is_soon_shown_as_away_by_leader_and_follower(tmp_path: Path) -> None:
+    async with cluster(tmp_path / "data", free_block()) as boards:
+        leader = await boards.leader()
+        follower, frozen = (node for node in boards.nodes if node is not leader)
+
+        async def until_away(expected: list[str]) -> None:
+            for node in (leader, follower):
+                away = None
+                while away != expected:
+                    async with boards.session.get(f"{node['url']}/v1/cluster") as answer:
+                        away = [each["id"] for each in (await answer.json())["members"] if not each["alive"]]
+
+        await asyncio.wait_for(until_away([]), PATIENCE_S)
+        os.kill(frozen["pid"], signal.SIGSTOP)
+        await asyncio.wait_for(until_away([frozen["id"]]), 2)
+        os.kill(frozen["pid"], signal.SIGCONT)
+        await asyncio.wait_for(until_away([]), 2)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("nodes", ["1", "3"])
+async def test_the_page_is_named_first_and_opened(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nodes: str
+) -> None:
+    """The browser is a command that does not end before the test has seen a reading."""
+    opened, listen = tmp_path / "opened", free_block()
+    os.mkfifo(opened)
+    monkeypatch.setenv("BROWSER", f"sh -c 'echo %s > {opened}'")
+    async with up(tmp_path / "data", "--nodes", nodes, "--agent", "--open", listen=listen) as process:
+        assert f"http://{listen}" in await line_of(process)
+        await line_of(process, having="cpu")
+        assert await asyncio.to_thread(opened.read_text) == f"http://{listen}\n"
+
+
+@pytest.mark.soak
 async def test_three_boards_are_one_store_and_the_same_command_brings_it_back(tmp_path: Path) -> None:
     listen = free_block()
     async with cluster(tmp_path / "data", listen) as boards:

@@ -14,6 +14,7 @@ import click
 from shoal.errors import ConfigError
 from shoal.raft.membership import MEMBERS_MAX
 from shoal.system.printed import forget_unprinted
+from shoal_host.browser import open_in_browser
 from shoal_host.children import Child
 from shoal_host.commands.up_cluster import up_cluster
 from shoal_host.ending import ending_signals
@@ -37,7 +38,7 @@ from shoal_host.own_token import OwnToken
     epilog="""\b
 Examples:
   shoal up
-  shoal up --agent --data-dir ./shoal-data
+  shoal up --agent --open --data-dir ./shoal-data
   shoal up --listen 127.0.0.1:4600 --json
   shoal up --nodes 3 --data-dir ./cluster
 """
@@ -64,6 +65,7 @@ Examples:
     metavar="SECONDS",
     help="Time between the agent's readings.",
 )
+@click.option("--open", "open_page", is_flag=True, help="Open the board's page in the browser.")
 @click.option("--logs", is_flag=True, help="Show what shoald logs.")
 @click.option(
     "--from-make", is_flag=True, hidden=True, help="Advise in terms of `make run`, which called this."
@@ -76,6 +78,7 @@ def up(
     listen: str,
     agent: bool,
     interval: float,
+    open_page: bool,
     logs: bool,
     from_make: bool,
     as_json: bool,
@@ -97,6 +100,7 @@ def up(
             listen,
             nodes,
             agent_interval_s=interval if agent else None,
+            open_page=open_page,
             logs=logs,
             as_json=as_json,
         )
@@ -104,7 +108,9 @@ def up(
     require_free(listen, "make run ARGS='--listen {}'" if from_make else "--listen {}")
     require_unused(data_dir)
     heard = _log if logs else _ignore
-    board = _Board(data_dir.absolute(), listen, heard, interval if agent else None, as_json=as_json)
+    board = _Board(
+        data_dir.absolute(), listen, heard, interval if agent else None, open_page=open_page, as_json=as_json
+    )
     try:
         asyncio.run(board.run())
     except Died as error:
@@ -126,12 +132,14 @@ class _Board:
         heard: Callable[[str], None],
         interval_s: float | None,
         *,
+        open_page: bool,
         as_json: bool,
     ) -> None:
         self._data_dir = data_dir
         self._listen = listen
         self._heard = heard
         self._interval_s = interval_s
+        self._open_page = open_page
         self._as_json = as_json
         self._token = OwnToken(data_dir, os.environ.get("SHOAL_TOKEN"))
         self._board: Child | None = None
@@ -167,6 +175,8 @@ class _Board:
             await self._agent.start()
             tasks.append(asyncio.create_task(self._agent.keep()))
         self._announce(node)
+        if self._open_page:
+            open_in_browser(node.url)
         if self._interval_s is not None and not self._as_json:
             tasks.append(asyncio.create_task(show_readings(node)))
         ended = asyncio.create_task(node.child.ended())

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from shoal.errors import ConfigError, ShoalError, Unavailable
 from shoal.system.printed import forget_unprinted
+from shoal_host.browser import open_in_browser
 from shoal_host.ending import ending_signals
 from shoal_host.exits import json_document, one_line
 from shoal_host.local_agent import LocalAgent, show_readings
@@ -26,6 +27,7 @@ from shoal_host.local_board import (
     require_free,
     require_unused,
     start_node,
+    url_of,
 )
 from shoal_host.local_cluster import Place, cluster_options, issue_identities, places_in
 from shoal_host.output import note, own_name, say
@@ -68,6 +70,11 @@ class LocalCluster:
     def count(self) -> int:
         """How many there are, running or not."""
         return len(self._places)
+
+    @property
+    def url(self) -> str:
+        """The address of the first board, running or not."""
+        return url_of(self._places[0].listen)
 
     async def leader(self) -> str | None:
         """Who leads, as far as those know that answer."""
@@ -160,7 +167,14 @@ def _leading(infos: Sequence[dict[str, Any] | None]) -> str | None:
 
 
 def up_cluster(
-    data_dir: Path, listen: str, count: int, *, agent_interval_s: float | None, logs: bool, as_json: bool
+    data_dir: Path,
+    listen: str,
+    count: int,
+    *,
+    agent_interval_s: float | None,
+    open_page: bool,
+    logs: bool,
+    as_json: bool,
 ) -> None:
     """Start `count` boards and keep them until a signal. Raises ConfigError, Died, Unavailable."""
     places = places_in(data_dir, listen, count)
@@ -168,7 +182,7 @@ def up_cluster(
     issue_identities(data_dir / "tls", [place.node_id for place in places])
     boards = LocalCluster(places, _log if logs else _ignore)
     try:
-        asyncio.run(_run(boards, agent_interval_s, as_json=as_json))
+        asyncio.run(_run(boards, agent_interval_s, open_page=open_page, as_json=as_json))
     finally:
         forget_unprinted()
 
@@ -188,7 +202,9 @@ def _require_room(data_dir: Path, places: Sequence[Place]) -> None:
         require_unused(place.data_dir)
 
 
-async def _run(boards: LocalCluster, agent_interval_s: float | None, *, as_json: bool) -> None:
+async def _run(
+    boards: LocalCluster, agent_interval_s: float | None, *, open_page: bool, as_json: bool
+) -> None:
     stop = asyncio.Event()
 
     def signalled() -> None:
@@ -214,6 +230,8 @@ async def _run(boards: LocalCluster, agent_interval_s: float | None, *, as_json:
             agent = LocalAgent(first, agent_interval_s, _ignore)
             await agent.start()
         _announce(boards, leader, as_json=as_json)
+        if open_page:
+            open_in_browser(first.url)
         extra = _beside(boards, first, leader, agent, as_json=as_json)
         await stopping
     finally:
@@ -227,9 +245,7 @@ async def _run(boards: LocalCluster, agent_interval_s: float | None, *, as_json:
 
 async def _start(boards: LocalCluster) -> str:
     """Start them, telling a person how far it is; who leads. Raises Died, Unavailable."""
-    note(
-        f"starting {boards.count} boards: they find each other and choose a leader, which takes some seconds"
-    )
+    note(f"starting {boards.count} boards, which takes some seconds; their page will be at {boards.url}")
     await boards.start()
     return await boards.until_led()
 
