@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 from typing import Protocol
 
 from shoal.types import ParkedEvent, ParkedPage
@@ -10,7 +11,7 @@ from shoal.types import ParkedEvent, ParkedPage
 class Parking(Protocol):
     """Lists, replays and skips the events that a subscription has parked."""
 
-    async def parked(self, name: str, after: int = 0, count: int = 100) -> list[ParkedEvent]:
+    async def parked(self, name: str, after: int = 0, count: int = 100) -> builtins.list[ParkedEvent]:
         """Parked events after position `after`, in the order of their positions."""
 
     async def parked_page(self, name: str, after: int = 0, count: int = 100) -> ParkedPage:

@@ -108,6 +108,15 @@ class Subscriptions:
     def leave(self, name: str, consumer: str) -> None:
         self._loop.call(self._subscriptions.leave(name, consumer))
 
+    def reset(self, name: str, to: Beginning | int) -> Subscription:
+        return self._loop.call(self._subscriptions.reset(name, to))
+
+    def stats(self, name: str) -> SubscriptionStats:
+        return self._loop.call(self._subscriptions.stats(name))
+
+    def all_stats(self) -> builtins.list[SubscriptionStats]:
+        return self._loop.call(self._subscriptions.all_stats())
+
     def parked(self, name: str, after: int = 0, count: int = 100) -> builtins.list[ParkedEvent]:
         return self._loop.call(self._subscriptions.parked(name, after, count))
 
@@ -119,12 +128,3 @@ class Subscriptions:
 
     def skip_parked(self, name: str, *, position: int | None = None) -> int:
         return self._loop.call(self._subscriptions.skip_parked(name, position=position))
-
-    def reset(self, name: str, to: Beginning | int) -> Subscription:
-        return self._loop.call(self._subscriptions.reset(name, to))
-
-    def stats(self, name: str) -> SubscriptionStats:
-        return self._loop.call(self._subscriptions.stats(name))
-
-    def all_stats(self) -> builtins.list[SubscriptionStats]:
-        return self._loop.call(self._subscriptions.all_stats())
