@@ -12,12 +12,15 @@ from alarm_kit import HOT, SECRET, accept_from_now_on, hurry, measure, set_alarm
 from backup_kit import restored
 from click.testing import CliRunner
 from cluster_kit import until
-from http_board import running_board
+from http_board import configured, running_board
+from node_kit import opened
 from tcp_server import tcp_server
 from token_kit import add, bearer
 
 from shoal.alarms import probes, store_alarms
+from shoal.errors import Timeout
 from shoal.storage.backup_file import BackupFile
+from shoal.types import NO_STREAM, NewEvent
 from shoal_host.group import main
 
 
@@ -135,6 +138,34 @@ async def test_restarts_neither_lose_nor_repeat_notifications(tmp_path, hook):
     assert len({attempt["id"] for attempt in hook.attempts}) == 4
 
 
+async def test_a_spike_that_was_not_judged_before_a_restart_is_reported_after_it(tmp_path, hook):
+    async with running_board(tmp_path) as board:
+        await set_alarm(board, "hot", HOT, hook.url)
+    async with opened(configured(tmp_path)) as node:  # a node without its server judges nothing
+        payloads = [b"\xff", [], {"celsius": 31}, {"celsius": 20}]
+        await node.store("main").streams.append(
+            "oven", NO_STREAM, [NewEvent("read", data) for data in payloads]
+        )
+    async with running_board(tmp_path):
+        assert await hook.next() == "[firing] hot: celsius in oven is 31, above 30"
+        assert await hook.next() == "[over] hot: celsius in oven is 20"
+
+
+@pytest.mark.parametrize(
+    ("error", "logged"), [(Timeout("slow"), "cannot be judged"), (KeyError(), "'alarms' failed")]
+)
+async def test_judging_goes_on_after_an_error(board, hook, monkeypatch, caplog, error, logged):
+    def fail(*_):
+        raise error
+
+    await set_alarm(board, "hot", HOT, hook.url)
+    with monkeypatch.context() as broken:
+        broken.setattr(probes, "number_at", fail)
+        await measure(board, "oven", 31)
+        await until(lambda: logged in caplog.text)
+    assert await hook.next() == "[firing] hot: celsius in oven is 31, above 30"
+
+
 async def test_a_target_that_never_answers_holds_up_no_other(board, hook):
     async with tcp_server(lambda reader, _: reader.read()) as port:
         await set_alarm(board, "hot", HOT, f"http://127.0.0.1:{port}", hook.url)
@@ -243,5 +274,7 @@ async def test_the_command_line_sets_lists_tests_and_removes(board, hook):
     assert "needs --for and --stream" in await alarm("set x silent", 2)
     assert "takes no --below" in await alarm("set x disk --above 5 --below 3", 2)
     assert "100" in await alarm("set x disk --above 150", 2)
+    assert "finite" in await alarm("set x value --field a --above nan --below 3", 2)
+    assert "at most 8" in await alarm("set x away" + f" --notify {hook.url}" * 9, 2)
     await alarm("remove slow")
     assert "no alarm 'slow'" in await alarm("remove slow", 4)

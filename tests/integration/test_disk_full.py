@@ -118,6 +118,17 @@ async def test_what_a_removal_takes_from_subscriptions_is_recorded_on_a_full_dis
         assert (loss.data["first_version"], loss.data["last_version"]) == (0, stored - 2)
 
 
+async def test_alarms_can_save_their_state_on_a_full_disk(tmp_path):
+    files, content = FailingFiles(), b'"%s"' % (b"x" * 9_000)
+    async with opened(small(tmp_path), means(files)) as node:
+        document = node.store("main").private_document("test")
+        await document.load()
+        files.free = 0
+        await append_until_full(node.store("main"))
+        await document.save(content, b"{}")
+        assert await document.load() == (content, b"{}")
+
+
 @pytest.mark.parametrize("name", ["write", "sync_data"])
 async def test_a_failed_write_or_sync_ends_the_node_and_is_never_retried(tmp_path, name):
     files = FailingFiles(code=errno.EIO, only=name)

@@ -7,8 +7,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping
 from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
 
-import msgspec
-
 from shoal.alarms.judging import MAX_SUBJECTS, Judge, Observation
 from shoal.alarms.rules import (
     AwayCondition,
@@ -236,10 +234,7 @@ class _ValueProbe(Probe[ValueCondition]):
 
     def _observation(self, event: Event, at_ms: int) -> Observation | None:
         """None if the event has no number in the field."""
-        try:
-            value = number_at(event.data, self._path)
-        except msgspec.DecodeError:  # valid JSON can have numbers that no float holds
-            return None
+        value = number_at(event.data, self._path)
         if value is None:
             return None
         above, below = self._condition.above, self._condition.below

@@ -16,8 +16,8 @@ from shoal.model.series import field_path
 from shoal.types import MAX_VERSION, Limits
 
 MAX_TARGETS: Final = 8
-_DAY_MS: Final = 86_400_000
-_UNITS: Final = {"day": _DAY_MS, "hour": 3_600_000, "minute": 60_000, "second": 1_000, "millisecond": 1}
+URL_CHARACTERS: Final = 2048
+_UNITS: Final = {"day": 86_400_000, "hour": 3_600_000, "minute": 60_000, "second": 1_000, "millisecond": 1}
 
 
 class _Condition(
@@ -71,8 +71,10 @@ class AlarmRule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     condition: AlarmCondition
-    for_ms: Annotated[int, Meta(ge=0, le=366 * _DAY_MS)] = 0
-    notify: Annotated[tuple[Annotated[str, Meta(max_length=2048)], ...], Meta(max_length=MAX_TARGETS)] = ()
+    for_ms: Annotated[int, Meta(ge=0, le=MAX_VERSION)] = 0
+    notify: Annotated[
+        tuple[Annotated[str, Meta(max_length=URL_CHARACTERS)], ...], Meta(max_length=MAX_TARGETS)
+    ] = ()
 
 
 def check_rule(rule: AlarmRule, former_targets: Sequence[str], limits: Limits) -> AlarmRule:

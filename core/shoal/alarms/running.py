@@ -19,7 +19,7 @@ from shoal.alarms.state import MAX_WAITING, AlarmState, Notice, Status
 from shoal.alarms.targets import hide_secrets, lacks_secrets
 from shoal.alarms.views import Alarm, AlarmTest, Firing, Notification, TargetResult
 from shoal.base.clock import Clock
-from shoal.errors import Unavailable
+from shoal.errors import NotFound, ShoalError, Unavailable
 from shoal.store.local import LocalStore
 from shoal.types import timestamp
 
@@ -96,9 +96,11 @@ class RunningAlarm:
                 for change in probe.judge.changes(self._clock.monotonic_ms()):
                     self._record(change)
                 await self._save()
-            except Unavailable as error:
+            except NotFound:  # the store was dropped
+                raise
+            except (ShoalError, OSError) as error:  # must not stop the other alarms
                 if not failing:
-                    _log.warning("alarm %r waits for the store: %s", self.name, error)
+                    _log.warning("alarm %r cannot be judged, and keeps trying: %s", self.name, error)
                 failing = True
             else:
                 failing = False

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from math import isfinite
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import click
 import msgspec
 
-from shoal.alarms.rules import AlarmRule
+from shoal.alarms.rules import MAX_TARGETS, URL_CHARACTERS, AlarmRule
 from shoal_host.amounts import DURATIONS_MS, Amount
 from shoal_host.exits import ERROR, one_line
 from shoal_host.options import NAME, Target, target_options, with_store
@@ -97,11 +98,18 @@ def _rule(kind: str, given: dict[str, Any], notify: tuple[str, ...]) -> AlarmRul
         raise click.UsageError(f"an alarm of kind {kind} needs --{' and --'.join(sorted(missing))}")
     if surplus := given.keys() - required - optional:
         raise click.UsageError(f"an alarm of kind {kind} takes no --{' and no --'.join(sorted(surplus))}")
+    if not all(isfinite(given.get(bound, 0)) for bound in ("above", "below")):
+        raise click.UsageError("--above and --below take finite numbers")
     fields = {"for_ms": given.pop("for", 0), "condition": {"kind": kind, **given}, "notify": notify}
     try:
         return msgspec.convert(fields, AlarmRule, strict=False)
     except msgspec.ValidationError as error:
-        raise click.UsageError(f"a value is out of range: {error}") from error
+        if "$.notify" in str(error):
+            raise click.UsageError(
+                f"--notify takes at most {MAX_TARGETS} URLs of {URL_CHARACTERS} characters"
+            ) from error
+        expected = "a percentage from 0 to less than 100" if kind == "disk" else "a whole number of events"
+        raise click.UsageError(f"--above takes {expected}") from error
 
 
 @alarm.command(
