@@ -22,7 +22,7 @@ from node_kit import (
     small,
 )
 
-from shoal.errors import DiskFull, ShoalError, ShuttingDown, StreamNotFound, Timeout
+from shoal.errors import DiskFull, InvalidRequest, ShoalError, ShuttingDown, StreamNotFound, Timeout
 from shoal.node import feature_level
 from shoal.node.node import Means, Node
 from shoal.storage.engine import Engine
@@ -111,6 +111,10 @@ async def test_what_a_removal_takes_from_subscriptions_is_recorded_on_a_full_dis
         files.free = 0
         stored = await append_until_full(store)
         await store.streams.scavenge("s", keep_versions=1, require_snapshot=False, force=True)
+        with pytest.raises(
+            InvalidRequest, match="only the store writes"
+        ):  # also while that stream is in memory
+            await store.streams.append("$retention", ANY_VERSION, events(1))
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
         assert len(await store.streams.read("s")) == 1

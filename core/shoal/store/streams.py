@@ -136,13 +136,20 @@ class LocalStreams(LocalScavenging, StoreReads):
     def _check_writes(self, writes: list[Write]) -> int:
         """Refuse invalid writes. Returns how many bytes of memory the append takes."""
         limits = self._context.limits
-        memory = self._context.memory  # the id of a stream in the tail was checked before
+        memory = (
+            self._context.memory
+        )  # the id of a stream in the tail was checked before, unless the store wrote it
         if len(writes) != 1:
             self._check_several(writes)
         count = size = 0
         for write in writes:
-            if type(write.stream_id) is not str or write.stream_id not in memory.tail:
-                payload.check_writable_stream_id(write.stream_id, limits)
+            stream_id = write.stream_id
+            if (
+                type(stream_id) is not str
+                or stream_id not in memory.tail
+                or stream_id[0] == payload.SYSTEM_PREFIX
+            ):
+                payload.check_writable_stream_id(stream_id, limits)
             if type(write.expected_version) is not int or not 0 <= write.expected_version <= MAX_VERSION:
                 check_expected_version(write.expected_version)
             count += len(write.events)
