@@ -118,6 +118,7 @@ async def test_restarts_neither_lose_nor_repeat_notifications(tmp_path, hook):
     hook.status = 500
     async with running_board(tmp_path) as board:
         await set_alarm(board, "hot", HOT, hook.url)
+        await board.append("door", 1)
         await set_alarm(board, "quiet", {"kind": "silent", "stream": "door"}, for_ms=1)
         silent = await shown(board, "quiet", "firing")
         await measure(board, "kiln", 900)
@@ -253,8 +254,9 @@ async def test_nothing_is_written_without_alarms_or_while_a_value_hovers(board, 
 
 
 @pytest.mark.soak
-async def test_the_server_loads_no_code_for_mail_or_mqtt():
-    program = "import sys, shoal.server.shoald; sys.exit(bool({'smtplib', 'paho'} & {*sys.modules}))"
+async def test_the_server_loads_no_code_for_judging_or_sending():
+    unwanted = {"smtplib", "paho", "shoal.alarms.running"}
+    program = f"import sys, shoal.server.shoald; sys.exit(bool({unwanted} & set(sys.modules)))"
     assert await (await asyncio.create_subprocess_exec(sys.executable, "-c", program)).wait() == 0
 
 

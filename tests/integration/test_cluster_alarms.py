@@ -39,6 +39,7 @@ async def test_a_new_leader_neither_loses_nor_repeats_notifications(tmp_path, mo
         assert await hook.next() == "[over] down: n1 answers again"
 
 
+@pytest.mark.soak
 async def test_a_late_save_of_a_former_leader_replaces_nothing(tmp_path, monkeypatch):
     async with reef(tmp_path, monkeypatch) as cluster:
         await cluster.grow(2)

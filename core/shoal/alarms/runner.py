@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
-from shoal.alarms.probes import Boards
 from shoal.alarms.store_alarms import StoreAlarms
 from shoal.base.clock import Clock
 from shoal.errors import NoLeader
 from shoal.store.local import LocalStore
+
+if TYPE_CHECKING:
+    from shoal.alarms.probes import Boards
 
 
 class AlarmedNode(Protocol):

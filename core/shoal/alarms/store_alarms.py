@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from shoal.alarms.probes import Boards
 from shoal.alarms.rules import AlarmRule, check_rule
-from shoal.alarms.running import RunningAlarm, Surroundings
 from shoal.alarms.state import AlarmState, decode, encode
 from shoal.alarms.views import Alarm, AlarmList
 from shoal.base.clock import Clock
 from shoal.errors import InvalidRequest, NotFound
 from shoal.store.local import LocalStore
+
+if TYPE_CHECKING:
+    from shoal.alarms.probes import Boards
+    from shoal.alarms.running import RunningAlarm
 
 MAX_ALARMS: Final = 50
 
@@ -26,7 +28,8 @@ class StoreAlarms:
     ) -> None:
         self._store = store
         self._document = store.private_document("alarms")
-        self._surroundings = Surroundings(store, boards, clock, self._changed, self._save_changes)
+        self._boards = boards
+        self._clock = clock
         self._on_failure = on_failure
         self._alarms: dict[str, RunningAlarm] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -97,7 +100,10 @@ class StoreAlarms:
             self._start(name, state)
 
     def _start(self, name: str, state: AlarmState) -> None:
-        alarm = self._alarms[name] = RunningAlarm(name, state, self._surroundings)
+        from shoal.alarms.running import RunningAlarm, Surroundings  # not loaded on a board without alarms
+
+        surroundings = Surroundings(self._store, self._boards, self._clock, self._changed, self._save_changes)
+        alarm = self._alarms[name] = RunningAlarm(name, state, surroundings)
         if not self._closed:
             self._tasks[name] = asyncio.create_task(alarm.run())
             self._tasks[name].add_done_callback(self._ended)
