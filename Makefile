@@ -31,10 +31,11 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # Some images set it; every process that a test starts would then compile the whole package again.
 unexport PYTHONDONTWRITEBYTECODE
 
-# Three stages in one environment: each stamp is newer than what it was made from.
+# Stages of one environment: each stamp is newer than what it was made from.
 RUN := $(VENV)/.stamp
 DEV := $(VENV)/.stamp-dev
 BENCH := $(VENV)/.stamp-bench
+PAGE := $(VENV)/.stamp-page
 INSTALL = $(BIN)/python -m pip install --quiet --editable
 
 # An environment of its own, and tests that meet each dependency in about a minute.
@@ -68,6 +69,11 @@ bench: $(BENCH)  ## Measure, and compare with fdatasync, raw SQLite and others. 
 .PHONY: test
 test: $(DEV)  ## Every test but the long sets of `make soak`. ARGS goes to pytest.
 	$(BIN)/pytest $(PARALLEL) -m 'not soak' $(ARGS)
+
+.PHONY: page-test
+page-test: $(PAGE)  ## Lint the web page and test it in Chromium; needs chromium and npm. Screenshots go to build/screenshots.
+	$(VENV)/node_modules/.bin/biome check --error-on-warnings core/shoal/page
+	$(BIN)/pytest tests/page $(ARGS)
 
 .PHONY: firmware-test
 firmware-test: $(DEV)  ## Build real images and test them in an emulator. .ci/packages lists what that needs.
@@ -157,7 +163,7 @@ wheel: $(DEV)  ## Build the wheel, and import it from an environment of its own.
 .PHONY: pins
 pins: check-python  ## Renew constraints.txt: the newest of everything, tried nowhere but in the tests after it.
 	rm -rf build/pins && $(PYTHON) -m venv build/pins
-	PIP_CONSTRAINT= build/pins/bin/python -m pip install --quiet --editable '.[host,otel,speed,bench,dev]'
+	PIP_CONSTRAINT= build/pins/bin/python -m pip install --quiet --editable '.[host,otel,speed,bench,dev,page-test]'
 	{ sed '/^[^#]/,$$d' constraints.txt; build/pins/bin/python -m pip freeze --exclude-editable | grep '=='; } > build/constraints.txt
 	mv build/constraints.txt constraints.txt
 
@@ -201,6 +207,13 @@ $(LOWEST)/.stamp: pyproject.toml constraints.txt tests/support/lowest.py
 	$(LOWEST)/bin/python tests/support/lowest.py > $(LOWEST)/constraints.txt
 	PIP_CONSTRAINT=$(LOWEST)/constraints.txt $(LOWEST)/bin/python -m pip install --quiet --only-binary :all: \
 		--editable '.[host,otel,speed]' blockbuster hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
+	@touch $@
+
+$(PAGE): $(DEV) tests/page/package.json
+	@echo "installing what the tests of the web page need into $(VENV) ..."
+	$(INSTALL) '.[host,page-test]'
+	cp tests/page/package.json $(VENV)
+	npm install --prefix $(VENV) --no-package-lock --no-audit --no-fund --ignore-scripts
 	@touch $@
 
 $(BENCH): $(RUN)

@@ -13,7 +13,10 @@ import pytest
 from blockbuster import BlockBuster, BlockBusterFunction, blockbuster_ctx
 from hypothesis import settings
 
-collect_ignore = ["firmware"]  # they need Debian's image tools and an emulator: `make firmware-test`
+collect_ignore = [
+    "firmware",
+    "page",
+]  # they need an emulator or a browser, and have make targets of their own
 
 OURS = ["shoal", "shoal_device"]
 

@@ -146,7 +146,7 @@ async def test_there_is_an_end_to_stores(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("method", "path"),
     [
-        ("GET", "/"),
+        ("GET", "/nothing"),
         ("GET", "/v1"),
         ("GET", "/v2/streams"),
         ("GET", "/v1/streams/a/b/c/d"),

@@ -42,13 +42,13 @@ include-path = "/v1/backup"
 checks.positive_data_acceptance.enabled = false
 
 [[operations]]
-include-path-regex = "/(subscriptions|retention|alarms)/.name.$"
+include-path-regex = "/(subscriptions|retention)/.name.$"
 checks.positive_data_acceptance.enabled = false
 """
 
 # Stores are dropped by one of these, under the feet of the others. And what is pushed has no end, what is pulled may
-# take a minute to come.
-LEFT_OUT = r"^/v1/stores|^/v1/subscriptions/\{name\}/(events|pull)$"
+# take a minute to come. An alarm with a generated target would make the board contact that host.
+LEFT_OUT = r"^/v1/stores|^/v1/subscriptions/\{name\}/(events|pull)$|^/v1/alarms/\{name\}$"
 
 PHASES = "examples,coverage,fuzzing" if in_soak(1) else "examples,fuzzing"
 """`coverage` sends thousands of requests at the limits of the schemas, which is for `make soak`."""

@@ -23,6 +23,14 @@ def whole(low: int, high: int) -> Converter:
     return convert
 
 
+def to_boolean(value: Any) -> bool:
+    """`true` or `false`, as a TOML value or as text."""
+    text = str(value).strip().lower()
+    if text not in {"true", "false"}:
+        raise ValueError("write true or false")
+    return text == "true"
+
+
 def to_text(value: Any) -> str:
     """A text on one line, without the spaces around it."""
     if isinstance(value, str) and any("\ud800" <= char <= "\udfff" for char in value):

@@ -62,6 +62,7 @@ class HttpConfig(msgspec.Struct, frozen=True):
     allowed_origins: tuple[str, ...] = ()
     tls_cert: Path | None = None
     tls_key: Path | None = None
+    page: bool = True
 
 
 class DiscoveryConfig(msgspec.Struct, frozen=True):

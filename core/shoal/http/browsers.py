@@ -36,21 +36,26 @@ class Browsers:
         self._hosts = frozenset(hosts)
         self._origins = frozenset(origins)
 
-    def check(self, request: web.BaseRequest) -> None:
-        """Check a request to a board without tokens. Raises Forbidden if a page of another site may have sent it."""
-        headers = request.headers
-        hosts = headers.getall("Host", [])
-        for host in hosts:
+    def check_host(self, request: web.BaseRequest) -> None:
+        """Raises Forbidden if a request to a board without tokens names a host that is not the board's own."""
+        for host in request.headers.getall("Host", []):
             if not self._is_own(host):
                 raise Forbidden(
                     f"a board without tokens answers to names of its own machine only, and {host[:200]!r} is none: "
                     "use localhost or 127.0.0.1, add the name to http.allowed_hosts, or make a token"
                 )
+
+    def check(self, request: web.BaseRequest) -> None:
+        """Check a request to a board without tokens. Raises Forbidden if a page of another site may have sent it."""
+        self.check_host(request)
+        headers = request.headers
         origin, site = headers.get("Origin"), headers.get("Sec-Fetch-Site")
         if origin in self._origins:
             return
         if site is None and origin is not None:
-            foreign = origin.partition("://")[2].lower() not in {host.lower() for host in hosts}
+            foreign = origin.partition("://")[2].lower() not in {
+                host.lower() for host in headers.getall("Host", [])
+            }
         else:
             foreign = site is not None and site not in _OWN
         if foreign:

@@ -41,6 +41,7 @@ from shoal.http import (
 from shoal.http.auth import ACCESS, EVERYTHING, Authenticator, Tokens, decode_access
 from shoal.http.context import HISTORY, Call, Context, ServedCluster, ServedNode, ServedStore
 from shoal.http.pacing import Paced
+from shoal.http.page import PAGE_PATH, page_file
 from shoal.http.params import ReadQuery
 from shoal.http.routing import Route, Router, request_target
 from shoal.http.single_node import SingleNode
@@ -107,9 +108,12 @@ class Service:
                 browsers.share(request, allowed)
                 return allowed
             path, _, query = request_target(request.raw_path).partition("?")
-            route, raw_ids = self._router.find(request.method, path)
-            call = await self._admit(request, route, raw_ids, forwarded=forwarded)
-            response = await self._answer(call, route, query, forwarded=forwarded)
+            if self.context.config.http.page and PAGE_PATH.fullmatch(path):
+                response: web.StreamResponse = await page_file(self.context, request, path)
+            else:
+                route, raw_ids = self._router.find(request.method, path)
+                call = await self._admit(request, route, raw_ids, forwarded=forwarded)
+                response = await self._answer(call, route, query, forwarded=forwarded)
         except ShoalError as error:
             if problems.status_of(error) == 500 and not isinstance(
                 error, ConfigError

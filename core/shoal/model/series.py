@@ -39,6 +39,7 @@ class SeriesQuery(NamedTuple):
     since_us: int | None
     until_us: int | None
     points: int
+    only_sample: bool = False
 
     def span(self, default: Span) -> Span:
         """The requested time, with an end that was left out taken from `default`."""

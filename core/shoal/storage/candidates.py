@@ -65,7 +65,8 @@ def candidates(connection: apsw.Connection, view: ScanView, query: SeriesQuery) 
     part, positions = min(
         ((each, _listed(connection, each)) for each in parts), key=lambda both: len(both[1])
     )
-    if len(positions) <= EXACT_ROWS and _cost(connection, positions) <= EXACT_BYTES:
+    most = SURVEY_ROWS if query.only_sample else EXACT_ROWS
+    if len(positions) <= most and _cost(connection, positions) <= EXACT_BYTES:
         return positions, False
     return sorted({*_sample(connection, part, span), *_newest(connection, view, query, positions)}), True
 

@@ -6,6 +6,7 @@ import asyncio
 from typing import Final
 
 from shoal.base.wildcard import compile_wildcard
+from shoal.errors import Timeout
 from shoal.model.series import Series, SeriesQuery
 from shoal.store.context import StoreContext
 from shoal.store.ports import Bounds, Relation, ScanView, Scope
@@ -23,13 +24,18 @@ class LocalScans:
         self._slots = asyncio.Semaphore(CONCURRENT_SCANS)
 
     async def series(self, query: SeriesQuery, scope: Scope) -> Series:
-        """A numeric field over time. Raises Timeout."""
+        """A numeric field over time, from a sample if the board is too slow for all events. Raises Timeout."""
         context = self._context
         types = () if query.event_type is None else (query.event_type,)
         selection = EventFilter(types, system=scope.system, since=query.since_us, until=query.until_us)
         async with self._slots:
             view = self._view(scope, selection, query.stream_id)
-            return await context.reader.run(context.queries.series, view, query)
+            try:
+                return await context.reader.run(context.queries.series, view, query)
+            except Timeout:
+                return await context.reader.run(
+                    context.queries.series, view, query._replace(only_sample=True)
+                )
 
     async def related(
         self, relation: Relation, scope: Scope, after: int | None, count: int, direction: Direction

@@ -80,6 +80,7 @@ SAMPLES: dict[str, tuple[str, str, Any]] = {
     "http.max_connections": ("10", "10", 10),
     "http.heartbeat_ms": ("300", "300", 300),
     "http.allowed_hosts": ('["board.lan"]', "board.lan", ("board.lan",)),
+    "http.page": ("false", "false", False),
     "http.allowed_origins": ('["https://a.example"]', "https://a.example", ("https://a.example",)),
     "http.max_stores": ("2", "2", 2),
     "http.tls": ('"cluster"', "cluster", "cluster"),

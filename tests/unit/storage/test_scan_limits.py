@@ -9,12 +9,14 @@ from pathlib import Path
 
 import apsw
 import pytest
-from node_kit import opened, small
+from node_kit import commit, opened, small
 
+from shoal import ANY_VERSION, NewEvent
+from shoal.errors import Timeout
 from shoal.model.event_time import FIRST_US
 from shoal.model.sampling import spread
 from shoal.model.series import Fields, Series, SeriesQuery
-from shoal.storage import candidates, queries, related_db
+from shoal.storage import candidates, queries, related_db, series_db
 from shoal.storage.clock_blocks import add_blocks, has_times
 from shoal.storage.schema import SCHEMAS, STORE_MIGRATIONS, migrate
 from shoal.store.ports import Bounds, Relation, ScanView, Scope
@@ -158,3 +160,18 @@ async def test_many_charts_at_once_take_few_readers(tmp_path: Path):
         assert reader.reads - before == CONCURRENT_SCANS
         await charts
         assert reader.reads - before == 6
+
+
+async def test_a_board_that_is_too_slow_for_all_events_answers_from_a_sample(tmp_path, monkeypatch):
+    def too_slow_for_all(*arguments) -> Series:
+        found = series_db.series(*arguments)
+        if not found.sampled:
+            raise Timeout("the read took longer than the store's timeout")
+        return found
+
+    monkeypatch.setattr(queries, "series", too_slow_for_all)
+    async with opened(small(tmp_path)) as node:
+        store = node.store("main")
+        await store.streams.append("a", ANY_VERSION, [NewEvent("reading", {"n": n}) for n in range(1_000)])
+        await commit(node)
+        assert last(await store.scans.series(ALL, Scope())) == 999

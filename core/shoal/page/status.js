@@ -1,0 +1,85 @@
+// Watches the board, its cluster, its clock and its alarms, and shows what is wrong above every view.
+
+import { get, inStore, mayEverywhere, request } from "./api.js";
+import { patch } from "./dom.js";
+import { count, duration } from "./format.js";
+import { repeat } from "./polling.js";
+import { link, stack, text, warning } from "./widgets.js";
+
+const SILENT = "The board does not answer, so this page may be out of date. It keeps trying.";
+const LATE_MS = 1400;
+const SHOWN_ALARMS = 3;
+
+/** The latest answer of /v1/cluster, and how far the board's clock is ahead. Dispatches `cluster` and `clock`. */
+export const status = Object.assign(new EventTarget(), { cluster: null, aheadMs: 0 });
+
+/** Events carry the board's time, which may differ from the viewer's. */
+export const boardNowMs = () => Date.now() + status.aheadMs;
+
+export function watchStatus(parent) {
+  watch(parent, 500, clusterWarnings);
+  watch(parent, 30_000, clockWarning);
+  if (mayEverywhere("read")) watch(parent, 3000, alarmWarnings);
+}
+
+function watch(parent, pauseMs, look) {
+  const element = parent.appendChild(stack());
+  repeat(null, pauseMs, async () => {
+    try {
+      patch(element, await look(element));
+    } catch (error) {
+      // Earlier warnings stay while the board or its leader is away, which clusterWarnings reports.
+      if (error.fields?.code !== "unreachable" && !error.fields?.retryable)
+        patch(element, warning(text(error.message, 300)));
+    }
+  });
+}
+
+async function clusterWarnings(element) {
+  const late = setTimeout(() => patch(element, warning(SILENT)), LATE_MS);
+  try {
+    status.cluster = await request("GET", "v1/cluster", { timeoutMs: 5000 });
+  } catch (error) {
+    return warning(error.fields?.code === "unreachable" ? SILENT : text(error.message, 300));
+  } finally {
+    clearTimeout(late);
+  }
+  status.dispatchEvent(new Event("cluster"));
+  const { members, quorum, disk_full, conflict, status: trouble } = status.cluster;
+  const sentences = [
+    ...members.filter((member) => !member.alive).map((member) => `${member.id} is away.`),
+    quorum.margin < 0 && "Too few boards answer, so no events can be stored.",
+    disk_full && "The disk is full, so appends are refused.",
+    conflict || trouble,
+  ].filter(Boolean);
+  return sentences.length > 0 && warning(text(sentences.join(" "), 1000));
+}
+
+async function clockWarning() {
+  const askedMs = Date.now();
+  const timeMs = Date.parse((await get("v1/cluster/time")).time);
+  // The board read its clock at some moment of the request.
+  if (timeMs < askedMs + status.aheadMs - 1000 || timeMs > boardNowMs() + 1000) {
+    status.aheadMs = timeMs - Date.now();
+    status.dispatchEvent(new Event("clock"));
+  }
+  const apartS = Math.abs(status.aheadMs) / 1000;
+  return (
+    apartS > 60 &&
+    warning(
+      link("board", {}, "The board's clock"),
+      ` is ${duration(apartS)} ${status.aheadMs > 0 ? "ahead of" : "behind"} this device's.`,
+    )
+  );
+}
+
+async function alarmWarnings() {
+  const firing = (await get(inStore("alarms"))).alarms.filter((alarm) => alarm.firing.length);
+  const shown = firing
+    .slice(0, SHOWN_ALARMS)
+    .map((alarm) => warning(link("alarms", {}, "Alarm ", text(alarm.name)), ": ", text(alarm.firing[0].message, 200)));
+  return [
+    shown,
+    firing.length > SHOWN_ALARMS && warning(link("alarms", {}, count(firing.length - SHOWN_ALARMS, "more alarm"))),
+  ];
+}

@@ -1,0 +1,156 @@
+// Shows, creates, tests and removes alarms.
+
+import { get, inStore, mayEverywhere, request } from "../api.js";
+import { h, patch } from "../dom.js";
+import { count } from "../format.js";
+import { ask, confirmed, field, labelled, select } from "../forms.js";
+import { polled } from "../polling.js";
+import {
+  badge,
+  button,
+  card,
+  cards,
+  facts,
+  heading,
+  hint,
+  notice,
+  row,
+  stack,
+  text,
+  time,
+  warning,
+} from "../widgets.js";
+
+const SHOWN_SUBJECTS = 10;
+
+const limit = (label, name, more) => field(label, name, { type: "number", step: "any", ...more });
+const streamField = (required) => field("Stream", "stream", { required, placeholder: "kitchen or bed-*" });
+
+const KINDS = {
+  value: {
+    label: "A value is too high or too low",
+    minutes: 0,
+    fields: () => [
+      streamField(true),
+      field("Field", "field", { required: true, placeholder: "celsius" }),
+      limit("Above", "above"),
+      limit("Below", "below"),
+    ],
+  },
+  silent: { label: "A stream is silent", minutes: 10, fields: () => [streamField(true)] },
+  disk: {
+    label: "A disk is nearly full",
+    minutes: 0,
+    fields: () => [limit("Used above (%)", "above", { required: true, value: 90 })],
+  },
+  lag: {
+    label: "A subscription lags",
+    minutes: 5,
+    fields: () => [
+      field("Subscription", "subscription", { required: true }),
+      limit("Lag above (events)", "above", { required: true, value: 1000, step: 1 }),
+    ],
+  },
+  away: { label: "A board of the cluster is away", minutes: 10, fields: () => [] },
+};
+
+export function alarmsView(_parameters, signal) {
+  if (!mayEverywhere("read"))
+    return [heading("Alarms"), notice("To see alarms, sign in with a token for all streams.")];
+  const results = h("div", { class: "stack", role: "status" });
+  const list = polled(signal, 2000, async () => {
+    const { alarms } = await get(inStore("alarms"));
+    if (alarms.length)
+      return cards(
+        alarms.map((alarm) => alarmCard(alarm, mayEverywhere("admin") && actions(alarm, results, list.refresh))),
+      );
+    return card(
+      "No alarms yet",
+      hint(
+        "An alarm tells you by webhook, MQTT or e-mail when something is wrong, and again when it is over. Admins make one here or with `shoal alarm set`.",
+      ),
+    );
+  });
+  return [
+    heading("Alarms", mayEverywhere("admin") && button("New alarm", () => askForAlarm(list.refresh))),
+    results,
+    list,
+  ];
+}
+
+function alarmCard({ name, description, notify, firing, delivery_error }, controls) {
+  return card(
+    null,
+    row(h("h2", {}, text(name)), badge(!firing.length, firing.length ? "firing" : "quiet")),
+    facts({
+      Rule: text(description, 400),
+      Notifies: notify.length ? notify.map((target) => h("div", {}, text(target, 200))) : "only on this page",
+    }),
+    stack(
+      firing
+        .slice(0, SHOWN_SUBJECTS)
+        .map(({ message, since }) => warning(text(message, 300), h("br"), "Since ", time(since))),
+      firing.length > SHOWN_SUBJECTS && hint(`It fires in ${count(firing.length - SHOWN_SUBJECTS, "more case")}.`),
+      delivery_error && warning("A notification was not delivered: ", text(delivery_error, 300)),
+    ),
+    controls,
+  );
+}
+
+function actions({ name, notify }, results, refresh) {
+  async function test() {
+    const answer = await request("POST", inStore("alarms", name, "test"));
+    patch(
+      results,
+      answer.results.map(({ target, error }) =>
+        error
+          ? warning("The test did not reach ", text(target), ": ", text(error, 300))
+          : notice("The test was delivered to ", text(target)),
+      ),
+    );
+  }
+  return row(
+    notify.length > 0 &&
+      confirmed("Send a test", ["Everybody whom ", text(name), " notifies gets a test message."], test),
+    confirmed("Remove", [text(name), " is deleted, and notifies nobody from now on."], () =>
+      request("DELETE", inStore("alarms", name)).then(refresh),
+    ),
+  );
+}
+
+function askForAlarm(refresh) {
+  const details = stack();
+  function choose(kind) {
+    const { fields, minutes } = KINDS[kind];
+    details.replaceChildren(
+      ...fields(),
+      limit("For at least (minutes)", "minutes", { required: true, min: 0, value: minutes }),
+    );
+  }
+  async function create({ name, minutes, notify, ...typed }) {
+    const { alarms } = await get(inStore("alarms"));
+    if (alarms.some((alarm) => alarm.name === name))
+      throw new Error("An alarm has this name already. Choose another, or remove that alarm first.");
+    const given = Object.entries(typed).filter(([, value]) => value !== "");
+    const condition = Object.fromEntries(
+      given.map(([key, value]) => [key, ["above", "below"].includes(key) ? Number(value) : value]),
+    );
+    await request("PUT", inStore("alarms", name), {
+      body: { condition, for_ms: Math.round(minutes * 60_000), notify: notify.match(/\S+/g) ?? [] },
+    });
+    await refresh();
+  }
+  choose("value");
+  const kinds = Object.entries(KINDS).map(([kind, { label }]) => [kind, label]);
+  const content = [
+    field("Name", "name", { required: true, placeholder: "too-hot" }),
+    labelled("When", select({ name: "kind", onchange: ({ target }) => choose(target.value) }, kinds)),
+    details,
+    labelled(
+      "Notify",
+      h("textarea", { name: "notify", rows: 2, spellcheck: "false" }),
+      "One address per line: https://HOST/PATH, mqtt://HOST/TOPIC or smtp://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS",
+    ),
+  ];
+  ask("New alarm", content, "Create", create);
+}

@@ -1,0 +1,129 @@
+// The boards of the cluster, and changes of its members.
+
+import { get, mayEverywhere, request } from "../api.js";
+import { h, patch } from "../dom.js";
+import { count, number } from "../format.js";
+import { ask, confirmed, field, labelled, select } from "../forms.js";
+import { repeat } from "../polling.js";
+import { status } from "../status.js";
+import {
+  badge,
+  button,
+  card,
+  cards,
+  facts,
+  heading,
+  hint,
+  notice,
+  row,
+  stack,
+  table,
+  text,
+  warning,
+} from "../widgets.js";
+
+const ROLES = [
+  ["voter", "Voter: stores events and votes"],
+  ["learner", "Learner: stores events, does not vote"],
+  ["witness", "Witness: votes, stores no events"],
+];
+
+const change = (action, body) => request("POST", `v1/cluster/${action}`, { body });
+
+export async function clusterView(_parameters, signal) {
+  const clustered = "peer_port" in (await get("livez"));
+  const content = stack();
+  let leadersView = null;
+  const draw = () => status.cluster && patch(content, describe(status.cluster, leadersView, clustered));
+  status.addEventListener("cluster", draw, { signal });
+  // Only the leader knows how far each board is. While it does not answer, that is shown as unknown.
+  repeat(signal, 1000, async () => {
+    leadersView = status.cluster?.leader
+      ? await request("GET", "v1/cluster/progress", { timeoutMs: 2000 }).catch(() => null)
+      : null;
+    draw();
+  });
+  draw();
+  return [heading("Cluster", clustered && mayEverywhere("admin") && button("Add a board", () => askToAdd())), content];
+}
+
+function describe(cluster, leadersView, clustered) {
+  const lagOf = (member) => member.lag ?? leadersView?.members.find(({ id }) => id === member.id)?.lag;
+  const strangers = {
+    Board: ({ id }) => text(id),
+    Addresses: ({ addresses }) => text(addresses.join(", "), 200),
+    State: ({ id, empty }) =>
+      !empty ? "has other data" : mayEverywhere("admin") ? button("Add", () => askToAdd(id)) : "can be added",
+  };
+  return [
+    clustered
+      ? tolerance(cluster.quorum)
+      : notice(
+          "This board runs alone. Three boards go on when one fails: the page Cluster of the manual shows how to add two.",
+        ),
+    cards(cluster.members.map((member) => memberCard(cluster, member, lagOf(member)))),
+    cluster.met.length > 0 && card("Other boards on the network", table(strangers, cluster.met)),
+  ];
+}
+
+function tolerance({ size, alive, margin }) {
+  const needs = `Storing events needs ${count(size, "voting board")}, and ${alive} ${alive === 1 ? "answers" : "answer"}.`;
+  if (margin > 0) return notice(`${count(margin, "board")} may fail. ${needs}`);
+  return warning(margin === 0 ? "No further board may fail. " : `Bring ${count(-margin, "board")} back. `, needs);
+}
+
+function memberCard(cluster, member, lag) {
+  const { id, url, alive, role } = member;
+  return card(
+    null,
+    row(h("h2", {}, text(id), id === cluster.node_id && " (this board)"), badge(alive, alive ? "answers" : "away")),
+    facts({
+      Role: id === cluster.leader ? h("strong", {}, "leader") : role,
+      Progress:
+        lag == null ? "unknown" : lag ? `${number(lag)} log ${lag === 1 ? "entry" : "entries"} behind` : "up to date",
+      Address: /^https?:\/\//.test(url) && h("a", { href: url }, text(url)),
+    }),
+    mayEverywhere("admin") && cluster.members.length > 1 && row(memberActions(cluster, member)),
+  );
+}
+
+function memberActions(cluster, { id, alive, role }) {
+  const act = (action) => () => change(action, { node_id: id });
+  const voters = cluster.members.filter((other) => other.id !== id && other.role !== "learner");
+  const margin = voters.filter((other) => other.alive).length - Math.floor(voters.length / 2) - 1;
+  const afterwards = margin < 0 ? "too few boards would answer to store events" : `${count(margin, "board")} may fail`;
+  return [
+    confirmed(
+      "Remove",
+      [
+        text(id),
+        ` leaves the cluster, and can only be added again with an empty data directory. Afterwards, ${afterwards}.`,
+      ],
+      act("leave"),
+    ),
+    alive &&
+      role === "learner" &&
+      confirmed("Make voter", [text(id), " votes from now on, and counts for the quorum."], act("promote")),
+    alive &&
+      id !== cluster.leader &&
+      !["learner", "witness"].includes(role) &&
+      confirmed(
+        "Make leader",
+        [text(id), " takes over as the leader. Appends wait for a moment, and none is lost."],
+        act("transfer-leader"),
+      ),
+  ];
+}
+
+function askToAdd(id) {
+  const content = [
+    hint(
+      "The board must be empty, and have a certificate of this cluster. It gets a copy of all events before it votes.",
+    ),
+    field("Name or peer address", "board", { required: true, value: id, placeholder: "192.168.1.23:4590" }),
+    labelled("Role", select({ name: "role" }, ROLES)),
+  ];
+  ask("Add a board", content, "Add", ({ board, role }) =>
+    change("join", { [board.includes(":") ? "address" : "node_id"]: board.trim(), role }),
+  );
+}

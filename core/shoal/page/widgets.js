@@ -1,0 +1,80 @@
+// The elements that the views are made of.
+
+import { queryString } from "./api.js";
+import { h } from "./dom.js";
+import { count, moment, visible } from "./format.js";
+
+const SHOWN_CHARACTERS = 20_000;
+
+export const address = (view, parameters) => `#/${view}${queryString(parameters)}`;
+export const link = (view, parameters, ...content) => h("a", { href: address(view, parameters) }, content);
+export const button = (label, onclick) => h("button", { type: "button", onclick }, label);
+
+/** Users' text, shortened, and isolated so that its direction does not affect its neighbours. */
+export const text = (value, limit = 80) => h("bdi", {}, visible(String(value), limit));
+export const time = (value) => h("time", {}, moment(new Date(value)));
+export const badge = (good, label) => h("span", { class: good ? "badge" : "badge warning" }, label);
+export const notice = (...content) => h("p", { class: "notice" }, content);
+export const warning = (...content) => h("p", { class: "notice warning" }, content);
+export const problem = (error) => h("p", { class: "notice warning", role: "alert" }, text(error.message, 600));
+
+/** An explanation by the page itself. What stands between backticks in its strings is shown as code. */
+export function hint(...content) {
+  const withCode = (sentence) => sentence.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
+  return h(
+    "p",
+    { class: "muted" },
+    content.map((each) => (typeof each === "string" ? withCode(each) : each)),
+  );
+}
+
+export const row = (...content) => h("div", { class: "row" }, content);
+export const stack = (...content) => h("div", { class: "stack" }, content);
+export const cards = (...content) => h("div", { class: "cards" }, content);
+export const card = (title, ...content) => h("section", { class: "card" }, title && h("h2", {}, title), content);
+export const heading = (title, ...controls) => row(h("h1", { tabindex: -1 }, title), controls);
+
+/** Labelled values. Those that are null or false are left out. */
+export function facts(values) {
+  const known = Object.entries(values).filter(([, value]) => value != null && value !== false);
+  return h(
+    "dl",
+    {},
+    known.map(([label, value]) => [h("dt", {}, label), h("dd", {}, value)]),
+  );
+}
+
+/** `columns` maps each heading to a function that gives the cell for an item. */
+export function table(columns, items) {
+  const headings = Object.keys(columns).map((label) => h("th", { scope: "col" }, label));
+  return h("table", {}, h("thead", {}, h("tr", {}, headings)), h("tbody", {}, tableRows(columns, items)));
+}
+
+export function tableRows(columns, items) {
+  const cells = (item) => Object.entries(columns).map(([label, cell]) => h("td", { "data-label": label }, cell(item)));
+  return items.map((item) => h("tr", {}, cells(item)));
+}
+
+/** Preformatted text. Of a long one, only the beginning is shown, and the whole can be downloaded. */
+export function block(content) {
+  return [
+    h("pre", { tabindex: 0 }, visible(content, SHOWN_CHARACTERS)),
+    content.length > SHOWN_CHARACTERS &&
+      button(`Download all ${count(content.length, "character")}`, () => download(content)),
+  ];
+}
+
+export const json = (value) => block(JSON.stringify(value, null, 2));
+
+/** The `data` or `metadata` of an event or a snapshot. */
+export function payload(stored, part) {
+  const encoded = stored[`${part}_base64`];
+  if (encoded === undefined) return json(stored[part] ?? null);
+  return [hint(text(stored[`${part}_content_type`]), ", shown as Base64"), block(encoded)];
+}
+
+function download(content) {
+  const href = URL.createObjectURL(new Blob([content], { type: "text/plain" }));
+  h("a", { href, download: "shoal.txt" }).click();
+  URL.revokeObjectURL(href);
+}

@@ -1,0 +1,165 @@
+"""Subscriptions, alarms, the cluster and the board."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import sys
+import time
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import msgspec
+import pytest
+from emulated_board import until
+from page_kit import card, check_view, confirm, fill, follow, press, running
+from playwright.sync_api import expect
+from process_board import ProcessBoard
+from shoald_process import free_port
+
+from shoal import ANY_VERSION, NewEvent, __version__
+from shoal.firmware.update import Firmware, UpdateFailure
+from shoal_device.updates.record import UpdateRecord
+from shoal_host.local_cluster import Place
+
+
+def test_parked_events_are_replayed_and_skipped_after_a_confirmation(
+    page, visit, board, store, store_name
+) -> None:
+    path = f"/v1/stores/{store_name}/subscriptions/billing"
+
+    def pull() -> dict[str, str]:
+        events = board.call("POST", f"{path}/pull", {"consumer": "till-1", "wait_ms": 300})["events"]
+        return {event["stream_id"]: event["lease"] for event in events}
+
+    visit("subscriptions")
+    expect(page.get_by_text("There are no subscriptions yet")).to_be_visible()
+    for stream in "abc":
+        store.streams.append(stream, ANY_VERSION, [NewEvent("ordered", {})])
+    board.call("PUT", path, {"type": "all", "start_from": "beginning"})
+    leases = pull()
+    board.call(
+        "POST",
+        f"{path}/nack",
+        {"leases": [leases["a"], leases["b"]], "action": "park", "reason": "<b>No VAT</b>"},
+    )
+    expect(page.locator("td")).to_contain_text(["billing", "till-1", "1 event", "2 events"])
+    check_view(page, "subscriptions")
+    board.call("POST", f"{path}/ack", {"leases": [leases["c"]]})
+    follow(page, "billing")
+    rows = page.locator("tbody tr", has_text="<b>No VAT</b>")
+    press(page, "Skip all")
+    page.keyboard.press("Enter")  # the focus is on Cancel
+    check_view(page, "subscription")
+    expect(rows).to_have_count(2)
+    confirm(rows.first, "Skip", "never get the event at position 1")
+    confirm(rows, "Replay", "get the event at position 2 again")
+    assert list(pull()) == ["b"]
+    confirm(card(page, "Progress"), "Reset to the beginning", "all matching events again")
+    assert list(pull()) == ["a", "b", "c"]
+    confirm(card(page, "Progress"), "Skip to the end", "up to position 3")
+    assert board.call("GET", path)["checkpoint"] == 3
+
+
+def test_an_alarm_is_made_fires_above_every_view_and_is_removed(page, visit, store) -> None:
+    visit("alarms")
+    expect(card(page, "No alarms yet")).to_be_visible()
+    press(page, "New alarm")
+    nobody = f"http://127.0.0.1:{free_port()}/hook"
+    fill(page, {"Name": "too-hot", "Stream": "bed-*", "Field": "celsius", "Above": "30", "Notify": nobody})
+    check_view(page, "new-alarm")
+    press(page, "Create")
+    alarm = card(page, "too-hot")
+    expect(alarm).to_contain_text("quiet")
+    store.streams.append("bed-2", ANY_VERSION, [NewEvent("measured", {"celsius": 34.5})])
+    expect(page.locator("#status")).to_contain_text(re.compile(r"Alarm too-hot: .*34\.5"))
+    expect(alarm).to_contain_text("was not delivered")
+    confirm(alarm, "Send a test", "gets a test message")
+    expect(page.locator("main [role=status] .warning")).to_contain_text("http://127.0.0.1")
+    check_view(page, "alarms")
+    confirm(alarm, "Remove", "notifies nobody")
+    expect(page.locator("#status")).to_be_empty()
+
+
+def test_the_form_makes_every_other_kind_of_alarm(page, visit, board, store_name) -> None:
+    board.call("PUT", f"/v1/stores/{store_name}/subscriptions/billing", {"type": "all"})
+    visit("alarms")
+    for kind, values in {
+        "silent": {"Stream": "pump"},
+        "disk": {},
+        "lag": {"Subscription": "billing"},
+        "away": {},
+    }.items():
+        press(page, "New alarm")
+        page.get_by_label("When").select_option(kind)
+        fill(page, {"Name": kind, "For at least (minutes)": "2"} | values)
+        press(page, "Create")
+        expect(card(page, kind)).to_be_visible()
+        alarm = board.call("GET", f"/v1/stores/{store_name}/alarms/{kind}")
+        assert (alarm["condition"]["kind"], alarm["for_ms"]) == (kind, 120_000)
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with running(tmp_path, "barn", "boat", "shed") as boards:
+        yield boards
+
+
+def test_a_killed_board_is_seen_at_once_and_members_can_be_changed(cluster, page, expected_errors) -> None:
+    expected_errors.append("503")  # while there is no leader
+    until(lambda: all(each.call("GET", "/v1/info")["stores"] for each in cluster))
+    leader = cluster[0].call("GET", "/v1/cluster")["leader"]
+    own, other = (each for each in cluster if each.name != leader)
+    page.goto(f"{own.url}/#/cluster")
+    expect(page.get_by_text("up to date")).to_have_count(3)
+    expect(page.locator("main")).to_contain_text("1 board may fail")
+    other.kill()
+    killed_s = time.monotonic()
+    expect(card(page, other.name)).to_contain_text("away")
+    assert time.monotonic() - killed_s < 2
+    expect(page.locator("main")).to_contain_text("No further board may fail")
+    check_view(page, "cluster")
+    other.start()
+    expect(page.locator("main")).to_contain_text("1 board may fail")
+    confirm(card(page, own.name), "Make leader", "takes over as the leader")
+    expect(card(page, own.name).locator("strong")).to_have_text("leader")
+    confirm(card(page, other.name), "Remove", "0 boards may fail")
+    expect(card(page, other.name)).to_have_count(0)
+    other.kill()
+    shutil.rmtree(other.data_dir)
+    other.start()
+    confirm(card(page, "Other boards on the network"), "Add", "a copy of all events")
+    expect(page.locator("main")).to_contain_text("1 board may fail")
+    follow(page, "Board")
+    expect(card(page, "Certificate in the cluster")).to_contain_text(own.name)
+
+
+@pytest.fixture
+def board_after_a_fall_back():
+    failure = UpdateFailure(
+        1, Firmware("3", 2), "The store ended.", booted=True, banned=True, log="ImportError: apsw"
+    )
+    with TemporaryDirectory() as root:  # pytest's own paths are too long for a socket
+        place = Place("barn", f"127.0.0.1:{free_port()}", "", Path(root) / "data/store")
+        board = ProcessBoard(place, [place], "2")
+        board.paths.update_record.write_bytes(msgspec.json.encode(UpdateRecord(failures=(failure,))))
+        board.power_on("")
+        try:
+            status = (sys.executable, "-m", "shoal_host.cli", "ota", "status", "--url", board.url)
+            until(lambda: subprocess.run(status, check=False).returncode == 0)
+            yield board
+        finally:
+            board.power_off()
+
+
+def test_the_board_shows_its_state_and_why_an_update_fell_back(board_after_a_fall_back, page) -> None:
+    page.goto(f"{board_after_a_fall_back.url}/#/board")
+    expect(card(page, "Firmware")).to_contain_text(
+        "Version 3 failed, and the board fell back: The store ended."
+    )
+    expect(card(page, "Firmware")).to_contain_text("ImportError: apsw")
+    expect(card(page, "Disk")).to_contain_text(re.compile(r"[0-9]+ % of [0-9.]+ .B"))
+    expect(card(page, "Software")).to_contain_text(f"shoal {__version__}")
+    expect(card(page, "Log")).to_contain_text("ready")
+    check_view(page, "board")

@@ -1,0 +1,114 @@
+"""Tokens, several tabs, the keyboard, and a board that goes away."""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+from emulated_board import until
+from page_kit import check_view, fill, follow, press
+from playwright.sync_api import expect
+
+import shoal.sync
+from shoal import ANY_VERSION, NewEvent
+from shoal.security.tokens import TokenFile, find
+
+
+def sign_in(tab, board, token: str) -> None:
+    tab.goto(f"{board.url}/#/events")
+    fill(tab, {"Token": f" {token} "})
+    press(tab, "Sign in")
+
+
+def guarded(page, board) -> None:
+    until(lambda: page.request.get(f"{board.url}/v1/info").status == 401)
+
+
+def test_a_token_stays_in_its_tab_until_it_is_revoked(own_board, page, expected_errors) -> None:
+    expected_errors.append("401")
+    tokens, urls = TokenFile(own_board.data_dir), []
+    token = tokens.add("append")
+    guarded(page, own_board)
+    page.on("request", lambda request: urls.append(request.url))
+    sign_in(page, own_board, "wrong")
+    expect(page.get_by_role("alert")).to_contain_text("not known here")
+    check_view(page, "sign-in")
+    sign_in(page, own_board, token)
+    expect(page.get_by_text("Role: append")).to_be_visible()
+    page.reload()
+    expect(page.get_by_role("button", name="Append an event")).to_be_visible()
+    assert token not in str((urls, page.url, page.context.storage_state()))
+    tokens.remove(find(tokens.tokens(), token).id)
+    expect(page.get_by_text("no longer lets this tab in")).to_be_visible()
+
+
+def test_a_tab_gets_only_the_events_and_controls_that_its_token_allows(own_board, page) -> None:
+    tokens = TokenFile(own_board.data_dir)
+    admin, limited = tokens.add("admin"), tokens.add("read", streams=["bed-*"])
+    guarded(page, own_board)
+    sign_in(page.context.new_page(), own_board, admin)
+    sign_in(page, own_board, limited)
+    expect(page.get_by_text("There are no events yet")).to_be_visible()
+    page.evaluate(
+        "window.heard = []; import('./page/live.js').then((live) => live.onEvents(undefined, "
+        "({events}) => heard.push(...events.map((event) => event.stream_id))))"
+    )
+    with shoal.sync.connect(own_board.url, token=admin) as store:
+
+        def heard() -> set[str]:
+            for stream in ("wages", "bed-1"):
+                store.streams.append(stream, ANY_VERSION, [NewEvent("noted", {})])
+            return set(page.evaluate("heard"))
+
+        until(heard)
+        assert heard() == {"bed-1"}
+    for view in ("Now", "Events", "Streams", "Subscriptions", "Cluster", "Alarms", "Board"):
+        follow(page, view)
+        expect(page.locator("h1")).to_have_text(view)
+        expect(page.get_by_text("Loading…")).to_have_count(0)
+        assert set(page.locator("main button").all_inner_texts()) <= {"Pin a chart", "Search", "Pause"}
+    press(page, "Sign out")
+    expect(page.locator("h1")).to_have_text("Sign in")
+
+
+def test_more_tabs_than_connections_are_live_also_after_the_first_closes(page, visit, store) -> None:
+    visit("events")
+    tabs = [page.context.new_page() for _ in range(7)]
+    for tab in tabs:
+        tab.goto(page.url)
+        expect(tab.get_by_text("There are no events yet")).to_be_visible()
+    page.close()
+    store.streams.append("door", ANY_VERSION, [NewEvent("opened", {})])
+    for tab in tabs:
+        expect(tab.get_by_role("link", name="opened")).to_be_visible()
+
+
+@pytest.mark.parametrize("script", ["", "delete window.SharedWorker"], ids=["shared", "own worker"])
+def test_the_page_says_when_its_board_is_away_and_goes_on_when_it_returns(
+    own_board, page, expected_errors, script
+) -> None:
+    expected_errors.append("net::ERR_")
+    page.add_init_script(script or ";")
+    page.goto(f"{own_board.url}/#/events")
+    expect(page.get_by_text("There are no events yet")).to_be_visible()
+    own_board.process.send_signal(signal.SIGSTOP)
+    expect(page.locator("#status")).to_contain_text("The board does not answer", timeout=4000)
+    own_board.kill()
+    own_board.start()
+    for kind in ("missed", "live"):
+        own_board.call("POST", "/v1/streams/door", [{"event_type": kind, "data": {}}])
+        expect(page.get_by_role("link", name=kind)).to_be_visible()
+    expect(page.locator("#status")).to_be_empty()
+
+
+def test_the_keyboard_reaches_a_view_and_returns_from_a_dialog(page, visit) -> None:
+    visit("now")
+    expect(page.locator("h1")).to_have_text("Now")
+    for key in ("Tab", "Tab", "Enter"):
+        page.keyboard.press(key)
+    expect(page.get_by_role("heading", name="Events", exact=True)).to_be_focused()
+    for key in ("Tab", "Enter"):
+        page.keyboard.press(key)
+    expect(page.get_by_role("dialog").get_by_label("Stream")).to_be_focused()
+    page.keyboard.press("Escape")
+    expect(page.get_by_role("button", name="Append an event")).to_be_focused()
