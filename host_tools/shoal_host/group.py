@@ -34,6 +34,7 @@ COMMANDS: Final = {
     "image": "image:image",
     "keys": "keys:keys",
     "lab": "lab:lab",
+    "mp": "mp:mp",
     "ota": "ota:ota",
     "provision": "provision:provision",
     "qemu": "qemu:qemu",
@@ -88,6 +89,7 @@ SECTIONS: Final = {
         "device": "Show the state and logs of a board, and restart it.",
         "ota": "Update the firmware of boards over the network.",
         "app": "Run your own program on a board.",
+        "mp": "Set up and update microcontrollers.",
     },
     "Data": {
         "backup": "Copy a running board or cluster into a file.",

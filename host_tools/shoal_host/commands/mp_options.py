@@ -1,0 +1,42 @@
+"""What the commands of `shoal mp` share."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+
+class ShortName(click.ParamType[str]):
+    """The name of a device or a target. It is safe as a part of a URL and as the name of a file."""
+
+    name = "NAME"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,31}", value):
+            self.fail(
+                "write up to 32 letters, digits, '_', '.' or '-', beginning with a letter or digit",
+                param,
+                ctx,
+            )
+        return str(value)
+
+
+SHORT_NAME: Final = ShortName()
+
+
+def mp_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add --mp-dir; the command gets `mp_dir`."""
+    option = click.option(
+        "--mp-dir",
+        type=click.Path(file_okay=False, path_type=Path),
+        default="./shoal-mp",
+        envvar="SHOAL_MP_DIR",
+        show_envvar=True,
+        show_default=True,
+        help="The directory with the devices' keys and settings, and the key that signs releases.",
+    )
+    return option(command)
