@@ -1,0 +1,132 @@
+"""Reads, compiles and signs the files of a microcontroller's application."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import subprocess
+from base64 import b64encode
+from collections.abc import Mapping
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, Final
+
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from shoal.system.durable import locked, write_durably
+from shoal.system.text_files import read_text
+from shoal_host.exits import DAMAGED, USAGE, Failure
+from shoal_mp import slots
+
+KEY_FILE: Final = "release.key"
+_MAX_FILES_BYTES: Final = 256 * 1024
+
+
+def release_key(directory: Path) -> Ed25519PrivateKey:
+    """The key that signs releases, which is created at first use. Raises Failure if its file is damaged."""
+    path = directory / KEY_FILE
+    with locked(directory):
+        if not path.exists():
+            pem = Ed25519PrivateKey.generate().private_bytes(
+                serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+            )
+            write_durably(path, pem)
+    damaged = Failure(f"{path} is not an unencrypted Ed25519 key: restore it from your backup", DAMAGED)
+    try:
+        key = serialization.load_pem_private_key(path.read_bytes(), None)
+    except (ValueError, TypeError) as error:
+        raise damaged from error
+    if not isinstance(key, Ed25519PrivateKey):
+        raise damaged
+    return key
+
+
+def application_files(directory: Path, *, compiled: bool) -> dict[str, bytes]:
+    """The files of an application by their names on the device, without hidden ones. Raises Failure.
+
+    The syntax of Python files is checked even if they are not `compiled`.
+    """
+    if not (directory / "app.py").is_file():
+        raise Failure(f"{directory} needs a file app.py with `async def main(device)`", USAGE)
+    files = {}
+    for path in sorted(directory.iterdir()):
+        if path.name.startswith(".") or path.name.endswith("~") or path.name == "__pycache__":
+            continue
+        _require_portable(path)
+        if path.suffix != ".py":
+            files[path.name] = path.read_bytes()
+            continue
+        bytecode = compile_module(path)
+        files |= {f"{path.stem}.mpy": bytecode} if compiled else {path.name: _source(path)}
+    return files
+
+
+def _require_portable(path: Path) -> None:
+    if not path.is_file():
+        raise Failure(f"{path} is not a file, and an application has no subdirectories: move it away", USAGE)
+    if not slots.is_file_name(path.name):
+        raise Failure(f"rename {path}: a name has at most 64 ASCII letters, digits, '_', '-' and '.'", USAGE)
+    if path.name == KEY_FILE:
+        raise Failure(f"{path} must stay secret: keep the application in a directory of its own", USAGE)
+    if path.suffix == ".mpy" and path.with_suffix(".py").exists():
+        raise Failure(f"{path} and {path.stem}.py are the same module: remove one of them", USAGE)
+
+
+def _source(path: Path) -> bytes:
+    try:
+        return read_text(path.read_bytes()).encode()
+    except ValueError as error:
+        raise Failure(f"{path}: {error}", USAGE) from error
+
+
+def compile_module(path: Path) -> bytes:
+    """The .mpy form of a Python file. Raises Failure, which names the line of a mistake."""
+    import mpy_cross
+
+    with TemporaryDirectory() as scratch:
+        source = Path(scratch, "module.py")
+        source.write_bytes(_source(path))
+        process = mpy_cross.run("-s", path.name, source, stderr=subprocess.PIPE, errors="replace")
+        _, complaint = process.communicate()
+        if process.returncode:
+            place_and_reason = complaint.rpartition('.py", ')[2].strip().replace("\n", ": ")
+            raise Failure(f"MicroPython cannot compile {path}: {place_and_reason}", USAGE)
+        return source.with_suffix(".mpy").read_bytes()
+
+
+def signed_release(
+    files: Mapping[str, bytes], target: str, version: int, key: Ed25519PrivateKey
+) -> dict[str, Any]:
+    """The document that publishes a release on a node. Raises Failure if the application is too large."""
+    if (size := sum(map(len, files.values()))) > _MAX_FILES_BYTES:
+        raise Failure(
+            f"the files have {size:,} bytes, and a release holds {_MAX_FILES_BYTES:,}: remove some", USAGE
+        )
+    fields = {
+        "v": version,
+        "target": target,
+        "mpy": _bytecode_version(files),
+        "min_boot": slots.BOOT_VERSION,
+        "files": {name: [len(data), hashlib.sha256(data).hexdigest()] for name, data in files.items()},
+    }
+    manifest = json.dumps(fields, separators=(",", ":")).encode()
+    if len(manifest) > slots.MAX_MANIFEST_BYTES:
+        raise Failure(
+            f"{len(files)} files are too many for one release, which holds about 40: merge some", USAGE
+        )
+    return {
+        "manifest": b64encode(manifest).decode(),
+        "signature": b64encode(key.sign(manifest)).decode(),
+        "files": {name: b64encode(data).decode() for name, data in files.items()},
+    }
+
+
+def _bytecode_version(files: Mapping[str, bytes]) -> int:
+    """The version in the headers of the .mpy files, or 0 if there are none."""
+    versions = {int.from_bytes(data[1:2]) for name, data in files.items() if name.endswith(".mpy")}
+    if len(versions) > 1:
+        raise Failure(
+            "the .mpy files are for different versions of MicroPython: use their sources instead", USAGE
+        )
+    return max(versions, default=0)
