@@ -21,6 +21,7 @@ _SMALL = {
     "telemetry_handlers": (),
     "storage.segment_bytes": 256 * 1024,
     "storage.reserve_bytes": 0,
+    "discovery.device_port": 0,
     "reader_pool_size": 1,
     "http.max_stores": 1000,
 }

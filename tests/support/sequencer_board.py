@@ -10,7 +10,8 @@ from msgspec import structs
 
 from shoal.model.commands import Append, ProposedEvent, Write, decode
 from shoal.model.event_time import EventTime
-from shoal.model.machine import Head, RowsAppended, StoreState, StreamDeleted
+from shoal.model.head import Head
+from shoal.model.machine import RowsAppended, StoreState, StreamDeleted
 from shoal.model.stored_ids import StoredId
 from shoal.store.forwarding import Forwarding
 from shoal.store.memory import StoreMemory

@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from shoal.model.commands import Definition, Parked
-from shoal.model.machine import Head, RowsAppended, StoreState, StreamDeleted
+from shoal.model.head import Head
+from shoal.model.machine import RowsAppended, StoreState, StreamDeleted
 from shoal.model.subscriptions import SubscriptionChanged, SubscriptionDeleted, SubscriptionState
 from shoal.storage.store_db import StoreDb
 from shoal.storage.verify_store import StoreVerifier, Verification

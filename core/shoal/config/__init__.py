@@ -245,6 +245,11 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     Key("discovery.methods", _METHODS, _METHODS_DOC, "--discovery", "LIST", "discovery.method"),
     Key("discovery.port", whole(1, 65_535), "UDP port of the multicast beacons"),
     Key("discovery.multicast_addr", _GROUP, "multicast group of the beacons", metavar="ADDRESS"),
+    Key(
+        "discovery.device_port",
+        whole(0, 65_535),
+        "UDP port at which microcontrollers find a node; 0 for none",
+    ),
     Key("discovery.interval_ms", whole(100, _DAY_MS), "time between two beacons, and between two lookups"),
     Key(
         "discovery.k8s_service",

@@ -75,6 +75,7 @@ class DiscoveryConfig(msgspec.Struct, frozen=True):
     k8s_service: str | None = None
     secret: str | None = None
     secret_file: Path | None = None
+    device_port: int = 4593
 
     def __repr__(self) -> str:
         """Leave out the secret, since this text may be logged."""

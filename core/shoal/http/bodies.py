@@ -59,26 +59,26 @@ class BodyReader:
         finally:
             self._budget += len(raw)
 
-    async def read(self, request: web.BaseRequest) -> bytes:
+    async def read(self, request: web.BaseRequest, max_bytes: int | None = None) -> bytes:
         """The whole body. Raises BodyTooLarge, SlowBody, TooBusy, UnsupportedMediaType, InvalidRequest."""
-        headers = request.headers
+        headers, limit = request.headers, max_bytes or self._limit
         if headers.get("Content-Encoding", "identity").lower() != "identity":
             raise UnsupportedMediaType("send the body without Content-Encoding", pointer="Content-Encoding")
         length = request.content_length
-        if length is not None and length > self._limit:
-            raise self._too_large(length)
+        if length is not None and length > limit:
+            raise _too_large(length, limit)
         content = request.content
         if content.is_eof():
             body = content.read_nowait()
-            if len(body) > self._limit:
-                raise self._too_large(len(body))
+            if len(body) > limit:
+                raise _too_large(len(body), limit)
             return body
         if headers.get("Expect", "").lower() == "100-continue":
             await request.writer.write(_CONTINUE)
             request.writer.output_size = 0  # aiohttp must not take this line for the beginning of the answer
-        return await self._arriving(request)
+        return await self._arriving(request, limit)
 
-    async def _arriving(self, request: web.BaseRequest) -> bytes:
+    async def _arriving(self, request: web.BaseRequest, limit: int) -> bytes:
         chunks: list[bytes] = []
         size = 0
         try:
@@ -86,8 +86,8 @@ class BodyReader:
                 while chunk := await request.content.readany():
                     size += len(chunk)
                     self._budget -= len(chunk)
-                    if size > self._limit:
-                        raise self._too_large(size)
+                    if size > limit:
+                        raise _too_large(size, limit)
                     if self._budget < 0:
                         raise TooBusy("too many large bodies are arriving at once, send this one again")
                     chunks.append(chunk)
@@ -103,10 +103,9 @@ class BodyReader:
             self._budget += size
         return b"".join(chunks)
 
-    def _too_large(self, size: int) -> BodyTooLarge:
-        return BodyTooLarge(
-            f"the body has {size} bytes or more, {self._limit} are allowed", limit=self._limit
-        )
+
+def _too_large(size: int, limit: int) -> BodyTooLarge:
+    return BodyTooLarge(f"the body has {size} bytes or more, {limit} are allowed", limit=limit)
 
 
 def sent_metadata(sent: msgspec.Raw) -> bytes | None:

@@ -14,6 +14,7 @@ from aiohttp import web
 from shoal.alarms.runner import AlarmRunner
 from shoal.base.ids import EventIds
 from shoal.config import DEFAULT_STORE, Config
+from shoal.devices.fleet import Fleet
 from shoal.errors import InvalidRequest, Unavailable
 from shoal.http import pacing
 from shoal.http.auth import Access, Authenticator
@@ -43,6 +44,8 @@ T = TypeVar("T")
 
 HISTORY: Final = "Shoal-History"
 """The header with the id of the history that the positions in a request or answer belong to."""
+CLIENT: Final = "Shoal-Client"
+"""The header of a forwarded request with the address of the client."""
 DEFAULT_PAGE: Final = 100
 """How many items a page has if the request has no `limit`."""
 _encode_json: Final = msgspec.json.Encoder(decimal_format="number").encode
@@ -295,6 +298,7 @@ class Context:
         self.backups: MakesBackups | None = None
         """Set if the node keeps its stores in files."""
         self.alarms: AlarmRunner | None = None
+        self.fleet: Fleet | None = None
         self.peers: Callable[[], list[dict[str, Any]]] = list
         self.diagnostics = Diagnostics()
         self.metrics = Metrics(handler_id=f"{HANDLER_ID}-{id(self)}")
@@ -362,6 +366,11 @@ class Call:
         return self.ids["name"]
 
     @property
+    def client_address(self) -> str | None:
+        """The IP address of the client, also if another member has forwarded its request."""
+        return self.request.headers.get(CLIENT) if self.access.forwarded else self.request.remote
+
+    @property
     def gone(self) -> bool:
         """Whether the client has disconnected."""
         transport = self.request.transport
@@ -378,7 +387,8 @@ class Call:
 
     async def body(self) -> bytes:
         """The request's body. Raises BodyTooLarge, SlowBody, TooBusy."""
-        return await self.context.bodies.read(self.request)
+        declared = self.route.body
+        return await self.context.bodies.read(self.request, None if declared is None else declared.max_bytes)
 
     async def decoded(self, shape: type[T], limits: Limits) -> T:
         """The request's body as `shape`. Raises as `body` does, InvalidRequest, UnsupportedMediaType."""

@@ -19,7 +19,7 @@ from shoal.errors import NoLeader, OutcomeUnknown, ShuttingDown
 from shoal.http import cancellation
 from shoal.http.auth import ACCESS, EVERYTHING, encode_access
 from shoal.http.connections import Connection
-from shoal.http.context import HISTORY, Call
+from shoal.http.context import CLIENT, HISTORY, Call
 from shoal.http.negotiation import SSE
 from shoal.http.pacing import LARGE_BYTES
 from shoal.http.routing import request_target
@@ -128,6 +128,8 @@ class LeaderProxy:
         request = call.request
         headers = {name: request.headers[name] for name in _TO_LEADER if name in request.headers}
         headers[ACCESS] = encode_access(call.access)
+        if call.client_address:
+            headers[CLIENT] = call.client_address
         try:
             async with self._session_to(node_id).request(
                 request.method,

@@ -11,6 +11,7 @@ import msgspec
 
 import shoal
 from shoal import errors
+from shoal.devices.wire import LOG_PATTERN, NAME_PATTERN
 from shoal.firmware.device import CHUNK_BYTES, RANGE_PATTERN, SERVICE_PATTERN, SHA256_PATTERN
 from shoal.http.context import DEFAULT_PAGE, HISTORY
 from shoal.http.params import WITHOUT_DEFAULT
@@ -191,6 +192,10 @@ def _path_parameters(path: str, limits: Limits) -> list[dict[str, Any]]:
         "version": {"type": "integer", "minimum": 0, "maximum": 2**53 - 1},
         "service": {"type": "string", "pattern": SERVICE_PATTERN},
         "sha256": {"type": "string", "pattern": SHA256_PATTERN},
+        "device": {"type": "string", "pattern": NAME_PATTERN},
+        "target": {"type": "string", "pattern": NAME_PATTERN},
+        "log": {"type": "string", "pattern": LOG_PATTERN},
+        "file": {"type": "string", "minLength": 1},
         "correction": {"type": "string", "pattern": "^[A-Za-z0-9_-]{1,64}$"},
         "name": {
             "type": "string",

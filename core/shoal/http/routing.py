@@ -43,6 +43,8 @@ class Body:
 
     type: Any
     media: tuple[str, ...] = PLAIN
+    max_bytes: int | None = None
+    """The limit of its size, in place of the configured one."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,8 @@ from shoal.http import (
     device,
     diagnostics,
     events,
+    microcontrollers,
+    mip,
     negotiation,
     openapi,
     ops,
@@ -66,6 +68,8 @@ ROUTES: Final[tuple[Route[Any], ...]] = tuple(
         corrections.ROUTES,
         backup.ROUTES,
         device.ROUTES,
+        microcontrollers.ROUTES,
+        mip.ROUTES,
         diagnostics.ROUTES,
         ops.ROUTES,
     )

@@ -133,6 +133,19 @@ class SaveSnapshot(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     metadata_type: str | None = None
 
 
+class AppendAndSave(
+    AppendAnew, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, kw_only=True, tag=22
+):
+    """Append events and replace a private snapshot, all or nothing. From feature level 2 on.
+
+    The only condition is that the version of `document` follows the stored one. There may be no writes, or several to
+    one stream. An `urgent` command is accepted even while the disk is full.
+    """
+
+    document: SaveSnapshot
+    urgent: bool = False
+
+
 class DeleteSnapshots(
     msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=4
 ):
@@ -339,6 +352,7 @@ SubscriptionCommand = (
 Command = (
     Append
     | AppendAnew
+    | AppendAndSave
     | DeleteStream
     | SaveSnapshot
     | DeleteSnapshots

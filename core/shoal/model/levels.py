@@ -43,6 +43,7 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "`shoal cluster time` can correct when events happened whose clock was wrong.",
         "An event may say itself when it happened (`occurred_at`), such as one that is imported.",
         "Reads with `since` and `until` find their events without looking at all of them.",
+        "Microcontrollers can be registered and send their events (`shoal mp`).",
     ),
 }
 """What is new with each level, for the operator who confirms it."""
@@ -68,6 +69,9 @@ DIGITS_COMPARED: Final = 2
 
 CUTS: Final = 2
 """From this level on, the beginning of a stream can be removed."""
+
+DEVICES: Final = 2
+"""From this level on, there is the command `AppendAndSave`, which microcontrollers need."""
 
 
 class LevelStatus(msgspec.Struct, frozen=True):

@@ -7,7 +7,7 @@ that data while the entry is being made durable.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol
 
 import msgspec
@@ -16,6 +16,7 @@ from shoal.base.ids import unpack
 from shoal.errors import (
     ConditionFailed,
     EventDeleted,
+    EventIdReused,
     InvalidRequest,
     StreamNotFound,
     StreamTombstoned,
@@ -23,6 +24,7 @@ from shoal.errors import (
 )
 from shoal.model.commands import (
     Append,
+    AppendAndSave,
     AppendAnew,
     CorrectTimes,
     CutStream,
@@ -35,8 +37,9 @@ from shoal.model.commands import (
     Write,
 )
 from shoal.model.corrections import Corrections, with_correction, without_correction
-from shoal.model.deletion import Deletion, cut, delete
+from shoal.model.deletion import cut, delete
 from shoal.model.event_time import happened_us
+from shoal.model.head import Head, heads_in_turn
 from shoal.model.levels import DELETED_IDS_REFUSED, LATEST_LEVEL
 from shoal.model.policies import with_policy, without_policy
 from shoal.model.removed import Removed
@@ -60,40 +63,6 @@ one that users get (`happened` in shoal.model.moments).
 """
 
 
-class Head(msgspec.Struct, frozen=True, gc=False):
-    """The replicated state of a stream: its last version, the first one that can be read, and its tombstone.
-
-    `deletion` is None if the stream was never deleted, or was last deleted at feature level 1. All its event ids are
-    known then.
-    """
-
-    version: int
-    visible_from: int = 0
-    tombstoned: bool = False
-    deletion: Deletion | None = None
-
-    @property
-    def live(self) -> bool:
-        """Whether it has events that can be read."""
-        return self.visible_from <= self.version and not self.tombstoned
-
-    @property
-    def actual(self) -> int:
-        """The version that users see: -1 if the stream does not exist or is deleted."""
-        return self.version if self.live else NO_STREAM
-
-    @property
-    def life_from(self) -> int:
-        """The first version after the last delete. Later ones up to `visible_from` may have been removed since."""
-        removed = None if self.deletion is None else self.deletion.life_from
-        return self.visible_from if removed is None else removed
-
-    @property
-    def begins_at(self) -> int | None:
-        """The first version that can be read, if the beginning of the stream was removed, else None."""
-        return self.visible_from if self.visible_from > self.life_from else None
-
-
 class View(Protocol):
     """What a decision may ask about the store, as it is after the previous command."""
 
@@ -111,6 +80,9 @@ class View(Protocol):
 
     def subscription(self, name: str) -> SubscriptionState | None:
         """The subscription of that name."""
+
+    def revision(self, document_id: str) -> int:
+        """The version of a snapshot that `AppendAndSave` keeps, or 0 if there is none."""
 
 
 class StoreState(msgspec.Struct):
@@ -167,6 +139,13 @@ class SnapshotSaved(msgspec.Struct, frozen=True, gc=False):
     epoch_us: int
 
 
+class DocumentSaved(msgspec.Struct, frozen=True, gc=False):
+    """A snapshot to store in place of its previous version, and the rows that are stored with it."""
+
+    saved: SnapshotSaved
+    appended: RowsAppended | None
+
+
 class SnapshotsDeleted(msgspec.Struct, frozen=True, gc=False):
     """Snapshots to remove."""
 
@@ -186,6 +165,7 @@ Change = (
     | StreamCut
     | PoliciesChanged
     | SnapshotSaved
+    | DocumentSaved
     | SnapshotsDeleted
     | SubscriptionChange
     | TimesCorrected
@@ -202,6 +182,18 @@ StoreCommand = (
     | PolicyCommand
     | SubscriptionCommand
 )
+
+
+def simple_changes(changes: Iterable[Change]) -> Iterator[Change]:
+    """The changes, with each `DocumentSaved` replaced by those that it consists of."""
+    for change in changes:
+        if isinstance(change, DocumentSaved):
+            if change.appended is not None:
+                yield change.appended
+            yield SnapshotsDeleted(change.saved.command.stream_id, None)
+            yield change.saved
+        else:
+            yield change
 
 
 class Decision(msgspec.Struct, frozen=True, gc=False):
@@ -227,6 +219,8 @@ def decide(
 
     `level` is the feature level that was in force at the command's entry. The entry is decided by its rules for ever.
     """
+    if isinstance(command, AppendAndSave):
+        return _append_and_save(state, view, command, clock_us, reading_us)
     if isinstance(command, Append):
         return _append(state, view, command, clock_us, reading_us, level)
     if isinstance(command, CutStream | PolicyCommand):
@@ -296,6 +290,30 @@ def _append(
     if freed and isinstance(decision.change, RowsAppended):
         return Decision(msgspec.structs.replace(decision.change, freed=freed), decision.result)
     return decision
+
+
+def _append_and_save(
+    state: StoreState, view: View, command: AppendAndSave, clock_us: int, reading_us: int
+) -> Decision:
+    """Store all events and the document, or refuse. An event id that is taken never counts as a duplicate."""
+    document = command.document
+    if (revision := view.revision(document.stream_id)) != document.version - 1:
+        raise WrongExpectedVersion(document.stream_id, document.version - 1, revision)
+    writes: list[Write] = [*command.writes]
+    heads = [view.head(write.stream_id) for write in writes]
+    for write, head in zip(writes, heads, strict=True):
+        if head is not None and head.tombstoned:
+            raise StreamTombstoned(write.stream_id)
+    stored = [_stored_ids(view, write) for write in writes]
+    freed = _free_deleted_ids(state, command, heads, stored)
+    for write, found in zip(writes, stored, strict=True):
+        for event, taken in zip(write.events, found, strict=True):
+            if taken is not None:
+                raise EventIdReused(write.stream_id, unpack(event.event_id))
+    epoch_us = next_epoch_us(state, clock_us)
+    rows = _record(state, writes, [*heads_in_turn(writes, heads)], epoch_us, reading_us).change
+    appended = msgspec.structs.replace(rows, freed=freed) if isinstance(rows, RowsAppended) else None
+    return Decision(DocumentSaved(SnapshotSaved(document, epoch_us), appended), None)
 
 
 def _record(

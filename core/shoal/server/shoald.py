@@ -25,6 +25,8 @@ from shoal.alarms.runner import AlarmRunner
 from shoal.base.address import is_loopback, join_address, split_address
 from shoal.base.clock import Clock, SystemClock
 from shoal.config import Config
+from shoal.devices.fleet import Fleet
+from shoal.devices.responder import Responder
 from shoal.errors import AlreadyExists, ConfigError, DataDirLocked, ShoalError
 from shoal.http import Connections, Service
 from shoal.http.diagnostics import Diagnostics
@@ -123,6 +125,7 @@ class Shoald:
             cluster=self._cluster,
         )
         self._service.context.backups = Backups(self._node)
+        fleet = self._service.context.fleet = Fleet(self._node, self._service.context.ids)
         self._attach_telemetry()
         self._attach_diagnostics(served, self._cluster)
         self._supervisor = await stack.enter_async_context(Supervisor(clock=clock))
@@ -142,6 +145,8 @@ class Shoald:
         for listener in listeners:
             await listener.start_serving()
             self.urls += [f"{scheme}://{_shown(sock)}" for sock in listener.sockets]
+        if config.discovery.device_port:
+            self._answer_devices(fleet)
         if self._cluster is not None:
             await self._join_others(self._cluster, clock)
         self._diagnostics.log.add(clock.wall().epoch_us, "info", self.ready_line())
@@ -255,6 +260,12 @@ class Shoald:
         self._node.leadership.on_change.append(runner.wake)
         self._supervisor.start("alarms", runner.run)
         self._stack.push_async_callback(runner.close)  # before the proxy, which they use
+
+    def _answer_devices(self, fleet: Fleet) -> None:
+        """Answer the probes with which microcontrollers look for a node."""
+        responder = Responder(fleet.registry, self._config, self.urls)
+        fleet.registry.on_change = responder.wake
+        self._supervisor.start("device discovery", responder.run)
 
     async def _join_others(self, cluster: ClusterNode, clock: Clock) -> None:
         """Connect to the other members, and start discovery."""

@@ -14,7 +14,8 @@ from typing import Any, Final
 import apsw
 
 from shoal.model.deletion import Deletion
-from shoal.model.machine import Head, StoreState
+from shoal.model.head import Head
+from shoal.model.machine import StoreState
 from shoal.model.removed import Kind, Removed
 from shoal.model.stored_ids import StoredId, stored_digest
 from shoal.storage.chain import row_digest

@@ -15,7 +15,8 @@ from typing import Any
 
 import apsw
 
-from shoal.model.machine import Head, Row
+from shoal.model.head import Head
+from shoal.model.machine import Row
 from shoal.model.moments import Span, span_of
 from shoal.model.query import items_of
 from shoal.model.removed import NOTHING_REMOVED, Removed, last_match

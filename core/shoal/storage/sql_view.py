@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import apsw
 
-from shoal.model.machine import Head
+from shoal.model.head import Head
 from shoal.model.stored_ids import StoredId
 from shoal.model.subscriptions import SubscriptionState
 from shoal.storage import queries
@@ -39,6 +39,13 @@ class SqlView:
     def subscription(self, name: str) -> SubscriptionState | None:
         return self._store.subscription(name)
 
+    def revision(self, document_id: str) -> int:
+        return _revision(self._store.connection, document_id)
+
+
+def _revision(connection: apsw.Connection, document_id: str) -> int:
+    return max(queries.snapshot_sizes(connection, document_id), default=0)
+
 
 def fetch_one(connection: apsw.Connection, need: Need) -> ReadSet:
     """One store's read set from one connection, in one snapshot of the file."""
@@ -48,4 +55,6 @@ def fetch_one(connection: apsw.Connection, need: Need) -> ReadSet:
     for stream_id, event_ids in need.ids.items():
         for event_id, stored in queries.stored_ids(connection, stream_id, event_ids).items():
             found.ids[stream_id, event_id] = stored
+    for document_id in need.revisions:
+        found.revisions[document_id] = _revision(connection, document_id)
     return found

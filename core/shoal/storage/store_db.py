@@ -18,9 +18,9 @@ import msgspec
 
 from shoal.errors import DatabaseCorrupt
 from shoal.model.corrections import decode_corrections, encode_corrections
+from shoal.model.head import Head
 from shoal.model.machine import (
     Change,
-    Head,
     PoliciesChanged,
     Row,
     RowsAppended,
@@ -30,6 +30,7 @@ from shoal.model.machine import (
     StreamCut,
     StreamDeleted,
     TimesCorrected,
+    simple_changes,
 )
 from shoal.model.sizes import EVENT_ROOM, row_bytes
 from shoal.model.stored_ids import decode_tags
@@ -150,7 +151,7 @@ class StoreDb:
         if state.deleted_ids:  # never at feature level 1
             self.db.meta["deleted_ids"] = state.deleted_ids
         appended: list[RowsAppended] = []
-        for change in changes:
+        for change in simple_changes(changes):
             if isinstance(change, RowsAppended):
                 appended.append(change)  # neighbours go in together: many small appends cost one statement
                 continue

@@ -16,6 +16,7 @@ from shoal.base.futures import fail, resolve
 from shoal.errors import NotFound, ShoalError
 from shoal.model.commands import (
     Append,
+    AppendAndSave,
     CatalogCommand,
     ChangeTokens,
     Command,
@@ -29,8 +30,9 @@ from shoal.model.commands import (
     decode,
 )
 from shoal.model.event_time import happened_us
+from shoal.model.head import Head
 from shoal.model.levels import FIRST_LEVEL, understood
-from shoal.model.machine import Change, Head, StoreState, decide
+from shoal.model.machine import Change, StoreState, decide
 from shoal.model.stored_ids import StoredId
 from shoal.model.subscriptions import SubscriptionState
 from shoal.raft.log import Kind, feature_level_of
@@ -115,6 +117,9 @@ class _View:
 
     def subscription(self, name: str) -> SubscriptionState | None:
         return self._memory.subscriptions.get(name)
+
+    def revision(self, document_id: str) -> int:
+        return self._memory.revisions.get(document_id) or self._fetched.revisions[document_id]
 
 
 class Decider:
@@ -320,6 +325,8 @@ def _answer(answers: Sequence[Answer]) -> None:
 
 
 def _need_of_append(need: Need, memory: StoreMemory, command: Append) -> None:
+    if isinstance(command, AppendAndSave) and command.document.stream_id not in memory.revisions:
+        need.revisions += (command.document.stream_id,)
     for write in command.writes:
         stream_id = write.stream_id
         known = memory.knows(stream_id)

@@ -14,6 +14,7 @@ from shoal.store.context import StoreContext
 from shoal.store.correcting import LocalCorrections
 from shoal.store.private import PrivateDocument
 from shoal.store.retention import LocalRetention
+from shoal.store.revised import RevisedDocuments
 from shoal.store.scans import LocalScans
 from shoal.store.snapshots import LocalSnapshots
 from shoal.store.streams import LocalStreams
@@ -39,6 +40,7 @@ class LocalStore:
         self.corrections = LocalCorrections(context)
         self.scans = LocalScans(context)
         self.retention = LocalRetention(context, self.streams)
+        self.documents = RevisedDocuments(context)
 
     @property
     def head(self) -> int:

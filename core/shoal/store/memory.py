@@ -11,9 +11,10 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Protocol
 
+from shoal.model.head import Head
 from shoal.model.machine import (
     Change,
-    Head,
+    DocumentSaved,
     Row,
     RowsAppended,
     StoreState,
@@ -81,6 +82,8 @@ class StoreMemory:
         self._cuts: deque[tuple[int, Removed]] = deque()
         self.removed = NOTHING_REMOVED
         """What conditions must know about removed events, as far as SQLite has not committed it."""
+        self.revisions: dict[str, int] = {}
+        """The revisions of the documents that were saved since the start (shoal.store.revised)."""
 
     # -- heads -----------------------------------------------------------------------------------
 
@@ -135,6 +138,10 @@ class StoreMemory:
             self._hidden[change.stream_id] = _NEVER if change.head.tombstoned else change.head.visible_from
             if self.feed is not None:
                 self.feed.deleted(change.stream_id)
+        elif isinstance(change, DocumentSaved):
+            self.revisions[change.saved.command.stream_id] = change.saved.command.version
+            if change.appended is not None:
+                self._append(change.appended)
         elif isinstance(change, TimesCorrected):
             self.tail.correct(change.before, self.state.corrections)
         elif isinstance(change, SubscriptionChanged | SubscriptionDeleted):

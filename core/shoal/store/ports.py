@@ -8,7 +8,8 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 import msgspec
 
 from shoal.model.commands import CatalogCommand
-from shoal.model.machine import Change, Head, Row, StoreState
+from shoal.model.head import Head
+from shoal.model.machine import Change, Row, StoreState
 from shoal.model.moments import Span
 from shoal.model.removed import NOTHING_REMOVED, Removed
 from shoal.model.series import Series, SeriesQuery
@@ -103,15 +104,16 @@ class Applier(Protocol):
 
 
 class Need(msgspec.Struct):
-    """What must be read from one store's database to decide an entry: heads of streams, and event ids."""
+    """What must be read from one store's database to decide an entry: heads, event ids, revisions of documents."""
 
     store: str
     heads: set[str] = msgspec.field(default_factory=set)
     ids: dict[str, list[bytes | str]] = msgspec.field(default_factory=dict)
+    revisions: tuple[str, ...] = ()
 
     def __bool__(self) -> bool:
         """Whether anything must be read."""
-        return bool(self.heads or self.ids)
+        return bool(self.heads or self.ids or self.revisions)
 
 
 class ReadSet(msgspec.Struct):
@@ -119,6 +121,7 @@ class ReadSet(msgspec.Struct):
 
     heads: dict[str, Head | None] = msgspec.field(default_factory=dict)
     ids: dict[tuple[str, bytes | str], StoredId] = msgspec.field(default_factory=dict)
+    revisions: dict[str, int] = msgspec.field(default_factory=dict)
 
 
 class Search(msgspec.Struct, frozen=True):

@@ -12,6 +12,7 @@ from shoal.base.clock import Clock
 from shoal.errors import InternalError
 from shoal.model.commands import (
     Append,
+    AppendAndSave,
     Command,
     CreateStore,
     CreateSubscription,
@@ -56,6 +57,8 @@ def needs_room(command: Command) -> bool:
     An append to a system stream is part of a removal, which frees more space than the append takes. A private
     snapshot replaces the one before it, and alarms need it to report that the disk is full.
     """
+    if isinstance(command, AppendAndSave):
+        return not command.urgent
     if isinstance(command, Append):
         return not command.writes[0].stream_id.startswith(SYSTEM_PREFIX)
     if isinstance(command, SaveSnapshot):

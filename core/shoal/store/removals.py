@@ -7,7 +7,7 @@ from typing import Final, Protocol
 
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import InvalidRequest, StreamNotFound, StreamTombstoned
-from shoal.model.machine import Head
+from shoal.model.head import Head
 from shoal.model.moments import moment
 from shoal.model.names import SYSTEM_PREFIX
 from shoal.store.by_time import ReadsByTime

@@ -6,8 +6,8 @@ from typing import Final
 
 from shoal.errors import InvalidRequest
 from shoal.model.commands import CutStream
+from shoal.model.head import Head
 from shoal.model.levels import CUTS
-from shoal.model.machine import Head
 from shoal.model.names import check_stream_id
 from shoal.model.removed import together
 from shoal.store.holding import LOOKED_AT, backlogs, record_losses

@@ -180,6 +180,14 @@ class StoreReads:
             )
         return Event.of_row(rows[0])
 
+    async def events_with_ids(self, event_ids: Sequence[str]) -> list[Event]:
+        """The readable events of all streams that have one of these ids, as far as this node has decided."""
+        find = self._context.queries.events_of_id
+        rows = await self._context.read_applied(
+            lambda connection: [row for each in event_ids for row in find(connection, pack(each), None)]
+        )
+        return [Event.of_row(row) for row in rows]
+
     async def _tail_all(
         self, selection: EventFilter, at: int
     ) -> AsyncIterator[tuple[list[Event], int | None]]:

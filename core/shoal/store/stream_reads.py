@@ -10,7 +10,8 @@ from shoal import telemetry
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import NotFound, StreamNotFound, StreamTombstoned
 from shoal.model import payload
-from shoal.model.machine import Head, Row
+from shoal.model.head import Head
+from shoal.model.machine import Row
 from shoal.model.moments import ALWAYS, Span, between, happened
 from shoal.model.sizes import row_bytes
 from shoal.store.by_time import ReadsByTime
@@ -167,6 +168,11 @@ class StreamReads(ReadsByTime):
         if head is None or not head.live:
             raise StreamNotFound(stream_id)
         return head
+
+    async def is_tombstoned(self, stream_id: str) -> bool:
+        """Whether the stream was deleted for ever, as far as this node has decided."""
+        head = await self._head(stream_id)
+        return head is not None and head.tombstoned
 
     async def _head(self, stream_id: str) -> Head | None:
         memory = self._context.memory

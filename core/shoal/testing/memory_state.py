@@ -9,8 +9,8 @@ from shoal.base.clock import Clock
 from shoal.errors import OtherHistory
 from shoal.model.commands import CorrectTimes
 from shoal.model.corrections import Correction, Corrections, corrected_rows
+from shoal.model.head import Head
 from shoal.model.machine import (
-    Head,
     Row,
     RowsAppended,
     SnapshotSaved,
@@ -77,6 +77,9 @@ class Memory:
 
     def subscription(self, name: str) -> SubscriptionState | None:
         return self.subscriptions.get(name)
+
+    def revision(self, document_id: str) -> int:
+        return max((version for name, version in self.saved if name == document_id), default=0)
 
     def require(self, history: str | None, position: int, pointer: str = "after") -> None:
         """Raises OtherHistory, and InvalidRequest for a position after the head."""

@@ -19,9 +19,7 @@ from shoal.base.wildcard import compile_wildcard
 from shoal.errors import Ambiguous, BeginningRemoved, NotFound, StreamNotFound, StreamTombstoned, Timeout
 from shoal.model import aggregates
 from shoal.model.commands import CutStream, DeleteSnapshots, DeleteStream, SaveSnapshot, Write, append_command
-from shoal.model.machine import (
-    Head,
-)
+from shoal.model.head import Head
 from shoal.model.moments import ALWAYS, beginning_of, between, happened, span_of
 from shoal.model.payload import (
     check_stream_id,

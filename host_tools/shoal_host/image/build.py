@@ -27,7 +27,7 @@ from shoal_host.image.sbom import SBOM_FILE, make_sbom
 from shoal_host.image.sources import SOURCES, card_layout, recipe
 from shoal_host.image.system_files import add_directory, add_file, add_system_files
 
-_PACKAGES: Final = ("shoal", "shoal_device")
+_PACKAGES: Final = ("shoal", "shoal_device", "shoal_mp")
 # The cached base system is made again when one of these modules changes, or a source other than these.
 _BASE_MODULES: Final = ("base_system", "generated", "initramfs", "sbom", "selection", "system_files")
 _NOT_IN_BASE: Final = ("README.md", "system.conf.in")

@@ -87,6 +87,7 @@ SAMPLES: dict[str, tuple[str, str, Any]] = {
     "http.tls_cert": ('"c.pem"', "c.pem", Path("c.pem")),
     "http.tls_key": ('"k.pem"', "k.pem", Path("k.pem")),
     "discovery.methods": ('["static"]', "static", ("static",)),
+    "discovery.device_port": ("5001", "5001", 5001),
     "discovery.port": ("5000", "5000", 5000),
     "discovery.multicast_addr": ('"239.1.2.3"', "239.1.2.3", "239.1.2.3"),
     "discovery.interval_ms": ("1000", "1000", 1000),

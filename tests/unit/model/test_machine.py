@@ -27,16 +27,9 @@ from shoal.model.commands import (
     append_command,
 )
 from shoal.model.deletion import KNOWN_US
+from shoal.model.head import Head
 from shoal.model.levels import LATEST_LEVEL
-from shoal.model.machine import (
-    Head,
-    RowsAppended,
-    SnapshotSaved,
-    StoreState,
-    StreamCut,
-    StreamDeleted,
-    decide,
-)
+from shoal.model.machine import RowsAppended, SnapshotSaved, StoreState, StreamCut, StreamDeleted, decide
 from shoal.model.removed import NOTHING_REMOVED, last_match, together
 from shoal.model.stored_ids import stored_id_of
 from shoal.types import ANY_VERSION, NO_STREAM, STREAM_EXISTS, Condition, Query, QueryItem

@@ -29,7 +29,8 @@ from shoal.model.commands import (
     encode,
 )
 from shoal.model.corrections import Correction
-from shoal.model.machine import Head, RowsAppended, StoreState, decide
+from shoal.model.head import Head
+from shoal.model.machine import RowsAppended, StoreState, decide
 from shoal.model.shared_tokens import SharedTokens
 from shoal.model.subscriptions import SubscriptionChanged, SubscriptionDeleted
 from shoal.raft.log import Configuration, Kind

@@ -9,7 +9,8 @@ from shoal.errors import DatabaseCorrupt
 from shoal.model.commands import SaveSnapshot
 from shoal.model.deletion import KNOWN_US, Deletion
 from shoal.model.event_time import FIRST_US, LAST_US, happened_us
-from shoal.model.machine import Head, RowsAppended, SnapshotSaved, SnapshotsDeleted, StoreState, StreamDeleted
+from shoal.model.head import Head
+from shoal.model.machine import RowsAppended, SnapshotSaved, SnapshotsDeleted, StoreState, StreamDeleted
 from shoal.storage import queries
 from shoal.storage.store_db import StoreDb
 from shoal.storage.verify_store import StoreVerifier, Verification

@@ -13,7 +13,8 @@ from hypothesis import strategies as st
 from subscription_kit import appended, changed, drained, parked, problems, store_at, subscription, verified
 
 from shoal.errors import DatabaseCorrupt
-from shoal.model.machine import Head, StoreState, StreamDeleted
+from shoal.model.head import Head
+from shoal.model.machine import StoreState, StreamDeleted
 from shoal.model.subscriptions import SubscriptionDeleted
 from shoal.storage import queries
 from shoal.storage.chain import row_digest

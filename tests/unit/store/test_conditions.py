@@ -17,7 +17,8 @@ from shoal.errors import (
     TooBusy,
 )
 from shoal.model.commands import Append, DeleteStream, DropStore
-from shoal.model.machine import Head, StoreState
+from shoal.model.head import Head
+from shoal.model.machine import StoreState
 from shoal.store.lanes import Pending
 from shoal.store.memory import StoreMemory
 from shoal.store.ports import Hit

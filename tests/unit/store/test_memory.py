@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.model.machine import Head, RowsAppended, StoreState, StreamDeleted
+from shoal.model.head import Head
+from shoal.model.machine import RowsAppended, StoreState, StreamDeleted
 from shoal.store import memory as module
 from shoal.store.memory import StoreMemory
 from shoal.types import EventFilter, Query, QueryItem

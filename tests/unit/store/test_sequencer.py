@@ -26,7 +26,7 @@ from shoal.model.commands import (
     Write,
     encode,
 )
-from shoal.model.machine import Head
+from shoal.model.head import Head
 from shoal.raft.log import Kind
 from shoal.raft.messages import Entry
 from shoal.store import memory as memory_module

@@ -1,0 +1,133 @@
+"""Turns the records of a device into events. Every record gives one, so that none is lost and none blocks its log."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import groupby
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from shoal.base.wildcard import compile_wildcard
+from shoal.devices import wire
+from shoal.devices.marks import Notice
+from shoal.errors import InvalidRequest
+from shoal.model import payload as checks
+from shoal.model.commands import TimedEvent, TimedWrite
+from shoal.model.event_time import FIRST_US, JUMP_US, LAST_US
+from shoal.types import ANY_VERSION, CBOR, Event, Limits
+
+_encode: Final = msgspec.json.encode
+
+
+class Source(NamedTuple):
+    """Where records come from. `streams` has the patterns that the device may write besides its own stream."""
+
+    device: str
+    streams: Sequence[str]
+    log: str
+    request: wire.Request
+    node_ms: int
+    """The time of the node when the request came, or 0 if it does not know the time."""
+
+    @property
+    def own_stream(self) -> str:
+        """The stream that the device may always write."""
+        return f"device-{self.device}"
+
+    def event_id(self, log: str, seq: int) -> str:
+        """The id of the event for a record in one of the device's logs."""
+        return f"{self.device}/{log}/{seq}"
+
+
+class Draft(NamedTuple):
+    """An event without its id. `record` is None for a notice."""
+
+    record: wire.Record | None
+    stream: str
+    type: str
+    data: bytes
+    metadata: dict[str, Any]
+    content_type: str | None = None
+    occurred_us: int | None = None
+
+    def is_stored_as(self, event: Event) -> bool:
+        """Whether an event was made from the same record. Their times may differ, since the node computes them."""
+        same = (event.stream_id, event.event_type, event.data_raw) == (self.stream, self.type, self.data)
+        return same and (event.metadata or {}).get("crc") == self.metadata["crc"]
+
+
+class Drafter:
+    """Makes the events of one request. `tombstoned` has the streams that are known to be deleted for ever."""
+
+    def __init__(self, source: Source, limits: Limits, tombstoned: Collection[str] = ()) -> None:
+        self._source = source
+        self._limits = limits
+        self._tombstoned = tombstoned
+        self._own = own = source.own_stream
+        self._allowed = [compile_wildcard(pattern) for pattern in (own, *source.streams)]
+        # No client can delete a system stream.
+        self._reports = checks.SYSTEM_PREFIX + own if own in tombstoned else own
+
+    def of_notice(self, notice: Notice) -> Draft:
+        """The event for a notice."""
+        return Draft(None, self._reports, notice.type, _encode(notice.data), {"device": self._source.device})
+
+    def of_record(self, record: wire.Record) -> Draft:
+        """The event in a record, or `device.rejected` with its bytes in Base64 if that cannot be stored."""
+        metadata = {"device": self._source.device, "crc": record.crc}
+        try:
+            sent = wire.decode_payload(record.payload)
+            self._check(sent)
+        except InvalidRequest as error:
+            data = _encode({"reason": error.detail, "raw": record.payload})
+            return Draft(record, self._reports, "device.rejected", data, metadata)
+        occurred_us, metadata["time_quality"] = _time_of(sent, self._source)
+        if occurred_us is None:
+            metadata |= {"clock": sent.clock, "time_ms": sent.time_ms}
+        content_type = CBOR if sent.format == wire.CBOR_FORMAT else None
+        return Draft(
+            record, sent.stream or self._own, sent.type, sent.data, metadata, content_type, occurred_us
+        )
+
+    def _check(self, sent: wire.Payload) -> None:
+        stream = sent.stream or self._own
+        checks.check_writable_stream_id(stream, self._limits)
+        if not any(allows(stream) for allows in self._allowed):
+            raise InvalidRequest(f"the device may not write to {stream!r}: register it with this stream")
+        if stream in self._tombstoned:
+            raise InvalidRequest(f"stream {stream!r} was deleted for ever")
+        checks.check_event_type(sent.type, self._limits)
+        check_data = checks.decode_cbor if sent.format == wire.CBOR_FORMAT else checks.check_json
+        check_data(sent.data, self._limits)
+
+
+def _time_of(sent: wire.Payload, source: Source) -> tuple[int | None, str]:
+    """When an event happened, if that is known and plausible, and its `time_quality`."""
+    time_ms, quality = sent.time_ms, wire.QUALITIES[sent.quality]
+    if quality == "unknown":
+        if sent.clock != source.request.clock or not source.node_ms:
+            return None, quality
+        time_ms, quality = source.node_ms - (source.request.now_ms - time_ms), "node"
+    latest_us = source.node_ms * 1000 + JUMP_US if source.node_ms else LAST_US
+    return (time_ms * 1000, quality) if FIRST_US <= time_ms * 1000 <= latest_us else (None, "implausible")
+
+
+def writes_of(
+    drafts: Iterable[Draft], source: Source, taken_in: Collection[str], new_id: Callable[[], bytes]
+) -> list[TimedWrite]:
+    """The writes, in the order of the log.
+
+    In the streams `taken_in`, derived ids are in use. Events get new ids there, and keep theirs in the metadata.
+    """
+
+    def event_of(draft: Draft) -> TimedEvent:
+        derived = None if draft.record is None else source.event_id(source.log, draft.record.seq)
+        metadata = draft.metadata
+        if derived is not None and draft.stream in taken_in:
+            derived, metadata = None, metadata | {"record": derived}
+        content = (draft.type, draft.data, draft.content_type, _encode(metadata))
+        return TimedEvent(derived or new_id(), derived is not None, *content, occurred_us=draft.occurred_us)
+
+    runs = groupby(drafts, lambda draft: draft.stream)
+    return [TimedWrite(stream, ANY_VERSION, [*map(event_of, run)]) for stream, run in runs]

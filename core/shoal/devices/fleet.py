@@ -1,0 +1,153 @@
+"""Authenticates and answers the requests of devices, and remembers in memory when each was last seen."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from functools import partial
+from typing import Literal, NamedTuple, Protocol
+
+import msgspec
+
+from shoal.base.clock import Clock
+from shoal.base.ids import EventIds
+from shoal.config import DEFAULT_STORE
+from shoal.devices import wire
+from shoal.devices.events import Source
+from shoal.devices.marks import Mark, contradicts
+from shoal.devices.receiving import load_marks, receive
+from shoal.devices.registry import Device, Registry, signing_key
+from shoal.devices.releases import Releases
+from shoal.devices.views import DeviceLog, RegisteredDevice
+from shoal.errors import ShoalError, TooBusy, Unauthorized
+from shoal.model.shared_time import is_plausible
+from shoal.store.local import LocalStore
+from shoal.types import timestamp
+
+Action = Literal["hello", "events", "file"]
+
+
+class FleetNode(Protocol):
+    """What devices need of a node."""
+
+    @property
+    def clock(self) -> Clock: ...
+    def store(self, name: str) -> LocalStore:
+        """Raises NotFound."""
+
+
+class _Outcome(NamedTuple):
+    mark: Mark
+    extra: bytes
+    contradicted: bool = False
+
+
+class _Contact(msgspec.Struct):
+    """The last request of a device. This is not stored, so that a device without new events does not wear the card."""
+
+    in_flight: bool = False
+    version: int | None = None
+    seen_us: int | None = None
+    address: str | None = None
+    error: str | None = None
+
+
+class Fleet:
+    """The devices of the store `main`."""
+
+    def __init__(self, node: FleetNode, ids: EventIds) -> None:
+        self._store = partial(node.store, DEFAULT_STORE)
+        self._clock = node.clock
+        self._ids = ids
+        self._contacts: defaultdict[str, _Contact] = defaultdict(_Contact)
+        self.registry = Registry(self._store)
+        self.releases = Releases(self._store)
+
+    async def answer(
+        self, name: str, log: str, action: Action, body: bytes, address: str | None
+    ) -> tuple[bytes, bool]:
+        """The signed answer to a request, and whether its batch contradicts the mark.
+
+        Raises Unauthorized, InvalidRequest, NotFound, Unavailable.
+        """
+        signed = wire.split_mac(body, f"/d/v1/{name}/{log}/{action}")
+        device, key = await self._authenticate(name, signed, address)
+        contact = self._contacts[name]
+        if contact.in_flight:
+            raise TooBusy("another request of this device is in progress: try again")
+        contact.in_flight, contact.seen_us, contact.address = True, self._clock.wall().epoch_us, address
+        try:
+            source = Source(name, device.streams, log, wire.decode_request(body), self._known_time_ms())
+            contact.version = source.request.version
+            mark, extra, contradicted = await self._carry_out(action, source, device, key)
+        except ShoalError as error:
+            contact.error = error.detail
+            raise
+        finally:
+            contact.in_flight = False
+        contact.error = None
+        return wire.encode_answer(
+            key, signed.mac, mark.hwm, mark.crc, self._known_time_ms(), extra
+        ), contradicted
+
+    async def _authenticate(
+        self, name: str, signed: wire.Signed, address: str | None
+    ) -> tuple[Device, bytes]:
+        device = (await self.registry.all()).get(name)
+        key = signing_key(device, signed)
+        if device is not None:
+            if key is not None:
+                return device, key
+            why = "the board has no key for it" if device.keys is None else "wrong MAC, so the keys differ"
+            self._contacts[name].error = f"a request from {address} was refused: {why}"
+        raise Unauthorized("the device is not registered with this key (`shoal mp provision` registers one)")
+
+    async def _carry_out(self, action: Action, source: Source, device: Device, key: bytes) -> _Outcome:
+        if device.keys is not None and key != device.keys.key:
+            await self.registry.end_rotation(source.device, device.keys)
+        if action == "file":
+            version, offset, name = wire.decode_file_request(source.request.rest)
+            content = await self.releases.file(device.target, version, name)
+            return _Outcome(Mark(source.log), content[offset : offset + wire.FILE_PART_BYTES])
+        news = await self._news(device, key, source.request.version)
+        if action == "hello":
+            return _Outcome((await load_marks(self._store(), source.device)).value.of(source.log), news)
+        batch = wire.decode_batch(source.request.rest)
+        mark = await receive(self._store(), source, batch, self._ids, self._clock.wall().epoch_us // 1000)
+        return _Outcome(mark, news, contradicts(batch, mark))
+
+    async def _news(self, device: Device, key: bytes, running: int) -> bytes:
+        """What a device that uses this key and runs this version should change."""
+        news: dict[str, int | str] = {}
+        if (offered := await self.releases.version(device.target)) > running:
+            news["offer"] = offered
+        if device.keys is not None and device.keys.salt and key == device.keys.key:
+            news["rotate"] = device.keys.salt.hex()
+        return msgspec.json.encode(news) if news else b""
+
+    def _known_time_ms(self) -> int:
+        """The time, or 0 if this node has no clock that devices should follow."""
+        reading = self._clock.wall()
+        return (
+            reading.epoch_us // 1000 if reading.quality != "unknown" and is_plausible(reading.epoch_us) else 0
+        )
+
+    async def revoke(self, name: str) -> None:
+        """Remove a device, and forget its last request. Raises NotFound, Unavailable."""
+        await self.registry.revoke(name)
+        self._contacts.pop(name, None)
+
+    async def view(self, name: str, device: Device) -> RegisteredDevice:
+        """What an administrator sees of a device. Raises Unavailable."""
+        marks, contact = await load_marks(self._store(), name), self._contacts[name]
+        return RegisteredDevice(
+            name=name,
+            target=device.target,
+            streams=device.streams,
+            has_key=device.keys is not None,
+            rotating=device.keys is not None and bool(device.keys.salt),
+            version=contact.version,
+            last_seen=None if contact.seen_us is None else timestamp(contact.seen_us),
+            address=contact.address,
+            last_error=contact.error,
+            logs=[DeviceLog(mark.log, mark.hwm) for mark in marks.value.logs],
+        )

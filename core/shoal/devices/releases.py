@@ -1,0 +1,131 @@
+"""The applications that are offered to devices, one for each target. Only the devices can check their signatures."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from hashlib import sha256
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from shoal.errors import AlreadyExists, BodyTooLarge, InvalidRequest, NotFound
+from shoal.store.local import LocalStore
+from shoal.store.revised import Revision
+
+FILES_BYTES: Final = 256 * 1024
+TARGETS_MAX: Final = 16
+
+
+class SignedRelease(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An application for microcontrollers: its manifest, the Ed25519 signature of that, and the files by name."""
+
+    manifest: Annotated[bytes, Meta(max_length=4096)]
+    signature: Annotated[bytes, Meta(min_length=64, max_length=64)]
+    files: dict[str, bytes]
+
+
+class _Manifest(msgspec.Struct, frozen=True):
+    v: Annotated[int, Meta(ge=1, lt=2**32)]
+    target: str
+    files: dict[Annotated[str, Meta(min_length=1)], tuple[int, str]]
+
+
+class _Latest(msgspec.Struct, frozen=True):
+    """The last release for a target. Its version stays when it is withdrawn, because devices may be running it."""
+
+    version: int = 0
+    release: SignedRelease | None = None
+
+
+def checked_version(target: str, release: SignedRelease) -> int:
+    """The version of a release whose manifest describes this target and these files. Raises InvalidRequest."""
+    if (size := sum(map(len, release.files.values()))) > FILES_BYTES:
+        raise BodyTooLarge(f"the files have {size} bytes, {FILES_BYTES} are allowed", pointer="/files")
+    try:
+        manifest = msgspec.json.decode(release.manifest, type=_Manifest)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise InvalidRequest(f"the manifest is not valid: {error}", pointer="/manifest") from error
+    if manifest.target != target:
+        raise InvalidRequest(
+            f"the manifest is for {manifest.target!r}, not for {target!r}", pointer="/manifest"
+        )
+    sent = {name: (len(content), sha256(content).hexdigest()) for name, content in release.files.items()}
+    if different := sent.items() ^ manifest.files.items():
+        raise InvalidRequest(
+            f"the file {min(different)[0]!r:.80} does not match the manifest", pointer="/files"
+        )
+    return manifest.v
+
+
+class Releases:
+    """Each release is a document. Another one lists their targets, to limit them. All methods raise Unavailable."""
+
+    def __init__(self, store: Callable[[], LocalStore]) -> None:
+        self._store = store
+        self._lock = asyncio.Lock()
+
+    async def version(self, target: str) -> int:
+        """The version that is offered for a target, or 0."""
+        if target not in (await self._targets()).value:
+            return 0
+        latest = (await self._latest(target)).value
+        return 0 if latest.release is None else latest.version
+
+    async def file(self, target: str, version: int, name: str) -> bytes:
+        """A file of the offered release. The empty name means its signature and manifest. Raises NotFound."""
+        latest = (await self._latest(target)).value
+        if latest.release is None or latest.version != version:
+            raise NotFound(f"version {version} is not offered for {target!r}")
+        if not name:
+            return latest.release.signature + latest.release.manifest
+        if name not in latest.release.files:
+            raise NotFound(f"version {version} has no file {name!r:.80}")
+        return latest.release.files[name]
+
+    async def publish(self, target: str, release: SignedRelease) -> int:
+        """Offer a release, and return its version. Safe to repeat. Raises InvalidRequest, AlreadyExists."""
+        new = _Latest(checked_version(target, release), release)
+        async with self._lock:
+            before = await self._latest(target)
+            if new != before.value:
+                if new.version <= (last := before.value.version):
+                    raise AlreadyExists(
+                        f"version {last} was released for {target!r}: use a higher one", version=last
+                    )
+                await self._add_target(target)
+                await self._store().documents.save(before, msgspec.json.encode(new))
+        return new.version
+
+    async def withdraw(self, target: str) -> None:
+        """Stop offering a release, even if the disk is full. Raises NotFound."""
+        async with self._lock:
+            withdrawn = _Latest(await self.require_version(target))
+            before = await self._latest(target)
+            await self._store().documents.save(before, msgspec.json.encode(withdrawn), urgent=True)
+
+    async def require_version(self, target: str) -> int:
+        """The version that is offered for a target. Raises NotFound."""
+        if version := await self.version(target):
+            return version
+        raise NotFound(f"no release is offered for {target!r}")
+
+    async def _add_target(self, target: str) -> None:
+        before = await self._targets()
+        if target not in before.value:
+            offered = [each for each in before.value if await self.version(each)]
+            if len(offered) >= TARGETS_MAX:
+                raise InvalidRequest(f"at most {TARGETS_MAX} targets can have a release: withdraw one first")
+            await self._store().documents.save(before, msgspec.json.encode([*offered, target]))
+
+    async def _targets(self) -> Revision[list[str]]:
+        return await self._store().documents.load(
+            "devices/targets", lambda content, _: msgspec.json.decode(content or b"[]", type=list[str])
+        )
+
+    async def _latest(self, target: str) -> Revision[_Latest]:
+        return await self._store().documents.load(
+            f"devices/releases/{target}",
+            lambda content, _: msgspec.json.decode(content or b"{}", type=_Latest),
+        )

@@ -1,0 +1,124 @@
+"""Answers the UDP probes with which devices look for a node. A probe without a valid MAC gets no answer."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import socket
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Final
+from urllib.parse import urlsplit
+
+from shoal.base.address import is_loopback
+from shoal.config import Config
+from shoal.devices import wire
+from shoal.devices.registry import Device, Registry, signing_key
+from shoal.errors import InvalidRequest, NotFound, Unavailable
+
+LOOK_S: Final = 1.0
+"""How often a member of a cluster looks for devices that were registered through another one."""
+JOIN_S: Final = 15.0
+"""How often the group is joined on network interfaces that have come up."""
+
+_ANY: Final = "0.0.0.0"  # noqa: S104 - only a socket with this address receives broadcasts
+_PROBE_BYTES: Final = 128
+
+_log = logging.getLogger("shoal.devices")
+
+
+class Responder:
+    """Keep `run` running under a supervisor. `urls` are those at which the node listens; devices use IPv4."""
+
+    def __init__(self, registry: Registry, config: Config, urls: Sequence[str]) -> None:
+        self._registry = registry
+        self._config = config
+        self._url = urlsplit(min(urls, key=lambda url: "[" in url))
+        self._host = _ANY if self._url.hostname == "::" else str(self._url.hostname)
+        self._devices: Mapping[str, Device] = {}
+        self._sockets: list[socket.socket] = []
+        self._join_at = 0.0
+        self._woken = asyncio.Event()
+
+    def wake(self) -> None:
+        """Have `run` read the registry again."""
+        self._woken.set()
+
+    async def run(self) -> None:
+        """Listen while devices are registered, until cancelled. A single board without devices has no timer."""
+        try:
+            while True:
+                self._woken.clear()
+                await self._follow_registry()
+                pause_s = LOOK_S if self._config.mode == "cluster" else JOIN_S if self._devices else None
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(pause_s):
+                        await self._woken.wait()
+        finally:
+            self._close()
+
+    async def _follow_registry(self) -> None:
+        try:
+            self._devices = await self._registry.all()
+        except (NotFound, Unavailable):  # this node has no events, or is shutting down
+            self._devices = {}
+        now = asyncio.get_running_loop().time()
+        if not self._devices:
+            self._close()
+        elif now >= self._join_at:
+            try:
+                await self._listen()
+            except OSError as error:
+                self._close()
+                _log.warning(
+                    "microcontrollers cannot discover this board, see discovery.device_port: %s", error
+                )
+            self._join_at = now + JOIN_S
+
+    async def _listen(self) -> None:
+        from shoal.peers.addresses import interface_addresses
+
+        if not self._sockets:
+            for address in (wire.GROUP, self._host) if is_loopback(self._host) else (_ANY,):
+                self._open(address)
+        for address in await asyncio.to_thread(interface_addresses) if self._host == _ANY else [self._host]:
+            membership = socket.inet_aton(wire.GROUP) + socket.inet_aton(address)
+            try:
+                self._sockets[0].setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, membership)
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:  # the group was already joined
+                    _log.warning("microcontrollers are not heard by multicast at %s: %s", address, error)
+
+    def _open(self, address: str) -> None:
+        opened = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        self._sockets.append(opened)
+        opened.setblocking(False)  # noqa: FBT003
+        opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # for several nodes on one machine
+        opened.bind((address, self._config.discovery.device_port))
+        asyncio.get_running_loop().add_reader(opened, self._answer, opened)
+
+    def _close(self) -> None:
+        for opened in self._sockets:
+            asyncio.get_running_loop().remove_reader(opened)
+            opened.close()
+        self._sockets, self._join_at = [], 0.0
+
+    def _answer(self, readable: socket.socket) -> None:
+        # Anybody can send anything to this port, and a device repeats a probe whose answer is lost.
+        with suppress(InvalidRequest, OSError):
+            datagram, sender = readable.recvfrom(_PROBE_BYTES)
+            signed = wire.split_mac(datagram)
+            key = signing_key(self._devices.get(wire.decode_probe(signed.message)), signed)
+            if key is not None:
+                self._sockets[-1].sendto(wire.encode_location(key, signed.mac, self._url_for(sender)), sender)
+
+    def _url_for(self, sender: tuple[str, int]) -> str:
+        """The URL of this node in the network of the sender."""
+        if self._config.advertise is not None:
+            return f"{self._url.scheme}://{self._config.advertise}"
+        if self._host != _ANY:
+            return self._url.geturl()
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as route:
+            route.connect(sender)  # sends nothing, but has the kernel choose the address
+            return f"{self._url.scheme}://{route.getsockname()[0]}:{self._url.port}"

@@ -1,0 +1,177 @@
+"""The bytes that microcontrollers and nodes exchange. Decoders raise InvalidRequest, and nothing else."""
+
+from __future__ import annotations
+
+import hmac
+from binascii import crc32
+from struct import Struct
+from typing import Any, Final, NamedTuple
+
+from shoal.errors import InvalidRequest
+
+NAME_PATTERN: Final = r"^[A-Za-z0-9][A-Za-z0-9_.-]{0,31}$"
+LOG_PATTERN: Final = r"^[0-9a-f]{16}$"
+REQUEST_BYTES: Final = 8192
+PAYLOAD_BYTES: Final = 1024
+FILE_PART_BYTES: Final = 1024
+MAC_BYTES: Final = 32
+LAST_SEQ: Final = 2**32 - 1
+GROUP: Final = "239.255.77.77"
+
+JSON_FORMAT: Final = 0
+CBOR_FORMAT: Final = 1
+QUALITIES: Final = ("unknown", "node", "ntp")
+"""Where a device has its time from, by the number in a payload."""
+
+_REQUEST: Final = Struct("<8x8sIqI")
+_BATCH: Final = Struct("<IHI")
+_RECORD: Final = Struct("<HI")
+_PAYLOAD: Final = Struct("<BBIqBB")
+_FILE: Final = Struct("<II")
+_ANSWER: Final = Struct("<IIQ")
+_PROBE: Final = Struct("4s8x")
+
+
+class Signed(NamedTuple):
+    """A message, and the MAC that came with it."""
+
+    message: bytes
+    mac: bytes
+
+    def is_by(self, key: bytes) -> bool:
+        """Whether the MAC was made with this key."""
+        return hmac.compare_digest(mac(key, self.message), self.mac)
+
+
+class Request(NamedTuple):
+    """What all requests have. `parent` is the id that the log had before it diverged; `now_ms` is by `clock`."""
+
+    parent: str | None
+    clock: int
+    now_ms: int
+    version: int
+    rest: bytes
+
+
+class Record(NamedTuple):
+    """A record of a device's log. Its `crc` also covers all records before it."""
+
+    seq: int
+    crc: int
+    payload: bytes
+
+
+class Batch(NamedTuple):
+    """Consecutive records from the number `first` on, and the CRC of the record before them."""
+
+    first: int
+    previous_crc: int
+    records: list[Record]
+
+
+class Payload(NamedTuple):
+    """An event as a device has recorded it. An empty `stream` means the device's own."""
+
+    format: int
+    quality: int
+    clock: int
+    time_ms: int
+    type: str
+    stream: str
+    data: bytes
+
+
+def mac(key: bytes, *parts: bytes) -> bytes:
+    """HMAC-SHA256 of the parts, one after the other."""
+    return hmac.digest(key, b"".join(parts), "sha256")
+
+
+def rotated_key(key: bytes, salt: bytes) -> bytes:
+    """The key that replaces `key`. Both sides compute it, so it is never sent."""
+    return mac(key, b"rotate", salt)
+
+
+def split_mac(sent: bytes, path: str = "") -> Signed:
+    """Separate a datagram, or the body of a request to `path`, from its MAC."""
+    return Signed(path.encode() + sent[:-MAC_BYTES], sent[-MAC_BYTES:])
+
+
+def decode_request(body: bytes) -> Request:
+    """The fields of a request. Its MAC is not checked here."""
+    parent, clock, now_ms, version = _unpack(_REQUEST, body[:-MAC_BYTES], "the request")
+    return Request(
+        parent.hex() if any(parent) else None, clock, now_ms, version, body[_REQUEST.size : -MAC_BYTES]
+    )
+
+
+def decode_batch(rest: bytes) -> Batch:
+    """The records of an `events` request, with their CRCs checked."""
+    first, count, previous_crc = _unpack(_BATCH, rest, "the batch")
+    if first < 1 or first + count - 1 > LAST_SEQ:
+        raise InvalidRequest(f"records are numbered from 1 to {LAST_SEQ}")
+    records, offset, chain = [], _BATCH.size, previous_crc
+    for seq in range(first, first + count):
+        length, crc = _unpack(_RECORD, rest, "the batch", offset)
+        if not 1 <= length <= PAYLOAD_BYTES:
+            raise InvalidRequest(f"record {seq} has {length} bytes, 1 to {PAYLOAD_BYTES} are allowed")
+        offset += _RECORD.size + length
+        payload = rest[offset - length : offset]
+        chain = crc32(payload, crc32(seq.to_bytes(4, "little"), chain))
+        if chain != crc:
+            raise InvalidRequest(f"record {seq} is damaged: its CRC does not match")
+        records.append(Record(seq, crc, payload))
+    if offset != len(rest):
+        raise InvalidRequest(f"the batch does not end after its {count} records")
+    return Batch(first, previous_crc, records)
+
+
+def decode_payload(payload: bytes) -> Payload:
+    """The event in a record. Its data is not checked here."""
+    data_format, quality, clock, time_ms, type_bytes, stream_bytes = _unpack(_PAYLOAD, payload, "the record")
+    if data_format not in {JSON_FORMAT, CBOR_FORMAT} or quality >= len(QUALITIES):
+        raise InvalidRequest(f"the format {data_format} or the time quality {quality} is unknown")
+    stream_at = _PAYLOAD.size + type_bytes
+    data_at = stream_at + stream_bytes
+    if data_at > len(payload):
+        raise InvalidRequest("the record is cut short")
+    event_type = _text(payload[_PAYLOAD.size : stream_at], "the event type")
+    stream = _text(payload[stream_at:data_at], "the stream")
+    return Payload(data_format, quality, clock, time_ms, event_type, stream, payload[data_at:])
+
+
+def decode_file_request(rest: bytes) -> tuple[int, int, str]:
+    """The version, the offset and the file name of a `file` request."""
+    version, offset = _unpack(_FILE, rest, "the request")
+    return version, offset, _text(rest[_FILE.size :], "the file name")
+
+
+def encode_answer(key: bytes, request_mac: bytes, hwm: int, crc: int, time_ms: int, extra: bytes) -> bytes:
+    """A signed answer, which is valid for this one request only."""
+    answer = _ANSWER.pack(hwm, crc, time_ms) + extra
+    return answer + mac(key, b"ack", request_mac, answer)
+
+
+def decode_probe(message: bytes) -> str:
+    """The name of the device in a discovery probe without its MAC."""
+    if _unpack(_PROBE, message, "the probe") != (b"EVQ1",):
+        raise InvalidRequest("this is not a probe")
+    return _text(message[_PROBE.size :], "the name")
+
+
+def encode_location(key: bytes, probe_mac: bytes, url: str) -> bytes:
+    """The signed answer to a probe."""
+    answer = b"EVR1" + url.encode()
+    return answer + mac(key, probe_mac, answer)
+
+
+def _unpack(layout: Struct, raw: bytes, what: str, offset: int = 0) -> tuple[Any, ...]:
+    if len(raw) < offset + layout.size:
+        raise InvalidRequest(f"{what} is cut short")
+    return layout.unpack_from(raw, offset)
+
+
+def _text(raw: bytes, what: str) -> str:
+    try:
+        return raw.decode()
+    except UnicodeDecodeError:
+        raise InvalidRequest(f"{what} is not UTF-8") from None
