@@ -1,0 +1,223 @@
+"""The flash log: numbered records with chained CRCs, in segment files named for their first number.
+
+A segment is `CRC of the previous record u32 | records`, and a record is `length u16 | CRC u32 | payload`.
+"""
+
+import os
+from binascii import crc32
+from struct import pack, unpack_from
+
+from . import files
+
+if False:  # for the type checker: MicroPython has no such module
+    from collections.abc import Iterator
+
+
+def _chain(previous: int, seq: int, payload: bytes | memoryview) -> int:
+    return crc32(payload, crc32(pack("<I", seq), previous))
+
+
+def _end(data: memoryview, start: int, seq: int, previous: int) -> int:
+    """Where record `seq` ends if it is intact at `start`, otherwise 0."""
+    if start + 6 < len(data):
+        size, crc = unpack_from("<HI", data, start)
+        end: int = start + 6 + size
+        if size and end <= len(data) and crc == _chain(previous, seq, data[start + 6 : end]):
+            return end
+    return 0
+
+
+def _scan(data: memoryview, seq: int, stop: int) -> "Iterator[tuple[int, int, int, int, int]]":
+    """Yield (number, previous CRC, CRC, start, end) for a segment's intact records, from `seq` to before `stop`."""
+    start = 4
+    previous = int.from_bytes(data[:4], "little")
+    while seq < stop and start + 6 < len(data):
+        crc = unpack_from("<I", data, start + 2)[0]
+        end = _end(data, start, seq, previous)
+        if end:
+            yield seq, previous, crc, start, end
+        else:
+            # Search for the next record. It follows from the stored CRC or, if that is damaged, from the computed one.
+            computed = _chain(previous, seq, b"")
+            for end in range(start + 7, len(data) + 1):
+                computed = crc32(data[end - 1 : end], computed)
+                if _end(data, end, seq + 1, computed):
+                    crc = computed
+                if _end(data, end, seq + 1, crc):
+                    break
+        seq, previous, start = seq + 1, crc, end
+
+
+class Log:
+    """Opening a log writes nothing, and errors of the file system are kept in `error` instead of being raised."""
+
+    def __init__(
+        self, directory: str, segment_bytes: int = 4096, segments: int = 64, full: str = "drop_oldest"
+    ) -> None:
+        if segment_bytes > 4096 or segments < 2 or full not in ("drop_oldest", "refuse"):
+            raise ValueError("invalid log settings")
+        self.directory = directory
+        self.segment_bytes = segment_bytes
+        self.segments = segments
+        self.full = full
+        self.error: OSError | None = None
+        self.last = 0  # the newest number
+        self.mark = 0  # the newest number that a node has acknowledged
+        self._crc = 0  # of the newest record
+        self._size = 0  # of the newest segment, or 0 if nothing may be appended to it
+        self._counted = 0  # missing records up to this number have been added to `dropped`
+        self.buffer = memoryview(bytearray(4096))  # allocated once, before the heap is fragmented
+        try:
+            names = os.listdir(directory)
+        except OSError:
+            names = []
+        self._firsts = sorted(int(name) for name in names if name.isdigit())
+        if self._firsts:
+            self._recover(self._firsts[-1])
+        self._saved = state = files.read(self._path("id"))
+        if state[20:] != pack("<I", crc32(state[:20])):
+            # Records may have been sent under the lost id. Any parent makes the node check for duplicates.
+            state = os.urandom(16 if self.last else 8) + bytes(12)
+        # `dropped` counts lost events that are not yet reported.
+        self.id, self.parent, self.dropped = unpack_from("<8s8sI", state)
+
+    def append(self, payloads: list[bytes]) -> int:
+        """Store payloads of 1 to 1024 bytes durably. Returns how many, from the first, were stored."""
+        before = self.last
+        while self.last - before < len(payloads):
+            try:
+                try:
+                    self._write(payloads[self.last - before :])
+                except OSError as error:
+                    if error.args[0] != 28:  # ENOSPC
+                        self._size = 0
+                        raise
+                    if self.full == "refuse" or len(self._firsts) < 2:
+                        raise
+                    self._remove_oldest()
+            except OSError as error:
+                self.error = error
+                break
+        return self.last - before
+
+    def save(self) -> None:
+        """Store the id and `dropped` if they have changed."""
+        state = pack("<8s8sI", self.id, self.parent, self.dropped)
+        state += pack("<I", crc32(state))
+        if state != self._saved:
+            try:
+                files.replace(self._path("id"), state)
+                self._saved = state
+            except OSError as error:
+                self.error = error
+
+    def batch(self) -> tuple[int, int, int, memoryview]:
+        """(first number, count, previous CRC, bytes) of the next consecutive records after the mark.
+
+        The bytes stay valid until the next `batch` or `acknowledge`, whatever is appended or dropped meanwhile.
+        """
+        first, count, chain, begin, stop = self.last + 1, 0, 0, 0, 0
+        for segment in self.read(self.mark + 1):
+            for seq, previous, _, start, end in segment:
+                if self.mark < seq < first:
+                    first, chain, begin = seq, previous, start
+                if seq == first + count:
+                    count, stop = count + 1, end
+            if count:
+                break
+        # Only the mark tells which of the dropped or damaged records had not reached a node.
+        missing = first - 1 - max(self.mark, self._counted)
+        if missing > 0:
+            self._counted = first - 1
+            if self.mark or not any(self.parent):  # otherwise the parent log may have delivered them
+                self.dropped += missing
+            if not count:
+                self._size = 0  # the end of the newest segment is damaged
+        return first, count, chain, self.buffer[begin:stop]
+
+    def acknowledge(self, mark: int, crc: int) -> None:
+        """Trim up to a node's mark. If the mark contradicts the records, take a new id instead."""
+        if not self._agrees(mark, crc):
+            self.id, self.parent, self.mark = os.urandom(8), self.id, 0
+            self.save()
+            return
+        self.mark = mark
+        try:
+            # The newest segment stays, because it carries the numbering and the chain.
+            while len(self._firsts) > 1 and self._firsts[1] <= mark + 1:
+                self._remove_oldest()
+        except OSError as error:
+            self.error = error
+
+    def read(self, seq: int) -> "Iterator[Iterator[tuple[int, int, int, int, int]]]":
+        """Load each segment into `buffer`, from the one that contains `seq`, and yield its `_scan`."""
+        for first, stop in zip(self._firsts, self._firsts[1:] + [self.last + 1]):
+            if seq < stop:
+                yield _scan(self._load(first), first, stop)
+
+    def _agrees(self, mark: int, crc: int) -> bool:
+        older = True  # than every intact record, so that accepting the mark discards nothing
+        for segment in self.read(0):
+            for seq, previous, own, _, _ in segment:
+                if seq == mark:
+                    return crc == own
+                if seq > mark:
+                    return crc == previous if seq == mark + 1 else older
+                older = False
+        return not mark
+
+    def _recover(self, first: int) -> None:
+        data = self._load(first)
+        self.last = first - 1
+        for seq, _, crc, _, end in _scan(data, first, first + 4096):
+            self.last, self._crc, self._size = seq, crc, end
+        if not 0 < self._size == len(data):
+            # A torn write and a damaged record look alike. Skipping a number makes the loss visible.
+            self.last += 1
+
+    def _write(self, payloads: list[bytes]) -> None:
+        """Write as many payloads as fit into one segment."""
+        size, seq, crc = self._size, self.last, self._crc
+        # MicroPython cannot truncate a file, so a torn write also ends a segment.
+        extend = 0 < size <= self.segment_bytes - 6 - len(payloads[0])
+        if not extend or os.stat(self._path(self._firsts[-1]))[6] != size:
+            extend, size = False, 4
+        parts: list[bytes] = []
+        for payload in payloads:
+            if parts and size + 6 + len(payload) > self.segment_bytes:
+                break
+            seq += 1
+            crc = _chain(crc, seq, payload)
+            size += 6 + len(payload)
+            parts.append(pack("<HI", len(payload), crc) + payload)
+        if extend:
+            files.write(self._path(self._firsts[-1]), "ab", *parts)
+        else:
+            self._size = 0  # the new file may exist even after an error, and must not be overtaken
+            if len(self._firsts) >= self.segments:
+                raise OSError(28)
+            files.replace(self._path(self.last + 1), pack("<I", self._crc), *parts)
+            self._firsts.append(self.last + 1)
+        self._size, self.last, self._crc = size, seq, crc
+
+    def _load(self, first: int) -> memoryview:
+        try:
+            with open(self._path(first), "rb") as file:
+                return self.buffer[: file.readinto(self.buffer)]
+        except OSError as error:
+            self.error = error
+            return self.buffer[:0]
+
+    def _remove_oldest(self) -> None:
+        os.remove(self._path(self._firsts.pop(0)))
+
+    def _path(self, name: int | str) -> str:
+        return f"{self.directory}/{name}"
+
+
+def records(directory: str) -> "Iterator[tuple[int, bytes]]":
+    """Yield (number, payload) for every intact record, without changing anything."""
+    log = Log(directory)
+    for segment in log.read(0):
+        for seq, _, _, start, end in segment:
+            yield seq, bytes(log.buffer[start + 6 : end])

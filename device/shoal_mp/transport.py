@@ -1,0 +1,107 @@
+"""The device's sockets: one HTTP connection, and the probe that finds nodes."""
+
+import asyncio
+import os
+import socket
+from binascii import a2b_base64
+
+from .hmac import authentic, mac
+
+if False:  # for the type checker: MicroPython has no such module
+    from typing import Any
+
+
+class Connection:
+    """A keep-alive connection that opens at the first request. After any error it must be closed."""
+
+    def __init__(self, url: str, ca: str | None) -> None:
+        self.url = url
+        self.ca = ca
+        self.writer: Any = None
+        self.retry_s = 0  # how long to wait, if the node has refused a request
+
+    async def post(self, path: str, *parts: bytes | memoryview) -> bytes:
+        """Send the concatenated parts and return the body of the answer, which is not yet authenticated."""
+        scheme, _, address = self.url.split("/")[:3]
+        if not self.writer:
+            await self.open(scheme, address)
+        request = (
+            "POST %s HTTP/1.1\r\nHost: %s\r\nContent-Type: application/octet-stream\r\nContent-Length: %d\r\n\r\n"
+        ) % (path, address, sum(map(len, parts)))
+        for part in (request.encode(),) + parts:
+            self.writer.write(part)
+        await self.writer.drain()
+        data = b""
+        while b"\r\n\r\n" not in data:
+            data = await self.read(data)
+        head, data = data.split(b"\r\n\r\n", 1)
+        status = int(head[9:12])
+        if status not in (200, 409):
+            self.retry_s = min(_header(head, b"retry-after") or 1, 300)
+            raise OSError("HTTP %d" % status)
+        while len(data) < _header(head, b"content-length"):
+            data = await self.read(data)
+        return data
+
+    async def open(self, scheme: str, address: str) -> None:
+        """Connect. A device that has a certificate authority never talks in the clear."""
+        if scheme != ("https:" if self.ca else "http:"):
+            raise ValueError("use https with ca, http without")
+        context = None
+        if self.ca:
+            import ssl
+
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.verify_mode = ssl.CERT_REQUIRED
+            context.load_verify_locations(cadata=a2b_base64(self.ca))
+        host, _, port = address.partition(":")
+        self.reader, self.writer = await asyncio.open_connection(
+            host, int(port or (443 if context else 80)), ssl=context
+        )
+        # CPython sets TCP_NODELAY itself. The unix port lacks its name, and the RP2 has another number for it.
+        if hasattr(self.writer, "s") and not context:
+            self.writer.s.setsockopt(6, getattr(socket, "TCP_NODELAY", 1), 1)
+
+    async def read(self, data: bytes) -> bytes:
+        """`data` followed by what arrives next."""
+        more = len(data) < 2048 and await self.reader.read(512)
+        if not more:
+            raise OSError("answer cut off or too long")
+        return data + more
+
+    def close(self) -> None:
+        if self.writer:
+            getattr(self.writer, "s", self.writer).close()  # MicroPython's Stream.close does nothing
+            self.writer = None
+
+
+def _header(head: bytes, name: bytes) -> int:
+    """The value of a header, or 0 if it is missing or not a number."""
+    value = head.lower().partition(b"\n" + name + b":")[2].partition(b"\r")[0].strip()
+    return int(value) if value.isdigit() else 0
+
+
+async def probe(name: str, key: bytes, host: str, settings: "dict[str, Any]", tried: list[str]) -> str:
+    """The URL of the first node outside `tried` that proves within a second to know the key, or ""."""
+    message = b"EVQ1" + os.urandom(8) + name.encode()
+    signature = mac(key, message)
+    udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    try:
+        udp.setblocking(False)
+        udp.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+        # The source address selects the interface, also for multicast and broadcast.
+        udp.bind(socket.getaddrinfo(settings.get("interface", "0.0.0.0"), 0)[0][-1])  # noqa: S104 - any interface
+        udp.sendto(message + signature, socket.getaddrinfo(host, settings.get("port", 4593))[0][-1])
+        for _ in range(50):  # MicroPython's asyncio has no datagrams
+            await asyncio.sleep(0.02)
+            try:
+                answer = udp.recv(256)
+            except OSError:  # nothing has arrived
+                continue
+            if answer[:4] == b"EVR1" and authentic(key, signature, answer):
+                url = answer[4:-32].decode()
+                if url not in tried:
+                    return url
+    finally:
+        udp.close()
+    return ""

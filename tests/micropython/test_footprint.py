@@ -1,0 +1,35 @@
+"""shoal_mp compiles, and fits into the flash and the heap of a microcontroller."""
+
+import asyncio
+
+import pytest
+from micropython_kit import PACKAGE, call, compile_package, needs_micropython, run
+from scripted_device_node import configure, scripted_node
+
+
+@pytest.fixture(scope="module")
+def compiled(tmp_path_factory):
+    return compile_package(tmp_path_factory.mktemp("lib"))
+
+
+@pytest.fixture(params=["py", "mpy"])
+def library(request, compiled):
+    return compiled if request.param == "mpy" else PACKAGE.parent
+
+
+@needs_micropython
+def test_every_module_imports(library, tmp_path):
+    names = sorted(path.stem for path in PACKAGE.glob("[!_]*.py"))
+    run("\n".join(f"import shoal_mp.{name}" for name in names), tmp_path, library=library, heap="128k")
+
+
+@needs_micropython
+async def test_the_live_heap_is_small_and_steady_over_5000_events(library, tmp_path):
+    async with scripted_node() as node:
+        configure(tmp_path, urls=[node.url])
+        used = await asyncio.to_thread(call, "sender", "live_heap", 5, 1000, cwd=tmp_path, library=library)
+    print("live heap:", used)  # noqa: T201 - shown with -s
+    assert [data["n"] for data in node.data("reading")] == list(range(5000))
+    assert node.connections == 1
+    assert used[-1] <= 42_000
+    assert used[-1] - used[0] <= 2048

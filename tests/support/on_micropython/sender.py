@@ -1,0 +1,36 @@
+"""Applications for the device whose dev.json is in the working directory."""
+
+import asyncio
+import gc
+
+from shoal_mp.device import Device
+
+
+def send(*values):
+    """Emit the values, flush once, and return the status."""
+    device = Device()
+    for value in values:
+        device.emit("reading", value)
+    asyncio.run(device.flush())
+    device.close()
+    return device.status()
+
+
+def live_heap(rounds, events):
+    """The bytes in use after each round of events, which `run` delivers meanwhile."""
+    device = Device()
+    used = []
+
+    async def main():
+        task = asyncio.create_task(device.run())
+        for first in range(0, rounds * events, events):
+            for n in range(first, first + events):
+                device.emit("reading", {"n": n, "celsius": 21.5, "humidity": 40, "room": "greenhouse"})
+                await asyncio.sleep(0)
+            assert await device.flush(), device.status()
+            gc.collect()
+            used.append(gc.mem_alloc())
+        task.cancel()
+
+    asyncio.run(main())
+    return used
