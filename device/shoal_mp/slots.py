@@ -6,20 +6,26 @@ The state is one JSON object, which is replaced atomically:
 - `trial`: the version in the other slot that is being tried, or 0. `starts` and `failures` count for it.
 - `rejected`: the last version that was refused or failed.
 - `report`: the type and data of an outcome that is not in the log yet.
+- `update_first`: true if the next start has to look for an update before it loads the application.
 """
 
 import json
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
+from . import files
+
+if False:  # for the type checker
     from typing import Any
+
+    from .device import Device
+
+    State = dict[str, Any]
 
 STATE_FILE = "boot.st"
 BOOT_VERSION = 1  # rises when applications get something that older copies of this package lack
 MAX_MANIFEST_BYTES = 4096
 
 
-def decode(text: str | bytes = "{}") -> "dict[str, Any]":
+def decode(text: str | bytes = "{}") -> "State":
     """The state that is in the text of STATE_FILE; by default that of a device without the file."""
     state = {"slot": "a", "version": 0, "trial": 0, "rejected": 0, "report": None}
     state.update(json.loads(text))
@@ -40,3 +46,69 @@ def is_file_name(name: str) -> bool:
     """Whether a file of this name stays inside its slot on every file system."""
     unusual = name.lower().strip("abcdefghijklmnopqrstuvwxyz0123456789_-.")
     return 0 < len(name) <= 64 and name[0] not in ".-" and not unusual
+
+
+def save(state: "State", **changes: object) -> None:
+    """Change the state on flash, and then in memory. Raises OSError."""
+    files.replace(STATE_FILE, json.dumps(dict(state, **changes)).encode())
+    state.update(changes)
+
+
+def start(*, hung: bool) -> "State":
+    """Load the state and count a start. `hung` says that the watchdog ended the last one."""
+    state = decode()
+    try:
+        state = decode(files.read(STATE_FILE) or "{}")
+        if hung and state["trial"]:
+            fail(state, "watchdog")
+        elif hung:
+            state.update(
+                update_first=True,
+                report=["device.crashed", {"version": state["version"], "reason": "watchdog"}],
+            )
+        elif state.get("update_first"):  # it holds for this start only
+            save(state.copy(), update_first=False)
+        # Brown-outs and wakes are no failures, but a version that only ever sees those must not stay for ever.
+        if state["trial"] and state["starts"] >= 30:
+            reject(state, state["trial"], "unconfirmed")
+        if state["trial"]:
+            report = ["device.update_trying", {"version": state["trial"]}]
+            save(state, starts=state["starts"] + 1, report=report)
+    except (OSError, ValueError) as error:  # a trial that cannot be counted might never end
+        state.update(trial=0, report=["device.boot_error", {"reason": repr(error)}])
+    return state
+
+
+def fail(state: "State", reason: str) -> None:
+    """Count a failure of the version on trial. The third ends the trial."""
+    if state["failures"] >= 2:
+        reject(state, state["trial"], reason)
+    else:
+        save(state, failures=state["failures"] + 1)
+
+
+def reject(state: "State", version: int, reason: str) -> None:
+    """Keep the confirmed application, and ignore offers of `version`."""
+    outcome = "device.update_failed" if state["trial"] else "device.update_refused"
+    save(state, trial=0, rejected=version, report=[outcome, {"version": version, "reason": reason}])
+
+
+def confirm(state: "State") -> None:
+    """Keep the version on trial."""
+    version = state["trial"]
+    save(
+        state,
+        slot=other(state["slot"]),
+        version=version,
+        trial=0,
+        report=["device.updated", {"version": version}],
+    )
+
+
+def report(state: "State", device: "Device") -> None:
+    """Move the last outcome into the log. A power cut can repeat its event, but cannot lose it."""
+    outcome = state["report"]
+    if outcome:
+        state["report"] = None
+        if device.emit(outcome[0], outcome[1], urgent=True):
+            save(state)

@@ -2,7 +2,7 @@
 
 Change the constants to match your wiring, then run `shoal app push device/examples/thermostat`.
 """
-# ruff: noqa: INP001, T201 - a program of its own, whose output is its log
+# ruff: noqa: T201 - a program of its own, whose output is its log
 
 import fcntl
 import os

@@ -1,0 +1,36 @@
+"""Counts the pulses of a meter whose contact connects GPIO 4 to ground for at least 30 ms."""
+
+import asyncio
+import sys
+import time
+
+from shoal_mp.device import Device
+
+SIMULATED = sys.platform not in ("esp32", "rp2")
+pulses = 0
+last_edge_ms = 0
+
+
+def on_edge(pin: "Pin") -> None:
+    """Count a closing of the contact, but not its bouncing. An interrupt handler must not call `emit`."""
+    global pulses, last_edge_ms  # noqa: PLW0603
+    now_ms = time.ticks_ms()  # type: ignore[attr-defined]
+    if abs(now_ms - last_edge_ms) > 20 and not pin.value():
+        pulses += 1
+    last_edge_ms = now_ms
+
+
+if not SIMULATED:
+    from machine import Pin
+
+    Pin(4, Pin.IN, Pin.PULL_UP).irq(on_edge)
+
+
+async def main(device: Device) -> None:
+    """Report new pulses each second. An urgent event is on flash when `emit` returns, at the cost of an erase."""
+    reported = 0
+    while True:
+        count = 1 if SIMULATED else pulses - reported
+        if count and device.emit("pulses.counted", {"count": count, "simulated": SIMULATED}, urgent=True):
+            reported += count
+        await asyncio.sleep(1)

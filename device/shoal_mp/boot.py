@@ -1,0 +1,184 @@
+"""Runs the application beside the client, and updates it. `main.py` calls `run`."""
+
+import asyncio
+import io
+import json
+import os
+import sys
+import time
+
+from . import slots
+from .device import Device
+
+if False:  # for the type checker
+    from collections.abc import Awaitable
+
+_BOARD = sys.platform in ("esp32", "rp2")
+if _BOARD:
+    import machine
+
+    from . import watchdog
+
+_CPYTHON = not hasattr(sys, "print_exception")
+if _CPYTHON:
+    import traceback
+
+    sys.dont_write_bytecode = True  # a cache in a slot could outlive its release
+
+
+def run() -> None:
+    """Run until Ctrl-C. On a computer, a reset or a deep sleep starts everything afresh in the same process."""
+    while not _BOARD:
+        time.sleep(_run_once())
+        slot = sys.path.pop(0)
+        for name in os.listdir(slot) if slot in os.listdir() else ():
+            sys.modules.pop(name.split(".")[0], None)
+        asyncio.new_event_loop().close()  # MicroPython would resume the application's tasks
+    sleep_s = 0.0
+    try:
+        sleep_s = _run_once()
+    except Exception as error:  # noqa: BLE001 - nobody may be there to help, so pause and try again
+        _describe(error)
+        time.sleep(5)
+    finally:
+        watchdog.stop()
+    if sleep_s:
+        machine.deepsleep(max(1, int(sleep_s * 1000)))
+    machine.reset()
+
+
+def _run_once() -> float:
+    supervisor = Supervisor()
+    try:
+        return asyncio.run(supervisor.run())
+    finally:
+        supervisor.device.close()
+
+
+def _describe(error: BaseException) -> str:
+    """Print a traceback, and return as much of its end as fits into an event."""
+    file = io.StringIO()
+    if _CPYTHON:
+        traceback.print_exception(error, file=file)
+    else:
+        sys.print_exception(error, file)  # type: ignore[attr-defined]
+    text = file.getvalue()
+    print(text)  # noqa: T201
+    text = text[-800:]
+    while len(json.dumps(text).encode()) > 900:
+        text = text[50:]
+    return text
+
+
+class Supervisor:
+    """One start of the device, up to the next reset or deep sleep."""
+
+    def __init__(self) -> None:
+        self.state = state = slots.start(hung=_BOARD and watchdog.fired())
+        sys.path.insert(0, slots.other(state["slot"]) if state["trial"] else state["slot"])
+        self.version = state["trial"] or state["version"]
+        self.device = Device(version=self.version)
+        self.update_first = state.pop("update_first", False)
+        self.tasks: list[asyncio.Task[None]] = []
+        self.sleep_s = 0.0  # what the application returned
+        self.restart_ms = 0  # set by a crash
+        self.retry_ms = 0  # the earliest time for the next download
+
+    async def run(self) -> float:
+        """Return the seconds to sleep before the next start."""
+        device = self.device
+        asyncio.get_event_loop().set_exception_handler(lambda _, context: self._crash(context["exception"]))
+        if _BOARD:
+            self._spawn(watchdog.feed())
+            if "wifi" in device.config:
+                from . import wifi
+
+                self._spawn(wifi.keep_connected(device.config["wifi"]))
+        await self._update()
+        # An application that blocks, or that leaves no memory, could otherwise never be replaced.
+        if self.update_first:
+            await self._send()
+            if await self._update():
+                return 0
+        self._spawn(device.run())
+        self._spawn(self._application())
+        sleep_s = await self._watch()
+        for task in self.tasks:
+            task.cancel()
+        await asyncio.sleep(0.02)  # lets their `finally` blocks run
+        return sleep_s
+
+    def _spawn(self, work: "Awaitable[None]") -> None:
+        async def guarded() -> None:
+            try:
+                await work
+            except (Exception, SystemExit) as error:  # noqa: BLE001
+                self._crash(error)
+
+        self.tasks.append(asyncio.create_task(guarded()))
+
+    async def _application(self) -> None:
+        self.sleep_s = max(0, await __import__("app").main(self.device) or 0)
+
+    def _crash(self, error: BaseException) -> None:
+        """Report the first error of this start. Updates go on until the restart."""
+        if not self.restart_ms:
+            self.restart_ms = self._deadline("retry_s", 60)
+            self.device.emit(
+                "device.crashed", {"version": self.version, "reason": _describe(error)}, urgent=True
+            )
+
+    def _deadline(self, name: str, default_s: int) -> int:
+        return self.device.clock.now() + int(1000 * self.device.config.get("boot", {}).get(name, default_s))
+
+    async def _watch(self) -> float:
+        """Judge the version on trial and install updates, until it is time to restart or to sleep."""
+        device, state = self.device, self.state
+        earliest_ms, latest_ms = (
+            self._deadline("confirm_after_s", 60),
+            self._deadline("confirm_within_s", 600),
+        )
+        while True:
+            await asyncio.sleep(0.1)
+            now, sleep_s = device.clock.now(), self.sleep_s
+            restart = 0 < self.restart_ms <= now
+            if sleep_s or restart:
+                await self._send()
+            if state["trial"]:
+                healthy = device.acknowledged and not device.client.error and not self.restart_ms
+                if healthy and (sleep_s or now >= earliest_ms):
+                    slots.confirm(state)
+                elif self.restart_ms or now >= latest_ms:
+                    slots.fail(state, "crashed" if self.restart_ms else "unconfirmed")
+                    return 0
+            if await self._update():
+                return 0
+            if sleep_s or restart:
+                return sleep_s
+
+    async def _send(self) -> None:
+        """Deliver the log. Wait for Wi-Fi, but not so long that a missing node drains a battery."""
+        device = self.device
+        deadline_ms = self._deadline("send_within_s", 15)
+        while not (await device.flush() or device.client.retry_s) and device.clock.now() < deadline_ms:  # noqa: ASYNC110
+            await asyncio.sleep(0.5)
+
+    async def _update(self) -> bool:
+        """Report the last outcome and install the offered release, if any. True if one is ready to be tried."""
+        device, state = self.device, self.state
+        version = device.offer
+        try:
+            slots.report(state, device)
+            if state["trial"] or version in (0, state["rejected"]) or device.clock.now() < self.retry_ms:
+                return False
+            from . import ota
+
+            await ota.install(device, state, version)
+        except (OSError, MemoryError) as error:
+            self.retry_ms = self._deadline("retry_s", 60)
+            if isinstance(error, MemoryError):
+                self.restart_ms = self.retry_ms
+                slots.save(state, update_first=True)
+            device.emit("device.update_delayed", {"version": version, "reason": repr(error)})
+            return False
+        return bool(state["trial"])

@@ -1,0 +1,54 @@
+"""The parts of the start that only boards run: watchdog, Wi-Fi and deep sleep. No node answers here."""
+
+import json
+import subprocess
+import sys
+
+import fake_microcontroller
+import pytest
+from scripted_device_node import configure
+
+from shoal_mp.log import records
+
+
+def start(directory, chip, cause, statement="return 60"):
+    """What the hardware is left with, and all payloads in the log."""
+    configure(directory, wifi={"ssid": "home", "password": "secret"}, boot={"send_within_s": 0})
+    (directory / "a").mkdir()
+    (directory / "a" / "app.py").write_text(
+        f"import asyncio, signal\nasync def main(device): device.emit('sample', 1); {statement}"
+    )
+    output = subprocess.check_output(
+        [sys.executable, fake_microcontroller.__file__, chip, cause], cwd=directory
+    )
+    return json.loads(output.splitlines()[-1]), b"".join(
+        payload for _, payload in records(f"{directory}/log")
+    )
+
+
+def test_without_wifi_a_board_samples_and_sleeps_with_radio_and_watchdog_off(tmp_path):
+    board, log = start(tmp_path, "RP2040", "power", "await asyncio.sleep(0.15); return 60")
+    assert board == {
+        "end": "SystemExit(60000)",
+        "fed": True,
+        "armed": False,
+        "powered": False,
+        "joining": "home",
+    }
+    assert b"sample" in log
+    assert b"device.crashed" not in log
+
+
+@pytest.mark.parametrize("chip", ["ESP32", "RP2350"])
+def test_ctrl_c_saves_the_events_and_stops_the_watchdog(tmp_path, chip):
+    board, log = start(tmp_path, chip, "power", "signal.raise_signal(signal.SIGINT)")
+    assert (board["end"], board["armed"]) == ("KeyboardInterrupt()", False)
+    assert b"sample" in log
+
+
+@pytest.mark.parametrize(
+    ("chip", "cause"), [("ESP32", "watchdog"), ("RP2040", "watchdog"), ("RP2040", "reset")]
+)
+def test_only_a_real_watchdog_reset_is_reported_as_a_crash(tmp_path, chip, cause):
+    _, log = start(tmp_path, chip, cause)
+    assert (b"device.crashed" in log) == (cause == "watchdog")
