@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from shoal.errors import InvalidRequest
 from shoal.model.commands import (
     Append,
+    AppendAndSave,
     AppendAnew,
     ChangeSubscription,
     ChangeTokens,
@@ -110,6 +111,7 @@ policies = st.builds(RetentionPolicy, texts, texts, st.none() | u53, st.none() |
 commands = on_subscriptions | st.one_of(
     st.builds(Append, texts, writes, conditions),
     st.builds(AppendAnew, texts, timed_writes, conditions, st.lists(st.none() | u53, max_size=3)),
+    st.builds(AppendAndSave, texts, timed_writes, document=st.builds(SaveSnapshot, texts, texts, u53, blobs)),
     st.builds(DeleteStream, texts, texts, st.integers(-4, 2**53), st.booleans()),
     st.builds(SetRetention, texts, policies),
     st.builds(RemoveRetention, texts, texts),

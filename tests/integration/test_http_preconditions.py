@@ -17,6 +17,10 @@ from shoal.http.service import ROUTES
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 IDS = {
+    "device": "pump",
+    "log": "0" * 16,
+    "target": "default",
+    "file": "log.py",
     "stream_id": "s",
     "version": "0",
     "event_id": "id",

@@ -15,7 +15,7 @@ from shoal.base.address import is_loopback
 from shoal.config import Config
 from shoal.devices import wire
 from shoal.devices.registry import Device, Registry, signing_key
-from shoal.errors import InvalidRequest, NotFound, Unavailable
+from shoal.errors import InvalidRequest, NotFound, ShuttingDown
 
 LOOK_S: Final = 1.0
 """How often a member of a cluster looks for devices that were registered through another one."""
@@ -61,7 +61,7 @@ class Responder:
     async def _follow_registry(self) -> None:
         try:
             self._devices = await self._registry.all()
-        except (NotFound, Unavailable):  # this node has no events, or is shutting down
+        except (NotFound, ShuttingDown):  # a witness has no stores, and a new member has none yet
             self._devices = {}
         now = asyncio.get_running_loop().time()
         if not self._devices:

@@ -16,7 +16,6 @@ from shoal.model.levels import DEVICES
 from shoal.model.names import PRIVATE_PREFIX
 from shoal.model.sizes import proposed_bytes
 from shoal.store.context import StoreContext
-from shoal.store.memory import StoreMemory
 from shoal.store.streams import EVENT_OVERHEAD
 
 T = TypeVar("T")
@@ -39,17 +38,16 @@ class RevisedDocuments:
 
     def __init__(self, context: StoreContext) -> None:
         self._context = context
-        self._memory: StoreMemory | None = None
         self._loaded: dict[str, Revision[Any]] = {}
 
     async def load(self, name: str, decode: Decode[T]) -> Revision[T]:
         """A document, as far as this node has decided. It is read only if it has changed. Raises Unavailable."""
-        context, document_id, cache = self._context, PRIVATE_PREFIX + name, self._cache()
-        found = cache.get(document_id)
+        context, document_id = self._context, PRIVATE_PREFIX + name
+        found = self._loaded.get(document_id)
         if found is None or found.number < context.memory.revisions.get(document_id, 0):
             saved = await context.read_applied(context.queries.snapshots, document_id, None, True)  # noqa: FBT003
             value = decode(saved[0].data_raw, saved[0].metadata_raw) if saved else decode(None, None)
-            found = cache[document_id] = Revision(
+            found = self._loaded[document_id] = Revision(
                 document_id, saved[0].version if saved else 0, value, decode
             )
         return found
@@ -67,7 +65,7 @@ class RevisedDocuments:
 
         Raises TooBusy if `base` is outdated, InvalidRequest at feature level 1, and the errors of an append.
         """
-        context, cache = self._context, self._cache()
+        context = self._context
         if context.leadership.feature_level < DEVICES:
             raise InvalidRequest(
                 f"this needs feature level {DEVICES}: confirm it with `shoal cluster confirm`"
@@ -79,10 +77,6 @@ class RevisedDocuments:
             await context.submit(command, base.document_id, size + len(content) + len(secrets or b""))
         except WrongExpectedVersion as error:
             raise TooBusy("another request has changed the same data meanwhile: try again") from error
-        cache[base.document_id] = base._replace(number=document.version, value=base.decode(content, secrets))
-
-    def _cache(self) -> dict[str, Revision[Any]]:
-        """The loaded documents. They are forgotten when the store is replaced by a copy of the leader's."""
-        if self._memory is not self._context.memory:
-            self._memory, self._loaded = self._context.memory, {}
-        return self._loaded
+        self._loaded[base.document_id] = base._replace(
+            number=document.version, value=base.decode(content, secrets)
+        )

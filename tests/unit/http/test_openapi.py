@@ -81,7 +81,7 @@ def test_each_operation_is_whole(method: str, path: str, operation: dict[str, An
     assert ("requestBody" in operation) is (
         method in {"post", "put", "patch"}
         and path not in without_body
-        and not path.endswith(("/replay", "/skip", "/test"))
+        and not path.endswith(("/replay", "/rotate", "/skip", "/test"))
     )
 
 
