@@ -101,6 +101,13 @@ async def test_an_image_that_is_restored_twice_loses_and_repeats_nothing(pump):
     assert await pump.stored() == [1, 2, 3, 4, "device.diverged", 30, 4, 50, "device.diverged", 400]
 
 
+async def test_a_log_with_an_unknown_parent_has_a_gap_unless_it_continues_a_known_one(pump):
+    await pump.send(1, 2)
+    await Sender(pump.board, pump.name, parent="11" * 8).send(1, 2, 3, first=2)
+    await Sender(pump.board, pump.name, parent="22" * 8).send(10, 20, first=2)
+    assert await pump.stored() == [1, 2, "device.diverged", 3, "device.diverged", "device.gap", 20]
+
+
 async def test_two_boards_with_one_name_are_reported_once_an_hour(pump, clock):
     twin = Sender(pump.board, pump.name)
     for count in (1, 2):

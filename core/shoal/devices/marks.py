@@ -49,8 +49,17 @@ class Progress(NamedTuple):
 
 def contradicts(batch: Batch, mark: Mark) -> bool:
     """Whether the batch shows that the device has other records up to the mark than those that are stored."""
-    crcs = {batch.first - 1: batch.previous_crc} | {record.seq: record.crc for record in batch.records}
-    return crcs.get(mark.hwm, mark.crc) != mark.crc
+    return _crcs(batch).get(mark.hwm, mark.crc) != mark.crc
+
+
+def _crcs(batch: Batch) -> dict[int, int]:
+    return {batch.first - 1: batch.previous_crc} | {record.seq: record.crc for record in batch.records}
+
+
+def _continued(marks: Marks, batch: Batch) -> int:
+    """The highest mark that lies on the chain of the batch. It finds the parent of a log that has lost its id."""
+    crcs = _crcs(batch)
+    return max((mark.hwm for mark in marks.logs if crcs.get(mark.hwm) == mark.crc), default=0)
 
 
 def advance(marks: Marks, log: str, parent: str | None, batch: Batch, now_ms: int) -> Progress | None:
@@ -61,7 +70,7 @@ def advance(marks: Marks, log: str, parent: str | None, batch: Batch, now_ms: in
         return None
     notices, covered, conflict_ms = [], mark.hwm, marks.conflict_ms
     if parent is not None and not mark.hwm:
-        covered = marks.of(parent).hwm
+        covered = marks.of(parent).hwm or _continued(marks, batch)
         facts = {"log": log, "parent": parent, "parent_hwm": covered, "first": batch.first}
         notices.append(Notice("device.diverged", facts))
     if batch.first > covered + 1:
