@@ -163,7 +163,7 @@ wheel: $(DEV)  ## Build the wheel, and import it from an environment of its own.
 .PHONY: pins
 pins: check-python  ## Renew constraints.txt: the newest of everything, tried nowhere but in the tests after it.
 	rm -rf build/pins && $(PYTHON) -m venv build/pins
-	PIP_CONSTRAINT= build/pins/bin/python -m pip install --quiet --editable '.[host,mp,otel,speed,bench,dev,page-test]'
+	PIP_CONSTRAINT= build/pins/bin/python -m pip install --quiet --editable '.[host,mp,esp,otel,speed,bench,dev,page-test]'
 	{ sed '/^[^#]/,$$d' constraints.txt; build/pins/bin/python -m pip freeze --exclude-editable | grep '=='; } > build/constraints.txt
 	mv build/constraints.txt constraints.txt
 

@@ -9,6 +9,8 @@ from typing import Any, Final
 
 import click
 
+from shoal.devices.wire import NAME_PATTERN
+
 
 class ShortName(click.ParamType[str]):
     """The name of a device or a target. It is safe as a part of a URL and as the name of a file."""
@@ -16,7 +18,7 @@ class ShortName(click.ParamType[str]):
     name = "NAME"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,31}", value):
+        if not re.fullmatch(NAME_PATTERN, value):
             self.fail(
                 "write up to 32 letters, digits, '_', '.' or '-', beginning with a letter or digit",
                 param,
@@ -34,9 +36,18 @@ def mp_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
         "--mp-dir",
         type=click.Path(file_okay=False, path_type=Path),
         default="./shoal-mp",
-        envvar="SHOAL_MP_DIR",
-        show_envvar=True,
         show_default=True,
         help="The directory with the devices' keys and settings, and the key that signs releases.",
+    )
+    return option(command)
+
+
+def port_option(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add --port; the command gets `port`."""
+    option = click.option(
+        "--port",
+        type=click.Path(readable=False, path_type=Path),
+        metavar="PORT",
+        help="The device's serial port, as `shoal mp list` shows it.",
     )
     return option(command)

@@ -1,0 +1,72 @@
+"""Decides how a device reaches the cluster."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.x509 import load_pem_x509_certificates
+from msgspec.structs import replace
+
+from shoal.base.address import is_loopback
+from shoal.client.members import all_tls, is_base
+from shoal.system.text_files import read_text
+from shoal_host.cluster_boards import View
+from shoal_host.exits import USAGE, Failure
+from shoal_host.mp.settings import Settings
+
+LOOPBACK_ADVICE: Final = """\
+The device has a loopback address for the board. That works only with the unix port on this machine.
+For a real device, stop the board and let it listen on the network:
+  shoal tokens create --role admin --data-dir ./shoal-data > admin.token
+  shoald --data-dir ./shoal-data --listen 0.0.0.0:4589
+Then provision again with --url http://ADDRESS:4589 --token-file admin.token, and deploy."""
+
+
+def has_loopback(urls: Sequence[str]) -> bool:
+    """Whether any of the URLs works only on this machine."""
+    return any(is_loopback(urlsplit(url).hostname or "") for url in urls)
+
+
+def cluster_urls(given: Sequence[str], view: View) -> tuple[str, ...]:
+    """The given URLs and those of the members with events. Loopback is used only if there is nothing else."""
+    members = [member["url"] for member in view["members"] if member["role"] != "witness"]
+    usable = [url for url in members if is_base(url) and (all_tls([url]) or not all_tls(given))]
+    urls = tuple(dict.fromkeys(url.rstrip("/") for url in (*given, *usable)))
+    return tuple(url for url in urls if not has_loopback([url])) or urls
+
+
+def with_addresses(settings: Settings, urls: tuple[str, ...], ca_file: Path | None) -> Settings:
+    """The settings with these URLs, and the certificate that they need. Raises Failure."""
+    for url in urls:
+        if not is_base(url) or not url.isascii() or urlsplit(url).path or "[" in url:
+            raise Failure(
+                f"a device cannot use {url}: give a --device-url like http://192.168.1.7:4589", USAGE
+            )
+    ca = None
+    if any(url.startswith("https:") for url in urls):
+        ca = _certificate(ca_file) if ca_file else settings.ca
+        if ca is None:
+            raise Failure(
+                "a device has no certificate authorities of its own: name one with --ca-file", USAGE
+            )
+    discovery = settings.discovery
+    if has_loopback(urls):
+        discovery = False  # a trial on this machine sends no probes into the network
+    elif has_loopback(settings.urls):
+        discovery = None
+    return replace(settings, urls=urls, ca=ca, discovery=discovery)
+
+
+def _certificate(ca_file: Path) -> str:
+    try:
+        first, *others = load_pem_x509_certificates(read_text(ca_file.read_bytes()).encode())
+    except ValueError as error:
+        raise Failure(f"{ca_file} contains no certificate: name the ca.pem of the cluster", USAGE) from error
+    if others:
+        raise Failure(f"{ca_file} has several certificates, and a device holds one: remove the others", USAGE)
+    return b64encode(first.public_bytes(Encoding.DER)).decode()

@@ -1,0 +1,106 @@
+"""Puts the client, the settings and an application on a device. It never touches the log."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+import shoal_mp
+from shoal_host.exits import CONFLICT, Failure
+from shoal_host.mp.device_files import DeviceFiles
+from shoal_host.mp.releases import application_files, compile_module
+from shoal_host.mp.settings import SETTINGS_FILE, Identity, Settings
+from shoal_mp import slots
+
+_PACKAGE: Final = Path(shoal_mp.__file__).parent
+_LIBRARY: Final = "lib/shoal_mp"
+_MAIN: Final = b"""\
+import sys
+
+sys.path.append("lib")  # the unix port does not look there by itself
+import shoal_mp.boot
+
+shoal_mp.boot.run()
+"""
+
+
+class Program(NamedTuple):
+    """The files of the client and those of the application, by name."""
+
+    library: dict[str, bytes]
+    application: dict[str, bytes]
+
+
+def compiler_bytecode_version() -> int:
+    """The version of the .mpy files that this machine makes, which is their second byte."""
+    return compile_module(_PACKAGE / "__init__.py")[1]
+
+
+def read_program(app_dir: Path, *, compiled: bool) -> Program:
+    """Raises Failure if the application is not valid."""
+    application, sources = application_files(app_dir, compiled=compiled), sorted(_PACKAGE.glob("*.py"))
+    if compiled:
+        return Program({f"{path.stem}.mpy": compile_module(path) for path in sources}, application)
+    return Program({path.name: path.read_bytes() for path in sources}, application)
+
+
+def initial_files(settings: Settings, program: Program) -> dict[str, bytes]:
+    """All files of a new device, by path."""
+    return {
+        SETTINGS_FILE: settings.for_device(None),
+        "main.py": _MAIN,
+        **{f"{_LIBRARY}/{name}": content for name, content in program.library.items()},
+        **{f"{slots.decode()['slot']}/{name}": content for name, content in program.application.items()},
+    }
+
+
+def deploy_to(
+    files: DeviceFiles, settings: Settings, program: Program, step: Callable[[str], None], *, rename: bool
+) -> str:
+    """Fill the idle slot, then switch to it, and return its name. Raises Failure, OSError."""
+    present = _identity(files)
+    if present and present.name != settings.name and not rename:
+        raise Failure(f"this device is {present.name}: add --rename to make it {settings.name}", CONFLICT)
+    active, version = _confirmed(files)
+    idle = slots.other(active)
+    files.write(SETTINGS_FILE, settings.for_device(present))
+    files.write(
+        slots.STATE_FILE, slots.encode(active, version)
+    )  # ends a trial, which runs from the idle slot
+    _fill(files, idle, program.application, step)
+    _fill(files, _LIBRARY, program.library, step)
+    if (main := files.read("main.py")) and main != _MAIN:
+        step("keeping the previous main.py as main.old")
+        files.write("main.old", main)
+    files.write("main.py", _MAIN)
+    files.write(slots.STATE_FILE, slots.encode(idle, version))
+    return idle
+
+
+def _identity(files: DeviceFiles) -> Identity | None:
+    try:
+        return msgspec.json.decode(files.read(SETTINGS_FILE) or b"null", type=Identity | None)
+    except (msgspec.DecodeError, UnicodeError):
+        return None  # writing the file again is the repair
+
+
+def _confirmed(files: DeviceFiles) -> tuple[str, int]:
+    try:
+        state = slots.decode(files.read(slots.STATE_FILE) or "{}")
+    except (ValueError, TypeError):
+        state = slots.decode()  # the device, too, starts from this state if the file is damaged
+    return state["slot"], state["version"]
+
+
+def _fill(
+    files: DeviceFiles, directory: str, wanted: Mapping[str, bytes], step: Callable[[str], None]
+) -> None:
+    for number, (name, content) in enumerate(wanted.items(), 1):
+        step(f"copying {directory}/{name} ({number} of {len(wanted)})")
+        files.write(f"{directory}/{name}", content)
+    for name in files.names(directory):
+        if name not in wanted:  # MicroPython would prefer an old .py file to the new .mpy file
+            files.remove(f"{directory}/{name}")

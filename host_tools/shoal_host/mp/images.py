@@ -1,0 +1,99 @@
+"""Images of a device's littlefs file system."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path, PurePosixPath
+from typing import Final, NamedTuple
+
+from shoal_host.exits import DAMAGED, USAGE, Failure
+from shoal_host.mp import uf2
+
+BLOCK_BYTES: Final = 4096
+MAX_FLASH_BYTES: Final = 32 << 20
+_DISK_VERSION: Final = 0x20000  # 2.0, which older releases of MicroPython mount too
+_RP2_FLASH_ADDRESS: Final = 0x10000000
+
+
+class Geometry(NamedTuple):
+    """Where the standard firmware of a board has its file system: from `offset` to the end of the flash."""
+
+    flash_bytes: int
+    offset: int
+    program_bytes: int
+    uf2_family: int | None = None
+
+
+BOARDS: Final = {
+    "esp32-4mb": Geometry(4 << 20, 2 << 20, 32),
+    "esp32-8mb": Geometry(8 << 20, 2 << 20, 32),
+    "esp32-16mb": Geometry(16 << 20, 2 << 20, 32),
+    "pico-w": Geometry(2 << 20, 1200 << 10, 256, uf2.RP2040),
+    "pico2-w": Geometry(4 << 20, 1536 << 10, 256, uf2.RP2350_ABSOLUTE),
+}
+
+
+def build_image(files: Mapping[str, bytes], geometry: Geometry) -> bytes:
+    """A file system with these files. Raises Failure if they do not fit."""
+    from littlefs import LittleFS, LittleFSError
+
+    size = geometry.flash_bytes - geometry.offset
+    try:
+        system = LittleFS(
+            block_size=BLOCK_BYTES,
+            block_count=size // BLOCK_BYTES,
+            read_size=32,
+            prog_size=geometry.program_bytes,
+            cache_size=4 * geometry.program_bytes,  # as in MicroPython; it limits the size of inline files
+            disk_version=_DISK_VERSION,
+        )
+        for path, content in files.items():
+            if "/" in path:
+                system.makedirs(str(PurePosixPath(path).parent), exist_ok=True)
+            with system.open(path, "wb", buffering=0) as file:
+                file.write(content)
+    except LittleFSError as error:
+        raise Failure(
+            f"the files do not fit into {size:,} bytes ({error.name}): remove some", USAGE
+        ) from error
+    return bytes(system.context.buffer)
+
+
+def as_uf2(image: bytes, geometry: Geometry) -> bytes:
+    """The image as a file for the drive of a Pico. Raises Failure for other boards."""
+    if geometry.uf2_family is None:
+        raise Failure("this board takes no UF2 files: let the name of the image end in .bin", USAGE)
+    return uf2.encode(image, _RP2_FLASH_ADDRESS + geometry.offset, geometry.uf2_family)
+
+
+def read_directory(image: Path, directory: str) -> dict[str, bytes]:
+    """The files of a directory in an image of a file system or of a whole flash. Raises Failure."""
+    from littlefs import LittleFS, LittleFSError, UserContext
+
+    files = {}
+    try:
+        context = UserContext(buffer=bytearray(_file_system(image)))
+        system = LittleFS(
+            context, mount=False, block_size=BLOCK_BYTES, block_count=0, read_size=32, prog_size=32
+        )
+        system.mount()
+        if system.block_count * BLOCK_BYTES > len(context.buffer):
+            raise Failure(f"{image} is cut off: read the flash to its end", DAMAGED)
+        for name in system.listdir(directory) if directory in system.listdir("/") else []:
+            with system.open(f"{directory}/{name}", "rb") as file:
+                files[name] = file.read()
+    except LittleFSError as error:
+        raise Failure(
+            f"the file system in {image} is damaged ({error.name}): read the flash again", DAMAGED
+        ) from error
+    return files
+
+
+def _file_system(image: Path) -> bytes:
+    """The content from the first superblock on."""
+    with image.open("rb") as file:
+        content = file.read(MAX_FLASH_BYTES)
+    for offset in range(0, len(content), BLOCK_BYTES):
+        if content.startswith(b"littlefs", offset + 8):
+            return content[offset:]
+    raise Failure(f"{image} contains no littlefs file system: name a raw copy of the device's flash", USAGE)

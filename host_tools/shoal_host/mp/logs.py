@@ -1,0 +1,91 @@
+"""Reads the flash log of a device, without changing it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, Final
+
+import msgspec
+
+from shoal.devices import wire
+from shoal.errors import InvalidRequest
+from shoal.model.payload import check_json, decode_cbor
+from shoal.types import Limits
+from shoal_host.exits import NOT_FOUND, Failure
+from shoal_host.mp.device_files import DeviceFiles, Folder
+from shoal_host.mp.images import read_directory
+from shoal_host.mp.serial_device import serial_device
+from shoal_mp import log, slots
+
+_DIRECTORY: Final = "log"
+
+
+class LoggedEvent(msgspec.Struct, frozen=True):
+    """A record. If `time_quality` is `unknown`, `time_ms` counts from a start of the device, not from 1970."""
+
+    seq: int
+    time_ms: int
+    time_quality: str
+    stream_id: str | None
+    event_type: str
+    data: Any
+
+
+class BadRecord(msgspec.Struct, frozen=True):
+    """A record that is no valid event, or the first of several that are missing."""
+
+    seq: int
+    error: str
+    data_base64: bytes = b""
+
+
+def read_log(source: Path, step: Callable[[str], None]) -> list[LoggedEvent | BadRecord]:
+    """The records on a serial port, in a folder or in an image. Raises Failure, OSError."""
+    if source.is_dir():
+        contents = _copy(Folder(source), step)
+    elif source.is_file():
+        contents = read_directory(source, _DIRECTORY)
+    else:
+        with serial_device(source) as device:
+            contents = _copy(device, step)
+    if not contents:
+        raise Failure(f"{source} has no directory `log`: the client has not run there yet", NOT_FOUND)
+    return list(_records(contents))
+
+
+def _copy(files: DeviceFiles, step: Callable[[str], None]) -> dict[str, bytes]:
+    names, contents = files.names(_DIRECTORY), {}
+    for number, name in enumerate(names, 1):
+        step(f"reading file {number} of {len(names)}")
+        if (content := files.read(f"{_DIRECTORY}/{name}")) is not None:  # a running client removes files
+            contents[name] = content
+    return contents
+
+
+def _records(contents: Mapping[str, bytes]) -> Iterator[LoggedEvent | BadRecord]:
+    with TemporaryDirectory() as scratch:
+        for name in filter(slots.is_file_name, contents):  # a device must not choose paths on this machine
+            Path(scratch, name).write_bytes(contents[name])
+        expected = None
+        for seq, payload in log.records(scratch):
+            if expected is not None and seq != expected:
+                yield BadRecord(expected, f"the records {expected} to {seq - 1} are damaged or missing")
+            yield _decode(seq, payload)
+            expected = seq + 1
+
+
+def _decode(seq: int, payload: bytes) -> LoggedEvent | BadRecord:
+    try:
+        event = wire.decode_payload(payload)
+        if event.format == wire.CBOR_FORMAT:
+            data = decode_cbor(event.data, Limits())
+        else:
+            check_json(event.data, Limits())
+            data = msgspec.Raw(event.data)
+    except InvalidRequest as error:
+        return BadRecord(seq, error.detail, payload)
+    return LoggedEvent(
+        seq, event.time_ms, wire.QUALITIES[event.quality], event.stream or None, event.type, data
+    )

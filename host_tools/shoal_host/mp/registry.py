@@ -1,0 +1,86 @@
+"""Keeps the cluster's registry of devices and the files on this machine in step. All functions raise ShoalError."""
+
+from __future__ import annotations
+
+import secrets
+from pathlib import Path
+
+import msgspec
+
+from shoal.client.exchange import Outgoing
+from shoal.devices.views import KeyRotation, RegisteredDevice, RegisteredDevices
+from shoal.errors import AlreadyExists, InvalidRequest, NotFound
+from shoal_host.cluster_boards import with_boards
+from shoal_host.exits import CONFLICT, Failure
+from shoal_host.mp.releases import release_key
+from shoal_host.mp.settings import Settings, load_settings, retire_settings, save_settings, settings_path
+from shoal_host.options import Target
+
+
+def registered_devices(target: Target) -> list[RegisteredDevice]:
+    """What the answering board knows about each device."""
+    try:
+        return msgspec.json.decode(_request(target, "GET", ""), type=RegisteredDevices).devices
+    except (NotFound, msgspec.DecodeError) as error:
+        raise NotFound(
+            f"{target.urls[0]} has no registry of devices: check --url, or update the board"
+        ) from error
+
+
+def present_or_new_settings(target: Target, directory: Path, name: str) -> Settings:
+    """The saved settings of a device, or unsaved ones with a new key."""
+    if settings_path(directory, name).exists():
+        return load_settings(directory, name)
+    # A restored cluster would accept a new key, and that would lock out the device that has the old one.
+    if any(device.name == name for device in registered_devices(target)):
+        raise _other_key(directory, name)
+    ota_key = release_key(directory).public_key().public_bytes_raw().hex()
+    return Settings(name, secrets.token_hex(32), secrets.token_hex(8), (), "default", (ota_key,))
+
+
+def register(target: Target, directory: Path, settings: Settings) -> None:
+    """Give the cluster a device's key, and save the settings. It is safe to repeat."""
+    path, host = settings_path(directory, settings.name), settings.host
+    body = {"key": settings.key, "target": settings.target, "streams": host.streams}
+    if host.salt and host.former_keys:  # the device may not have finished its last rotation
+        body |= {"key": host.former_keys[-1], "salt": host.salt}
+    if is_new := not path.exists():
+        save_settings(directory, settings)  # the key must survive a lost answer
+    try:
+        _request(target, "PUT", f"/{settings.name}", msgspec.json.encode(body))
+    except AlreadyExists as error:
+        raise _other_key(directory, settings.name) from error
+    except InvalidRequest:
+        if is_new:
+            path.unlink()
+        raise
+    save_settings(directory, settings)
+
+
+def rotate_key(target: Target, directory: Path, name: str) -> None:
+    """Begin a rotation, and save the key that the device will derive."""
+    settings = load_settings(directory, name)
+    rotation = msgspec.json.decode(_request(target, "POST", f"/{name}/rotate"), type=KeyRotation)
+    save_settings(directory, settings.rotated(rotation.key, rotation.salt))
+
+
+def revoke_key(target: Target, directory: Path, name: str) -> None:
+    """Remove a device from the registry and from this machine."""
+    _request(target, "GET", f"/{name}")  # a wrong name, address or token changes nothing
+    try:
+        _request(target, "DELETE", f"/{name}")
+    finally:
+        retire_settings(directory, name)  # even a lost answer must leave no key to be registered again
+
+
+def _request(target: Target, method: str, path: str, body: bytes | None = None) -> bytes:
+    outgoing = Outgoing(method, f"/v1/mp/devices{path}", body=body)
+    return with_boards(target, lambda boards: boards.by_leader(outgoing))
+
+
+def _other_key(directory: Path, name: str) -> Failure:
+    return Failure(
+        f"{name} is registered, but its key is not in {directory}: name the right --mp-dir, "
+        f"or run `shoal mp revoke {name}` and provision and deploy it again",
+        CONFLICT,
+    )

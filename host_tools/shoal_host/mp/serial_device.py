@@ -1,0 +1,156 @@
+"""The files of a device on a serial port. The line has no checksums, so every file is compared by its hash."""
+
+from __future__ import annotations
+
+import errno
+import io
+import os
+import stat
+import struct
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, redirect_stdout, suppress
+from hashlib import sha256
+from pathlib import Path, PurePosixPath
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from shoal_host.exits import UNAVAILABLE, USAGE, Failure
+
+if TYPE_CHECKING:
+    from mpremote.transport_serial import SerialTransport
+
+TRIES: Final = 3
+ANSWER_S: Final = 3.0
+_PARTIAL: Final = "deploy.tmp"
+_SOFT_RESET: Final = b"\x04"
+
+T = TypeVar("T")
+
+
+def serial_ports() -> list[dict[str, str]]:
+    """The USB serial ports of this machine. None of them is opened."""
+    from serial.tools.list_ports import comports
+
+    return [{"port": port.device, "description": port.description} for port in sorted(comports()) if port.vid]
+
+
+def check_port(port: Path) -> None:
+    """Raises Failure if the path is not a serial port that this user may open."""
+    if not port.is_char_device():
+        raise Failure(f"{port} is not a serial port: `shoal mp list` shows the connected ones", USAGE)
+    if not os.access(port, os.R_OK | os.W_OK):
+        raise Failure(f"you may not open {port}: join the group {port.group()}, and log in again")
+
+
+@contextmanager
+def serial_device(port: Path) -> Iterator[SerialDevice]:
+    """Interrupt the device's program, and restart it when the block ends. Raises Failure."""
+    from mpremote.transport import TransportError
+    from mpremote.transport_serial import SerialTransport
+
+    check_port(port)
+    try:
+        transport = SerialTransport(str(port), timeout=ANSWER_S)
+    except TransportError as error:
+        raise Failure(f"{port} cannot be opened: close other programs that use it", UNAVAILABLE) from error
+    with closing(transport.serial):
+        transport.serial.write_timeout = ANSWER_S
+        try:
+            yield SerialDevice(transport)
+        finally:
+            with suppress(OSError):  # a device that was unplugged restarts when it gets power again
+                transport.exit_raw_repl()
+                transport.serial.write(_SOFT_RESET)
+
+
+class SerialDevice:
+    """`DeviceFiles` through MicroPython's raw REPL. `retries` counts the operations that had to be repeated."""
+
+    def __init__(self, transport: SerialTransport) -> None:
+        self._transport = transport
+        self.retries = 0
+
+    def bytecode_version(self) -> int:
+        """The version of the .mpy files that the device loads, or 0 if it loads none."""
+        expression = "getattr(__import__('sys').implementation, '_mpy', 0) & 255"
+        return self._retrying("ask for the version", lambda: int(self._transport.eval(expression)))
+
+    def names(self, directory: str) -> list[str]:
+        def attempt() -> list[str]:
+            entries = self._transport.fs_listdir(directory) if self._transport.fs_isdir(directory) else []
+            return sorted(entry.name for entry in entries if not stat.S_ISDIR(entry.st_mode))
+
+        return self._retrying(f"list {directory}", lambda: _twice(attempt))
+
+    def read(self, path: str) -> bytes | None:
+        def attempt() -> bytes | None:
+            if not _twice(lambda: self._transport.fs_exists(path)):
+                return None
+            content = bytes(self._transport.fs_readfile(path))
+            self._verify(path, content)
+            return content
+
+        return self._retrying(f"read {path}", attempt)
+
+    def write(self, path: str, content: bytes) -> None:
+        def attempt() -> None:
+            if self._transport.fs_exists(path) and self._holds(path, content):
+                return
+            for directory in map(str, reversed(PurePosixPath(path).parents[:-1])):
+                if not self._transport.fs_isdir(directory):
+                    self._transport.fs_mkdir(directory)
+            self._transport.fs_writefile(_PARTIAL, content)
+            self._verify(_PARTIAL, content)
+            self._transport.exec(f"import os\nos.rename({_PARTIAL!r}, {path!r})")
+            self._verify(path, content)  # the name, too, may have been damaged on its way
+
+        self._retrying(f"write {path}", attempt)
+
+    def remove(self, path: str) -> None:
+        def attempt() -> None:
+            if _twice(lambda: self._transport.fs_exists(path)):
+                self._transport.fs_rmfile(path)
+
+        self._retrying(f"remove {path}", attempt)
+
+    def _holds(self, path: str, content: bytes) -> bool:
+        return bool(self._transport.fs_hashfile(path, "sha256") == sha256(content).digest())
+
+    def _verify(self, path: str, content: bytes) -> None:
+        if not self._holds(path, content):
+            raise ValueError("the copy differs from the original")
+
+    def _retrying(self, what: str, attempt: Callable[[], T]) -> T:
+        from mpremote.transport import TransportError
+
+        for _ in range(TRIES):
+            try:
+                with redirect_stdout(io.StringIO()):  # mpremote prints what it did not expect
+                    if not self._transport.in_raw_repl:
+                        self._transport.enter_raw_repl(soft_reset=False, timeout_overall=ANSWER_S)
+                    return attempt()
+            # The last three are what mpremote raises when it parses a damaged answer.
+            except (TransportError, OSError, ValueError, SyntaxError, struct.error) as error:
+                failure = self._explain(what, error)
+            self._transport.in_raw_repl = False
+            self.retries += 1
+        raise failure
+
+    def _explain(self, what: str, error: Exception) -> Failure:
+        port = self._transport.device_name
+        if not self._transport.in_raw_repl:
+            return Failure(
+                f"MicroPython does not answer on {port}: check the cable and reset the device. "
+                "A new device needs `shoal mp flash` first",
+                UNAVAILABLE,
+            )
+        if isinstance(error, OSError) and error.errno == errno.ENOSPC:
+            return Failure(f"cannot {what}, because the device's flash is full: remove files with mpremote")
+        return Failure(f"cannot {what} on {port} in {TRIES} tries ({error}): try again with another cable")
+
+
+def _twice(ask: Callable[[], T]) -> T:
+    """Confirm an answer that has no hash. A damaged name would otherwise look like a missing file."""
+    answer = ask()
+    if ask() != answer:
+        raise ValueError("the device gave two different answers")
+    return answer

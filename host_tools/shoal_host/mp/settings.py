@@ -1,0 +1,136 @@
+"""The dev.json of each device, as this machine keeps it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Any, Final, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from shoal.devices.wire import rotated_key
+from shoal.system.durable import move_durably, write_durably
+from shoal.system.text_files import read_text
+from shoal_host.exits import NOT_FOUND, USAGE, Failure
+
+SETTINGS_FILE: Final = "dev.json"
+
+Key = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}$")]
+
+
+class Wifi(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A network. An open one has an empty password."""
+
+    ssid: str
+    password: str
+
+
+class LogSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The arguments of `shoal_mp.log.Log`. They are checked here, because a device cannot start with wrong ones."""
+
+    segment_bytes: Annotated[int, msgspec.Meta(gt=0, le=4096)] | msgspec.UnsetType = msgspec.UNSET
+    segments: Annotated[int, msgspec.Meta(ge=2)] | msgspec.UnsetType = msgspec.UNSET
+    full: Literal["drop_oldest", "refuse"] | msgspec.UnsetType = msgspec.UNSET
+
+
+class HostNotes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """What is needed to provision a device again. It is not copied to the device."""
+
+    streams: tuple[str, ...] = ()
+    chosen_urls: tuple[str, ...] = ()
+    former_keys: tuple[Key, ...] = ()
+    salt: str | None = None
+    """The salt that led from the last of the former keys to the present key."""
+
+
+class Settings(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """The content of dev.json."""
+
+    name: str
+    key: Key
+    key_id: str
+    """A random id that stays the same when the key is rotated, and changes when it is revoked and made anew."""
+    urls: tuple[str, ...]
+    target: str
+    ota_keys: tuple[Key, ...]
+    wifi: Wifi | None = None
+    ca: str | None = None
+    discovery: dict[str, Any] | bool | None = None
+    log: LogSettings | None = None
+    boot: dict[str, float] | None = None
+    cbor: bool = False
+    timeout_s: float | None = None
+    host: HostNotes = HostNotes()
+
+    def __post_init__(self) -> None:
+        if self.discovery is True:
+            raise ValueError("`discovery` is on unless it is false")
+
+    def rotated(self, key: str, salt: str) -> Settings:
+        """The settings after the rotation from `key` that the cluster has begun."""
+        new_key = rotated_key(bytes.fromhex(key), bytes.fromhex(salt)).hex()
+        older = [each for each in (*self.host.former_keys, self.key) if each not in {key, new_key}]
+        return replace(self, key=new_key, host=replace(self.host, former_keys=(*older, key), salt=salt))
+
+    def for_device(self, present: Identity | None) -> bytes:
+        """The file for a device. The device keeps a key from a rotation that this machine does not know."""
+        key = self.key
+        if present and present.key_id == self.key_id and present.key not in self.host.former_keys:
+            key = present.key
+        fields = msgspec.to_builtins(replace(self, key=key))
+        fields.pop("host", None)
+        return msgspec.json.encode(fields)
+
+
+class Identity(msgspec.Struct, frozen=True):
+    """Who a device is, according to its own dev.json."""
+
+    name: str
+    key: Key
+    key_id: str = ""
+
+
+def settings_path(directory: Path, name: str) -> Path:
+    """Where the settings of a device are kept."""
+    return directory / "devices" / name / SETTINGS_FILE
+
+
+def device_names(directory: Path) -> list[str]:
+    """The devices that have settings in `directory`."""
+    return sorted(path.parent.name for path in directory.glob(f"devices/*/{SETTINGS_FILE}"))
+
+
+def load_settings(directory: Path, name: str) -> Settings:
+    """Raises Failure if the file is missing or wrong."""
+    path = settings_path(directory, name)
+    if not path.exists():
+        raise Failure(
+            f"{directory} has no device {name}: run `shoal mp provision {name}`, or name another --mp-dir",
+            NOT_FOUND,
+        )
+    try:
+        settings = msgspec.json.decode(read_text(path.read_bytes()), type=Settings)
+    except (ValueError, msgspec.DecodeError) as error:
+        raise Failure(
+            f"{path} is not valid ({error}): correct it, or restore it from your backup", USAGE
+        ) from error
+    if settings.name != name:
+        raise Failure(
+            f"{path} belongs to {settings.name}: remove it, and provision each device by itself", USAGE
+        )
+    return settings
+
+
+def save_settings(directory: Path, settings: Settings) -> None:
+    """Write the file durably, for its owner only and hidden from git."""
+    write_durably(directory / "devices" / ".gitignore", b"*\n", mode=0o644)
+    write_durably(
+        settings_path(directory, settings.name), msgspec.json.format(msgspec.json.encode(settings)) + b"\n"
+    )
+
+
+def retire_settings(directory: Path, name: str) -> None:
+    """Set a device's file aside, if there is one, so that its key is never registered again."""
+    path = settings_path(directory, name)
+    if path.exists():
+        move_durably(path, path.with_name("revoked.json"))

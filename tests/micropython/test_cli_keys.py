@@ -1,0 +1,177 @@
+"""`shoal mp provision`, `rotate`, `revoke` and `list`, between a real board and the real client."""
+
+import asyncio
+import shutil
+import socket
+import ssl
+import sys
+from base64 import b64decode
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+from cli_kit import run
+from http_board import running_board
+from mp_cli_kit import KEYS, edit_json, mp, mp_json, read_json, write_app
+
+from shoal_host.mp.addresses import cluster_urls
+from shoal_mp.device import Device
+
+FILE = KEYS / "devices/barn/dev.json"
+
+
+@contextmanager
+def serving(data_dir):
+    """A board in a thread, since each command runs its own loop."""
+    url, stop = Future(), Future()
+
+    async def serve():
+        async with running_board(data_dir) as board:
+            url.set_result(board.url)
+            await asyncio.wrap_future(stop)
+
+    with ThreadPoolExecutor() as pool, pytest.MonkeyPatch.context() as patch:
+        served = pool.submit(asyncio.run, serve())
+        try:
+            patch.setenv("SHOAL_URL", url.result(30))
+            yield url.result()
+        finally:
+            stop.set_result(None)
+            served.result()
+
+
+@pytest.fixture(autouse=True)
+def url(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_app()
+    with serving(tmp_path / "data") as url:
+        yield url
+
+
+def deploy(name="barn"):
+    mp("deploy", name, "app", "--folder", name)
+
+
+def gets_in(name="barn"):
+    async def send():
+        with closing(Device(f"{name}/dev.json")) as device:
+            return await device.flush()
+
+    return asyncio.run(send())
+
+
+def test_provisioning_is_private_and_repeatable(url):
+    said = mp("provision", "barn", "--wifi", "Farm", "--target", "t", "--stream", "c-*", stdin=" password\n")
+    first = read_json(FILE)
+    assert "--listen 0.0.0.0" in said
+    assert first["key"] not in said
+    assert FILE.stat().st_mode & 0o777 == 0o600
+    assert (first["urls"], first["discovery"], first["wifi"]["password"]) == ([url], False, " password")
+    edit_json(FILE, log={"full": "refuse"})
+    assert mp_json("provision", "barn")["loopback"]
+    assert read_json(FILE) == first | {"log": {"full": "refuse"}}
+    assert [(each["target"], each["streams"]) for each in mp_json("list")["devices"]] == [("t", ["c-*"])]
+    deploy()
+    assert "host" not in read_json("barn/dev.json")
+    assert gets_in()
+
+
+def test_a_chosen_address_and_its_certificate_stay_until_they_are_taken_back(url):
+    assert run("ca", "init").exit_code == 0
+    mp("provision", "barn")
+    mp("provision", "barn", "--device-url", "https://board.invalid/", "--ca-file", "shoal-ca/ca.pem")
+    assert mp_json("provision", "barn")["urls"] == ["https://board.invalid"]
+    assert b64decode(read_json(FILE)["ca"]) == ssl.PEM_cert_to_DER_cert(Path("shoal-ca/ca.pem").read_text())
+    assert "discovery" not in read_json(FILE)
+    assert mp_json("provision", "barn", "--device-url", "")["urls"] == [url]
+    assert "ca" not in read_json(FILE)
+
+
+def test_a_device_gets_no_address_of_a_witness_and_none_that_is_less_safe():
+    roles = {"https://a": "leader", "http://b": "follower", "https://c": "witness", "": "learner"}
+    view = {"members": [{"url": url, "role": role} for url, role in roles.items()]}
+    assert cluster_urls(["https://127.0.0.1", "https://a/"], view) == ("https://a",)
+
+
+def test_mistakes_leave_no_device():
+    for arguments, stdin, says in [
+        ("", None, "either the NAME"),
+        ("barn --all", None, "either the NAME"),
+        ("b" * 33, None, "up to 32"),
+        ("barn --wifi Farm", "", "standard input"),
+        ("barn --wifi Farm", "short\n", "8 to 63"),
+        ("barn --device-url board", None, "cannot use"),
+        ("barn --device-url https://board.invalid", None, "--ca-file"),
+        ("barn" + " --stream s" * 9, None, "streams"),
+    ]:
+        assert says in mp("provision", *arguments.split(), stdin=stdin, code=2)
+        assert not FILE.exists()
+    for arguments in ("rotate barn", "revoke barn", "provision --all"):
+        mp(*arguments.split(), code=4)
+    assert mp_json("list")["devices"] == []
+
+
+def test_deploying_never_undoes_a_rotation():
+    mp("provision", "barn")
+    deploy()
+    first = read_json(FILE)["key"]
+    shutil.copytree(KEYS, "stale")
+    for _ in range(2):
+        mp("rotate", "barn")
+        mp("rotate", "barn")
+        assert "rotating" in mp("list")
+        assert gets_in()
+        mp("provision", "barn")
+        assert "rotating" not in mp("list")
+    assert read_json("barn/dev.json")["key"] == read_json(FILE)["key"] != first
+    mp("deploy", "barn", "app", "--folder", "barn", "--mp-dir", "stale")
+    assert gets_in()
+    assert "right --mp-dir" in mp("provision", "barn", "--mp-dir", "stale", code=3)
+    edit_json("barn/dev.json", key=first)  # as after an old image was written
+    deploy()
+    assert gets_in()
+
+
+def test_a_revoked_key_does_not_come_back():
+    mp("provision", "barn")
+    deploy()
+    assert mp_json("revoke", "barn") == {"name": "barn", "revoked": True}
+    assert not gets_in()
+    mp("provision", "barn")
+    assert not gets_in()
+    deploy()
+    assert gets_in()
+
+
+def test_keys_are_put_back_after_a_restore_at_any_stage_of_a_rotation(tmp_path):
+    names = ("plain", "rotated", "rotating")
+    mp("provision", "barn")
+    for name in names:
+        mp("provision", name)
+        deploy(name)
+    mp("rotate", "rotating")
+    mp("rotate", "rotated")
+    assert gets_in("rotated")
+    assert run("backup", "all.shoal").exit_code == 0
+    assert run("restore", "all.shoal", "--data-dir", "restored").exit_code == 0
+    FILE.write_text("damaged")
+    with serving(tmp_path / "restored") as url:
+        for name in names:
+            edit_json(f"{name}/dev.json", urls=[url], last_url=url)
+        assert not gets_in("plain")
+        assert "provision --all" in mp("list")
+        assert "right --mp-dir" in mp("provision", "plain", "--mp-dir", "elsewhere", code=3)
+        results = mp_json("provision", "--all", code=1)["devices"]
+        assert [each["name"] for each in results if each["error"]] == ["barn"]
+        assert all(map(gets_in, names))
+
+
+def test_list_shows_what_is_available(monkeypatch):
+    with socket.socket() as deaf:
+        deaf.bind(("127.0.0.1", 0))
+        nowhere = ("--url", f"http://127.0.0.1:{deaf.getsockname()[1]}")
+        assert mp_json("list", *nowhere)["errors"].keys() == {"devices"}
+        monkeypatch.setitem(sys.modules, "serial.tools.list_ports", None)
+        assert mp_json("list")["devices"] == []
+        assert "'.[mp]'" in mp("list", *nowhere, code=5)
