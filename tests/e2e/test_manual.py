@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 import psutil
 import pytest
+from micropython_kit import needs_micropython
 from shoald_process import Shoald, clean_environ, free_port
 
 from shoal_host.local_cluster import free_ports
@@ -65,6 +66,8 @@ def test_every_example_says_what_it_prints() -> None:
         "token",
         "status",
         "client",
+        "sensor",
+        "readings",
         "listen",
     ]
     assert all(block.promises for block in PYTHON + SHELL)
@@ -177,6 +180,20 @@ async def test_three_boards_by_hand_become_a_cluster_with_a_subscription(tmp_pat
         assert_kept(
             TITLED["client"].promises, await output_of(sys.executable, "-c", step("client"), cwd=tmp_path)
         )
+
+
+@needs_micropython
+async def test_readings_of_the_unix_port_reach_the_board(tmp_path: Path) -> None:
+    board = Shoald(tmp_path / "data", environ={"SHOAL_DISCOVERY_DEVICE_PORT": "0"})
+    try:
+        await board.start()
+        for block in (TITLED["sensor"], TITLED["readings"]):
+            script = f"export SHOAL_URL={board.url}\n{block.text}"
+            # On a failure, `timeout` ends the whole process group, and so the device in the background too.
+            command = ("timeout", str(PATIENCE_S // 2), "bash", "-ec", f"trap wait EXIT; {script}")
+            assert_kept(block.promises, await output_of(*command, cwd=tmp_path))
+    finally:
+        await board.close()
 
 
 async def test_make_run_shows_readings_until_ctrl_c(tmp_path: Path) -> None:

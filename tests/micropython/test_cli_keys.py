@@ -15,6 +15,7 @@ from cli_kit import run
 from http_board import running_board
 from mp_cli_kit import KEYS, edit_json, mp, mp_json, read_json, write_app
 
+from shoal_host.cards.https import make_https_ca
 from shoal_host.mp.addresses import cluster_urls
 from shoal_mp.device import Device
 
@@ -78,11 +79,11 @@ def test_provisioning_is_private_and_repeatable(url):
 
 
 def test_a_chosen_address_and_its_certificate_stay_until_they_are_taken_back(url):
-    assert run("ca", "init").exit_code == 0
+    Path("ca.pem").write_bytes(make_https_ca("home").certificate)
     mp("provision", "barn")
-    mp("provision", "barn", "--device-url", "https://board.invalid/", "--ca-file", "shoal-ca/ca.pem")
+    mp("provision", "barn", "--device-url", "https://board.invalid/", "--ca-file", "ca.pem")
     assert mp_json("provision", "barn")["urls"] == ["https://board.invalid"]
-    assert b64decode(read_json(FILE)["ca"]) == ssl.PEM_cert_to_DER_cert(Path("shoal-ca/ca.pem").read_text())
+    assert b64decode(read_json(FILE)["ca"]) == ssl.PEM_cert_to_DER_cert(Path("ca.pem").read_text())
     assert "discovery" not in read_json(FILE)
     assert mp_json("provision", "barn", "--device-url", "")["urls"] == [url]
     assert "ca" not in read_json(FILE)
@@ -95,7 +96,9 @@ def test_a_device_gets_no_address_of_a_witness_and_none_that_is_less_safe():
 
 
 def test_mistakes_leave_no_device():
+    assert run("ca", "init", "--cluster-id", "home").exit_code == 0
     for arguments, stdin, says in [
+        ("barn --device-url https://board.invalid --ca-file shoal-ca/ca.pem", None, "ECDSA or RSA"),
         ("", None, "either the NAME"),
         ("barn --all", None, "either the NAME"),
         ("b" * 33, None, "up to 32"),

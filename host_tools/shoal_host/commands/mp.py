@@ -2,9 +2,26 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
+from shoal_host.commands.mp_deploy import deploy, image
+from shoal_host.commands.mp_flash import flash
+from shoal_host.commands.mp_inspect import list_, logs
+from shoal_host.commands.mp_keys import provision, revoke, rotate
+from shoal_host.mp.extras import explaining_extras
 
-@click.group()
+
+class _WithExtras(click.Group):
+    def invoke(self, ctx: click.Context) -> Any:
+        with explaining_extras():
+            return super().invoke(ctx)
+
+
+@click.group(cls=_WithExtras, commands=[deploy, flash, image, list_, logs, provision, revoke, rotate])
 def mp() -> None:
-    """Set up and update microcontrollers that run MicroPython."""
+    """Set up and update microcontrollers that run MicroPython.
+
+    A new device needs `flash`, `provision` and `deploy`, in this order.
+    """

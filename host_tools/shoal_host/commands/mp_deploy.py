@@ -74,7 +74,9 @@ def deploy(
             retries = device.retries
         elif folder and not port:
             _check_folder(folder, mp_dir)
-            slot = deploy_to(Folder(folder), settings, program, step, rename=rename)
+            files = Folder(folder)
+            slot = deploy_to(files, settings, program, step, rename=rename)
+            files.write(".gitignore", b"*\n")  # the folder contains the key
         else:
             raise click.UsageError("give either --port, which `shoal mp list` shows, or --folder")
     if as_json:

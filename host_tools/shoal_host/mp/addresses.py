@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
+from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
+from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509 import load_pem_x509_certificates
 from msgspec.structs import replace
@@ -64,9 +66,16 @@ def with_addresses(settings: Settings, urls: tuple[str, ...], ca_file: Path | No
 
 def _certificate(ca_file: Path) -> str:
     try:
-        first, *others = load_pem_x509_certificates(read_text(ca_file.read_bytes()).encode())
+        found = load_pem_x509_certificates(read_text(ca_file.read_bytes()).encode())
     except ValueError as error:
-        raise Failure(f"{ca_file} contains no certificate: name the ca.pem of the cluster", USAGE) from error
-    if others:
-        raise Failure(f"{ca_file} has several certificates, and a device holds one: remove the others", USAGE)
-    return b64encode(first.public_bytes(Encoding.DER)).decode()
+        raise Failure(f"{ca_file} contains no certificate: name a PEM file", USAGE) from error
+    usable = [each for each in found if isinstance(each.public_key(), EllipticCurvePublicKey | RSAPublicKey)]
+    if not usable:
+        raise Failure(
+            f"MicroPython cannot use the kind of key in {ca_file}: give the board an ECDSA or RSA certificate "
+            "in http.tls_cert, and name its authority with --ca-file",
+            USAGE,
+        )
+    if len(usable) > 1:
+        raise Failure(f"{ca_file} has several authorities: name a file with only that of the boards", USAGE)
+    return b64encode(usable[0].public_bytes(Encoding.DER)).decode()
