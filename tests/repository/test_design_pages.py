@@ -61,7 +61,7 @@ def unknown(text: str) -> Iterable[str]:
             known = (word, path) in PATHS or (word, path.removeprefix("/v1")) in PATHS
         elif re.fullmatch(r"shoal(_host|_device)?(\.[a-z_0-9]+)+", name):
             known = is_there(name)
-        elif re.fullmatch(r"shoal_(?!host|device)[a-z_]+", name):
+        elif re.fullmatch(r"shoal_(?!host|device|mp)[a-z_]+", name):
             known = name.removeprefix("shoal_") in METRICS
         elif re.fullmatch(r"[a-z]+\.[a-z_]+", name) and word.partition(".")[0] in TABLES:
             known = name in KEYS
