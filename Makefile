@@ -108,6 +108,10 @@ sim: $(DEV)  ## Simulated nodes and subscriptions. SEEDS=1000 runs that many of 
 power-cut: $(DEV)  ## The power-cut suite over IMAGES=50000 disk images.
 	SHOAL_POWER_CUT_IMAGES=$(IMAGES) $(BIN)/pytest --timeout=0 tests/integration/test_power_cut.py $(ARGS)
 
+.PHONY: mp-power-cut
+mp-power-cut: $(DEV)  ## Cut the power of a microcontroller's flash log at every write of long workloads.
+	$(BIN)/pytest -s -m soak tests/micropython/test_flash.py $(ARGS)
+
 .PHONY: years
 years: $(DEV)  ## DAYS=730 of one board on a fake clock, a reading every INTERVAL=1 seconds: sizes of files, bytes written.
 	PYTHONPATH=tests/support $(BIN)/python tests/support/board_years.py --days $(DAYS) --interval $(INTERVAL) $(ARGS)

@@ -193,9 +193,9 @@ class Log:
         if extend:
             files.write(self._path(self._firsts[-1]), "ab", *parts)
         else:
-            self._size = 0  # the new file may exist even after an error, and must not be overtaken
             if len(self._firsts) >= self.segments:
-                raise OSError(28)
+                raise OSError(28)  # as if the file system were full
+            self._size = 0  # the new file may exist even after an error, and must not be overtaken
             files.replace(self._path(self.last + 1), pack("<I", self._crc), *parts)
             self._firsts.append(self.last + 1)
         self._size, self.last, self._crc = size, seq, crc

@@ -34,3 +34,12 @@ def live_heap(rounds, events):
 
     asyncio.run(main())
     return used
+
+
+def kinds_of_errors():
+    """Flush until it succeeds, and return the names of the errors on the way."""
+    device = Device()
+    kinds = set()
+    while not asyncio.run(device.flush()):
+        kinds.add(device.status()["error"].split()[1].split("(")[0])
+    return sorted(kinds)

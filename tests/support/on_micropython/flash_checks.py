@@ -1,0 +1,113 @@
+"""The log and the device on a real littlefs2 that loses power, fills up or fails."""
+
+import json
+import os
+
+from faulty_flash import Flash, power_cuts
+from log_checks import drain, payload, take
+
+from shoal_mp import files
+from shoal_mp.device import Device
+from shoal_mp.log import Log
+
+
+def _device(**log):
+    files.replace("dev.json", json.dumps({"name": "probe", "key": "aa" * 32, "log": log}).encode())
+    return Device()
+
+
+def _data(delivered, event_type):
+    return [json.loads(data[16 + data[14] :]) for _, data in delivered if data[16:].startswith(event_type)]
+
+
+def cut_log(progsize, segment_bytes, per_sync, syncs):
+    """Cut the power at every write of appending, dropping, trimming and diverging. Returns the number of cuts."""
+    promised = [
+        1,
+        0,
+        0,
+    ]  # the first and the last record that must be there, and the oldest valid index of `ids`
+    ids = []
+    per_segment = (segment_bytes - 4) // 46
+    payloads = [payload(seq, 40) for seq in range(per_sync * syncs + 1)]
+
+    def workload():
+        log = Log("log", segment_bytes, 3)
+        log.save()
+        ids.append(log.id)
+        for turn in range(syncs):
+            newest_segment = (log.last + per_sync - 1) // per_segment
+            promised[0] = max(promised[0], (newest_segment - 2) * per_segment + 1)
+            assert log.append(payloads[log.last + 1 : log.last + 1 + per_sync]) == per_sync
+            promised[1] = log.last
+            if turn % 7 == 6:
+                mark = take(log)[1]
+                promised[0] = max(promised[0], mark[0] + 1)
+                log.acknowledge(*mark)
+            if turn % 11 == 10:
+                log.acknowledge(log.last + 1, 0)
+                ids.append(log.id)
+                promised[2] += 1
+
+    cuts = 0
+    for flash, (first, last, index) in power_cuts(Flash(12, progsize), workload, promised.copy):
+        with flash:
+            log = Log("log", segment_bytes)
+            assert last <= log.last <= last + per_sync
+            assert not last or log.id in ids[index : index + 2]
+            assert log.append([b"new"]) == 1
+            found = drain(log)
+            assert found[0][0] <= first
+            assert found == [(seq, payloads[seq]) for seq in range(found[0][0], log.last)] + [
+                (log.last, b"new")
+            ]
+        cuts += 1
+    return cuts
+
+
+def cut_rotation():
+    """The (key in use, key after a restart) pairs over all power cuts while a new key is saved."""
+    with Flash() as flash:
+        device = _device()
+    pairs = set()
+    for cut, used in power_cuts(
+        flash, lambda: device.client.save("key", "bb" * 32), lambda: device.config["key"]
+    ):
+        with cut:
+            pairs.add((used[:2], Device().config["key"][:2]))
+    return sorted(pairs)
+
+
+def erases_per_event(progsize, urgent):
+    with Flash(64, progsize) as flash:
+        device = _device()
+        before = flash.erases
+        for n in range(1, 801):
+            device.emit("reading", "x" * 57, urgent=urgent)  # 59 bytes of JSON
+            if n % 16 == 0:
+                drain(device.log)
+        return (flash.erases - before) / 800
+
+
+def emit_through(trouble, full):
+    """Emit 1,100 events, the middle 1,000 during `trouble`. Returns those delivered and the count reported lost."""
+    with Flash(10) as flash:
+        device = _device(full=full)
+        delivered = []
+        for n in range(1100):
+            flash.failing = trouble == "errors" and 50 <= n < 1050
+            if trouble == "other file" and n == 50:
+                files.write("other", "wb", bytes(os.statvfs(".")[3] * 4096 - 100))
+            if trouble == "other file" and n == 1050:
+                os.remove("other")
+            if n == 1050:
+                delivered = drain(device.log)
+            if n == 500 and not flash.failing:
+                device.close()
+                device = Device()
+            device.emit("reading", n)
+        device.sync()
+        delivered += drain(device.log)
+    boots = 1 if trouble == "errors" else 2
+    lost = sum(report["count"] for report in _data(delivered, b"device.dropped"))
+    return _data(delivered, b"reading"), lost - (boots - len(_data(delivered, b"device.booted")))
