@@ -60,7 +60,7 @@ class Log:
         self.segment_bytes = segment_bytes
         self.segments = segments
         self.full = full
-        self.error: OSError | None = None
+        self.error: Exception | None = None
         self.last = 0  # the newest number
         self.mark = 0  # the newest number that a node has acknowledged
         self._crc = 0  # of the newest record
@@ -95,7 +95,7 @@ class Log:
                     if self.full == "refuse" or len(self._firsts) < 2:
                         raise
                     self._remove_oldest()
-            except OSError as error:
+            except (OSError, MemoryError) as error:
                 self.error = error
                 break
         return self.last - before

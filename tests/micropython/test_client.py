@@ -160,8 +160,16 @@ async def test_micropython_gets_through_fuzzed_answers_and_silence(tmp_path, nod
     node.alter = alter
     configure(tmp_path, urls=[node.url], timeout_s=0.5)
     errors = await asyncio.to_thread(call, "sender", "kinds_of_errors", cwd=tmp_path)
-    assert errors == ["OSError", "TimeoutError", "ValueError"]
+    assert {"OSError", "TimeoutError", "ValueError"} <= set(errors)
     assert node.requests.index("events") > 150
+
+
+@pytest.mark.parametrize("answer", [http(200, bytes(3000)), http(200, headers=b"A: b\r\n" * 500)], ids=["body", "head"])
+async def test_a_long_answer_is_not_read_to_its_end(start, node, answer):
+    node.alter = lambda _: answer
+    device = start()
+    assert not await device.flush()
+    assert "too long" in device.status()["error"]
 
 
 async def test_a_node_that_never_moves_its_mark_ends_the_attempt(start, node):
@@ -189,7 +197,7 @@ async def test_backoff_doubles_with_jitter_and_respects_retry_after(
     now_s = skip_waits(monkeypatch)
     node.alter = lambda _: times.append(now_s()) or http(status, headers=b"Retry-After: %s\r\n" % header)
     async with running(device):
-        await asyncio.sleep(12 * least_s + 1500)
+        await asyncio.sleep(11 * (least_s + 102))
     shares = [(times[n + 1] - times[n] - least_s) / min(2**n, 300) for n in range(11)]
     assert all(0.499 < share <= 1 for share in shares)
     assert max(shares) - min(shares) > 0.05

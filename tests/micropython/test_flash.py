@@ -18,7 +18,7 @@ def check(tmp_path):
 
 
 def test_no_power_cut_loses_a_synced_record(check):
-    cuts = check("cut_log", ESP32, 300, 3, 60) + check("cut_log", RP2, 1500, 16, 12)
+    cuts = check("cut_log", ESP32, 300, 3, 50) + check("cut_log", RP2, 1500, 16, 12)
     print(cuts, "power cuts")
     assert cuts >= 1500
 

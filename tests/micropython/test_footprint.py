@@ -17,6 +17,19 @@ def library(request, compiled):
     return compiled if request.param == "mpy" else PACKAGE.parent
 
 
+def total_bytes(compiled):
+    return sum(path.stat().st_size for path in compiled.rglob("*.mpy"))
+
+
+def test_the_package_does_not_grow(compiled):
+    assert total_bytes(compiled) <= 19_200
+
+
+@pytest.mark.xfail(reason="the package is larger than its target")
+def test_the_package_meets_its_target_size(compiled):
+    assert total_bytes(compiled) <= 16_000
+
+
 @needs_micropython
 def test_every_module_imports(library, tmp_path):
     names = sorted(path.stem for path in PACKAGE.glob("[!_]*.py"))

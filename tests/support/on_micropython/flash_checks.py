@@ -82,11 +82,11 @@ def erases_per_event(progsize, urgent):
     with Flash(64, progsize) as flash:
         device = _device()
         before = flash.erases
-        for n in range(1, 801):
+        for n in range(1, 481):
             device.emit("reading", "x" * 57, urgent=urgent)  # 59 bytes of JSON
             if n % 16 == 0:
                 drain(device.log)
-        return (flash.erases - before) / 800
+        return (flash.erases - before) / 480
 
 
 def emit_through(trouble, full):

@@ -7,7 +7,7 @@ from shoal_mp.log import Log, records
 
 
 def payload(number, size=8):
-    return bytes((number * 31 + index * 7) % 256 for index in range(size))
+    return (b"%d;" % number * size)[:size]
 
 
 def take(log):

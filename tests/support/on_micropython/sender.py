@@ -11,8 +11,12 @@ def send(*values):
     device = Device()
     for value in values:
         device.emit("reading", value)
-    asyncio.run(device.flush())
-    device.close()
+
+    async def main():
+        await device.flush()
+        device.close()
+
+    asyncio.run(main())
     return device.status()
 
 
