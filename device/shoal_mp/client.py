@@ -77,7 +77,8 @@ class Client:
         """Send the records that the log holds now. Later ones do not keep this from returning."""
         log = self.log
         last = log.last
-        if not self.connection.writer or log.mark == last:
+        # Say hello to a new node, if the mark may be unknown, or if there is nothing else to send.
+        if not self.connection.writer or log.mark in (0, last):
             await self.exchange("hello")
         setbacks = 0
         while log.mark < last:

@@ -70,9 +70,12 @@ class Connection:
         return data + more
 
     def close(self) -> None:
-        if self.writer:
-            getattr(self.writer, "s", self.writer).close()  # MicroPython's Stream.close does nothing
-            self.writer = None
+        """Close at once. The stream's own `close` does nothing on MicroPython, and waits for the peer on CPython."""
+        writer, self.writer = self.writer, None
+        if hasattr(writer, "s"):
+            writer.s.close()
+        elif writer:
+            writer.transport.abort()
 
 
 def _header(head: bytes, name: bytes) -> int:

@@ -164,7 +164,9 @@ async def test_micropython_gets_through_fuzzed_answers_and_silence(tmp_path, nod
     assert node.requests.index("events") > 150
 
 
-@pytest.mark.parametrize("answer", [http(200, bytes(3000)), http(200, headers=b"A: b\r\n" * 500)], ids=["body", "head"])
+@pytest.mark.parametrize(
+    "answer", [http(200, bytes(3000)), http(200, headers=b"A: b\r\n" * 500)], ids=["body", "head"]
+)
 async def test_a_long_answer_is_not_read_to_its_end(start, node, answer):
     node.alter = lambda _: answer
     device = start()
@@ -285,6 +287,13 @@ async def test_fetch_returns_a_piece_or_raises(start, node):
     node.alter = lambda _: http(404)
     with pytest.raises(OSError, match="HTTP 404"):
         await device.fetch(7, "app.mpy", 1024)
+
+
+async def test_the_mark_is_asked_for_even_if_fetch_opened_the_connection(start, node):
+    device = start()
+    await device.fetch(7, "", 0)
+    assert await device.flush()
+    assert node.requests == ["file", "hello", "events"]
 
 
 async def test_a_device_with_a_certificate_authority_never_uses_http(start, node):

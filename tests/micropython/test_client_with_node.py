@@ -34,7 +34,11 @@ class Node:
 
     def events(self, name, event_type="reading"):
         events = self.ask("GET", "/v1/events?limit=1000")["events"]
-        return [each for each in events if (each["stream_id"], each["event_type"]) == (f"device-{name}", event_type)]
+        return [
+            each
+            for each in events
+            if (each["stream_id"], each["event_type"]) == (f"device-{name}", event_type)
+        ]
 
     def data(self, name, event_type="reading"):
         return [event["data"] for event in self.events(name, event_type)]
@@ -47,7 +51,10 @@ def started(directory, keys=None):
     node = Node(f"{'https' if keys else 'http'}://{address}", trust)
     environ = {**clean_environ(), "SHOAL_DISCOVERY_DEVICE_PORT": str(node.device_port)}
     if keys:
-        environ |= {"SHOAL_HTTP_TLS_CERT": str(keys / "cert.pem"), "SHOAL_HTTP_TLS_KEY": str(keys / "key.pem")}
+        environ |= {
+            "SHOAL_HTTP_TLS_CERT": str(keys / "cert.pem"),
+            "SHOAL_HTTP_TLS_KEY": str(keys / "key.pem"),
+        }
     command = [sys.executable, "-m", "shoal", "--data-dir", directory / "data", "--listen", address]
     with subprocess.Popen(command, stdout=subprocess.PIPE, env=environ) as process:
         try:
@@ -69,7 +76,9 @@ def send(directory, *values):
 
 
 def test_a_device_without_addresses_finds_the_node(node, tmp_path):
-    node.provision(tmp_path, "finder", urls=[], discovery={"interface": "127.0.0.1", "port": node.device_port})
+    node.provision(
+        tmp_path, "finder", urls=[], discovery={"interface": "127.0.0.1", "port": node.device_port}
+    )
     assert send(tmp_path, {"room": "Küche"}) is None
     assert node.data("finder") == [{"room": "Küche"}]
 
