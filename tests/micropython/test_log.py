@@ -69,6 +69,15 @@ def test_a_contradicting_mark_gives_a_new_id_and_trims_nothing(mark):
     assert log.dropped == 0
 
 
+def test_a_segment_stays_until_its_last_record_is_acknowledged():
+    log = filled(2)
+    mark = take(log)[1]
+    log.append([payload(3), payload(4)])
+    log.acknowledge(*mark)
+    assert [seq for seq, _ in drain(log)] == [3, 4]
+    assert sorted(snapshot()) == ["4", "id"]
+
+
 def test_a_mark_that_damage_makes_unverifiable_trims_nothing():
     log = filled()
     Path("log/4").write_bytes(bytes(46))
