@@ -6,9 +6,11 @@ import os
 import time
 from struct import pack
 
+from .log import Log  # first, because compiling it takes the most memory
+
+# isort: split
 from .client import Client
 from .clock import Clock
-from .log import Log
 
 try:
     import machine

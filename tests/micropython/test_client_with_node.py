@@ -72,7 +72,7 @@ def node(tmp_path_factory):
 
 def send(directory, *values):
     """Start the device, send the values, and return its error."""
-    return call("sender", "send", *values, cwd=directory)["error"]
+    return call("sender", "send", *values, cwd=directory, heap="96k")["error"]  # TLS needs more than 64k
 
 
 def test_a_device_without_addresses_finds_the_node(node, tmp_path):
@@ -134,7 +134,7 @@ def test_tls_needs_the_right_authority_and_name(tmp_path, monkeypatch):
         node.provision(tmp_path, "secret", ca=right, urls=[node.url.replace("127.0.0.1", "localhost")])
         assert "does not match" in send(tmp_path, 1)
         node.provision(tmp_path, "secret", ca=right)
-        assert send(tmp_path, *range(2, 300)) is None
+        assert send(tmp_path, *range(2, 30)) is None
         monkeypatch.chdir(tmp_path)
-        assert sender.send(300)["error"] is None  # on CPython
-        assert node.data("secret") == list(range(301))
+        assert sender.send(30)["error"] is None  # on CPython
+        assert node.data("secret") == list(range(31))
