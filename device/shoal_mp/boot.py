@@ -1,9 +1,9 @@
 """Runs the application beside the client, and updates it. `main.py` calls `run`."""
 
 import asyncio
+import gc
 import io
 import json
-import os
 import sys
 import time
 
@@ -24,35 +24,31 @@ if _CPYTHON:
     import traceback
 
     sys.dont_write_bytecode = True  # a cache in a slot could outlive its release
+else:
+    # Early collections keep a small heap from fragmenting, which would leave no room for an update.
+    gc.threshold(gc.mem_free() // 16)  # type: ignore[attr-defined]
 
 
 def run() -> None:
-    """Run until Ctrl-C. On a computer, a reset or a deep sleep starts everything afresh in the same process."""
-    while not _BOARD:
-        time.sleep(_run_once())
-        slot = sys.path.pop(0)
-        for name in os.listdir(slot) if slot in os.listdir() else ():
-            sys.modules.pop(name.split(".")[0], None)
-        asyncio.new_event_loop().close()  # MicroPython would resume the application's tasks
+    """Run until the next reset or deep sleep. On a computer this then returns, and the process has to start again."""
+    supervisor = Supervisor()
     sleep_s = 0.0
     try:
-        sleep_s = _run_once()
-    except Exception as error:  # noqa: BLE001 - nobody may be there to help, so pause and try again
-        _describe(error)
+        sleep_s = asyncio.run(supervisor.run())
+    except Exception as error:  # noqa: BLE001 - nobody may be there to help, so pause and start again
         time.sleep(5)
-    finally:
-        watchdog.stop()
-    if sleep_s:
+        supervisor.crash(error)  # if even this fails, the watchdog resets the board
+    except KeyboardInterrupt:
+        supervisor.stop()
+        raise
+    supervisor.stop()
+    if not _BOARD:
+        time.sleep(sleep_s)
+        print("Reset. To keep running: while micropython main.py; do :; done")  # noqa: T201
+    elif sleep_s:
         machine.deepsleep(max(1, int(sleep_s * 1000)))
-    machine.reset()
-
-
-def _run_once() -> float:
-    supervisor = Supervisor()
-    try:
-        return asyncio.run(supervisor.run())
-    finally:
-        supervisor.device.close()
+    else:
+        machine.reset()
 
 
 def _describe(error: BaseException) -> str:
@@ -78,7 +74,6 @@ class Supervisor:
         sys.path.insert(0, slots.other(state["slot"]) if state["trial"] else state["slot"])
         self.version = state["trial"] or state["version"]
         self.device = Device(version=self.version)
-        self.update_first = state.pop("update_first", False)
         self.tasks: list[asyncio.Task[None]] = []
         self.sleep_s = 0.0  # what the application returned
         self.restart_ms = 0  # set by a crash
@@ -87,18 +82,19 @@ class Supervisor:
     async def run(self) -> float:
         """Return the seconds to sleep before the next start."""
         device = self.device
-        asyncio.get_event_loop().set_exception_handler(lambda _, context: self._crash(context["exception"]))
+        asyncio.get_event_loop().set_exception_handler(lambda _, context: self.crash(context["exception"]))
         if _BOARD:
             self._spawn(watchdog.feed())
             if "wifi" in device.config:
                 from . import wifi
 
                 self._spawn(wifi.keep_connected(device.config["wifi"]))
-        await self._update()
+        update_first = self.state.pop("update_first", False)
+        slots.report(self.state, device)
         # An application that blocks, or that leaves no memory, could otherwise never be replaced.
-        if self.update_first:
+        if update_first:
             await self._send()
-            if await self._update():
+            if await self._update(alone=True):
                 return 0
         self._spawn(device.run())
         self._spawn(self._application())
@@ -108,19 +104,25 @@ class Supervisor:
         await asyncio.sleep(0.02)  # lets their `finally` blocks run
         return sleep_s
 
+    def stop(self) -> None:
+        """Prepare for a reset, a deep sleep or a deployment by cable."""
+        self.device.sync()
+        if _BOARD:
+            watchdog.stop()
+
     def _spawn(self, work: "Awaitable[None]") -> None:
         async def guarded() -> None:
             try:
                 await work
             except (Exception, SystemExit) as error:  # noqa: BLE001
-                self._crash(error)
+                self.crash(error)
 
         self.tasks.append(asyncio.create_task(guarded()))
 
     async def _application(self) -> None:
         self.sleep_s = max(0, await __import__("app").main(self.device) or 0)
 
-    def _crash(self, error: BaseException) -> None:
+    def crash(self, error: BaseException) -> None:
         """Report the first error of this start. Updates go on until the restart."""
         if not self.restart_ms:
             self.restart_ms = self._deadline("retry_s", 60)
@@ -153,7 +155,9 @@ class Supervisor:
                     return 0
             if await self._update():
                 return 0
-            if sleep_s or restart:
+            if state["report"]:
+                slots.report(state, device)  # before a sleep, the next round sends it
+            elif sleep_s or restart:
                 return sleep_s
 
     async def _send(self) -> None:
@@ -163,22 +167,24 @@ class Supervisor:
         while not (await device.flush() or device.client.retry_s) and device.clock.now() < deadline_ms:  # noqa: ASYNC110
             await asyncio.sleep(0.5)
 
-    async def _update(self) -> bool:
-        """Report the last outcome and install the offered release, if any. True if one is ready to be tried."""
+    async def _update(self, *, alone: bool = False) -> bool:
+        """Install the offered release, if any. True if one is ready to be tried. `alone`: no application is loaded."""
         device, state = self.device, self.state
         version = device.offer
+        if state["trial"] or version in (0, state["rejected"]) or device.clock.now() < self.retry_ms:
+            return False
         try:
-            slots.report(state, device)
-            if state["trial"] or version in (0, state["rejected"]) or device.clock.now() < self.retry_ms:
-                return False
+            slots.save(state, update_first=not alone)  # now, because later there may be no memory for it
             from . import ota
 
             await ota.install(device, state, version)
         except (OSError, MemoryError) as error:
             self.retry_ms = self._deadline("retry_s", 60)
-            if isinstance(error, MemoryError):
+            reason = repr(error)  # the client passes on a lack of memory inside an OSError
+            if "MemoryError" in reason:
+                if alone:
+                    slots.reject(state, version, "out of memory")
+                    return False
                 self.restart_ms = self.retry_ms
-                slots.save(state, update_first=True)
-            device.emit("device.update_delayed", {"version": version, "reason": repr(error)})
-            return False
+            device.emit("device.update_delayed", {"version": version, "reason": reason})
         return bool(state["trial"])

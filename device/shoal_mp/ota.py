@@ -32,7 +32,7 @@ async def install(device: "Device", state: "slots.State", version: int) -> None:
     except (ValueError, KeyError, TypeError, AttributeError) as error:  # also a manifest of the wrong shape
         reason = str(error)
     else:
-        slots.save(state, trial=version, starts=0, failures=0)
+        slots.save(state, trial=version, starts=0, failures=0, update_first=False)
         return
     _clear(slot, {})
     slots.reject(state, version, reason)

@@ -30,15 +30,16 @@ async def digest(message: bytes) -> bytes:
     # The constants are computed because a table would be nearly as large as the rest of this module.
     primes = [n for n in range(2, 410) if all(n % divisor for divisor in range(2, min(n, 21)))]
     state = [_root_fraction(prime, 2) for prime in primes[:8]]
-    constants = []
+    constants = b""
     for prime in primes:
-        constants.append(_root_fraction(prime, 3))
+        constants += struct.pack(">Q", _root_fraction(prime, 3))
         await asyncio.sleep(0)
     message += b"\x80" + bytes((111 - len(message)) % 128 + 8) + struct.pack(">Q", 8 * len(message))
     for offset in range(0, len(message), 128):
         words = list(struct.unpack_from(">16Q", message, offset))
         a, b, c, d, e, f, g, h = state
-        for constant in constants:
+        for index in range(80):
+            constant = struct.unpack_from(">Q", constants, 8 * index)[0]
             first = h + _rotations(e, 14, 18, 41) + (g ^ e & (f ^ g)) + constant + words[0]
             second = _rotations(a, 28, 34, 39) + (a & b | c & (a | b))
             a, b, c, d, e, f, g, h = (first + second) & _MASK, a, b, c, (d + first) & _MASK, e, f, g

@@ -111,4 +111,7 @@ def report(state: "State", device: "Device") -> None:
     if outcome:
         state["report"] = None
         if device.emit(outcome[0], outcome[1], urgent=True):
-            save(state)
+            try:
+                save(state)
+            except OSError as error:  # the next start repeats the event
+                device.log.error = error

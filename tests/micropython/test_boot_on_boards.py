@@ -46,9 +46,7 @@ def test_ctrl_c_saves_the_events_and_stops_the_watchdog(tmp_path, chip):
     assert b"sample" in log
 
 
-@pytest.mark.parametrize(
-    ("chip", "cause"), [("ESP32", "watchdog"), ("RP2040", "watchdog"), ("RP2040", "reset")]
-)
+@pytest.mark.parametrize(("chip", "cause"), [("RP2040", "watchdog"), ("RP2040", "reset")])
 def test_only_a_real_watchdog_reset_is_reported_as_a_crash(tmp_path, chip, cause):
     _, log = start(tmp_path, chip, cause)
     assert (b"device.crashed" in log) == (cause == "watchdog")

@@ -120,7 +120,7 @@ def test_a_release_that_does_not_fit_gives_the_flash_back(tmp_path):
 
 
 @needs_micropython
-@pytest.mark.parametrize("works", [True, False])
+@pytest.mark.parametrize("works", [True, pytest.param(False, marks=pytest.mark.soak)])
 @pytest.mark.parametrize(
     ("progsize", "quarters"),
     [(256, (2,)), *(pytest.param(size, (0, 1, 2, 4), marks=pytest.mark.soak) for size in (32, 256))],

@@ -10,6 +10,7 @@ from shoal_host.commands.mp_deploy import deploy, image
 from shoal_host.commands.mp_flash import flash
 from shoal_host.commands.mp_inspect import list_, logs
 from shoal_host.commands.mp_keys import provision, revoke, rotate
+from shoal_host.commands.mp_release import release
 from shoal_host.mp.extras import explaining_extras
 
 
@@ -19,7 +20,9 @@ class _WithExtras(click.Group):
             return super().invoke(ctx)
 
 
-@click.group(cls=_WithExtras, commands=[deploy, flash, image, list_, logs, provision, revoke, rotate])
+@click.group(
+    cls=_WithExtras, commands=[deploy, flash, image, list_, logs, provision, release, revoke, rotate]
+)
 def mp() -> None:
     """Set up and update microcontrollers that run MicroPython.
 

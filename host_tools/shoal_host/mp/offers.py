@@ -1,0 +1,72 @@
+"""Publishes and withdraws the release that a cluster offers to the devices of one target."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+import msgspec
+
+from shoal.client.exchange import Outgoing
+from shoal.errors import AlreadyExists, NotFound
+from shoal_host.cluster_boards import with_boards
+from shoal_host.exits import USAGE, Failure
+from shoal_host.mp.registry import registered_devices
+from shoal_host.mp.releases import KEY_FILE, release_key, signed_release
+from shoal_host.options import Target
+
+
+class Offer(msgspec.Struct, frozen=True):
+    """A published release, and the names of the devices that it is for."""
+
+    target: str
+    version: int
+    devices: list[str]
+
+
+def publish_release(
+    cluster: Target, directory: Path, files: Mapping[str, bytes], target: str, version: int | None
+) -> Offer:
+    """Sign `files` with the key in `directory` and upload them, by default as the next version. Raises ShoalError."""
+    devices = [device for device in registered_devices(cluster) if device.target == target]
+    if devices and not (directory / KEY_FILE).exists():
+        raise Failure(
+            f"{directory} has no {KEY_FILE}, and the devices would refuse a new key: "
+            "name the --mp-dir with which they were provisioned",
+            USAGE,
+        )
+    key = release_key(directory)
+
+    def upload(number: int) -> Offer:
+        body = msgspec.json.encode(signed_release(files, target, number, key))
+        _request(cluster, "PUT", target, body)
+        return Offer(target, number, [device.name for device in devices])
+
+    if version:
+        return upload(version)
+    running = [device.version or 0 for device in devices]  # after a restore they are ahead of the cluster
+    try:
+        return upload(max([_offered_version(cluster, target), *running]) + 1)
+    except AlreadyExists as error:  # only the refusal names a version that was withdrawn
+        return upload(error.facts["version"] + 1)
+
+
+def withdraw_release(cluster: Target, target: str) -> int:
+    """End the offer, and return its version. Raises ShoalError."""
+    version = _offered_version(cluster, target)
+    if not version:
+        raise NotFound(f"no release is offered to the target {target}: check --target")
+    _request(cluster, "DELETE", target)
+    return version
+
+
+def _offered_version(cluster: Target, target: str) -> int:
+    try:
+        return int(msgspec.json.decode(_request(cluster, "GET", target))["version"])
+    except NotFound:
+        return 0
+
+
+def _request(cluster: Target, method: str, target: str, body: bytes | None = None) -> bytes:
+    outgoing = Outgoing(method, f"/v1/mp/releases/{target}", body=body)
+    return with_boards(cluster, lambda boards: boards.by_leader(outgoing))
