@@ -181,7 +181,10 @@ with open("dump.bin", "wb") as file:
 
 
 @needs_micropython
-@pytest.mark.parametrize(("board", "size"), [("pico-w", 848 * 1024), ("esp32-4mb", 2048 * 1024)])
+@pytest.mark.parametrize(
+    ("board", "size"),
+    [("pico-w", 848 * 1024), pytest.param("esp32-4mb", 2048 * 1024, marks=pytest.mark.soak)],
+)
 def test_micropython_runs_from_an_image_and_its_log_is_read_back(tmp_path, board, size):
     assert mp_json("image", "barn", "app", "barn.bin", "--board", board)["bytes"] == size
     assert Path("barn.bin").stat().st_mode & 0o777 == 0o600
@@ -220,8 +223,9 @@ def test_logs_show_bad_records_and_nothing_that_a_terminal_obeys():
 
 
 @needs_micropython
-def test_logs_are_read_from_a_port(flash):
-    with serial_port(flash) as port:
-        Log("flash/log", segment_bytes=64).append([payload(number) for number in range(5)])
+def test_the_log_of_a_running_device_includes_what_was_still_in_memory(flash):
+    Path("app/app.py").write_text("async def main(device):\n    device.emit('t', 7)\n    print('running')\n")
+    mp(*TO_FOLDER)
+    with serial_port(flash, running=True) as port:
         lines = mp("logs", port, "--json").splitlines()
-    assert [json.loads(line)["data"] for line in lines] == [0, 1, 2, 3, 4]
+    assert [json.loads(line)["event_type"] for line in lines] == ["device.booted", "t"]

@@ -2,6 +2,7 @@
 
 import os
 import select
+import signal
 import subprocess
 import threading
 import tty
@@ -22,6 +23,13 @@ def terminal():
         os.close(slave)
 
 
+def _read_until(descriptor, text):
+    printed = b""
+    while text not in printed:
+        assert select.select([descriptor], [], [], 30)[0], printed
+        printed += os.read(descriptor, 4096)
+
+
 def damaging(text: bytes, damaged: bytes, times=1):
     """A line that changes `text` the first `times` times that it passes."""
 
@@ -36,12 +44,15 @@ def damaging(text: bytes, damaged: bytes, times=1):
 
 
 @contextmanager
-def serial_port(flash, to_device=bytes, to_host=bytes):
-    """Yield the port of a REPL whose files are in `flash`. The unix port takes a restart for the end."""
+def serial_port(flash, to_device=bytes, to_host=bytes, *, running=False):
+    """Yield the port of a REPL whose files are in `flash`. The unix port takes a restart for the end.
+
+    With `running`, it first runs main.py, whose application has to print "running".
+    """
     flash.mkdir(exist_ok=True)
     with terminal() as (host, port), terminal() as (device, console):
         process = subprocess.Popen(
-            command(heap="128k"),
+            command(*(["-i", "main.py"] if running else []), heap="256k"),
             cwd=flash,
             env={"HOME": str(flash.parent)},
             stdin=console,
@@ -51,14 +62,18 @@ def serial_port(flash, to_device=bytes, to_host=bytes):
         routes = {host: (device, to_device), device: (host, to_host)}
 
         def relay():
+            nonlocal running
             while process.poll() is None:
                 for source in select.select(routes, [], [], 0.02)[0]:
                     destination, carry = routes[source]
-                    os.write(destination, carry(os.read(source, 4096)))
+                    data = carry(os.read(source, 4096))
+                    if running and b"\x03" in data:  # as a board's serial driver does for Ctrl-C
+                        running = False
+                        process.send_signal(signal.SIGINT)
+                        _read_until(device, b">>> ")
+                    os.write(destination, data)
 
-        greeting = b""
-        while not greeting.endswith(b">>> "):
-            greeting += os.read(device, 4096)
+        _read_until(device, b"running" if running else b">>> ")
         thread = threading.Thread(target=relay)
         thread.start()
         try:

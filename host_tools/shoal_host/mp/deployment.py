@@ -20,7 +20,7 @@ _LIBRARY: Final = "lib/shoal_mp"
 _MAIN: Final = b"""\
 import sys
 
-sys.path.append("lib")  # the unix port does not look there by itself
+sys.path.insert(0, "lib")  # the unix port does not look there by itself
 import shoal_mp.boot
 
 shoal_mp.boot.run()

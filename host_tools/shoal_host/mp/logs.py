@@ -51,7 +51,10 @@ def read_log(source: Path, step: Callable[[str], None]) -> list[LoggedEvent | Ba
         with serial_device(source) as device:
             contents = _copy(device, step)
     if not contents:
-        raise Failure(f"{source} has no directory `log`: the client has not run there yet", NOT_FOUND)
+        raise Failure(
+            f"{source} has no directory `log`: the client has not run there, or the flash is damaged",
+            NOT_FOUND,
+        )
     return list(_records(contents))
 
 
