@@ -36,7 +36,7 @@ def contents(directory):
 
 @needs_micropython
 def test_a_damaged_byte_is_sent_again_and_the_log_and_the_running_slot_stay(flash):
-    mp(*TO_FOLDER)
+    assert mp_json(*TO_FOLDER)["slot"] == "b"
     Log("flash/log").append([payload(1)])
     before = contents(flash / "log") | contents(flash / "b")
     write_app("QQQQQQ")
