@@ -84,7 +84,7 @@ def deploy(
         return
     click.echo(f"deployed to slot {slot} of {name}, as {'.mpy' if compiled else '.py'} files")
     if folder:
-        note(one_line(f"Next: cd {shlex.quote(str(folder))} && micropython main.py"))
+        note(one_line(f"Next: cd {shlex.quote(str(folder))} && while micropython main.py; do :; done"))
     else:
         note(LOOPBACK_ADVICE if has_loopback(settings.urls) else f"Next: shoal tail device-{name}")
 
