@@ -32,12 +32,11 @@ else:
 def run() -> None:
     """Run until the next reset or deep sleep. On a computer this then returns, and the process has to start again."""
     supervisor = Supervisor()
-    sleep_s = 0.0
     try:
         sleep_s = asyncio.run(supervisor.run())
     except Exception as error:  # noqa: BLE001 - nobody may be there to help, so pause and start again
-        time.sleep(5)
         supervisor.crash(error)  # if even this fails, the watchdog resets the board
+        sleep_s = 5
     except KeyboardInterrupt:
         supervisor.stop()
         raise
@@ -46,7 +45,8 @@ def run() -> None:
         time.sleep(sleep_s)
         print("Reset. To keep running: while micropython main.py; do :; done")  # noqa: T201
     elif sleep_s:
-        machine.deepsleep(max(1, int(sleep_s * 1000)))
+        longest_s = 4200 if sys.platform == "rp2" else 2_000_000  # the ports raise an error for much more
+        machine.deepsleep(max(1, int(min(sleep_s, longest_s) * 1000)))
     else:
         machine.reset()
 
@@ -114,7 +114,7 @@ class Supervisor:
         async def guarded() -> None:
             try:
                 await work
-            except (Exception, SystemExit) as error:  # noqa: BLE001
+            except (Exception, SystemExit) as error:  # noqa: BLE001 - it becomes an event
                 self.crash(error)
 
         self.tasks.append(asyncio.create_task(guarded()))
@@ -136,10 +136,8 @@ class Supervisor:
     async def _watch(self) -> float:
         """Judge the version on trial and install updates, until it is time to restart or to sleep."""
         device, state = self.device, self.state
-        earliest_ms, latest_ms = (
-            self._deadline("confirm_after_s", 60),
-            self._deadline("confirm_within_s", 600),
-        )
+        earliest_ms = self._deadline("confirm_after_s", 60)
+        latest_ms = self._deadline("confirm_within_s", 600)
         while True:
             await asyncio.sleep(0.1)
             now, sleep_s = device.clock.now(), self.sleep_s

@@ -20,4 +20,6 @@ async def keep_connected(settings: dict[str, str]) -> None:
                 print("wifi", error)  # noqa: T201
             await asyncio.sleep(20)
     finally:
-        station.active(False)  # the Pico W's radio would stay on in deep sleep
+        station.active(False)
+        if hasattr(station, "deinit"):  # the Pico W's radio would keep its power in deep sleep
+            station.deinit()

@@ -27,9 +27,9 @@ def start(directory, chip, cause, statement="return 60"):
 
 
 def test_without_wifi_a_board_samples_and_sleeps_with_radio_and_watchdog_off(tmp_path):
-    board, log = start(tmp_path, "RP2040", "power", "await asyncio.sleep(0.15); return 60")
+    board, log = start(tmp_path, "RP2040", "power", "await asyncio.sleep(0.15); return 86400")
     assert board == {
-        "end": "SystemExit(60000)",
+        "end": "SystemExit(4200000)",  # the longest sleep of an RP2
         "fed": True,
         "armed": False,
         "powered": False,
