@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 from page_kit import card, check_view, fill, follow, press
@@ -169,3 +170,14 @@ def test_an_append_whose_answer_was_lost_is_stored_once(page, visit, store, expe
     press(page, "Append")
     expect(page.locator("h1")).to_have_text("Event opened")
     assert len(store.streams.read("door")) == 1
+
+
+def test_nothing_is_appended_while_the_version_cannot_be_read(page, visit, store, expected_errors) -> None:
+    expected_errors.append("ERR_FAILED")
+    page.route(re.compile("prefix=door"), lambda route: route.abort())
+    visit("streams")
+    press(page, "Append an event")
+    fill(page, {"Stream": "door", "Event type": "opened"})
+    press(page, "Append")
+    expect(page.get_by_role("alert")).to_have_text(["The board does not answer."] * 2)
+    assert store.streams.get_version("door") == -1

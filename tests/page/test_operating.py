@@ -69,7 +69,7 @@ def test_an_alarm_is_made_fires_above_every_view_and_is_removed(page, visit, sto
     nobody = f"http://127.0.0.1:{free_port()}/hook"
     fill(page, {"Name": "too-hot", "Stream": "bed-*", "Field": "celsius", "Above": "30", "Notify": nobody})
     check_view(page, "new-alarm")
-    press(page, "Create")
+    press(page, "Save")
     alarm = card(page, "too-hot")
     expect(alarm).to_contain_text("quiet")
     store.streams.append("bed-2", ANY_VERSION, [NewEvent("measured", {"celsius": 34.5})])
@@ -78,6 +78,10 @@ def test_an_alarm_is_made_fires_above_every_view_and_is_removed(page, visit, sto
     confirm(alarm, "Send a test", "gets a test message")
     expect(page.locator("main [role=status] .warning")).to_contain_text("http://127.0.0.1")
     check_view(page, "alarms")
+    press(alarm, "Edit")
+    fill(page, {"Above": "32"})
+    press(page, "Save")
+    expect(alarm).to_contain_text("celsius in bed-* is above 32")
     confirm(alarm, "Remove", "notifies nobody")
     expect(page.locator("#status")).to_be_empty()
 
@@ -94,7 +98,7 @@ def test_the_form_makes_every_other_kind_of_alarm(page, visit, board, store_name
         press(page, "New alarm")
         page.get_by_label("When").select_option(kind)
         fill(page, {"Name": kind, "For at least (minutes)": "2"} | values)
-        press(page, "Create")
+        press(page, "Save")
         expect(card(page, kind)).to_be_visible()
         alarm = board.call("GET", f"/v1/stores/{store_name}/alarms/{kind}")
         assert (alarm["condition"]["kind"], alarm["for_ms"]) == (kind, 120_000)

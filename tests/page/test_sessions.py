@@ -50,7 +50,7 @@ def test_a_tab_gets_only_the_events_and_controls_that_its_token_allows(own_board
     sign_in(page, own_board, limited)
     expect(page.get_by_text("There are no events yet")).to_be_visible()
     page.evaluate(
-        "window.heard = []; import('./page/live.js').then((live) => live.onEvents(undefined, "
+        "window.heard = []; import('./page/live.js').then((live) => live.onEvents(new AbortController().signal, "
         "({events}) => heard.push(...events.map((event) => event.stream_id))))"
     )
     with shoal.sync.connect(own_board.url, token=admin) as store:

@@ -27,8 +27,8 @@ from shoal.types import NO_STREAM, Event, EventFilter
 PAGE: Final = 200
 REPLAYED_EVENTS: Final = 10_000
 """How many events of the store a new leader goes back at most, to find what the former one has not judged."""
-STREAMS_PER_S: Final = 500
-"""An alarm about silence looks less often if it has more streams than this."""
+PAUSE_FACTOR: Final = 20
+"""An alarm about silence pauses this many times as long as it took to list its streams."""
 NAME_CHARACTERS: Final = 80
 
 C = TypeVar("C")
@@ -141,10 +141,9 @@ class _SilenceProbe(Probe[SilentCondition]):
 
     async def look(self) -> None:
         pattern, for_ms = self._condition.stream, self._for_ms
+        began_ms = self._now_ms()
         versions = await self._versions(pattern)
-        self.interval_s = max(
-            Probe.interval_s, (MAX_SUBJECTS if versions is None else len(versions)) / STREAMS_PER_S
-        )
+        self.interval_s = max(Probe.interval_s, (self._now_ms() - began_ms) * PAUSE_FACTOR / 1000)
         if versions is None:
             self._tell(pattern, f"matches more than {MAX_SUBJECTS:,} streams: narrow it", holds=True)
             return

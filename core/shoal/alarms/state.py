@@ -70,8 +70,9 @@ class AlarmState(msgspec.Struct):
     def with_rule(self, rule: AlarmRule) -> AlarmState:
         """A copy with another rule. Targets that stay keep what waits for them."""
         before = dict(zip(self.rule.notify, self.waiting, strict=True))
-        # After a restore, notices wait under the hidden form of their target.
-        waiting = [before.get(url, before.get(hide_secrets(url), 0)) for url in rule.notify]
+        # A target is still the same if its password is corrected, or is given again after a restore.
+        replaced = {hide_secrets(url): count for url, count in before.items() if url not in rule.notify}
+        waiting = [before.get(url, replaced.get(hide_secrets(url), 0)) for url in rule.notify]
         return AlarmState(rule, self.position, waiting, [*self.outbox], {**self.firing})
 
     def _trim(self) -> None:

@@ -3,8 +3,14 @@
 const ROLES = ["read", "append", "admin"];
 const TIMEOUT_MS = 60_000;
 
-/** `access` and `info` are the answers of /v1/access and /v1/info. */
-export const session = { token: sessionStorage.getItem("token"), store: null, access: null, info: null };
+/** `access` and `info` are the answers of /v1/access and /v1/info. `view` is aborted when the view changes. */
+export const session = {
+  token: sessionStorage.getItem("token"),
+  store: null,
+  access: null,
+  info: null,
+  view: new AbortController(),
+};
 
 export const may = (role) => ROLES.indexOf(session.access.role) >= ROLES.indexOf(role);
 export const mayEverywhere = (role) => may(role) && session.access.streams.length === 0;
@@ -18,6 +24,7 @@ export class Problem extends Error {
   constructor(fields) {
     super(fields.detail[0].toUpperCase() + fields.detail.slice(1));
     this.fields = fields;
+    this.temporary = fields.code === "unreachable" || fields.retryable;
   }
 }
 
@@ -28,7 +35,11 @@ export function queryString(parameters = {}) {
 }
 
 /** The decoded answer. `body` is an object, or JSON text. Throws Problem. */
-export async function request(method, path, { query, body, reviver, timeoutMs = TIMEOUT_MS } = {}) {
+export async function request(method, path, { query, body, reviver, signal, timeoutMs = TIMEOUT_MS } = {}) {
+  const call = new AbortController();
+  const abort = () => call.abort();
+  const timer = setTimeout(abort, timeoutMs);
+  signal?.addEventListener("abort", abort);
   let response, text;
   try {
     response = await fetch(path + queryString(query), {
@@ -36,12 +47,15 @@ export async function request(method, path, { query, body, reviver, timeoutMs = 
       headers: { ...authorization(), ...(body && { "Content-Type": "application/json" }) },
       body: typeof body === "object" ? JSON.stringify(body) : body,
       cache: "no-store",
-      signal: AbortSignal.timeout(timeoutMs),
+      signal: call.signal,
     });
     text = await response.text();
   } catch {
     const doubt = method === "GET" ? "" : " It may have made the change nevertheless.";
     throw new Problem({ code: "unreachable", detail: `The board does not answer.${doubt}` });
+  } finally {
+    clearTimeout(timer);
+    signal?.removeEventListener("abort", abort);
   }
   if (response.ok) return text ? JSON.parse(text, reviver) : null;
   if (response.status === 401 && session.access) signOut("The board no longer lets this tab in. Enter a valid token.");
@@ -49,11 +63,11 @@ export async function request(method, path, { query, body, reviver, timeoutMs = 
   throw new Problem({ code: "unreachable", detail: `A proxy answered with the status ${response.status}.` });
 }
 
-export const get = (path, query) => request("GET", path, { query });
+/** A request of the current view. Leaving the view cancels it, which frees one of the browser's few connections. */
+export const get = (path, query, reviver) => request("GET", path, { query, reviver, signal: session.view.signal });
 
 /** Read stored data from this board's own copy, which also works while its cluster has no quorum. */
-export const read = (path, query) =>
-  request("GET", path, { query: { ...query, consistency: "local" }, reviver: keepDigits });
+export const read = (path, query) => get(path, { ...query, consistency: "local" }, keepDigits);
 
 /** Keeps numbers that a double would round as raw JSON, in browsers that can. */
 function keepDigits(_key, value, context) {

@@ -1,13 +1,15 @@
 // A live chart of one or two series. The pointer and the arrow keys choose a point to read.
 
 import { h, patch } from "./dom.js";
-import { day, moment, timeOfDay, visible } from "./format.js";
+import { happenedMs } from "./fields.js";
+import { day, duration, moment, timeOfDay, visible } from "./format.js";
 import { bounds, paths, percent } from "./plot.js";
 import { Series } from "./series.js";
 import { boardNowMs } from "./status.js";
 import { hint, problem, row, stack, text } from "./widgets.js";
 
-const CLOCK_SLACK_MS = 2000;
+const CLOCK_SLACK_MS = 60_000;
+const OLD_MS = 15_000;
 const DAY_MS = 86_400_000;
 
 export class Chart {
@@ -16,6 +18,7 @@ export class Chart {
   #xAxis = h("div", { class: "axis x", "aria-hidden": "true" });
   #caption = stack();
   #chosenMs = null;
+  #untilMs = 0;
   #loaded = false;
   #plot = h("svg", {
     role: "img",
@@ -65,15 +68,18 @@ export class Chart {
   add({ events, gap }) {
     for (const series of this.series) {
       series.stale ||= gap;
-      for (const event of events) series.add(event);
+      for (const event of events) if (happenedMs(event) <= boardNowMs() + CLOCK_SLACK_MS) series.add(event);
     }
     this.draw();
   }
 
   draw() {
-    const until = boardNowMs();
+    // The leader's clock gives events their time, and may be a little ahead of this board's.
+    const now = boardNowMs();
+    const until = Math.max(now, ...this.series.map((series) => series.points.at(-1)?.ms ?? now));
+    this.#untilMs = until;
     const from = until - this.rangeMs;
-    for (const series of this.series) series.keepBetween(from, until + CLOCK_SLACK_MS);
+    for (const series of this.series) series.dropBefore(from);
     const points = this.series.flatMap((series) => series.points);
     const [min, max] = points.length
       ? [Math.min(...points.map((each) => each.min)), Math.max(...points.map((each) => each.max))]
@@ -118,7 +124,9 @@ export class Chart {
     const point = this.#shownPoint(series);
     const key =
       series.label && h("small", { class: `series-${index}` }, h("span", { class: "key" }), `${series.label} `);
-    return h("span", {}, key, h("strong", {}, point ? this.format(point.last) : "–"));
+    const ageMs = point && this.#chosenMs === null ? this.#untilMs - point.ms : 0;
+    const age = ageMs > Math.max(OLD_MS, this.rangeMs / 50) && h("small", {}, ` ${duration(ageMs / 1000)} ago`);
+    return h("span", {}, key, h("strong", {}, point ? this.format(point.last) : "–"), age);
   }
 
   #describe(summary) {
@@ -143,7 +151,7 @@ export class Chart {
 
   #point({ clientX }) {
     const { right, width } = this.#plot.getBoundingClientRect();
-    this.#choose(this.#shownPoint(this.series[0], boardNowMs() - ((right - clientX) / width) * this.rangeMs));
+    this.#choose(this.#shownPoint(this.series[0], this.#untilMs - ((right - clientX) / width) * this.rangeMs));
   }
 
   #step({ key }) {

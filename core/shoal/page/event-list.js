@@ -5,10 +5,11 @@ import { h, patch } from "./dom.js";
 import { happenedMs } from "./fields.js";
 import { count, number } from "./format.js";
 import { onEvents } from "./live.js";
-import { coalesced } from "./polling.js";
+import { coalesced, pause } from "./polling.js";
 import { button, card, hint, link, problem, row, stack, table, tableRows, text, time } from "./widgets.js";
 
 export const PAGE_EVENTS = 25;
+const RETRY_MS = 2000;
 const MOST_REQUESTS = 20;
 
 export const eventLink = (event) =>
@@ -23,22 +24,29 @@ export const EVENT_COLUMNS = {
   Data: (event) => h("code", { class: "excerpt" }, text(JSON.stringify(event.data) ?? event.data_content_type, 200)),
 };
 
-/** Read backward until a page is full. The board ends a search early, so that may take several requests. */
-async function readBackward(path, query, signal) {
+/** The newest events after the position `known`. The board ends a search early, so this may take several requests. */
+async function readBackward(path, query, known) {
   const found = { events: [], next: query.after };
-  for (let requests = 0; requests < MOST_REQUESTS && !signal.aborted; requests++) {
+  for (let requests = 0; requests < MOST_REQUESTS; requests++) {
     const page = await read(path, {
       ...query,
       after: found.next,
       direction: "backward",
       limit: PAGE_EVENTS - found.events.length,
     });
-    found.events.push(...page.events);
+    found.events.push(...page.events.filter((event) => event.position > known));
     found.head ??= page.head;
     found.next = page.next;
-    if (found.events.length === PAGE_EVENTS || found.next <= 1) break;
+    if (found.events.length === PAGE_EVENTS || found.next <= known + 1) break;
   }
   return found;
+}
+
+/** As readBackward, but usually with one request that returns only what is new. */
+async function readSince(path, query, known) {
+  const page = known > 0 && (await read(path, { ...query, after: known, limit: PAGE_EVENTS }));
+  if (!page || page.next < page.head) return readBackward(path, query, known);
+  return { events: page.events.reverse(), head: page.head, next: known + 1 };
 }
 
 /**
@@ -49,38 +57,32 @@ export function eventList({ path, query, olderLink, empty }, signal) {
   const element = table(EVENT_COLUMNS, []);
   const [body] = element.tBodies;
   const footer = stack(hint("Searching…"));
-  let [positions, head, next] = [[], null, 0];
+  // The table shows all matches from position `next` to `head`.
+  let [positions, head, next] = [[], 0, 0];
   let paused = false;
 
-  async function readNewest() {
-    const page = await readBackward(path, query, signal);
-    [positions, head, next] = [page.events.map((event) => event.position), page.head, page.next];
-    patch(body, tableRows(EVENT_COLUMNS, page.events));
-  }
-
-  async function readNew() {
-    const page = await read(path, { ...query, after: head, limit: PAGE_EVENTS });
-    if (page.next < page.head) return readNewest();
-    head = page.next;
-    const events = page.events.reverse();
-    positions.unshift(...events.map((event) => event.position));
-    body.prepend(...tableRows(EVENT_COLUMNS, events));
+  function show(page) {
+    const continues = head > 0 && page.next <= head + 1;
+    if (!continues) [positions, next] = [[], page.next];
+    head = page.head;
+    positions.unshift(...page.events.map((event) => event.position));
     if (positions.splice(PAGE_EVENTS).length) next = positions.at(-1);
-    while (body.rows.length > PAGE_EVENTS) body.deleteRow(-1);
+    body.prepend(...tableRows(EVENT_COLUMNS, page.events));
+    while (body.rows.length > positions.length) body.deleteRow(-1);
   }
 
-  let stale = true;
   const update = coalesced(async () => {
+    if (signal.aborted || paused) return;
     try {
-      const step = stale ? readNewest : readNew;
-      stale = false;
-      await step();
+      show(await readSince(path, query, head));
       const nothing =
         next > 1 ? `Nothing was found so far, and ${count(next - 1, "older event")} remain to be searched.` : empty;
       patch(footer, !positions.length && hint(nothing), next > 1 && olderLink(next));
     } catch (error) {
-      stale = true;
       patch(footer, problem(error));
+      if (error.temporary || head > 0) update();
+      head = 0; // the store may have been restored to an earlier position
+      await pause(RETRY_MS);
     }
     element.hidden = !positions.length;
   });
@@ -88,15 +90,12 @@ export function eventList({ path, query, olderLink, empty }, signal) {
   function togglePause({ target }) {
     paused = !paused;
     target.textContent = paused ? "Resume" : "Pause";
-    if (!paused) update();
+    update();
   }
 
   element.hidden = true;
   update();
   if (query.after) return card("Older events", element, footer);
-  onEvents(signal, ({ gap }) => {
-    stale ||= gap;
-    if (!paused) update();
-  });
+  onEvents(signal, update);
   return card(null, row(h("h2", {}, "Newest events"), button("Pause", togglePause)), element, footer);
 }

@@ -3,6 +3,7 @@
 
 const BATCH_MS = 200;
 const BATCH_EVENTS = 200;
+const BATCH_CHARACTERS = 250_000;
 const RETRY_MS = 1000;
 const SILENCE_MS = 45_000; // three of the board's heartbeats
 
@@ -11,6 +12,7 @@ const feeds = new Map();
 class Feed {
   ports = new Set();
   #events = [];
+  #characters = 0;
   #connection = null;
 
   /** Runs while there are ports. Each connection begins at the head, since tabs read what they have missed. */
@@ -41,9 +43,10 @@ class Feed {
     const reader = live.body.pipeThrough(new TextDecoderStream()).getReader();
     let rest = "";
     // Nobody can read a flood of events, and sending it would slow the board down: skip ahead instead.
-    while (this.#events.length < BATCH_EVENTS) {
+    while (this.#events.length < BATCH_EVENTS && this.#characters < BATCH_CHARACTERS) {
       const { value, done } = await this.#inTime(reader.read());
       if (done) return;
+      this.#characters += value.length;
       const lines = (rest + value).split("\n");
       rest = lines.pop();
       const messages = lines.filter((line) => line.startsWith("data: ")).map((line) => JSON.parse(line.slice(6)));
@@ -65,6 +68,7 @@ class Feed {
 
   #send(gap) {
     const events = this.#events.splice(0);
+    this.#characters = 0;
     for (const port of this.ports) port.postMessage({ events, gap });
   }
 }

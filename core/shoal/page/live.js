@@ -2,21 +2,29 @@
 
 import { authorization, inStore } from "./api.js";
 
-const feed = new EventTarget();
+const script = new URL("live-worker.js", import.meta.url);
+// Some tablets have no shared workers. They show one tab at a time, and hidden tabs hold no connection.
+const port = window.SharedWorker ? new SharedWorker(script).port : new Worker(script);
+const listeners = new Set();
 
 /** Call `listener` with `{events, gap}` until `signal` is aborted. After a gap, the view has to read again. */
 export function onEvents(signal, listener) {
-  feed.addEventListener("batch", (event) => listener(event.detail), { signal });
+  if (signal.aborted) return;
+  listeners.add(listener);
+  updateWorker();
+  signal.addEventListener("abort", () => {
+    listeners.delete(listener);
+    updateWorker();
+  });
 }
 
-export function startFeed() {
-  const script = new URL("live-worker.js", import.meta.url);
-  // Some tablets have no shared workers. They show one tab at a time, and hidden tabs hold no connection.
-  const port = window.SharedWorker ? new SharedWorker(script).port : new Worker(script);
+function updateWorker() {
   const source = { url: new URL(inStore("events"), location.href).href, headers: authorization() };
-  const subscribe = () => port.postMessage(document.hidden ? null : source);
-  port.onmessage = ({ data }) => feed.dispatchEvent(new CustomEvent("batch", { detail: data }));
-  document.addEventListener("visibilitychange", subscribe);
-  addEventListener("pagehide", () => port.postMessage(null));
-  subscribe();
+  port.postMessage(listeners.size && !document.hidden ? source : null);
 }
+
+port.onmessage = ({ data }) => {
+  for (const listener of listeners) listener(data);
+};
+document.addEventListener("visibilitychange", updateWorker);
+addEventListener("pagehide", () => port.postMessage(null));

@@ -1,10 +1,8 @@
 // Signs in, and shows the view that the address names.
 
-import { get, queryString, session, signOut } from "./api.js";
+import { get, mayEverywhere, queryString, session, signOut } from "./api.js";
 import { patch } from "./dom.js";
-import { offset } from "./format.js";
 import { select } from "./forms.js";
-import { startFeed } from "./live.js";
 import { pause } from "./polling.js";
 import { watchStatus } from "./status.js";
 import { alarmsView } from "./views/alarms.js";
@@ -33,7 +31,6 @@ const SECTIONS = {
 };
 
 const main = document.querySelector("main");
-let current = new AbortController();
 
 /** The result of `attempt`. Errors are shown, and those that may pass lead to another attempt. Otherwise undefined. */
 async function persistently(attempt, signal) {
@@ -42,21 +39,23 @@ async function persistently(attempt, signal) {
       return await attempt();
     } catch (error) {
       if (!signal.aborted) main.replaceChildren(stack(heading("This cannot be shown"), problem(error)));
-      if (error.fields?.code !== "unreachable" && !error.fields?.retryable) return;
+      if (!error.temporary) return;
       await pause(RETRY_MS);
     }
   }
 }
 
 async function showView(event) {
-  current.abort();
-  current = new AbortController();
-  const { signal } = current;
+  session.view.abort();
+  session.view = new AbortController();
+  const { signal } = session.view;
   const [, name, query] = location.hash.match(/^#\/(\w+)(.*)/) ?? [];
-  const section = Object.keys(SECTIONS).find((each) => Object.hasOwn(SECTIONS[each], name));
-  const view = section ? SECTIONS[section][name] : nowView;
+  const named = Object.keys(SECTIONS).find((each) => Object.hasOwn(SECTIONS[each], name));
+  // A witness, or a board that has not joined its cluster yet, has no readings to show.
+  const section = named ?? (mayEverywhere("read") && !session.info.stores.length ? "cluster" : "now");
+  const view = SECTIONS[section][named ? name : section];
   for (const entry of document.querySelectorAll("header nav a")) {
-    entry.ariaCurrent = entry.hash === `#/${section ?? "now"}` ? "page" : null;
+    entry.ariaCurrent = entry.hash === `#/${section}` ? "page" : null;
   }
   document.querySelector("dialog")?.close();
   main.replaceChildren(hint("Loading…"));
@@ -72,7 +71,6 @@ function showHeader() {
   const onchange = ({ target }) => location.assign(queryString({ store: target.value }));
   document.querySelector("header nav").hidden = false;
   patch(document.querySelector("#node"), node.node_id);
-  patch(document.querySelector("#zone"), `Times are in this device's zone, UTC${offset(new Date())}.`);
   const controls = document.querySelector("#session");
   if (stores.length > 1)
     controls.append(
@@ -98,10 +96,9 @@ async function openSession() {
   return session;
 }
 
-if (await persistently(openSession, current.signal)) {
+if (await persistently(openSession, session.view.signal)) {
   showHeader();
   addEventListener("hashchange", showView);
   showView();
-  startFeed();
   watchStatus(document.querySelector("#status"));
 }

@@ -52,8 +52,8 @@ export class Series {
     this.#merge(point);
   }
 
-  keepBetween(fromMs, untilMs) {
-    this.points = this.points.filter(({ ms }) => ms + this.#intervalMs >= fromMs && ms <= untilMs).slice(-2 * POINTS);
+  dropBefore(fromMs) {
+    this.points = this.points.filter(({ ms }) => ms + this.#intervalMs >= fromMs).slice(-2 * POINTS);
   }
 
   #point(ms, min, max, last) {

@@ -1,8 +1,8 @@
 // Watches the board, its cluster, its clock and its alarms, and shows what is wrong above every view.
 
-import { get, inStore, mayEverywhere, request } from "./api.js";
+import { inStore, mayEverywhere, request } from "./api.js";
 import { patch } from "./dom.js";
-import { count, duration } from "./format.js";
+import { count, duration, offset } from "./format.js";
 import { repeat } from "./polling.js";
 import { link, stack, text, warning } from "./widgets.js";
 
@@ -29,22 +29,26 @@ function watch(parent, pauseMs, look) {
       patch(element, await look(element));
     } catch (error) {
       // Earlier warnings stay while the board or its leader is away, which clusterWarnings reports.
-      if (error.fields?.code !== "unreachable" && !error.fields?.retryable)
-        patch(element, warning(text(error.message, 300)));
+      if (!error.temporary) patch(element, warning(text(error.message, 300)));
     }
   });
+}
+
+function setCluster(cluster) {
+  status.cluster = cluster;
+  status.dispatchEvent(new Event("cluster"));
 }
 
 async function clusterWarnings(element) {
   const late = setTimeout(() => patch(element, warning(SILENT)), LATE_MS);
   try {
-    status.cluster = await request("GET", "v1/cluster", { timeoutMs: 5000 });
+    setCluster(await request("GET", "v1/cluster", { timeoutMs: 5000 }));
   } catch (error) {
+    setCluster(null);
     return warning(error.fields?.code === "unreachable" ? SILENT : text(error.message, 300));
   } finally {
     clearTimeout(late);
   }
-  status.dispatchEvent(new Event("cluster"));
   const { members, quorum, disk_full, conflict, status: trouble } = status.cluster;
   const sentences = [
     ...members.filter((member) => !member.alive).map((member) => `${member.id} is away.`),
@@ -56,8 +60,9 @@ async function clusterWarnings(element) {
 }
 
 async function clockWarning() {
+  patch(document.querySelector("#zone"), `Times are in this device's zone, UTC${offset(new Date())}.`);
   const askedMs = Date.now();
-  const timeMs = Date.parse((await get("v1/cluster/time")).time);
+  const timeMs = Date.parse((await request("GET", "v1/cluster/time")).time);
   // The board read its clock at some moment of the request.
   if (timeMs < askedMs + status.aheadMs - 1000 || timeMs > boardNowMs() + 1000) {
     status.aheadMs = timeMs - Date.now();
@@ -74,7 +79,7 @@ async function clockWarning() {
 }
 
 async function alarmWarnings() {
-  const firing = (await get(inStore("alarms"))).alarms.filter((alarm) => alarm.firing.length);
+  const firing = (await request("GET", inStore("alarms"))).alarms.filter((alarm) => alarm.firing.length);
   const shown = firing
     .slice(0, SHOWN_ALARMS)
     .map((alarm) => warning(link("alarms", {}, "Alarm ", text(alarm.name)), ": ", text(alarm.firing[0].message, 200)));

@@ -78,3 +78,9 @@ def test_a_dead_target_keeps_the_latest_notices_and_costs_others_none():
         MAX_WAITING,
         0,
     ]
+
+
+def test_a_target_keeps_its_notices_when_its_password_is_corrected():
+    state = AlarmState(AlarmRule(AwayCondition(), notify=("mqtt://u:wrong@h/t",)), 0, [0])
+    state.record(Notice("1", "firing", "s", "", ""))
+    assert state.with_rule(AlarmRule(AwayCondition(), notify=("mqtt://u:right@h/t",))).waiting == [1]

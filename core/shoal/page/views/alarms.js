@@ -1,4 +1,4 @@
-// Shows, creates, tests and removes alarms.
+// Shows, creates, edits, tests and removes alarms.
 
 import { get, inStore, mayEverywhere, request } from "../api.js";
 import { h, patch } from "../dom.js";
@@ -31,7 +31,8 @@ const KINDS = {
     label: "A value is too high or too low",
     minutes: 0,
     fields: () => [
-      streamField(true),
+      streamField(false),
+      field("Event type", "type", { placeholder: "any" }),
       field("Field", "field", { required: true, placeholder: "celsius" }),
       limit("Above", "above"),
       limit("Below", "below"),
@@ -97,7 +98,8 @@ function alarmCard({ name, description, notify, firing, delivery_error }, contro
   );
 }
 
-function actions({ name, notify }, results, refresh) {
+function actions(alarm, results, refresh) {
+  const { name, notify } = alarm;
   async function test() {
     const answer = await request("POST", inStore("alarms", name, "test"));
     patch(
@@ -110,6 +112,7 @@ function actions({ name, notify }, results, refresh) {
     );
   }
   return row(
+    button("Edit", () => askForAlarm(refresh, alarm)),
     notify.length > 0 &&
       confirmed("Send a test", ["Everybody whom ", text(name), " notifies gets a test message."], test),
     confirmed("Remove", [text(name), " is deleted, and notifies nobody from now on."], () =>
@@ -118,7 +121,8 @@ function actions({ name, notify }, results, refresh) {
   );
 }
 
-function askForAlarm(refresh) {
+/** The dialog for a new alarm, or for changing `former`. */
+function askForAlarm(refresh, former) {
   const details = stack();
   function choose(kind) {
     const { fields, minutes } = KINDS[kind];
@@ -127,10 +131,10 @@ function askForAlarm(refresh) {
       limit("For at least (minutes)", "minutes", { required: true, min: 0, value: minutes }),
     );
   }
-  async function create({ name, minutes, notify, ...typed }) {
+  async function save({ name, minutes, notify, ...typed }) {
     const { alarms } = await get(inStore("alarms"));
-    if (alarms.some((alarm) => alarm.name === name))
-      throw new Error("An alarm has this name already. Choose another, or remove that alarm first.");
+    if (!former && alarms.some((alarm) => alarm.name === name))
+      throw new Error("An alarm has this name already. Choose another, or edit that alarm.");
     const given = Object.entries(typed).filter(([, value]) => value !== "");
     const condition = Object.fromEntries(
       given.map(([key, value]) => [key, ["above", "below"].includes(key) ? Number(value) : value]),
@@ -140,17 +144,24 @@ function askForAlarm(refresh) {
     });
     await refresh();
   }
-  choose("value");
+  choose(former?.condition.kind ?? "value");
+  if (former) {
+    const values = { ...former.condition, minutes: former.for_ms / 60_000 };
+    for (const input of details.querySelectorAll("input")) input.value = values[input.name] ?? "";
+  }
   const kinds = Object.entries(KINDS).map(([kind, { label }]) => [kind, label]);
   const content = [
-    field("Name", "name", { required: true, placeholder: "too-hot" }),
-    labelled("When", select({ name: "kind", onchange: ({ target }) => choose(target.value) }, kinds)),
+    field("Name", "name", { required: true, placeholder: "too-hot", value: former?.name, readonly: Boolean(former) }),
+    labelled(
+      "When",
+      select({ name: "kind", onchange: ({ target }) => choose(target.value) }, kinds, former?.condition.kind),
+    ),
     details,
     labelled(
       "Notify",
-      h("textarea", { name: "notify", rows: 2, spellcheck: "false" }),
+      h("textarea", { name: "notify", rows: 2, spellcheck: "false" }, former?.notify.join("\n")),
       "One address per line: https://HOST/PATH, mqtt://HOST/TOPIC or smtp://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS",
     ),
   ];
-  ask("New alarm", content, "Create", create);
+  ask(former ? "Edit the alarm" : "New alarm", content, "Save", save);
 }

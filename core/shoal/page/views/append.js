@@ -29,7 +29,7 @@ function askForEvent(stream = "") {
   }
 
   async function append(values) {
-    if (seen.stream !== stream) await check.refresh();
+    if (seen.stream !== stream) seen = { stream, version: await versionOf(stream) };
     const options = { query: { expected_version: values.unchecked ? null : seen.version }, body: encode(values, id) };
     try {
       const { version } = await request("POST", inStore("streams", stream), options);

@@ -34,7 +34,13 @@ export async function clusterView(_parameters, signal) {
   const clustered = "peer_port" in (await get("livez"));
   const content = stack();
   let leadersView = null;
-  const draw = () => status.cluster && patch(content, describe(status.cluster, leadersView, clustered));
+  const draw = () =>
+    patch(
+      content,
+      status.cluster
+        ? describe(status.cluster, leadersView, clustered)
+        : hint("The state is unknown until this board answers. Every other board has this page too."),
+    );
   status.addEventListener("cluster", draw, { signal });
   // Only the leader knows how far each board is. While it does not answer, that is shown as unknown.
   repeat(signal, 1000, async () => {
@@ -67,6 +73,10 @@ function describe(cluster, leadersView, clustered) {
 }
 
 function tolerance({ size, alive, margin }) {
+  if (!size)
+    return warning(
+      "This board is not a member of a cluster yet. Start the other boards, or add it on the page of a member.",
+    );
   const needs = `Storing events needs ${count(size, "voting board")}, and ${alive} ${alive === 1 ? "answers" : "answer"}.`;
   if (margin > 0) return notice(`${count(margin, "board")} may fail. ${needs}`);
   return warning(margin === 0 ? "No further board may fail. " : `Bring ${count(-margin, "board")} back. `, needs);

@@ -33,10 +33,14 @@ export async function streamsView({ prefix, after }) {
 
 export async function streamView({ id, from }) {
   const page = await read(inStore("streams", id), { from, direction: "backward", limit: PAGE_EVENTS });
+  const [first] = (await read(inStore("streams", id), { limit: 1 })).events;
   const { Version, Time, Type, Data } = EVENT_COLUMNS;
   return [
     heading(["Stream ", text(id, 1024)], appendButton(id)),
-    cards(card("Aggregate", aggregate(id, page.begins_at ?? 0, page.version)), card("Snapshots", snapshots(id))),
+    cards(
+      card("Aggregate", aggregate(id, first?.version ?? page.version, page.version)),
+      card("Snapshots", snapshots(id)),
+    ),
     card(
       null,
       row(h("h2", {}, "History"), link("events", { stream: id }, "Follow live")),
@@ -50,7 +54,7 @@ export async function streamView({ id, from }) {
 function aggregate(id, first, last) {
   const slider = h("input", {
     type: "range",
-    min: Math.min(first, last),
+    min: first,
     max: last,
     value: last,
     oninput: () => state.refresh(),
@@ -72,9 +76,14 @@ function snapshots(id) {
       payload(snapshot, "data"),
     );
   const list = region(async () => {
-    const all = (await read(inStore("streams", id, "snapshots"))).snapshots.sort((a, b) => b.version - a.version);
+    const path = inStore("streams", id, "snapshots");
+    const { snapshots: all, total = all.length } = await read(path).catch(async (error) => {
+      if (!error.fields?.versions) throw error;
+      return { snapshots: [await read(`${path}/latest`)], total: error.fields.count }; // too large for one answer
+    });
     if (!all.length) return hint("This stream has no snapshots. `shoal snapshot save` makes one.");
-    const older = all.splice(SHOWN_SNAPSHOTS).length;
+    all.sort((a, b) => b.version - a.version).splice(SHOWN_SNAPSHOTS);
+    const older = total - all.length;
     return [all.map(shown), older > 0 && hint(`\`shoal snapshot list\` shows ${count(older, "older snapshot")}.`)];
   });
   list.refresh();
