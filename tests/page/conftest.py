@@ -6,7 +6,7 @@ import shutil
 from itertools import count
 
 import pytest
-from page_kit import running
+from board_processes import running
 from playwright.sync_api import expect, sync_playwright
 
 import shoal.sync

@@ -12,8 +12,9 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 import pytest
+from board_processes import running
 from emulated_board import until
-from page_kit import card, check_view, confirm, fill, follow, press, running
+from page_kit import card, check_view, confirm, fill, follow, press
 from playwright.sync_api import expect
 from process_board import ProcessBoard
 from shoald_process import free_port

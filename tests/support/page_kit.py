@@ -1,61 +1,16 @@
-"""Real boards for the tests of the web page, and the checks that every view has to pass."""
+"""What a user does on the web page, and the checks that every view has to pass."""
 
 from __future__ import annotations
 
-import json
 import re
-import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from urllib.request import Request, urlopen
 
 from playwright.sync_api import Locator, Page, expect
-from shoald_process import clean_environ
-
-from shoal_host.local_cluster import Place, free_ports, issue_identities, shoald_options
 
 AXE = Path(sys.prefix) / "node_modules/axe-core/axe.min.js"
 SCREENSHOTS = Path(__file__).parents[2] / "build/screenshots"
 SCREENS = ((2560, 1440, "dark"), (360, 740, "light"))
-
-
-class Board:
-    """A `shoald` process."""
-
-    def __init__(self, place: Place, places: list[Place]) -> None:
-        self.name, self.url, self.data_dir = place.node_id, place.url, place.data_dir
-        self._options = shoald_options(place, places)
-
-    def start(self) -> None:
-        command = (sys.executable, "-m", "shoal", *self._options)
-        self.process = subprocess.Popen(command, env=clean_environ(), stdout=subprocess.PIPE)
-        assert b"ready" in self.process.stdout.readline()
-
-    def kill(self) -> None:
-        with self.process:
-            self.process.kill()
-
-    def call(self, method: str, path: str, body=None):
-        data = None if body is None else json.dumps(body).encode()
-        request = Request(self.url + path, data, {"Content-Type": "application/json"}, method=method)  # noqa: S310 - our board
-        with urlopen(request) as answer:  # noqa: S310 - our board
-            return json.loads(answer.read() or "null")
-
-
-@contextmanager
-def running(directory: Path, *names: str) -> Iterator[list[Board]]:
-    """One board, or a cluster."""
-    addresses = [f"127.0.0.1:{port}" for port in free_ports(2 * len(names))]
-    keys = issue_identities(directory / "tls", names)
-    places = [Place(name, addresses.pop(), addresses.pop(), directory / name, keys[name]) for name in names]
-    boards = [Board(place, places) for place in places]
-    with ExitStack() as stack:
-        for board in boards:
-            stack.callback(board.kill)
-            board.start()
-        yield boards
 
 
 def card(page: Page, title: str) -> Locator:

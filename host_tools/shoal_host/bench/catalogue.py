@@ -11,6 +11,7 @@ from shoal_host.bench import (
     http,
     idle,
     memory,
+    microcontroller,
     peers,
     push,
     reads,
@@ -53,6 +54,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         Scenario("cluster-hung-disk", "three nodes: a sync of the leader hangs for 10 s", disks.hung),
         Scenario("backup", "backups, and appends meanwhile", backup.rows),
         Scenario("removal", "appends while many old events are removed", removal.rows),
+        Scenario("microcontroller", "events from MicroPython, against the HTTP API", microcontroller.rows),
         Scenario("peers", "the same appends in eventsourcing and umadb", peers.others),
     )
 }

@@ -1,0 +1,41 @@
+"""Device programs whose events are `[run, number]`, so that a test can tell each from all others."""
+
+import asyncio
+
+from shoal_mp.device import Device
+
+
+def count(run, events, attempts):
+    """Record events, then try to deliver the log. Returns the status, and how many attempts failed."""
+    device = Device()
+    for number in range(events):
+        device.emit("counted", [run, number])
+
+    async def deliver():
+        for failed in range(attempts):
+            if await device.flush():
+                return failed
+            await asyncio.sleep(0.02)
+        return attempts
+
+    failed = asyncio.run(deliver())
+    device.close()
+    return dict(device.status(), failed=failed)
+
+
+def count_until_killed(run):
+    """Record and deliver side by side. Each line says how many events are on flash, and how many are pending."""
+    device = Device()
+
+    async def record():
+        for first in range(0, 1_000_000, 5):
+            for number in range(first, first + 5):
+                device.emit("counted", [run, number])
+            assert device.sync()
+            print(first + 5, device.status()["pending"])  # noqa: T201 - for the test
+            await asyncio.sleep(0.05 if device.status()["error"] else 0.002)
+
+    async def both():
+        await asyncio.gather(device.run(), record())
+
+    asyncio.run(both())
