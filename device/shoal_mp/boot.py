@@ -35,7 +35,7 @@ def run() -> None:
     try:
         sleep_s = asyncio.run(supervisor.run())
     except Exception as error:  # noqa: BLE001 - nobody may be there to help, so pause and start again
-        supervisor.crash(error)  # if even this fails, the watchdog resets the board
+        supervisor.crash(error)  # if even this fails, main.py resets the board
         sleep_s = 5
     except KeyboardInterrupt:
         supervisor.stop()

@@ -81,7 +81,7 @@ class Device:
 
     async def flush(self) -> bool:
         """Sync and make one attempt to deliver. True if all that was stored until the call is acknowledged."""
-        for _ in range(2):  # sending may reveal a loss, or make room for its report
+        for _ in range(2):  # sending may make room for the report of a loss
             self.sync()
             if not await self.client.attempt(self.client.push):
                 return False

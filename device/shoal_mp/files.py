@@ -1,17 +1,34 @@
-"""Writes that survive a power cut."""
+"""Reads that survive a passing error, and writes that survive a power cut."""
 
 import os
+
+if False:  # for the type checker: MicroPython has no such modules
+    from collections.abc import Callable
+    from typing import Any
 
 _CPYTHON = hasattr(os, "fsync")  # MicroPython syncs in `flush`
 
 
-def read(path: str) -> bytes:
-    """The content of a small file, empty if it is missing or unreadable."""
+def retry(reader: "Callable[[str], Any]", path: str, tries: int = 3) -> "Any":
+    """The result of `reader(path)`, or b"" if the path does not exist. Raises OSError if all tries fail."""
     try:
+        return reader(path)
+    except OSError as error:
+        if error.args[0] == 2:  # ENOENT
+            return b""
+        if tries == 1:
+            raise
+        return retry(reader, path, tries - 1)
+
+
+def read(path: str, buffer: memoryview | None = None) -> "Any":
+    """The content of a small file, in `buffer` if one is given. It is empty if the file is missing. Raises OSError."""
+
+    def reader(path: str) -> bytes | memoryview:
         with open(path, "rb") as file:
-            return file.read()
-    except OSError:
-        return b""
+            return buffer[: file.readinto(buffer)] if buffer else file.read()
+
+    return retry(reader, path)
 
 
 def write(path: str, mode: str, *parts: bytes) -> None:

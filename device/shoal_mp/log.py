@@ -17,39 +17,41 @@ def _chain(previous: int, seq: int, payload: bytes | memoryview) -> int:
     return crc32(payload, crc32(pack("<I", seq), previous))
 
 
-def _end(data: memoryview, start: int, seq: int, previous: int) -> int:
-    """Where record `seq` ends if it is intact at `start`, otherwise 0."""
-    if start + 6 < len(data):
-        size, crc = unpack_from("<HI", data, start)
-        end: int = start + 6 + size
-        if size and end <= len(data) and crc == _chain(previous, seq, data[start + 6 : end]):
-            return end
-    return 0
+def _intact(data: memoryview, start: int, seq: int, previous: int) -> bool:
+    """Whether record `seq` is at `start`, undamaged."""
+    room = len(data) - start - 6
+    if room < 1:
+        return False
+    size, crc = unpack_from("<HI", data, start)
+    return bool(0 < size <= room and crc == _chain(previous, seq, data[start + 6 : start + 6 + size]))
 
 
 def _scan(data: memoryview, seq: int, stop: int) -> "Iterator[tuple[int, int, int, int, int]]":
     """Yield (number, previous CRC, CRC, start, end) for a segment's intact records, from `seq` to before `stop`."""
-    start = 4
+    start = intact_end = 4
     previous = int.from_bytes(data[:4], "little")
     while seq < stop and start + 6 < len(data):
-        crc = unpack_from("<I", data, start + 2)[0]
-        end = _end(data, start, seq, previous)
-        if end:
+        size, crc = unpack_from("<HI", data, start)
+        end = start + 6 + size
+        if _intact(data, start, seq, previous):
+            intact_end = end
             yield seq, previous, crc, start, end
-        else:
+        elif start == intact_end:
             # Search for the next record. It follows from the stored CRC or, if that is damaged, from the computed one.
+            # The search is slow, so after a failure the stored lengths lead on to the next intact record.
             computed = _chain(previous, seq, b"")
-            for end in range(start + 7, len(data) + 1):
-                computed = crc32(data[end - 1 : end], computed)
-                if _end(data, end, seq + 1, computed):
+            for candidate in range(start + 7, start + 1031):
+                computed = crc32(data[candidate - 1 : candidate], computed)
+                if _intact(data, candidate, seq + 1, computed):
                     crc = computed
-                if _end(data, end, seq + 1, crc):
+                if _intact(data, candidate, seq + 1, crc):
+                    end = candidate
                     break
         seq, previous, start = seq + 1, crc, end
 
 
 class Log:
-    """Opening a log writes nothing, and errors of the file system are kept in `error` instead of being raised."""
+    """Opening writes nothing, and raises OSError if the directory is unreadable. Other errors are kept in `error`."""
 
     def __init__(
         self, directory: str, segment_bytes: int = 4096, segments: int = 64, full: str = "drop_oldest"
@@ -65,20 +67,15 @@ class Log:
         self.mark = 0  # the newest number that a node has acknowledged
         self._crc = 0  # of the newest record
         self._size = 0  # of the newest segment, or 0 if nothing may be appended to it
-        self._counted = 0  # missing records up to this number have been added to `dropped`
         self.buffer = memoryview(bytearray(4096))  # allocated once, before the heap is fragmented
-        try:
-            names = os.listdir(directory)
-        except OSError:
-            names = []
-        self._firsts = sorted(int(name) for name in names if name.isdigit())
+        self._firsts = sorted(int(name) for name in files.retry(os.listdir, directory) if name.isdigit())
         if self._firsts:
             self._recover(self._firsts[-1])
-        self._saved = state = files.read(self._path("id"))
+        self._saved = state = bytes(self._load("id"))
         if state[20:] != pack("<I", crc32(state[:20])):
             # Records may have been sent under the lost id. Any parent makes the node check for duplicates.
             state = os.urandom(16 if self.last else 8) + bytes(12)
-        # `dropped` counts lost events that are not yet reported.
+        # `dropped` counts unreported events that never got a number. The node reports missing numbers.
         self.id, self.parent, self.dropped = unpack_from("<8s8sI", state)
 
     def append(self, payloads: list[bytes]) -> int:
@@ -125,14 +122,8 @@ class Log:
                     count, stop = count + 1, end
             if count:
                 break
-        # Only the mark tells which of the dropped or damaged records had not reached a node.
-        missing = first - 1 - max(self.mark, self._counted)
-        if missing > 0:
-            self._counted = first - 1
-            if self.mark or not any(self.parent):  # otherwise the parent log may have delivered them
-                self.dropped += missing
-            if not count:
-                self._size = 0  # the end of the newest segment is damaged
+        if not count and self.mark < self.last:
+            self._size = 0  # the end of the newest segment is damaged
         return first, count, chain, self.buffer[begin:stop]
 
     def acknowledge(self, mark: int, crc: int) -> None:
@@ -171,9 +162,9 @@ class Log:
         self.last = first - 1
         for seq, _, crc, _, end in _scan(data, first, first + 4096):
             self.last, self._crc, self._size = seq, crc, end
-        if not 0 < self._size == len(data):
-            # A torn write and a damaged record look alike. Skipping a number makes the loss visible.
-            self.last += 1
+        # Skip as many numbers as the unreadable rest could hold, at 7 bytes each. So none is used twice, and the gap
+        # that the node reports covers the loss. No segment is written empty, so an empty one may have been full.
+        self.last += ((len(data) or 4096) - self._size + 6) // 7
 
     def _write(self, payloads: list[bytes]) -> None:
         """Write as many payloads as fit into one segment."""
@@ -200,10 +191,10 @@ class Log:
             self._firsts.append(self.last + 1)
         self._size, self.last, self._crc = size, seq, crc
 
-    def _load(self, first: int) -> memoryview:
+    def _load(self, name: int | str) -> memoryview:
+        """A file that stays unreadable counts as damaged, so that it cannot block the log."""
         try:
-            with open(self._path(first), "rb") as file:
-                return self.buffer[: file.readinto(self.buffer)]
+            return memoryview(files.read(self._path(name), self.buffer))
         except OSError as error:
             self.error = error
             return self.buffer[:0]

@@ -8,12 +8,14 @@ import fake_microcontroller
 import pytest
 from scripted_device_node import configure
 
+from shoal_host.mp.deployment import MAIN
 from shoal_mp.log import records
 
 
-def start(directory, chip, cause, statement="return 60"):
+def start(directory, chip, cause, statement="return 60", **settings):
     """What the hardware is left with, and all payloads in the log."""
-    configure(directory, wifi={"ssid": "home", "password": "secret"}, boot={"send_within_s": 0})
+    configure(directory, wifi={"ssid": "home", "password": "secret"}, boot={"send_within_s": 0}, **settings)
+    (directory / "main.py").write_bytes(MAIN)
     (directory / "a").mkdir()
     (directory / "a" / "app.py").write_text(
         f"import asyncio, signal\nasync def main(device): device.emit('sample', 1); {statement}"
@@ -29,7 +31,7 @@ def start(directory, chip, cause, statement="return 60"):
 def test_without_wifi_a_board_samples_and_sleeps_with_radio_and_watchdog_off(tmp_path):
     board, log = start(tmp_path, "RP2040", "power", "await asyncio.sleep(0.15); return 86400")
     assert board == {
-        "end": "SystemExit(4200000)",  # the longest sleep of an RP2
+        "end": "Restart(4200000)",  # the longest sleep of an RP2
         "fed": True,
         "armed": False,
         "powered": False,
@@ -50,3 +52,8 @@ def test_ctrl_c_saves_the_events_and_stops_the_watchdog(tmp_path, chip):
 def test_only_a_real_watchdog_reset_is_reported_as_a_crash(tmp_path, chip, cause):
     _, log = start(tmp_path, chip, cause)
     assert (b"device.crashed" in log) == (cause == "watchdog")
+
+
+def test_an_error_before_the_application_starts_ends_in_a_reset(tmp_path):
+    board, _ = start(tmp_path, "RP2040", "power", key="not hex")
+    assert board["end"] == "Restart('reset')"

@@ -195,6 +195,11 @@ def test_micropython_runs_from_an_image_and_its_log_is_read_back(tmp_path, board
         assert "read the flash" in mp("logs", "dump.bin", code=7)
 
 
+def test_an_esp32_image_is_to_be_written_only_after_a_check_of_the_partition():
+    output = mp("image", "barn", "app", "barn.bin", "--board", "esp32-8mb", "--source")
+    assert "== (0x200000, 0x600000)' && esptool" in output
+
+
 def test_a_uf2_image_covers_the_end_of_the_flash():
     mp("image", "barn", "app", "barn.uf2", "--board", "pico-w", "--source")
     content = Path("barn.uf2").read_bytes()

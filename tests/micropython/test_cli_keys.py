@@ -4,6 +4,7 @@ import asyncio
 import shutil
 import socket
 import ssl
+import subprocess
 import sys
 from base64 import b64decode
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -87,6 +88,17 @@ def test_a_chosen_address_and_its_certificate_stay_until_they_are_taken_back(url
     assert "discovery" not in read_json(FILE)
     assert mp_json("provision", "barn", "--device-url", "")["urls"] == [url]
     assert "ca" not in read_json(FILE)
+
+
+def test_a_certificate_that_needs_a_set_clock_gives_a_warning():
+    provision = "provision", "barn", "--device-url", "https://board.invalid", "--ca-file", "ca.pem"
+    Path("ca.pem").write_bytes(make_https_ca("home").certificate)
+    assert "not yet valid" not in mp(*provision)
+    command = (
+        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=ca -out ca.pem"
+    )
+    subprocess.run([*command.split(), "-keyout", "key.pem"], capture_output=True, check=True)
+    assert "not yet valid" in mp(*provision)
 
 
 def test_a_device_gets_no_address_of_a_witness_and_none_that_is_less_safe():

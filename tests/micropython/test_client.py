@@ -103,7 +103,7 @@ async def test_an_urgent_event_is_sent_at_once_with_the_time_of_the_node(start, 
     assert 0 <= int.from_bytes(node.payloads[-1][6:14], "little") - 1_800_000_000_000 < 10_000
 
 
-async def test_events_dropped_during_a_request_are_reported_exactly(start, node):
+async def test_events_dropped_during_a_request_leave_an_exact_gap(start, node):
     device = start(log={"segment_bytes": 256, "segments": 2})
 
     def emit_meanwhile(answer):
@@ -115,9 +115,10 @@ async def test_events_dropped_during_a_request_are_reported_exactly(start, node)
     node.alter = emit_meanwhile
     assert await asyncio.gather(device.flush(), device.flush()) == [True, True]
     assert await device.flush()
-    [report] = node.data("device.dropped")
+    [(last, _)] = node.marks.values()
+    missing = last - len(node.payloads)
     assert node.data("reading")[-1] == 99
-    assert len(node.data("reading")) + report["count"] == 100
+    assert 100 - len(node.data("reading")) == missing > 0
 
 
 async def test_a_lost_acknowledgement_costs_only_a_new_connection(start, node):

@@ -109,7 +109,7 @@ def test_a_damaged_record_becomes_a_gap_and_a_damaged_id_duplicates_nothing(node
     node.provision(tmp_path, "worn")
     assert send(tmp_path) is None
     assert [(gap["first"], gap["last"]) for gap in node.data("worn", "device.gap")] == [(3, 3)]
-    assert node.data("worn", "device.dropped") == [{"count": 1}]
+    assert node.data("worn", "device.dropped") == []
     (tmp_path / "log/id").write_bytes(b"damaged")
     assert send(tmp_path, "four") is None
     assert node.data("worn") == ["one", "three", "four"]

@@ -225,4 +225,5 @@ def test_a_full_flash_keeps_one_end_and_counts_the_rest(sensor, full):
     assert 100 < len(stored) < 500
     assert stored == (numbered(len(stored)) if full == "refuse" else numbered(500)[-len(stored) :])
     dropped = sum(each["count"] for each in sensor.stored("device.dropped"))
+    dropped += sum(gap["last"] - gap["first"] + 1 for gap in sensor.stored("device.gap"))
     assert len(stored) + len(sensor.stored("device.booted")) + dropped == 501

@@ -1,5 +1,7 @@
 """The flash log in ordinary files. What is in `log_checks` runs on both interpreters."""
 
+import errno
+import itertools
 import os
 import tempfile
 from pathlib import Path
@@ -40,7 +42,7 @@ def test_truncation_at_any_byte_keeps_the_whole_records(check):
     assert check("truncations") == 47 * 4
 
 
-def test_any_flipped_bit_costs_at_most_one_record_and_is_counted(check):
+def test_any_flipped_bit_costs_at_most_one_record(check):
     assert check("bit_flips") == 8 * (46 + 46 + 24)
 
 
@@ -66,7 +68,6 @@ def test_a_contradicting_mark_gives_a_new_id_and_trims_nothing(mark):
     reopened = Log("log")
     assert reopened.id == log.id != old == reopened.parent
     assert [seq for seq, _ in drain(log)] == [4, 5, 6, 7, 8, 9]
-    assert log.dropped == 0
 
 
 def test_a_segment_stays_until_its_last_record_is_acknowledged():
@@ -85,12 +86,61 @@ def test_a_mark_that_damage_makes_unverifiable_trims_nothing():
     assert [seq for seq, _ in drain(log)] == [1, 2, 3, 7, 8, 9]
 
 
-def test_an_unreadable_segment_is_counted_and_blocks_nothing():
+def test_an_unreadable_segment_leaves_a_gap_and_blocks_nothing():
     log = filled()
     Path("log/4").unlink()
     Path("log/4").mkdir()
     assert [seq for seq, _ in drain(log)] == [1, 2, 3, 7, 8, 9]
-    assert log.dropped == 3
+
+
+@pytest.mark.parametrize("failing_call", range(9))
+def test_one_read_error_at_any_point_loses_nothing(monkeypatch, failing_call):
+    log_id, calls = filled().id, itertools.count()
+
+    def flaky(function):
+        def wrapper(*arguments):
+            if next(calls) == failing_call:
+                raise OSError(errno.EIO, "read error")
+            return function(*arguments)
+
+        return wrapper
+
+    with monkeypatch.context() as patch:
+        patch.setattr("builtins.open", flaky(open))
+        patch.setattr("os.listdir", flaky(os.listdir))
+        log = Log("log")
+        delivered = drain(log)
+    assert (len(delivered), log.last, log.id) == (9, 9, log_id)
+    assert next(calls) > failing_call
+
+
+def test_an_unreadable_directory_is_not_an_empty_log():
+    Path("log").touch()
+    with pytest.raises(NotADirectoryError):
+        Log("log")
+
+
+def test_a_newest_segment_that_was_unreadable_at_the_start_keeps_its_numbers():
+    filled()
+    Path("log/7").rename("kept")
+    Path("log/7").mkdir()
+    log = Log("log")
+    log.append([b"new"])
+    Path("log/7").rmdir()
+    Path("kept").rename("log/7")
+    assert [data for _, data in drain(log)] == [*map(payload, range(1, 10)), b"new"]
+
+
+@pytest.mark.parametrize("damaged", [(1, 2), (3, 4, 5), (7, 8, 9)])
+def test_adjacent_damaged_records_cost_no_others_and_keep_their_numbers(damaged):
+    Log("log").append([payload(seq) for seq in range(1, 10)])
+    for seq in damaged:
+        Path("log/1").write_bytes(Path("log/1").read_bytes().replace(payload(seq), bytes(8)))
+    log = Log("log")
+    log.append([b"new"])
+    *old, new = (seq for seq, _ in drain(log))
+    assert old == [seq for seq in range(1, 10) if seq not in damaged]
+    assert new > 9
 
 
 def test_records_are_not_appended_behind_damage_that_was_found_while_sending():
@@ -98,7 +148,7 @@ def test_records_are_not_appended_behind_damage_that_was_found_while_sending():
     Path("log/1").write_bytes(bytes(32))
     assert drain(log) == []
     log.append([b"new"])
-    assert (drain(log), log.dropped) == ([(3, b"new")], 2)
+    assert drain(log) == [(3, b"new")]
 
 
 def test_what_a_failed_write_left_behind_is_never_sent():
@@ -116,7 +166,7 @@ def test_a_batch_outlives_the_segment_it_came_from():
     log.append([payload(seq) for seq in range(2, 13)])
     assert data[6:] == payload(1)
     log.acknowledge(*mark)
-    assert (len(drain(log)), log.dropped) == (6, 5)
+    assert [seq for seq, _ in drain(log)] == [7, 8, 9, 10, 11, 12]
 
 
 def test_reading_changes_nothing():

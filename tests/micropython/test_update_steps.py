@@ -106,6 +106,18 @@ def test_a_trial_that_cannot_be_counted_does_not_run():
     assert (state["trial"], state["report"][0]) == (0, "device.boot_error")
 
 
+def test_one_read_error_does_not_change_the_slot(monkeypatch):
+    def fail_once(*_):
+        patch.undo()
+        raise OSError(5)
+
+    Path("boot.st").write_bytes(slots.encode("b", 7))
+    with monkeypatch.context() as patch:
+        patch.setattr("builtins.open", fail_once)
+        state = slots.start(hung=False)
+    assert (state["slot"], state["version"]) == ("b", 7)
+
+
 def test_a_damaged_state_is_reported_and_the_device_stays_updatable():
     Path("boot.st").write_bytes(b'{"slo')
     assert slots.start(hung=False)["report"][0] == "device.boot_error"

@@ -1,13 +1,21 @@
-"""Runs one start of `shoal_mp.boot` on CPython with fake `machine` and `network` modules, and prints their state.
+"""Runs `main.py` once on CPython with fake `machine` and `network` modules, and prints their state.
 
 Arguments: the chip, and `power`, `reset` or `watchdog` for what ended the start before.
 """
 
 import asyncio  # noqa: F401 - it has to see the real platform
+import gc
 import json
+import runpy
 import sys
+import time
+import traceback
 
 REGISTERS = {"RP2040": 0x40058000, "RP2350": 0x400D8000}
+
+
+class Restart(BaseException):
+    """Ends the program, as a reset or a deep sleep does."""
 
 
 class FakeMachine:
@@ -31,10 +39,10 @@ class FakeMachine:
         self.feeds += 1
 
     def reset(self):
-        raise SystemExit("reset")
+        raise Restart("reset")
 
     def deepsleep(self, time_ms):
-        raise SystemExit(time_ms)
+        raise Restart(time_ms)
 
 
 class FakeNetwork:
@@ -67,11 +75,12 @@ def start(chip, cause):
     sys.modules.update(machine=machine, network=network)
     sys.platform = "rp2" if chip in REGISTERS else "esp32"
     sys.implementation._machine = f"A board with {chip}"
-    from shoal_mp import boot
-
+    sys.print_exception = lambda error, file=None: traceback.print_exception(error, file=file)
+    gc.mem_free, gc.threshold = lambda: 200_000, lambda _: None
+    time.sleep = lambda _: None
     try:
-        boot.run()
-    except (SystemExit, KeyboardInterrupt) as end:
+        runpy.run_path("main.py")
+    except (Restart, KeyboardInterrupt) as end:
         armed = bool(machine.mem32[machine.control]) and machine.timeout_ms < 600_000
         return {"end": repr(end), "fed": machine.feeds > 0, "armed": armed, **vars(network)}
 

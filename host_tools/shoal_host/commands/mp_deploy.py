@@ -136,4 +136,7 @@ def image(
     elif is_uf2:
         note(one_line(f"Next: shoal mp flash {file} --drive DRIVE"))
     elif geometry.uf2_family is None:
-        note(one_line(f"Next: esptool --port PORT write-flash {geometry.offset:#x} {file}"))
+        check = f"import flashbdev; assert flashbdev.bdev.info()[2:4] == ({geometry.offset:#x}, {len(content):#x})"
+        write = f"esptool --port PORT write-flash {geometry.offset:#x} {shlex.quote(str(file))}"
+        note(one_line(f"Next: mpremote connect PORT exec '{check}' && {write}"))
+        note("If the check fails, the image could overwrite the firmware: use `shoal mp deploy` instead.")

@@ -14,7 +14,14 @@ from shoal.errors import InvalidRequest
 from shoal_host.cluster_boards import ClusterClient, views, with_boards
 from shoal_host.commands.mp_options import SHORT_NAME, mp_dir_option
 from shoal_host.exits import ERROR, NOT_FOUND, Failure, one_line
-from shoal_host.mp.addresses import LOOPBACK_ADVICE, cluster_urls, has_loopback, with_addresses
+from shoal_host.mp.addresses import (
+    CLOCK_ADVICE,
+    LOOPBACK_ADVICE,
+    cluster_urls,
+    has_loopback,
+    needs_clock,
+    with_addresses,
+)
 from shoal_host.mp.registry import present_or_new_settings, register, revoke_key, rotate_key
 from shoal_host.mp.settings import Settings, Wifi, device_names, load_settings, settings_path
 from shoal_host.options import Target, target_options
@@ -127,6 +134,8 @@ def _show(settings: Settings, file: Path, *, as_json: bool) -> None:
         return
     click.echo(one_line(f"{name} is registered and will send to {' '.join(settings.urls)}"))
     note(one_line(f"Back up {file}: backups of the board contain no keys."))
+    if settings.ca and needs_clock(settings.ca):
+        note(CLOCK_ADVICE)
     if loopback:
         note(LOOPBACK_ADVICE)
     elif settings.wifi is None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from base64 import b64encode
+from base64 import b64decode, b64encode
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 from cryptography.hazmat.primitives.serialization import Encoding
-from cryptography.x509 import load_pem_x509_certificates
+from cryptography.x509 import load_der_x509_certificate, load_pem_x509_certificates
 from msgspec.structs import replace
 
 from shoal.base.address import is_loopback
@@ -27,6 +27,14 @@ For a real device, stop the board and let it listen on the network:
   shoal tokens create --role admin --data-dir ./shoal-data > admin.token
   shoald --data-dir ./shoal-data --listen 0.0.0.0:4589
 Then provision again with --url http://ADDRESS:4589 --token-file admin.token, and deploy."""
+CLOCK_ADVICE: Final = """\
+After a power cut the device's clock shows 2000 or 2021, so it may refuse this certificate as not yet valid.
+Let your program set the clock, as with ntptime.settime(), or use certificates that are valid from 1970."""
+
+
+def needs_clock(ca: str) -> bool:
+    """Whether the authority in a device's settings is not yet valid for a clock that nobody has set."""
+    return load_der_x509_certificate(b64decode(ca)).not_valid_before_utc.year >= 2000
 
 
 def has_loopback(urls: Sequence[str]) -> bool:

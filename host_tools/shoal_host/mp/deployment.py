@@ -17,13 +17,23 @@ from shoal_mp import slots
 
 _PACKAGE: Final = Path(shoal_mp.__file__).parent
 _LIBRARY: Final = "lib/shoal_mp"
-_MAIN: Final = b"""\
+MAIN: Final = b"""\
 import sys
+import time
 
 sys.path.insert(0, "lib")  # the unix port does not look there by itself
-import shoal_mp.boot
+try:
+    import shoal_mp.boot
 
-shoal_mp.boot.run()
+    shoal_mp.boot.run()
+except (Exception, SystemExit) as error:  # only Ctrl-C may leave a board at the prompt
+    if sys.platform not in ("esp32", "rp2"):
+        raise
+    import machine
+
+    sys.print_exception(error)
+    time.sleep(5)
+    machine.reset()
 """
 
 
@@ -51,7 +61,7 @@ def initial_files(settings: Settings, program: Program) -> dict[str, bytes]:
     """All files of a new device, by path."""
     return {
         SETTINGS_FILE: settings.for_device(None),
-        "main.py": _MAIN,
+        "main.py": MAIN,
         **{f"{_LIBRARY}/{name}": content for name, content in program.library.items()},
         **{f"{slots.decode()['slot']}/{name}": content for name, content in program.application.items()},
     }
@@ -72,10 +82,10 @@ def deploy_to(
     )  # ends a trial, which runs from the idle slot
     _fill(files, idle, program.application, step)
     _fill(files, _LIBRARY, program.library, step)
-    if (main := files.read("main.py")) and main != _MAIN:
+    if (main := files.read("main.py")) and main != MAIN:
         step("keeping the previous main.py as main.old")
         files.write("main.old", main)
-    files.write("main.py", _MAIN)
+    files.write("main.py", MAIN)
     files.write(slots.STATE_FILE, slots.encode(idle, version))
     return idle
 

@@ -110,4 +110,5 @@ def emit_through(trouble, full):
         delivered += drain(device.log)
     boots = 1 if trouble == "errors" else 2
     lost = sum(report["count"] for report in _data(delivered, b"device.dropped"))
+    lost += delivered[-1][0] - len(delivered)  # the gaps, which a node reports
     return _data(delivered, b"reading"), lost - (boots - len(_data(delivered, b"device.booted")))

@@ -75,7 +75,7 @@ def truncations():
             restore(image, [("4", torn)])
             whole = sum(torn[:end] == image["4"][:end] for end in (18, 32, 46))
             log = _survives(range(1, 4 + whole))
-            assert log.dropped == (0 if size in (18, 32, 46) and not junk else 1)
+            assert (log.last == 4 + whole) == (size in (18, 32, 46) and not junk)  # otherwise there is a gap
             cases += 1
     return cases
 
@@ -90,11 +90,11 @@ def bit_flips():
             restore(image, [(name, data)])
             if name == "id":
                 log = _survives(range(1, 7))
-                assert (log.id != log_id, any(log.parent), log.dropped) == (True, True, 0)
+                assert (log.id != log_id, any(log.parent)) == (True, True)
             else:
                 damaged = int(name) + max(bit // 8 - 4, 0) // 14
                 log = _survives([seq for seq in range(1, 7) if seq != damaged])
-                assert (log.id, log.dropped) == (log_id, 1)
+                assert (log.id, log.last > 6) == (log_id, True)
             cases += 1
     return cases
 
