@@ -5,30 +5,29 @@ import { patch } from "./dom.js";
 import { select } from "./forms.js";
 import { pause } from "./polling.js";
 import { watchStatus } from "./status.js";
-import { alarmsView } from "./views/alarms.js";
-import { boardView } from "./views/board.js";
-import { clusterView } from "./views/cluster.js";
-import { eventView, relatedView } from "./views/event.js";
-import { eventsView } from "./views/events.js";
-import { nowView } from "./views/now.js";
+import "./views/now.js"; // usually the first view
 import { signIn } from "./views/sign-in.js";
-import { streamsView, streamView } from "./views/streams.js";
-import { subscriptionsView, subscriptionView } from "./views/subscriptions.js";
 import { button, heading, hint, problem, stack } from "./widgets.js";
 
 const RETRY_MS = 2000;
+const PRELOAD_MS = 1500;
 
 // A view takes the parameters of the address and a signal that is aborted when it is left, and returns its content.
-// The views are grouped by the entry of the navigation that they belong to.
+// Each entry of the navigation has a module that exports these views, with the suffix `View`.
 const SECTIONS = {
-  now: { now: nowView },
-  events: { events: eventsView, event: eventView, related: relatedView },
-  streams: { streams: streamsView, stream: streamView },
-  subscriptions: { subscriptions: subscriptionsView, subscription: subscriptionView },
-  cluster: { cluster: clusterView },
-  alarms: { alarms: alarmsView },
-  board: { board: boardView },
+  now: ["now"],
+  events: ["events", "event", "related"],
+  streams: ["streams", "stream"],
+  subscriptions: ["subscriptions", "subscription"],
+  cluster: ["cluster"],
+  alarms: ["alarms"],
+  board: ["board"],
 };
+
+const loadSection = (section) =>
+  import(`./views/${section}.js`).catch((cause) => {
+    throw new Error("A part of the page could not be loaded. Reload it when the board answers.", { cause });
+  });
 
 const main = document.querySelector("main");
 
@@ -50,16 +49,19 @@ async function showView(event) {
   session.view = new AbortController();
   const { signal } = session.view;
   const [, name, query] = location.hash.match(/^#\/(\w+)(.*)/) ?? [];
-  const named = Object.keys(SECTIONS).find((each) => Object.hasOwn(SECTIONS[each], name));
+  const named = Object.keys(SECTIONS).find((each) => SECTIONS[each].includes(name));
   // A witness, or a board that has not joined its cluster yet, has no readings to show.
   const section = named ?? (mayEverywhere("read") && !session.info.stores.length ? "cluster" : "now");
-  const view = SECTIONS[section][named ? name : section];
+  async function render() {
+    const view = (await loadSection(section))[`${named ? name : section}View`];
+    return !signal.aborted && view(Object.fromEntries(new URLSearchParams(query)), signal);
+  }
   for (const entry of document.querySelectorAll("header nav a")) {
     entry.ariaCurrent = entry.hash === `#/${section}` ? "page" : null;
   }
   document.querySelector("dialog")?.close();
   main.replaceChildren(hint("Loading…"));
-  const content = await persistently(() => view(Object.fromEntries(new URLSearchParams(query)), signal), signal);
+  const content = await persistently(render, signal);
   if (signal.aborted) return;
   if (content) main.replaceChildren(stack(content));
   document.title = `${main.querySelector("h1").textContent} · ${session.info.node.node_id} · shoal`;
@@ -101,4 +103,6 @@ if (await persistently(openSession, session.view.signal)) {
   addEventListener("hashchange", showView);
   showView();
   watchStatus(document.querySelector("#status"));
+  // The other views do not delay the first, but are loaded before the board may be away. showView reports failures.
+  setTimeout(() => Promise.allSettled(Object.keys(SECTIONS).map(loadSection)), PRELOAD_MS);
 }

@@ -32,7 +32,7 @@ const KINDS = {
     minutes: 0,
     fields: () => [
       streamField(false),
-      field("Event type", "type", { placeholder: "any" }),
+      field("Event types", "types", { placeholder: "any" }),
       field("Field", "field", { required: true, placeholder: "celsius" }),
       limit("Above", "above"),
       limit("Below", "below"),
@@ -139,6 +139,7 @@ function askForAlarm(refresh, former) {
     const condition = Object.fromEntries(
       given.map(([key, value]) => [key, ["above", "below"].includes(key) ? Number(value) : value]),
     );
+    condition.types &&= condition.types.split(",").map((type) => type.trim());
     await request("PUT", inStore("alarms", name), {
       body: { condition, for_ms: Math.round(minutes * 60_000), notify: notify.match(/\S+/g) ?? [] },
     });

@@ -6,6 +6,8 @@ import { field, searchForm } from "../forms.js";
 import { address, heading, link } from "../widgets.js";
 import { appendButton } from "./append.js";
 
+export { eventView, relatedView } from "./event.js";
+
 export function eventsView(parameters, signal) {
   const { stream, type, tag, since, until, after } = parameters;
   const withZone = (local) => local && new Date(local).toISOString();

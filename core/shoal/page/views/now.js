@@ -36,6 +36,7 @@ export async function nowView(parameters, signal) {
   function build() {
     const definitions = [...pinnedCharts(build), ...(readings.length ? boardCharts(readings, minutes > 60) : [])];
     charts = definitions.map((definition) => new Chart(definition, minutes * 60_000));
+    for (const chart of charts) chart.add({ events: readings, gap: false });
     grid.replaceChildren(...charts.map((chart) => chart.element));
     patch(notes, explainMissing(readings));
     load();
