@@ -12,7 +12,7 @@ import aiohttp
 import micropython_kit
 import pytest
 import pytest_asyncio
-from http_board import Board, configured
+from http_board import Board, configured, running_board
 from sender_kit import CLOCK, KEY, NOW_MS, Sender, batch, mac, payload
 
 from shoal.devices import marks, registry, releases
@@ -273,6 +273,20 @@ async def test_a_release_is_offered_until_it_is_withdrawn(pump, board):
     pump.version = 1
     assert (await pump.ask()).extra == b""
     assert (await board.call("PUT", path, sent)).code == "already-exists"
+
+
+async def test_a_damaged_release_holds_up_no_events_and_can_be_replaced(tmp_path, caplog):
+    path = "/v1/mp/releases/default"
+    async with running_board(tmp_path) as board:
+        await board.call("PUT", path, release("default", 1))
+    (file,) = tmp_path.rglob("main-*.db")
+    file.write_bytes(file.read_bytes().replace(b'"signature":', b'"signature";'))
+    async with running_board(tmp_path) as board:
+        pump = await Sender(board).register()
+        assert await pump.send(1) == (200, 1)
+        assert "release is damaged" in caplog.text
+        await board.call("PUT", path, release("default", 2))
+        assert (await pump.ask()).extra == b'{"offer":2}'
 
 
 async def test_releases_are_checked_and_limited(board, monkeypatch):

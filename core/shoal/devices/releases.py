@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
 from hashlib import sha256
 from typing import Annotated, Final
@@ -16,6 +17,8 @@ from shoal.store.revised import Revision
 
 FILES_BYTES: Final = 256 * 1024
 TARGETS_MAX: Final = 16
+
+_log = logging.getLogger(__name__)
 
 
 class SignedRelease(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -37,6 +40,14 @@ class _Latest(msgspec.Struct, frozen=True):
 
     version: int = 0
     release: SignedRelease | None = None
+
+
+def _decode_latest(content: bytes | None, _secrets: bytes | None) -> _Latest:
+    try:
+        return msgspec.json.decode(content or b"{}", type=_Latest)
+    except ValueError as error:  # devices must still be able to send their events
+        _log.warning("a stored release is damaged (%s): run `shoal verify`, and release it again", error)
+        return _Latest()
 
 
 def checked_version(target: str, release: SignedRelease) -> int:
@@ -125,7 +136,4 @@ class Releases:
         )
 
     async def _latest(self, target: str) -> Revision[_Latest]:
-        return await self._store().documents.load(
-            f"devices/releases/{target}",
-            lambda content, _: msgspec.json.decode(content or b"{}", type=_Latest),
-        )
+        return await self._store().documents.load(f"devices/releases/{target}", _decode_latest)
