@@ -64,7 +64,7 @@ async def test_a_spike_among_many_events_is_not_missed(board, hook):
     await set_alarm(
         board,
         "frost",
-        {"kind": "value", "stream": "s*", "type": "read", "field": "/celsius", "below": 0},
+        {"kind": "value", "stream": "s*", "types": ["other", "read"], "field": "/celsius", "below": 0},
         hook.url,
     )
     await measure(board, "freezer", -18)
@@ -274,6 +274,7 @@ async def test_the_command_line_sets_lists_tests_and_removes(board, hook):
     hook.status = 404
     assert json.loads(await alarm("test slow --json", 1))["results"][0]["error"] == "the server answered 404"
     assert "needs --for and --stream" in await alarm("set x silent", 2)
+    assert "takes no --type" in await alarm("set x away --type a", 2)
     assert "takes no --below" in await alarm("set x disk --above 5 --below 3", 2)
     assert "100" in await alarm("set x disk --above 150", 2)
     assert "finite" in await alarm("set x value --field a --above nan --below 3", 2)

@@ -187,7 +187,7 @@ class _ValueProbe(Probe[ValueCondition]):
         super().__init__(condition, state, sources)
         self._path = field_path(condition.field, "field")
         self._selection = EventFilter(
-            types=() if condition.type is None else (condition.type,),
+            types=condition.types,
             stream_pattern=condition.stream,
             system=(condition.stream or "").startswith(SYSTEM_PREFIX),
         )

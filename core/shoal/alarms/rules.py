@@ -15,6 +15,7 @@ from shoal.model.names import check_event_type, check_stream_id, check_text
 from shoal.model.series import field_path
 from shoal.types import MAX_VERSION, Limits
 
+MAX_TYPES: Final = 16
 MAX_TARGETS: Final = 8
 URL_CHARACTERS: Final = 2048
 _UNITS: Final = {"day": 86_400_000, "hour": 3_600_000, "minute": 60_000, "second": 1_000, "millisecond": 1}
@@ -37,7 +38,7 @@ class ValueCondition(_Condition, frozen=True, tag="value"):
 
     field: str
     stream: str | None = None
-    type: str | None = None
+    types: Annotated[tuple[str, ...], Meta(max_length=MAX_TYPES)] = ()
     above: float | None = None
     below: float | None = None
 
@@ -110,8 +111,8 @@ def _check_value(condition: ValueCondition, limits: Limits) -> None:
     field_path(condition.field, "/condition/field")
     if condition.stream is not None:
         check_stream_id(condition.stream, limits, "/condition/stream")
-    if condition.type is not None:
-        check_event_type(condition.type, limits, "/condition/type")
+    for event_type in condition.types:
+        check_event_type(event_type, limits, "/condition/types")
     bounds = [bound for bound in (condition.below, condition.above) if bound is not None]
     if not bounds or not all(map(isfinite, bounds)):
         raise InvalidRequest("give a number as above, as below, or both", pointer="/condition")
@@ -126,10 +127,10 @@ def describe(rule: AlarmRule) -> str:
     match rule.condition:
         case SilentCondition(stream):
             what = f"{stream} gets no event"
-        case ValueCondition(field, stream, event_type, above, below):
+        case ValueCondition(field, stream, types, above, below):
             sides = (("above", above), ("below", below))
             bounds = " or ".join(f"{side} {bound:.15g}" for side, bound in sides if bound is not None)
-            of_type = "" if event_type is None else f" of {event_type} events"
+            of_type = f" of {' or '.join(types)} events" if types else ""
             what = f"{field}{of_type} in {stream or 'any stream'} is {bounds}"
         case DiskCondition(percent):
             what = f"the disk of a board is more than {percent:g} % full"

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 import click
 import msgspec
 
-from shoal.alarms.rules import MAX_TARGETS, URL_CHARACTERS, AlarmRule
+from shoal.alarms.rules import MAX_TARGETS, MAX_TYPES, URL_CHARACTERS, AlarmRule
 from shoal_host.amounts import DURATIONS_MS, Amount
+from shoal_host.commands.selection import type_option
 from shoal_host.exits import ERROR, one_line
 from shoal_host.options import NAME, Target, target_options, with_store
 from shoal_host.output import note, print_json, print_table
@@ -50,7 +51,7 @@ Examples:
 @click.argument("name", metavar="NAME", type=NAME)
 @click.argument("kind", metavar="KIND", type=click.Choice(list(_OPTIONS)))
 @click.option("--stream", type=NAME, help="A stream, or a pattern with * and ?.")
-@click.option("--type", type=NAME, help="Only events of this type.")
+@type_option
 @click.option("--field", type=NAME, help="Where an event's data has the number: a.b or /a/b.")
 @click.option("--subscription", type=NAME, help="Name of the subscription.")
 @click.option("--above", type=float, help="Fire above this value, percentage or number of events.")
@@ -82,6 +83,7 @@ def set_(
     A URL to notify is `http(s)://HOST/PATH`, `mqtt(s)://USER:PASSWORD@HOST/TOPIC`, or
     `smtp(s)://USER:PASSWORD@HOST:PORT?from=ADDRESS&to=ADDRESS`.
     """
+    options["type"] = options.pop("types") or None
     rule = _rule(kind, {option: value for option, value in options.items() if value is not None}, notify)
     made = _with_alarms(target, lambda alarms: alarms.set(name, rule))
     if as_json:
@@ -100,6 +102,10 @@ def _rule(kind: str, given: dict[str, Any], notify: tuple[str, ...]) -> AlarmRul
         raise click.UsageError(f"an alarm of kind {kind} takes no --{' and no --'.join(sorted(surplus))}")
     if not all(isfinite(given.get(bound, 0)) for bound in ("above", "below")):
         raise click.UsageError("--above and --below take finite numbers")
+    if types := given.pop("type", ()):
+        if len(types) > MAX_TYPES:
+            raise click.UsageError(f"give --type at most {MAX_TYPES} times")
+        given["types"] = types
     fields = {"for_ms": given.pop("for", 0), "condition": {"kind": kind, **given}, "notify": notify}
     try:
         return msgspec.convert(fields, AlarmRule, strict=False)

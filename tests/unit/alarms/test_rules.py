@@ -32,7 +32,7 @@ def checked(*urls, former=()):
         (ValueCondition("a", above=float("nan")), "/condition"),
         (ValueCondition("a", above=1, below=2), "/condition/below"),
         (ValueCondition("/~", above=1), "/condition/field"),
-        (ValueCondition("a", type="", above=1), "/condition/type"),
+        (ValueCondition("a", types=("",), above=1), "/condition/types"),
         (LagCondition("", 1), "/condition/subscription"),
     ],
 )
