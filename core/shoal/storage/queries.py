@@ -44,7 +44,7 @@ from shoal.storage.series_db import series as series  # noqa: PLC0414 - a part o
 from shoal.storage.sizes_db import surplus as surplus  # noqa: PLC0414 - a part of shoal.store.ports.Queries
 from shoal.store.pages import take
 from shoal.store.ports import Bounds, Hit, Removable
-from shoal.types import EventFilter, Query, Snapshot, StreamInfo
+from shoal.types import MAX_VERSION, EventFilter, Query, Snapshot, StreamInfo
 
 _SIZE = (  # as shoal.model.sizes.row_bytes, but for the stream's name
     f"{EVENT_ROOM} + length(e.event_id) + length(t.name) + length(e.data) + "
@@ -372,6 +372,13 @@ def parked_rows(
 
 
 def parked_positions(
+    connection: apsw.Connection, name: str, after: int, count: int, through: int = MAX_VERSION
+) -> list[int]:
+    """The positions of `parked_in_range`."""
+    return [*parked_in_range(connection, name, after, through, count)]
+
+
+def parked_in_range(
     connection: apsw.Connection, name: str, after: int, through: int, count: int
 ) -> dict[int, str]:
     """The streams, by ascending position, of what a subscription has parked in a range and is not being replayed."""

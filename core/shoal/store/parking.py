@@ -64,9 +64,9 @@ class ParkingSubscriptions(DefinedSubscriptions, ABC):
         replayed = 0
         while limit is None or replayed < limit:
             count = REPLAY_ROWS if limit is None else min(REPLAY_ROWS, limit - replayed)
-            positions = [
-                *await context.read_applied(context.queries.parked_positions, name, after, through, count)
-            ]
+            positions = await context.read_applied(
+                context.queries.parked_positions, name, after, count, through
+            )
             if not positions:
                 break
             size = COMMAND_BYTES + POSITION_BYTES * len(positions)

@@ -307,7 +307,10 @@ class Queries(Protocol):
         Also returns whether there may be more.
         """
 
-    def parked_positions(
+    def parked_positions(self, connection: Any, name: str, after: int, count: int, through: int) -> list[int]:
+        """The positions of `parked_in_range`."""
+
+    def parked_in_range(
         self, connection: Any, name: str, after: int, through: int, count: int
     ) -> dict[int, str]:
         """The streams, by ascending position, of the parked events in a range that are not being replayed."""

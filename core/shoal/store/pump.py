@@ -312,7 +312,7 @@ class Pump:
             delivery = self.delivery
             busy = delivery.positions()
             while found := await context.read_applied(
-                context.queries.parked_positions, self._name, after, through, REPLAY_ROWS
+                context.queries.parked_in_range, self._name, after, through, REPLAY_ROWS
             ):
                 self._check()
                 streams = {
