@@ -3,7 +3,6 @@
 import asyncio
 import gc
 import io
-import json
 import sys
 import time
 
@@ -15,9 +14,7 @@ if False:  # for the type checker
 
 _BOARD = sys.platform in ("esp32", "rp2")
 if _BOARD:
-    import machine
-
-    from . import watchdog
+    from . import board
 
 _CPYTHON = not hasattr(sys, "print_exception")
 if _CPYTHON:
@@ -37,45 +34,26 @@ def run() -> None:
     except Exception as error:  # noqa: BLE001 - nobody may be there to help, so pause and start again
         supervisor.crash(error)  # if even this fails, main.py resets the board
         sleep_s = 5
-    except KeyboardInterrupt:
-        supervisor.stop()
-        raise
-    supervisor.stop()
-    if not _BOARD:
+    finally:  # also after Ctrl-C, with which a deployment by cable begins
+        supervisor.device.sync()
+        if _BOARD:
+            board.stop()
+    if _BOARD:
+        board.reset(sleep_s)
+    else:
         time.sleep(sleep_s)
-        print("Reset. To keep running: while micropython main.py; do :; done")  # noqa: T201
-    elif sleep_s:
-        longest_s = 4200 if sys.platform == "rp2" else 2_000_000  # the ports raise an error for much more
-        machine.deepsleep(max(1, int(min(sleep_s, longest_s) * 1000)))
-    else:
-        machine.reset()
-
-
-def _describe(error: BaseException) -> str:
-    """Print a traceback, and return as much of its end as fits into an event."""
-    file = io.StringIO()
-    if _CPYTHON:
-        traceback.print_exception(error, file=file)
-    else:
-        sys.print_exception(error, file)  # type: ignore[attr-defined]
-    text = file.getvalue()
-    print(text)  # noqa: T201
-    text = text[-800:]
-    while len(json.dumps(text).encode()) > 900:
-        text = text[50:]
-    return text
+        print("Reset: run main.py again")  # noqa: T201
 
 
 class Supervisor:
     """One start of the device, up to the next reset or deep sleep."""
 
     def __init__(self) -> None:
-        self.state = state = slots.start(hung=_BOARD and watchdog.fired())
+        self.state = state = slots.start(hung=_BOARD and board.hung())
         sys.path.insert(0, slots.other(state["slot"]) if state["trial"] else state["slot"])
-        self.version = state["trial"] or state["version"]
-        self.device = Device(version=self.version)
+        self.device = Device(version=state["trial"] or state["version"])
         self.tasks: list[asyncio.Task[None]] = []
-        self.sleep_s = 0.0  # what the application returned
+        self.sleep_s: float = 0  # what the application returned
         self.restart_ms = 0  # set by a crash
         self.retry_ms = 0  # the earliest time for the next download
 
@@ -84,88 +62,99 @@ class Supervisor:
         device = self.device
         asyncio.get_event_loop().set_exception_handler(lambda _, context: self.crash(context["exception"]))
         if _BOARD:
-            self._spawn(watchdog.feed())
+            self.spawn(board.feed())
             if "wifi" in device.config:
-                from . import wifi
-
-                self._spawn(wifi.keep_connected(device.config["wifi"]))
+                self.spawn(board.keep_connected(device.config["wifi"]))
         update_first = self.state.pop("update_first", False)
         slots.report(self.state, device)
         # An application that blocks, or that leaves no memory, could otherwise never be replaced.
         if update_first:
-            await self._send()
-            if await self._update(alone=True):
+            await self.send()
+            if await self.update(alone=True):
                 return 0
-        self._spawn(device.run())
-        self._spawn(self._application())
-        sleep_s = await self._watch()
+        self.spawn(device.run())
+        self.spawn(self.main())
+        sleep_s = await self.watch()
         for task in self.tasks:
             task.cancel()
         await asyncio.sleep(0.02)  # lets their `finally` blocks run
         return sleep_s
 
-    def stop(self) -> None:
-        """Prepare for a reset, a deep sleep or a deployment by cable."""
-        self.device.sync()
-        if _BOARD:
-            watchdog.stop()
+    def spawn(self, work: "Awaitable[None]") -> None:
+        """Run `work` as a task until the restart."""
 
-    def _spawn(self, work: "Awaitable[None]") -> None:
-        async def guarded() -> None:
+        async def run() -> None:
             try:
                 await work
             except (Exception, SystemExit) as error:  # noqa: BLE001 - it becomes an event
                 self.crash(error)
 
-        self.tasks.append(asyncio.create_task(guarded()))
+        self.tasks.append(asyncio.create_task(run()))
 
-    async def _application(self) -> None:
+    async def main(self) -> None:
+        """Load and run the application."""
         self.sleep_s = max(0, await __import__("app").main(self.device) or 0)
 
     def crash(self, error: BaseException) -> None:
         """Report the first error of this start. Updates go on until the restart."""
-        if not self.restart_ms:
-            self.restart_ms = self._deadline("retry_s", 60)
-            self.device.emit(
-                "device.crashed", {"version": self.version, "reason": _describe(error)}, urgent=True
-            )
+        if self.restart_ms:
+            return
+        self.restart_ms = self.deadline("retry_s", 60)
+        device, file = self.device, io.StringIO()
+        if _CPYTHON:
+            traceback.print_exception(error, file=file)
+        else:
+            sys.print_exception(error, file)  # type: ignore[attr-defined]
+        text = file.getvalue()
+        print(text)  # noqa: T201
+        # Report as much of its end as fits into an event, in which a character can take 12 bytes.
+        for size in (800, 400, 70):
+            try:
+                device.emit(
+                    "device.crashed", {"version": device.version, "reason": text[-size:]}, urgent=True
+                )
+            except ValueError:
+                continue
+            return
 
-    def _deadline(self, name: str, default_s: int) -> int:
-        return self.device.clock.now() + int(1000 * self.device.config.get("boot", {}).get(name, default_s))
+    def deadline(self, key: str, seconds: int) -> int:
+        """The clock's reading after the time in the setting `key`, or by default after `seconds`."""
+        return self.device.clock.now() + int(1000 * self.device.config.get("boot", {}).get(key, seconds))
 
-    async def _watch(self) -> float:
+    async def watch(self) -> float:
         """Judge the version on trial and install updates, until it is time to restart or to sleep."""
         device, state = self.device, self.state
-        earliest_ms = self._deadline("confirm_after_s", 60)
-        latest_ms = self._deadline("confirm_within_s", 600)
+        earliest_ms = self.deadline("confirm_after_s", 60)
+        latest_ms = self.deadline("confirm_within_s", 600)
         while True:
             await asyncio.sleep(0.1)
             now, sleep_s = device.clock.now(), self.sleep_s
             restart = 0 < self.restart_ms <= now
             if sleep_s or restart:
-                await self._send()
+                await self.send()
             if state["trial"]:
-                healthy = device.acknowledged and not device.client.error and not self.restart_ms
+                acknowledged = device.log.mark > device.inherited
+                healthy = acknowledged and not device.error and not self.restart_ms
                 if healthy and (sleep_s or now >= earliest_ms):
                     slots.confirm(state)
                 elif self.restart_ms or now >= latest_ms:
                     slots.fail(state, "crashed" if self.restart_ms else "unconfirmed")
                     return 0
-            if await self._update():
+            if await self.update(alone=False):
                 return 0
             if state["report"]:
                 slots.report(state, device)  # before a sleep, the next round sends it
             elif sleep_s or restart:
                 return sleep_s
 
-    async def _send(self) -> None:
+    async def send(self) -> None:
         """Deliver the log. Wait for Wi-Fi, but not so long that a missing node drains a battery."""
         device = self.device
-        deadline_ms = self._deadline("send_within_s", 15)
-        while not (await device.flush() or device.client.retry_s) and device.clock.now() < deadline_ms:  # noqa: ASYNC110
+        deadline_ms = self.deadline("send_within_s", 15)
+        while not (await device.flush() or device.retry_s) and device.clock.now() < deadline_ms:  # noqa: ASYNC110
             await asyncio.sleep(0.5)
 
-    async def _update(self, *, alone: bool = False) -> bool:
+    async def update(self, *, alone: bool) -> bool:
         """Install the offered release, if any. True if one is ready to be tried. `alone`: no application is loaded."""
         device, state = self.device, self.state
         version = device.offer
@@ -177,7 +166,7 @@ class Supervisor:
 
             await ota.install(device, state, version)
         except (OSError, MemoryError) as error:
-            self.retry_ms = self._deadline("retry_s", 60)
+            self.retry_ms = self.deadline("retry_s", 60)
             reason = repr(error)  # the client passes on a lack of memory inside an OSError
             if "MemoryError" in reason:
                 if alone:

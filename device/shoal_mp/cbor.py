@@ -3,19 +3,19 @@
 from struct import pack, unpack
 
 
-def _head(major: int, number: int) -> bytes:
-    if number < 24:
-        return pack("B", major << 5 | number)
+def _head(major: int, value: int) -> bytes:
+    if value < 24:
+        return pack(">B", major << 5 | value)
     for width in range(4):
-        if not number >> (8 << width):
-            return pack(">B" + "BHIQ"[width], major << 5 | 24 + width, number)
+        if not value >> (8 << width):
+            return pack(">B" + "BHIQ"[width], major << 5 | 24 + width, value)
     raise ValueError("integer over 64 bits")
 
 
 def dumps(value: object) -> bytes:
     """Encode `value`. A float takes four bytes if that loses nothing."""
     if value is None or isinstance(value, bool):
-        return _head(7, 20 + (False, True, None).index(value))
+        return _head(7, 22 if value is None else 20 + value)
     if isinstance(value, int):
         return _head(0, value) if value >= 0 else _head(1, ~value)
     if isinstance(value, float):
@@ -27,5 +27,6 @@ def dumps(value: object) -> bytes:
     if isinstance(value, (list, tuple)):
         return _head(4, len(value)) + b"".join(map(dumps, value))
     if isinstance(value, dict):
-        return _head(5, len(value)) + b"".join(dumps(key) + dumps(item) for key, item in value.items())
+        keys_and_values = sum(value.items(), ())
+        return _head(5, len(value)) + b"".join(map(dumps, keys_and_values))
     raise TypeError(type(value))

@@ -1,20 +1,19 @@
 """The device's time. All of it is in integers, because floats on boards have single precision."""
 
 import os
-from struct import pack, unpack
+import struct
+import time
 
-if False:  # for the type checker: MicroPython has no such module
-    from typing import Any
+try:
+    import machine
+except ImportError:  # CPython
+    machine = None
 
 
 class Clock:
-    """Milliseconds that never jump or wrap around. `id` names one unbroken run of them.
+    """Milliseconds that never jump or wrap around. `id` names one unbroken run of them."""
 
-    `time` and `machine` are the port's modules; `machine` is None on CPython.
-    """
-
-    def __init__(self, time: "Any", machine: "Any") -> None:
-        self.time = time
+    def __init__(self) -> None:
         self.id = os.urandom(4)
         self.offset_ms = 0  # a node's time minus `now()`, or 0 if unknown
         self.reset_cause = machine.reset_cause() if hasattr(machine, "reset_cause") else None
@@ -25,31 +24,29 @@ class Clock:
         self.woke = len(saved) == 24 and saved[:4] == b"EVC1"
         self.now()
         if self.woke:
-            _, self.id, ahead_ms, self.offset_ms = unpack("<4s4sqq", saved)
-            self._ms = self._rtc_ms() + ahead_ms
+            _, self.id, ahead_ms, self.offset_ms = struct.unpack("<4s4sqq", saved)
+            self._ms = _rtc_ms() + ahead_ms
             self.now()
 
     def now(self) -> int:
         """Read the clock. Ticks wrap around, so this must be called at least every 12 days."""
-        time = self.time
         ticks = time.ticks_ms() if hasattr(time, "ticks_ms") else time.monotonic_ns() // 1_000_000
-        self._ms += (
-            ticks - self._ticks
-        ) & 0x3FFFFFFF  # the period on 32-bit ports, which divides that of others
+        # The mask is the period on 32-bit ports, which divides that of others.
+        self._ms += (ticks - self._ticks) & 0x3FFFFFFF
         self._ticks = ticks
         if self.memory:  # saved each time, because NTP may set the RTC at any moment
-            self.memory(pack("<4s4sqq", b"EVC1", self.id, self._ms - self._rtc_ms(), self.offset_ms))
+            self.memory(struct.pack("<4s4sqq", b"EVC1", self.id, self._ms - _rtc_ms(), self.offset_ms))
         return self._ms
 
     def stamp(self) -> tuple[int, int]:
         """(quality, milliseconds): 1 is a node's time, 2 an RTC that has been set, and 0 only `now()`."""
-        now, rtc_ms = self.now(), self._rtc_ms()
+        now, rtc_ms = self.now(), _rtc_ms()
         if self.offset_ms:
             return 1, now + self.offset_ms
         if rtc_ms > 1_735_689_600_000:  # 2025; an RTC that nobody has set starts in 2000 or 2021
             return 2, rtc_ms
         return 0, now
 
-    def _rtc_ms(self) -> int:
-        since_epoch_ms: int = self.time.time_ns() // 1_000_000
-        return since_epoch_ms + (946_684_800_000 if self.time.gmtime(0)[0] == 2000 else 0)
+
+def _rtc_ms() -> int:
+    return time.time_ns() // 1_000_000 + (946_684_800_000 if time.gmtime(0)[0] == 2000 else 0)

@@ -3,48 +3,25 @@
 import asyncio
 import json
 import os
-import time
-from struct import pack
+import struct
 
-from .log import Log  # first, because compiling it takes the most memory
-
-# isort: split
 from .client import Client
-from .clock import Clock
-
-try:
-    import machine
-except ImportError:
-    machine = None
 
 
-class Device:
+class Device(Client):
     """A microcontroller as a source of events. Use it from asyncio tasks, not from interrupts or threads."""
 
-    def __init__(self, config_path: str = "dev.json", version: int = 0) -> None:
-        with open(config_path) as file:
-            self.config = json.load(file)
-        self.log = Log(config_path[: config_path.rfind("/") + 1] + "log", **self.config.get("log", {}))
-        self.clock = Clock(time, machine)
-        self.client = Client(config_path, self.config, self.log, self.clock, version)
-        self._inherited = self.log.last
+    def __init__(self, path: str = "dev.json", version: int = 0) -> None:
+        super().__init__(path, version)
+        self.inherited = self.log.last  # the newest number from before this start
         self._unsynced: list[bytes] = []
         self._due_ms = 0  # when the oldest unsynced event must be on flash
         self._wake = asyncio.Event()
-        if not self.clock.woke:
+        clock = self.clock
+        if not clock.woke:
             # The random bytes make the chain differ from that of any copy of this flash.
-            boot = {"reset_cause": self.clock.reset_cause, "version": version, "random": os.urandom(6).hex()}
+            boot = {"reset_cause": clock.reset_cause, "version": version, "random": os.urandom(6).hex()}
             self.emit("device.booted", boot, urgent=True)
-
-    @property
-    def acknowledged(self) -> bool:
-        """Whether a node has acknowledged an event that was emitted since the start."""
-        return self.log.mark > self._inherited
-
-    @property
-    def offer(self) -> int:
-        """The version of a newer release, or 0."""
-        return self.client.offer
 
     def emit(self, type: str, data: object, stream: str = "", urgent: bool = False) -> bool:  # noqa: A002, FBT001, FBT002
         """Record an event. It is on flash after 16 events or 5 seconds; an urgent one is synced and sent at once.
@@ -75,7 +52,7 @@ class Device:
         ):
             log.dropped = 0
         log.save()
-        if log.mark < log.last and not self.client.error:
+        if log.mark < log.last and not self.error:
             self._wake.set()
         return not lost
 
@@ -83,7 +60,7 @@ class Device:
         """Sync and make one attempt to deliver. True if all that was stored until the call is acknowledged."""
         for _ in range(2):  # sending may make room for the report of a loss
             self.sync()
-            if not await self.client.attempt(self.client.push):
+            if not await self.attempt(self.push):
                 return False
             if not self.log.dropped:
                 return True
@@ -91,33 +68,22 @@ class Device:
 
     async def run(self) -> None:
         """Sync and deliver for ever. Without events it contacts a node about once a minute."""
-        timer = asyncio.create_task(self._sync_regularly())
-        client = self.client
+        timer = asyncio.create_task(self._timer())
         backoff_s = 1
         try:
             while True:
                 self._wake.clear()
-                if await client.attempt(client.push):
+                if await self.attempt(self.push):
                     wait_s, backoff_s = 60, 1
                 else:
                     wait_s, backoff_s = backoff_s, min(2 * backoff_s, 300)
-                    await asyncio.sleep(client.retry_s or 0.25)  # even urgent events wait this long
+                    await asyncio.sleep(self.retry_s or 0.25)  # even urgent events wait this long
                 try:
                     await asyncio.wait_for(self._wake.wait(), wait_s * (256 + os.urandom(1)[0]) / 512)
                 except asyncio.TimeoutError:
                     continue
         finally:
             timer.cancel()
-
-    async def fetch(self, version: int, name: str, offset: int) -> bytes:
-        """Up to 1024 bytes of a file of the offered release, none at its end. Raises OSError if no node sends them."""
-        client = self.client
-        data: bytes | None = await client.attempt(
-            client.exchange, "file", pack("<II", version, offset), name.encode()
-        )
-        if data is None:
-            raise OSError(client.error)
-        return data
 
     def status(self) -> dict[str, object]:
         """A summary. `pending` is an upper bound until a node has answered, and `dropped` is not yet reported."""
@@ -127,21 +93,22 @@ class Device:
             "last": log.last,
             "pending": log.last - log.mark + len(self._unsynced),
             "dropped": log.dropped,
-            "error": self.client.error,
+            "error": self.error,
             "flash_error": log.error and repr(log.error),
         }
 
     def close(self) -> None:
         """Sync and disconnect. Call this before deep sleep."""
         self.sync()
-        self.client.connection.close()
+        self.connection.close()
 
-    async def _sync_regularly(self) -> None:
+    async def _timer(self) -> None:
+        """Sync every 5 seconds, even while a request waits."""
         while True:
             await asyncio.sleep(5)
             self.sync()
 
-    def _encode(self, event_type: str, data: object, stream: str) -> bytes:
+    def _encode(self, type: str, data: object, stream: str) -> bytes:  # noqa: A002
         cbor = bool(self.config.get("cbor"))
         if cbor:
             from .cbor import dumps
@@ -149,9 +116,9 @@ class Device:
             body = dumps(data)
         else:
             body = json.dumps(data, separators=(",", ":")).encode()
-        type_bytes, stream_bytes = len(event_type.encode()), len(stream.encode())
-        body = (event_type + stream).encode() + body
+        type_bytes, stream_bytes = len(type.encode()), len(stream.encode())
+        body = (type + stream).encode() + body
         if len(body) > 1008 or max(type_bytes, stream_bytes) > 255:
             raise ValueError("event over 1008 bytes or name over 255")
         quality, time_ms = self.clock.stamp()
-        return pack("<BB4sqBB", cbor, quality, self.clock.id, time_ms, type_bytes, stream_bytes) + body
+        return struct.pack("<BB4sqBB", cbor, quality, self.clock.id, time_ms, type_bytes, stream_bytes) + body

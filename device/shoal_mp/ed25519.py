@@ -4,35 +4,36 @@ A point is (X, Y, Z, T) in the RFC's extended coordinates.
 """
 
 import asyncio
+import struct
 
-from . import sha512
-
+_MASK = (1 << 64) - 1
 _PRIME = (1 << 255) - 19
 _ORDER = (1 << 252) + 27742317777372353535851937790883648493
 
 
-def _divide(numerator: int, denominator: int) -> int:
-    return numerator * pow(denominator, _PRIME - 2, _PRIME) % _PRIME
+def _divide(left: int, right: int) -> int:
+    return left * pow(right, _PRIME - 2, _PRIME) % _PRIME
 
 
 _D = _divide(-121665, 121666)
 
 
-def _number(data: bytes) -> int:
-    return int.from_bytes(data, "little")
+def _number(value: bytes) -> int:
+    return int.from_bytes(value, "little")
 
 
 def _add(left: tuple[int, ...], right: tuple[int, ...]) -> tuple[int, ...]:
     x1, y1, z1, t1 = left
     x2, y2, z2, t2 = right
-    zz, tt = z1 * z2, t1 * t2 * _D
-    e, f, g, h = (value % _PRIME for value in (x1 * y2 + y1 * x2, zz - tt, zz + tt, y1 * y2 + x1 * x2))
+    zz, tt = z1 * z2 % _PRIME, t1 * t2 * _D % _PRIME
+    e, h = (x1 * y2 + y1 * x2) % _PRIME, (y1 * y2 + x1 * x2) % _PRIME
+    f, g = zz - tt, zz + tt
     return e * f % _PRIME, g * h % _PRIME, f * g % _PRIME, e * h % _PRIME
 
 
-def _decode(encoded: int) -> tuple[int, ...]:
+def _decode(value: int) -> tuple[int, ...]:
     """The point with this encoding, or () if there is none or its x is 0, which no real key has."""
-    odd, y = divmod(encoded, 1 << 255)
+    odd, y = divmod(value, 1 << 255)
     square = _divide(y * y - 1, _D * y * y + 1)
     x = pow(square, (_PRIME + 3) // 8, _PRIME)
     if x * x % _PRIME != square:
@@ -50,7 +51,7 @@ async def verify(key: bytes, signature: bytes, message: bytes) -> bool:
     s = _number(signature[32:])
     if len(key) != 32 or len(signature) != 64 or not negated_key or s >= _ORDER:
         return False
-    k = _number(await sha512.digest(signature[:32] + key + message)) % _ORDER
+    k = _number(await sha512(signature[:32] + key + message)) % _ORDER
     base = _decode(_divide(4, 5))
     # The first half of the signature has to be the point s * base - k * key.
     point: tuple[int, ...] = (0, 1, 1, 0)
@@ -63,3 +64,51 @@ async def verify(key: bytes, signature: bytes, message: bytes) -> bool:
         await asyncio.sleep(0)
     x, y, z, _ = point
     return _divide(y, z) | (_divide(x, z) & 1) << 255 == _number(signature[:32])
+
+
+def _root_bits(value: int, degree: int) -> int:
+    """The first 64 bits after the point of a root that is less than 8, by Newton's method."""
+    root = 8 << 64
+    while True:
+        closer = ((degree - 1) * root + (value << 64 * degree) // root ** (degree - 1)) // degree
+        if closer >= root:
+            return root & _MASK
+        root = closer
+
+
+def _rotations(value: int, *distances: int) -> int:
+    """The XOR of rotations to the right. The caller drops the bits above the 64th."""
+    twice = value << 64 | value
+    result = 0
+    for distance in distances:
+        result ^= twice >> distance
+    return result
+
+
+async def sha512(message: bytes) -> bytes:
+    """SHA-512 (FIPS 180-4), which MicroPython lacks. Other tasks run meanwhile, because a board may need seconds."""
+    # The constants are computed because a table would be larger than this code.
+    state: list[int] = []
+    constants = b""
+    for number in range(2, 410):
+        if all(number % divisor for divisor in range(2, number)):  # the first 80 primes
+            if len(state) < 8:
+                state.append(_root_bits(number, 2))
+            constants += struct.pack(">Q", _root_bits(number, 3))
+            await asyncio.sleep(0)
+    message += b"\x80" + bytes((111 - len(message)) % 128 + 8) + struct.pack(">Q", 8 * len(message))
+    for offset in range(0, len(message), 128):
+        words = list(struct.unpack_from(">16Q", message, offset))
+        a, b, c, d, e, f, g, h = state
+        for index in range(80):
+            constant = struct.unpack_from(">Q", constants, 8 * index)[0]
+            first = h + _rotations(e, 14, 18, 41) + (g ^ e & (f ^ g)) + constant + words[0]
+            second = _rotations(a, 28, 34, 39) + (a & b | c & (a | b))
+            a, b, c, d, e, f, g, h = (first + second) & _MASK, a, b, c, (d + first) & _MASK, e, f, g
+            older = _rotations(words[1], 1, 8) ^ words[1] >> 7
+            newer = _rotations(words[14], 19, 61) ^ words[14] >> 6
+            words.append((newer + words[9] + older + words.pop(0)) & _MASK)
+        for word in (a, b, c, d, e, f, g, h):
+            state.append((state.pop(0) + word) & _MASK)
+        await asyncio.sleep(0)
+    return struct.pack(">8Q", *state)

@@ -6,29 +6,23 @@ if False:  # for the type checker: MicroPython has no such modules
     from collections.abc import Callable
     from typing import Any
 
-_CPYTHON = hasattr(os, "fsync")  # MicroPython syncs in `flush`
-
-
-def retry(reader: "Callable[[str], Any]", path: str, tries: int = 3) -> "Any":
-    """The result of `reader(path)`, or b"" if the path does not exist. Raises OSError if all tries fail."""
-    try:
-        return reader(path)
-    except OSError as error:
-        if error.args[0] == 2:  # ENOENT
-            return b""
-        if tries == 1:
-            raise
-        return retry(reader, path, tries - 1)
-
 
 def read(path: str, buffer: memoryview | None = None) -> "Any":
-    """The content of a small file, in `buffer` if one is given. It is empty if the file is missing. Raises OSError."""
+    """The content of a small file, in `buffer` if one is given."""
+    with open(path, "rb") as file:
+        return buffer[: file.readinto(buffer)] if buffer else file.read()
 
-    def reader(path: str) -> bytes | memoryview:
-        with open(path, "rb") as file:
-            return buffer[: file.readinto(buffer)] if buffer else file.read()
 
-    return retry(reader, path)
+def retry(read: "Callable[..., Any]", *arguments: object) -> "Any":
+    """The result of `read`, or b"" if its file does not exist. Raises OSError if three tries fail."""
+    for _ in range(3):
+        try:
+            return read(*arguments)
+        except OSError as error:
+            if error.args[0] == 2:  # ENOENT
+                return b""
+            failure = error
+    raise failure
 
 
 def write(path: str, mode: str, *parts: bytes) -> None:
@@ -38,20 +32,19 @@ def write(path: str, mode: str, *parts: bytes) -> None:
             if file.write(part) != len(part):
                 raise OSError(28)  # ENOSPC
         file.flush()
-        if _CPYTHON:
+        if hasattr(os, "fsync"):  # MicroPython has none, and syncs in `flush`
             os.fsync(file)
 
 
 def replace(path: str, *parts: bytes) -> None:
     """Create or replace a file, and create its directory. After a power cut it has the old content or the new."""
     directory = path.rpartition("/")[0] or "."
-    try:
-        os.stat(directory)
-    except OSError:
+    if not retry(os.stat, directory):
         os.mkdir(directory)
-    write(directory + "/.tmp", "wb", *parts)  # one name for all, so that leftovers cannot pile up
-    os.rename(directory + "/.tmp", path)
-    if _CPYTHON:
+    temporary = directory + "/.tmp"  # one name for all, so that leftovers cannot pile up
+    write(temporary, "wb", *parts)
+    os.rename(temporary, path)
+    if hasattr(os, "fsync"):
         descriptor = os.open(directory, 0)
         try:
             os.fsync(descriptor)

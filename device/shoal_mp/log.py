@@ -13,8 +13,8 @@ if False:  # for the type checker: MicroPython has no such module
     from collections.abc import Iterator
 
 
-def _chain(previous: int, seq: int, payload: bytes | memoryview) -> int:
-    return crc32(payload, crc32(pack("<I", seq), previous))
+def _chain(previous: int, seq: int, data: bytes | memoryview) -> int:
+    return crc32(data, crc32(pack("<I", seq), previous))
 
 
 def _intact(data: memoryview, start: int, seq: int, previous: int) -> bool:
@@ -54,23 +54,30 @@ class Log:
     """Opening writes nothing, and raises OSError if the directory is unreadable. Other errors are kept in `error`."""
 
     def __init__(
-        self, directory: str, segment_bytes: int = 4096, segments: int = 64, full: str = "drop_oldest"
+        self, path: str, segment_bytes: int = 4096, segments: int = 64, full: str = "drop_oldest"
     ) -> None:
         if segment_bytes > 4096 or segments < 2 or full not in ("drop_oldest", "refuse"):
             raise ValueError("invalid log settings")
-        self.directory = directory
+        self.path = path
         self.segment_bytes = segment_bytes
         self.segments = segments
         self.full = full
         self.error: Exception | None = None
         self.last = 0  # the newest number
         self.mark = 0  # the newest number that a node has acknowledged
-        self._crc = 0  # of the newest record
+        self.crc = 0  # of the newest record
         self._size = 0  # of the newest segment, or 0 if nothing may be appended to it
         self.buffer = memoryview(bytearray(4096))  # allocated once, before the heap is fragmented
-        self._firsts = sorted(int(name) for name in files.retry(os.listdir, directory) if name.isdigit())
+        self._firsts = sorted(map(int, filter(str.isdigit, files.retry(os.listdir, path))))
         if self._firsts:
-            self._recover(self._firsts[-1])
+            first = self._firsts[-1]
+            data = self._load(first)
+            self.last = first - 1
+            for record in _scan(data, first, first + 4096):
+                self.last, _, self.crc, _, self._size = record
+            # Skip as many numbers as an unreadable rest could hold, at 7 bytes each. So none is used twice, and the
+            # node's gap covers the loss. No segment is written empty, so an empty one may have been full.
+            self.last += ((len(data) or 4096) - self._size + 6) // 7
         self._saved = state = bytes(self._load("id"))
         if state[20:] != pack("<I", crc32(state[:20])):
             # Records may have been sent under the lost id. Any parent makes the node check for duplicates.
@@ -81,20 +88,19 @@ class Log:
     def append(self, payloads: list[bytes]) -> int:
         """Store payloads of 1 to 1024 bytes durably. Returns how many, from the first, were stored."""
         before = self.last
-        while self.last - before < len(payloads):
-            try:
+        try:
+            while rest := payloads[self.last - before :]:
                 try:
-                    self._write(payloads[self.last - before :])
+                    self._write(rest)
                 except OSError as error:
                     if error.args[0] != 28:  # ENOSPC
                         self._size = 0
                         raise
                     if self.full == "refuse" or len(self._firsts) < 2:
                         raise
-                    self._remove_oldest()
-            except (OSError, MemoryError) as error:
-                self.error = error
-                break
+                    self._drop_oldest()
+        except (OSError, MemoryError) as error:
+            self.error = error
         return self.last - before
 
     def save(self) -> None:
@@ -136,7 +142,7 @@ class Log:
         try:
             # The newest segment stays, because it carries the numbering and the chain.
             while len(self._firsts) > 1 and self._firsts[1] <= mark + 1:
-                self._remove_oldest()
+                self._drop_oldest()
         except OSError as error:
             self.error = error
 
@@ -157,18 +163,9 @@ class Log:
                 older = False
         return not mark
 
-    def _recover(self, first: int) -> None:
-        data = self._load(first)
-        self.last = first - 1
-        for seq, _, crc, _, end in _scan(data, first, first + 4096):
-            self.last, self._crc, self._size = seq, crc, end
-        # Skip as many numbers as the unreadable rest could hold, at 7 bytes each. So none is used twice, and the gap
-        # that the node reports covers the loss. No segment is written empty, so an empty one may have been full.
-        self.last += ((len(data) or 4096) - self._size + 6) // 7
-
     def _write(self, payloads: list[bytes]) -> None:
         """Write as many payloads as fit into one segment."""
-        size, seq, crc = self._size, self.last, self._crc
+        size, seq, crc = self._size, self.last, self.crc
         # MicroPython cannot truncate a file, so a torn write also ends a segment.
         extend = 0 < size <= self.segment_bytes - 6 - len(payloads[0])
         if not extend or os.stat(self._path(self._firsts[-1]))[6] != size:
@@ -187,28 +184,20 @@ class Log:
             if len(self._firsts) >= self.segments:
                 raise OSError(28)  # as if the file system were full
             self._size = 0  # the new file may exist even after an error, and must not be overtaken
-            files.replace(self._path(self.last + 1), pack("<I", self._crc), *parts)
+            files.replace(self._path(self.last + 1), pack("<I", self.crc), *parts)
             self._firsts.append(self.last + 1)
-        self._size, self.last, self._crc = size, seq, crc
+        self._size, self.last, self.crc = size, seq, crc
 
     def _load(self, name: int | str) -> memoryview:
         """A file that stays unreadable counts as damaged, so that it cannot block the log."""
         try:
-            return memoryview(files.read(self._path(name), self.buffer))
+            return memoryview(files.retry(files.read, self._path(name), self.buffer))
         except OSError as error:
             self.error = error
             return self.buffer[:0]
 
-    def _remove_oldest(self) -> None:
+    def _drop_oldest(self) -> None:
         os.remove(self._path(self._firsts.pop(0)))
 
     def _path(self, name: int | str) -> str:
-        return f"{self.directory}/{name}"
-
-
-def records(directory: str) -> "Iterator[tuple[int, bytes]]":
-    """Yield (number, payload) for every intact record, without changing anything."""
-    log = Log(directory)
-    for segment in log.read(0):
-        for seq, _, _, start, end in segment:
-            yield seq, bytes(log.buffer[start + 6 : end])
+        return self.path + "/" + str(name)

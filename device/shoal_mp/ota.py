@@ -1,9 +1,9 @@
 """Downloads a signed release into the idle slot. This module is imported only when one is offered."""
 
-import hashlib
 import json
 import os
 import sys
+from hashlib import sha256
 
 from . import ed25519, files, slots
 
@@ -12,19 +12,28 @@ if False:  # for the type checker
 
     from .device import Device
 
+BOOT_VERSION = 1  # rises when applications get something that older copies of this package lack
+MAX_MANIFEST_BYTES = 4096
+
+
+def is_file_name(name: str) -> bool:
+    """Whether a file of this name stays inside its slot on every file system."""
+    unusual = name.lower().strip("abcdefghijklmnopqrstuvwxyz0123456789_-.")
+    return 0 < len(name) <= 64 and name[0] not in ".-" and not unusual
+
 
 async def install(device: "Device", state: "slots.State", version: int) -> None:
     """Put `version` on trial from the next start, or reject it. Raises OSError if it is worth another attempt."""
     slot = slots.other(state["slot"])
     try:
-        wanted = await _verified_files(device, state, version)
+        wanted = (await _manifest(device, state, version))["files"]
         slots.save(state)  # the flash may still name a trial in this slot that could not be counted
         _clear(slot, wanted)
-        for name, (size, sha256) in wanted.items():
+        for name, (size, digest) in wanted.items():
             path = slot + "/" + name
-            if name not in os.listdir(slot) or _sha256(path) != sha256:
+            if files.retry(_hash, path) != digest:
                 await _download(device, version, name, size, path)
-                _require(_sha256(path) == sha256, "hash")
+                _require(_hash(path) == digest, "hash")
     except OSError as error:
         if error.args[0] != 28:  # ENOSPC
             raise
@@ -38,17 +47,17 @@ async def install(device: "Device", state: "slots.State", version: int) -> None:
     slots.reject(state, version, reason)
 
 
-def _require(condition: object, subject: str) -> None:
-    if not condition:
-        raise ValueError("wrong " + subject)
+def _require(valid: object, name: str) -> None:
+    if not valid:
+        raise ValueError("wrong " + name)
 
 
-async def _verified_files(device: "Device", state: "slots.State", version: int) -> "Any":
-    """The sizes and hashes in the manifest, if it is authentic and meant for this device."""
+async def _manifest(device: "Device", state: "slots.State", version: int) -> "Any":
+    """The manifest, if it is authentic and meant for this device."""
     text = b""
     while chunk := await device.fetch(version, "", len(text)):
         text += chunk
-        _require(len(text) <= 64 + slots.MAX_MANIFEST_BYTES, "size")
+        _require(len(text) <= 64 + MAX_MANIFEST_BYTES, "size")
     signature, text = text[:64], text[64:]
     authentic = False
     for key in device.config.get("ota_keys", ()):
@@ -58,15 +67,13 @@ async def _verified_files(device: "Device", state: "slots.State", version: int) 
     _require(manifest["v"] == version > state["version"], "version")
     _require(manifest["target"] == device.config["target"], "target")
     _require(manifest["mpy"] in (0, getattr(sys.implementation, "_mpy", 0) & 0xFF), "mpy")
-    _require(manifest["min_boot"] <= slots.BOOT_VERSION, "min_boot")
-    _require(all(map(slots.is_file_name, manifest["files"])), "name")
-    return manifest["files"]
+    _require(manifest["min_boot"] <= BOOT_VERSION, "min_boot")
+    _require(all(map(is_file_name, manifest["files"])), "name")
+    return manifest
 
 
 def _clear(slot: str, keep: "dict[str, Any]") -> None:
-    if slot not in os.listdir():
-        os.mkdir(slot)
-    for name in os.listdir(slot):
+    for name in files.retry(os.listdir, slot):
         if name not in keep:
             os.remove(slot + "/" + name)
 
@@ -81,8 +88,8 @@ async def _download(device: "Device", version: int, name: str, size: int, path: 
         files.write(path, "ab", chunk)
 
 
-def _sha256(path: str) -> str:
-    digest = hashlib.sha256()
+def _hash(path: str) -> str:
+    digest = sha256()
     with open(path, "rb") as file:
         while chunk := file.read(256):
             digest.update(chunk)

@@ -21,31 +21,18 @@ if False:  # for the type checker
     State = dict[str, Any]
 
 STATE_FILE = "boot.st"
-BOOT_VERSION = 1  # rises when applications get something that older copies of this package lack
-MAX_MANIFEST_BYTES = 4096
 
 
-def decode(text: str | bytes = "{}") -> "State":
+def decode(text: str | bytes = "") -> "State":
     """The state that is in the text of STATE_FILE; by default that of a device without the file."""
     state = {"slot": "a", "version": 0, "trial": 0, "rejected": 0, "report": None}
-    state.update(json.loads(text))
+    state.update(json.loads(text or "{}"))
     return state
-
-
-def encode(slot: str, version: int) -> bytes:
-    """The content of STATE_FILE for an application that was deployed by cable."""
-    return json.dumps({"slot": slot, "version": version}).encode()
 
 
 def other(slot: str) -> str:
     """The slot that is not `slot`."""
     return "b" if slot == "a" else "a"
-
-
-def is_file_name(name: str) -> bool:
-    """Whether a file of this name stays inside its slot on every file system."""
-    unusual = name.lower().strip("abcdefghijklmnopqrstuvwxyz0123456789_-.")
-    return 0 < len(name) <= 64 and name[0] not in ".-" and not unusual
 
 
 def save(state: "State", **changes: object) -> None:
@@ -58,7 +45,7 @@ def start(*, hung: bool) -> "State":
     """Load the state and count a start. `hung` says that the watchdog ended the last one."""
     state = decode()
     try:
-        state = decode(files.read(STATE_FILE) or "{}")
+        state = decode(files.retry(files.read, STATE_FILE))
         if hung and state["trial"]:
             fail(state, "watchdog")
         elif hung:
@@ -69,11 +56,11 @@ def start(*, hung: bool) -> "State":
         elif state.get("update_first"):  # it holds for this start only
             save(state.copy(), update_first=False)
         # Brown-outs and wakes are no failures, but a version that only ever sees those must not stay for ever.
-        if state["trial"] and state["starts"] >= 30:
-            reject(state, state["trial"], "unconfirmed")
-        if state["trial"]:
-            report = ["device.update_trying", {"version": state["trial"]}]
-            save(state, starts=state["starts"] + 1, report=report)
+        version = state["trial"]
+        if version and state["starts"] >= 30:
+            reject(state, version, "unconfirmed")
+        elif version:
+            save(state, starts=state["starts"] + 1, report=["device.update_trying", {"version": version}])
     except (OSError, ValueError) as error:  # a trial that cannot be counted might never end
         state.update(trial=0, report=["device.boot_error", {"reason": repr(error)}])
     return state

@@ -1,21 +1,37 @@
-"""The device's sockets: one HTTP connection, and the probe that finds nodes."""
+"""How messages reach a node: their MACs, one HTTP connection, and the probe that finds nodes."""
 
 import asyncio
 import os
 import socket
 from binascii import a2b_base64
-
-from .hmac import authentic, mac
+from hashlib import sha256
 
 if False:  # for the type checker: MicroPython has no such module
     from typing import Any
 
 
+def mac(key: bytes, *parts: bytes | memoryview) -> bytes:
+    """HMAC-SHA256 (RFC 2104) of the concatenated parts, which MicroPython lacks. The key has at most 64 bytes."""
+    for pad in (0x36, 0x5C):
+        state = sha256(bytes(byte ^ pad for byte in key + bytes(64 - len(key))))
+        for part in parts:
+            state.update(part)
+        digest = state.digest()
+        parts = (digest,)
+    return digest
+
+
+def authentic(key: bytes, head: bytes, data: bytes) -> bool:
+    """Whether `data` ends with the MAC of `head` and of the rest of `data`."""
+    # Comparing MACs of both sides keeps the duration from revealing how many bytes were right.
+    return mac(key, mac(key, head, data[:-32])) == mac(key, data[-32:])
+
+
 class Connection:
     """A keep-alive connection that opens at the first request. After any error it must be closed."""
 
-    def __init__(self, url: str, ca: str | None) -> None:
-        self.url = url
+    def __init__(self, ca: str | None) -> None:
+        self.url = ""  # may change while the connection is closed
         self.ca = ca
         self.writer: Any = None
         self.retry_s = 0  # how long to wait, if the node has refused a request
@@ -84,7 +100,7 @@ def _header(head: bytes, name: bytes) -> int:
     return int(value) if value.isdigit() else 0
 
 
-async def probe(name: str, key: bytes, host: str, settings: "dict[str, Any]", tried: list[str]) -> str:
+async def probe(name: str, key: bytes, address: str, config: "dict[str, Any]", tried: list[str]) -> str:
     """The URL of the first node outside `tried` that proves within a second to know the key, or ""."""
     message = b"EVQ1" + os.urandom(8) + name.encode()
     signature = mac(key, message)
@@ -93,8 +109,8 @@ async def probe(name: str, key: bytes, host: str, settings: "dict[str, Any]", tr
         udp.setblocking(False)
         udp.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
         # The source address selects the interface, also for multicast and broadcast.
-        udp.bind(socket.getaddrinfo(settings.get("interface", "0.0.0.0"), 0)[0][-1])  # noqa: S104 - any interface
-        udp.sendto(message + signature, socket.getaddrinfo(host, settings.get("port", 4593))[0][-1])
+        udp.bind(socket.getaddrinfo(config.get("interface", "0.0.0.0"), 0)[0][-1])  # noqa: S104 - any interface
+        udp.sendto(message + signature, socket.getaddrinfo(address, config.get("port", 4593))[0][-1])
         for _ in range(50):  # MicroPython's asyncio has no datagrams
             await asyncio.sleep(0.02)
             try:

@@ -9,7 +9,7 @@ import pytest
 from scripted_device_node import configure
 
 from shoal_host.mp.deployment import MAIN
-from shoal_mp.log import records
+from shoal_host.mp.logs import records
 
 
 def start(directory, chip, cause, statement="return 60", **settings):
@@ -55,5 +55,5 @@ def test_only_a_real_watchdog_reset_is_reported_as_a_crash(tmp_path, chip, cause
 
 
 def test_an_error_before_the_application_starts_ends_in_a_reset(tmp_path):
-    board, _ = start(tmp_path, "RP2040", "power", key="not hex")
+    board, _ = start(tmp_path, "RP2040", "power", log={"segments": 0})
     assert board["end"] == "Restart('reset')"

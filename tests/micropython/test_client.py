@@ -92,9 +92,9 @@ def damaged(answer, random):
 
 async def test_an_urgent_event_is_sent_at_once_with_the_time_of_the_node(start, node):
     device = start()
-    assert not device.acknowledged
+    assert device.status()["pending"] == 1
     assert await device.flush()
-    assert device.acknowledged
+    assert device.status()["pending"] == 0
     async with running(device):
         for count in (2, 3):
             device.emit("alarm", count, urgent=True)

@@ -12,11 +12,11 @@ from micropython_kit import needs_micropython, run
 from on_micropython.log_checks import drain
 from scripted_device_node import configure
 
+from shoal_host.mp.logs import records
 from shoal_mp import cbor
 from shoal_mp.clock import Clock
 from shoal_mp.device import Device
-from shoal_mp.hmac import mac
-from shoal_mp.log import records
+from shoal_mp.transport import mac
 
 YEAR_2000_MS = 946_684_800_000
 TODAY_MS = 1_800_000_000_000
@@ -59,8 +59,8 @@ class FakeEsp32:
 @pytest.fixture
 def board(monkeypatch):
     board = FakeEsp32()
-    monkeypatch.setattr("shoal_mp.device.time", board)
-    monkeypatch.setattr("shoal_mp.device.machine", board)
+    monkeypatch.setattr("shoal_mp.clock.time", board)
+    monkeypatch.setattr("shoal_mp.clock.machine", board)
     return board
 
 
@@ -125,28 +125,28 @@ def test_the_count_of_refused_events_survives_deep_sleep(tmp_path, board):
 
 
 def test_the_clock_runs_on_when_ticks_wrap_around(board):
-    clock = Clock(board, board)
+    clock = Clock()
     for day in range(1, 100):
         board.advance(86_400_000)
         assert clock.stamp() == (0, day * 86_400_000)
 
 
 def test_ntp_gives_time_since_1970_and_does_not_move_the_clock(board):
-    clock = Clock(board, board)
+    clock = Clock()
     board.rtc_ms = TODAY_MS - YEAR_2000_MS
     assert clock.stamp() == (2, TODAY_MS)
     board.deepsleep(500)
-    assert Clock(board, board).now() == 500
+    assert Clock().now() == 500
 
 
 def test_the_time_of_a_node_survives_deep_sleep_but_not_a_reset(board):
-    clock = Clock(board, board)
+    clock = Clock()
     clock.offset_ms = TODAY_MS
     clock.now()
     board.deepsleep(500)
-    assert Clock(board, board).stamp() == (1, TODAY_MS + 500)
+    assert Clock().stamp() == (1, TODAY_MS + 500)
     board.cause = 1
-    after_reset = Clock(board, board)
+    after_reset = Clock()
     assert after_reset.stamp() == (0, 0)
     assert after_reset.id != clock.id
 
@@ -154,7 +154,7 @@ def test_the_time_of_a_node_survives_deep_sleep_but_not_a_reset(board):
 def test_rtc_memory_that_the_application_overwrote_starts_a_new_clock(board):
     board.memory(bytes(24))
     board.deepsleep(500)
-    assert not Clock(board, board).woke
+    assert not Clock().woke
 
 
 @given(st.binary(max_size=64), st.lists(st.binary()))

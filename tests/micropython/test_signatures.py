@@ -7,7 +7,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from micropython_kit import needs_micropython, run
 
-from shoal_mp import ed25519, sha512
+from shoal_mp import ed25519
 
 # Tests 1 to 3 of RFC 8032, section 7.1: key, signature, message.
 VECTORS = [
@@ -50,7 +50,7 @@ def signed(seed):
 @pytest.mark.parametrize("length", [0, 1, 111, 112, 127, 128, 239, 240, 4160])
 async def test_sha512_agrees_with_hashlib(length):
     message = Random(length).randbytes(length)
-    assert await sha512.digest(message) == hashlib.sha512(message).digest()
+    assert await ed25519.sha512(message) == hashlib.sha512(message).digest()
 
 
 async def test_the_vectors_of_the_rfc_are_accepted():

@@ -45,7 +45,7 @@ REFUSALS = [
     ("version", served(v=2)),
     ("target", served(target="meters")),
     ("mpy", served(mpy=5)),
-    ("min_boot", served(min_boot=slots.BOOT_VERSION + 1)),
+    ("min_boot", served(min_boot=ota.BOOT_VERSION + 1)),
     *(("name", served({name: b"x"})) for name in ("../main.py", "a/b", "..", "a\\b", "a\0", "", "x" * 65)),
     ("hash", served() | {"driver.py": b"fail"}),
     ("size", served() | {"driver.py": b"pas"}),
@@ -58,7 +58,7 @@ def test_a_wrong_release_is_refused_and_leaves_no_file(subject, release):
     state = install(release)
     assert state["report"] == ["device.update_refused", {"version": 1, "reason": f"wrong {subject}"}]
     assert (state["trial"], state["rejected"]) == (0, 1)
-    assert sorted(map(str, Path().rglob("*"))) == ["b", "boot.st"]
+    assert [str(path) for path in Path().rglob("*") if path.is_file()] == ["boot.st"]
 
 
 @pytest.mark.parametrize("files", [None, ["app.py"], {"app.py": 1}, {"app.py": ["1", ""]}])
@@ -68,7 +68,7 @@ def test_a_manifest_of_the_wrong_shape_is_refused(files):
 
 @pytest.mark.parametrize("running", [1, 2])
 def test_an_authentic_release_that_is_not_newer_is_refused(running):
-    Path("boot.st").write_bytes(slots.encode("a", running))
+    slots.save(slots.decode(), version=running)
     assert install(served())["report"][1]["reason"] == "wrong version"
 
 
@@ -111,7 +111,7 @@ def test_one_read_error_does_not_change_the_slot(monkeypatch):
         patch.undo()
         raise OSError(5)
 
-    Path("boot.st").write_bytes(slots.encode("b", 7))
+    slots.save(slots.decode(), slot="b", version=7)
     with monkeypatch.context() as patch:
         patch.setattr("builtins.open", fail_once)
         state = slots.start(hung=False)

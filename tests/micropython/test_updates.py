@@ -46,7 +46,7 @@ async def main(device):
 """
 CUT_OFF = """
 async def main(device):
-    device.client.key = bytes(32)
+    device.config["key"] = "00" * 32
 """
 GREEDY = """
 import asyncio, gc

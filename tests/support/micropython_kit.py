@@ -1,4 +1,4 @@
-"""The unix port of MicroPython and `mpy-cross`, for tests of `shoal_mp`."""
+"""The unix port of MicroPython, for tests of `shoal_mp`."""
 
 import json
 import os
@@ -6,10 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-import mpy_cross
 import pytest
 
 import shoal_mp
+from shoal_host.mp.deployment import library_files
 
 MICROPYTHON = Path(sys.executable).with_name("micropython")
 PACKAGE = Path(shoal_mp.__file__).parent
@@ -55,9 +55,8 @@ def call(module, function, *arguments, cwd, **options):
 
 
 def compile_package(library: Path) -> Path:
-    """Write every module of shoal_mp as .mpy below `library`, and return `library`."""
+    """Write the .mpy files that `shoal mp deploy` copies below `library`, and return `library`."""
     (library / "shoal_mp").mkdir(parents=True)
-    for source in PACKAGE.glob("*.py"):
-        target = library / "shoal_mp" / f"{source.stem}.mpy"
-        subprocess.run([mpy_cross.mpy_cross, "-s", source.name, "-o", target, source], check=True)
+    for name, content in library_files(compiled=True).items():
+        (library / "shoal_mp" / name).write_bytes(content)
     return library

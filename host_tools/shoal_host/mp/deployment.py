@@ -49,12 +49,17 @@ def compiler_bytecode_version() -> int:
     return compile_module(_PACKAGE / "__init__.py")[1]
 
 
+def library_files(*, compiled: bool) -> dict[str, bytes]:
+    """The files of the client, by name. Its bytecode has no file names and line numbers, to save space."""
+    sources = sorted(_PACKAGE.glob("*.py"))
+    if compiled:
+        return {f"{path.stem}.mpy": compile_module(path, "-O3", "-s", "") for path in sources}
+    return {path.name: path.read_bytes() for path in sources}
+
+
 def read_program(app_dir: Path, *, compiled: bool) -> Program:
     """Raises Failure if the application is not valid."""
-    application, sources = application_files(app_dir, compiled=compiled), sorted(_PACKAGE.glob("*.py"))
-    if compiled:
-        return Program({f"{path.stem}.mpy": compile_module(path) for path in sources}, application)
-    return Program({path.name: path.read_bytes() for path in sources}, application)
+    return Program(library_files(compiled=compiled), application_files(app_dir, compiled=compiled))
 
 
 def initial_files(settings: Settings, program: Program) -> dict[str, bytes]:
@@ -77,17 +82,19 @@ def deploy_to(
     active, version = _confirmed(files)
     idle = slots.other(active)
     files.write(SETTINGS_FILE, settings.for_device(present))
-    files.write(
-        slots.STATE_FILE, slots.encode(active, version)
-    )  # ends a trial, which runs from the idle slot
+    _activate(files, active, version)  # ends a trial, which runs from the idle slot
     _fill(files, idle, program.application, step)
     _fill(files, _LIBRARY, program.library, step)
     if (main := files.read("main.py")) and main != MAIN:
         step("keeping the previous main.py as main.old")
         files.write("main.old", main)
     files.write("main.py", MAIN)
-    files.write(slots.STATE_FILE, slots.encode(idle, version))
+    _activate(files, idle, version)
     return idle
+
+
+def _activate(files: DeviceFiles, slot: str, version: int) -> None:
+    files.write(slots.STATE_FILE, msgspec.json.encode({"slot": slot, "version": version}))
 
 
 def _identity(files: DeviceFiles) -> Identity | None:
@@ -99,7 +106,7 @@ def _identity(files: DeviceFiles) -> Identity | None:
 
 def _confirmed(files: DeviceFiles) -> tuple[str, int]:
     try:
-        state = slots.decode(files.read(slots.STATE_FILE) or "{}")
+        state = slots.decode(files.read(slots.STATE_FILE) or "")
     except (ValueError, TypeError):
         state = slots.decode()  # the device, too, starts from this state if the file is damaged
     return state["slot"], state["version"]

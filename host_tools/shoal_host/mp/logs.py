@@ -17,7 +17,8 @@ from shoal_host.exits import NOT_FOUND, Failure
 from shoal_host.mp.device_files import DeviceFiles, Folder
 from shoal_host.mp.images import read_directory
 from shoal_host.mp.serial_device import serial_device
-from shoal_mp import log, slots
+from shoal_mp import ota
+from shoal_mp.log import Log
 
 _DIRECTORY: Final = "log"
 
@@ -55,7 +56,15 @@ def read_log(source: Path, step: Callable[[str], None]) -> list[LoggedEvent | Ba
             f"{source} has no directory `log`: the client has not run there, or the flash is damaged",
             NOT_FOUND,
         )
-    return list(_records(contents))
+    return list(_events(contents))
+
+
+def records(directory: str) -> Iterator[tuple[int, bytes]]:
+    """Yield (number, payload) for every intact record, without changing anything."""
+    log = Log(directory)
+    for segment in log.read(0):
+        for seq, _, _, start, end in segment:
+            yield seq, bytes(log.buffer[start + 6 : end])
 
 
 def _copy(files: DeviceFiles, step: Callable[[str], None]) -> dict[str, bytes]:
@@ -67,12 +76,12 @@ def _copy(files: DeviceFiles, step: Callable[[str], None]) -> dict[str, bytes]:
     return contents
 
 
-def _records(contents: Mapping[str, bytes]) -> Iterator[LoggedEvent | BadRecord]:
+def _events(contents: Mapping[str, bytes]) -> Iterator[LoggedEvent | BadRecord]:
     with TemporaryDirectory() as scratch:
-        for name in filter(slots.is_file_name, contents):  # a device must not choose paths on this machine
+        for name in filter(ota.is_file_name, contents):  # a device must not choose paths on this machine
             Path(scratch, name).write_bytes(contents[name])
         expected = None
-        for seq, payload in log.records(scratch):
+        for seq, payload in records(scratch):
             if expected is not None and seq != expected:
                 yield BadRecord(expected, f"the records {expected} to {seq - 1} are damaged or missing")
             yield _decode(seq, payload)

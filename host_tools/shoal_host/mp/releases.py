@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from shoal.system.durable import locked, write_durably
 from shoal.system.text_files import read_text
 from shoal_host.exits import DAMAGED, USAGE, Failure
-from shoal_mp import slots
+from shoal_mp import ota
 
 KEY_FILE: Final = "release.key"
 _MAX_FILES_BYTES: Final = 256 * 1024
@@ -65,7 +65,7 @@ def application_files(directory: Path, *, compiled: bool) -> dict[str, bytes]:
 def _require_portable(path: Path) -> None:
     if not path.is_file():
         raise Failure(f"{path} is not a file, and an application has no subdirectories: move it away", USAGE)
-    if not slots.is_file_name(path.name):
+    if not ota.is_file_name(path.name):
         raise Failure(f"rename {path}: a name has at most 64 ASCII letters, digits, '_', '-' and '.'", USAGE)
     if path.name == KEY_FILE:
         raise Failure(f"{path} must stay secret: keep the application in a directory of its own", USAGE)
@@ -80,14 +80,14 @@ def _source(path: Path) -> bytes:
         raise Failure(f"{path}: {error}", USAGE) from error
 
 
-def compile_module(path: Path) -> bytes:
+def compile_module(path: Path, *options: str) -> bytes:
     """The .mpy form of a Python file. Raises Failure, which names the line of a mistake."""
     import mpy_cross
 
     with TemporaryDirectory() as scratch:
         source = Path(scratch, "module.py")
         source.write_bytes(_source(path))
-        process = mpy_cross.run("-s", path.name, source, stderr=subprocess.PIPE, errors="replace")
+        process = mpy_cross.run("-s", path.name, *options, source, stderr=subprocess.PIPE, errors="replace")
         _, complaint = process.communicate()
         if process.returncode:
             place_and_reason = complaint.rpartition('.py", ')[2].strip().replace("\n", ": ")
@@ -107,11 +107,11 @@ def signed_release(
         "v": version,
         "target": target,
         "mpy": _bytecode_version(files),
-        "min_boot": slots.BOOT_VERSION,
+        "min_boot": ota.BOOT_VERSION,
         "files": {name: [len(data), hashlib.sha256(data).hexdigest()] for name, data in files.items()},
     }
     manifest = json.dumps(fields, separators=(",", ":")).encode()
-    if len(manifest) > slots.MAX_MANIFEST_BYTES:
+    if len(manifest) > ota.MAX_MANIFEST_BYTES:
         raise Failure(
             f"{len(files)} files are too many for one release, which holds about 40: merge some", USAGE
         )

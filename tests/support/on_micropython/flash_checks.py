@@ -70,9 +70,7 @@ def cut_rotation():
     with Flash() as flash:
         device = _device()
     pairs = set()
-    for cut, used in power_cuts(
-        flash, lambda: device.client.save("key", "bb" * 32), lambda: device.config["key"]
-    ):
+    for cut, used in power_cuts(flash, lambda: device.save("key", "bb" * 32), lambda: device.config["key"]):
         with cut:
             pairs.add((used[:2], Device().config["key"][:2]))
     return sorted(pairs)

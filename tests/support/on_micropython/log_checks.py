@@ -3,7 +3,7 @@
 import os
 import struct
 
-from shoal_mp.log import Log, records
+from shoal_mp.log import Log
 
 
 def payload(number, size=8):
@@ -126,7 +126,13 @@ def follows_model(directory, full, steps):
                 segments[-1].append((last, data))
             assert log.append(payloads) == last - before
         assert (log.last, log.mark) == (last, mark)
-        assert list(records(directory)) == [record for segment in segments for record in segment]
+        reopened = Log(directory)
+        stored = [
+            (seq, bytes(reopened.buffer[start + 6 : end]))
+            for scan in reopened.read(0)
+            for seq, _, _, start, end in scan
+        ]
+        assert stored == [record for segment in segments for record in segment]
 
 
 def all_follow_model(cases):

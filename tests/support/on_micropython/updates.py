@@ -67,7 +67,7 @@ def cut_everywhere(key, served, works, progsize, quarters):
     stages = {"installing": 0, "trying": 0, "decided": 0}
     for flash, _ in power_cuts(_deployed(20, progsize), lambda: _update(device, works), quarters=quarters):
         with flash:
-            state = slots.decode(files.read(slots.STATE_FILE) or "{}")
+            state = slots.decode(files.retry(files.read, slots.STATE_FILE))
             decided = state["version"] or state["rejected"]
             stages["decided" if decided else "trying" if state["trial"] else "installing"] += 1
             assert _update(device, works)["version"] == works
