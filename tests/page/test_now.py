@@ -81,9 +81,11 @@ def test_any_number_can_be_pinned_and_follows_its_own_stream(page, visit, store)
     page.reload()
     chart = card(page, "hive: scale/1 net.kg")
     expect(chart.locator("strong")).to_have_text("31.5 kg")
-    weigh("other", 99)
-    weigh("hive", 32)
-    expect(chart).to_contain_text("Lowest 31.5 kg, highest 32 kg")
+    # The first weight may come from reading the series again when the live connection opens; the second comes live.
+    for kilograms in (32, 33):
+        weigh("other", 99)
+        weigh("hive", kilograms)
+        expect(chart).to_contain_text(f"Lowest 31.5 kg, highest {kilograms} kg")
     press(chart, "Unpin")
     expect(chart).to_have_count(0)
 
