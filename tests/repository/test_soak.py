@@ -48,6 +48,12 @@ def test_no_round_begins_that_would_not_end_in_time() -> None:
     assert [done.of.name for done in rounds[:2]] == ["large", "small"]
 
 
+def test_a_set_that_is_known_to_be_long_does_not_begin_near_the_end() -> None:
+    runs = Runs({"small": 10, "long": 95})
+    rounds = take_turns((SMALL, LongSet("long", 1, "", (), expected_s=95)), 0, 100, runs.run, runs.now)
+    assert {done.of.name for done in rounds} == {"small"}
+
+
 def test_a_set_that_failed_is_not_run_again_and_is_named_with_its_seed() -> None:
     runs = Runs({"large": 10, "small": 10}, failing="large")
     rounds = list(take_turns((LARGE, SMALL), 7, 50, runs.run, runs.now))

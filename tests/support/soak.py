@@ -34,6 +34,8 @@ class LongSet:
     tries: str
     tests: Sequence[str]
     environ: Mapping[str, str] = field(default_factory=dict)
+    expected_s: int = 0
+    """About how long a round takes on two cores, for sets that would otherwise run far beyond the end."""
 
 
 SETS: Final = (
@@ -57,6 +59,7 @@ SETS: Final = (
         "every property test with new examples",
         ("-m", "hypothesis"),
         {"HYPOTHESIS_PROFILE": "soak"},
+        expected_s=150,
     ),
     LongSet(
         "consensus",
@@ -86,7 +89,11 @@ SETS: Final = (
         ("tests/unit/raft/test_mutants.py", "-k", "any_mutants"),
     ),
     LongSet(
-        "http", 1, "schemathesis against the HTTP interface", ("tests/integration/test_schemathesis.py",)
+        "http",
+        1,
+        "schemathesis against the HTTP interface",
+        ("tests/integration/test_schemathesis.py",),
+        expected_s=120,
     ),
     LongSet(
         "kills",
@@ -108,6 +115,7 @@ SETS: Final = (
             *("tests/e2e", "tests/released", "-m", "soak"),
             *("-k", "not rolling_update and not kill9 and not test_subscriptions"),
         ),
+        expected_s=180,
     ),
     LongSet(
         "rules",
@@ -120,15 +128,24 @@ SETS: Final = (
         2,
         "the other tests that are too long for `make test`",
         (
-            *("tests", "--ignore=tests/e2e", "--ignore=tests/released"),
+            *("tests", "--ignore=tests/e2e", "--ignore=tests/released", "--ignore=tests/micropython"),
             *("-m", "soak", "-k", "not any_mutants and not schemathesis and not a_broken_rule_is_found"),
         ),
+        expected_s=200,
+    ),
+    LongSet(
+        "micropython",
+        1,
+        "power cuts, kills and updates of microcontrollers",
+        ("tests/micropython", "-m", "soak"),
+        expected_s=120,
     ),
     LongSet(
         "firmware",
         1,
         "images for Raspberry Pis, of which one is booted",
         ("tests/firmware", "-m", "soak", "-n0"),
+        expected_s=180,
     ),
 )
 
@@ -148,9 +165,12 @@ def next_set(sets: Sequence[LongSet], rounds: Sequence[Round], left_s: float) ->
     def seconds(of: LongSet) -> list[float]:
         return [done.seconds for done in rounds if done.of is of]
 
+    def expected_s(of: LongSet) -> float:
+        return max(seconds(of), default=of.expected_s if rounds else 0)
+
     failed = {done.of.name for done in rounds if not done.held}
     holding = [each for each in sets if each.name not in failed]
-    fitting = [each for each in holding if left_s > 0 and max(seconds(each), default=0) <= left_s]
+    fitting = [each for each in holding if left_s > 0 and expected_s(each) <= left_s]
     return min(fitting, key=lambda each: sum(seconds(each)) / each.share, default=None)
 
 
