@@ -242,6 +242,8 @@ def open_connection(
 
 
 def _set_up(connection: apsw.Connection, cache_bytes: int, *, read_only: bool) -> None:
+    # Otherwise SQLite compiles a statement again for each new argument, which takes ten times as long as a lookup.
+    connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)
     for pragma in (
         f"cache_size=-{max(cache_bytes // 1024, 64)}",
         "mmap_size=0",

@@ -7,6 +7,7 @@ in-memory tail serves the rest. Rows have the field order of `shoal.types.Event`
 from __future__ import annotations
 
 import json
+import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
@@ -288,13 +289,10 @@ def streams(
 ) -> list[StreamInfo]:
     """Readable streams sorted by id."""
     sql = "SELECT name, version FROM stream WHERE version >= visible_from AND tombstoned = 0"
-    arguments: list[Any] = []
-    if prefix:
-        sql += " AND name >= ? AND name GLOB ?"
-        arguments += [prefix, glob_literal(prefix) + "*"]
-    if after is not None:
-        sql += " AND name > ?"
-        arguments.append(after)
+    # SQLite does not derive a range of the index from a GLOB argument. No UTF-8 text has the byte FF.
+    start = max(prefix, re.split(r"[*?]", pattern or "")[0], key=len)
+    sql += " AND name >= max(?1, ?2) AND name < ?1 || x'ff' AND name <> ?2 AND name GLOB ?3"
+    arguments = [start, after or "", glob_literal(prefix) + "*"]
     if pattern is not None:
         sql += " AND name GLOB ?"
         arguments.append(glob(pattern))
