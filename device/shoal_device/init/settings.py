@@ -53,7 +53,7 @@ def configure_store(paths: BoardPaths, provisioning: Provisioning) -> dict[str, 
 
 
 def _client_variables(paths: BoardPaths, settings: dict[str, Any]) -> dict[str, str]:
-    address = str(settings["listen"]).replace("0.0.0.0", "127.0.0.1").replace("[::]", "127.0.0.1")  # noqa: S104
+    address = str(settings["listen"]).replace("0.0.0.0", "127.0.0.1").replace("[::]", "127.0.0.1")  # noqa: S104 - nothing is bound here
     if "http.tls_cert" not in settings and settings.get("http.tls") != "cluster":
         return {"SHOAL_URL": f"http://{address}"}
     authority = paths.keys / ("https-ca.pem" if "http.tls_cert" in settings else "ca.pem")
