@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 
 
 def main() -> None:
     """Run the command line of this process."""
+    gc.set_threshold(20_000)  # by default, collections take a tenth of the time of the imports
     try:
         from shoal.system.utf8_mode import use_utf8
 

@@ -147,6 +147,7 @@ async def test_a_board_accepts_the_token_that_was_made_before_it_started(tmp_pat
         assert '"events"' in await output_of(*ask, "-H", f"Authorization: Bearer {token}", cwd=tmp_path)
 
 
+@pytest.mark.soak
 async def test_three_boards_by_hand_become_a_cluster_with_a_subscription(tmp_path: Path) -> None:
     """The boards have loopback addresses here, and seeds in place of multicast."""
     port, peer_port = free_ports(2)

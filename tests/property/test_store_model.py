@@ -414,5 +414,5 @@ class HttpStoreMachine(StoreMachine):
 
 TestEmbeddedStore = StoreMachine.TestCase
 TestEmbeddedStore.settings = settings(settings.default, max_examples=in_soak(60), stateful_step_count=30)
-TestHttpStore = HttpStoreMachine.TestCase
+TestHttpStore = pytest.mark.soak(HttpStoreMachine.TestCase)
 TestHttpStore.settings = settings(settings.default, max_examples=in_soak(20), stateful_step_count=30)
