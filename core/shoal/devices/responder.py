@@ -93,7 +93,7 @@ class Responder:
     def _open(self, address: str) -> None:
         opened = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self._sockets.append(opened)
-        opened.setblocking(False)  # noqa: FBT003
+        opened.setblocking(False)  # noqa: FBT003 - passed by position only
         opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # for several nodes on one machine
         opened.bind((address, self._config.discovery.device_port))
         asyncio.get_running_loop().add_reader(opened, self._answer, opened)

@@ -102,7 +102,7 @@ def _versions(connection: apsw.Connection, stream_id: str, positions: range) -> 
 def _listed(connection: apsw.Connection, part: _IndexPart) -> list[int]:
     """The positions, descending, and at most one more than `EXACT_ROWS`. Only the index is read."""
     sql = (
-        f"SELECT json_group_array(position) FROM ({part.newest_first('BETWEEN :low AND :high')} LIMIT :left)"  # noqa: S608
+        f"SELECT json_group_array(position) FROM ({part.newest_first('BETWEEN :low AND :high')} LIMIT :left)"  # noqa: S608 - constants
     )
     found: list[int] = []
     for keys in part.ranges:
@@ -114,24 +114,24 @@ def _listed(connection: apsw.Connection, part: _IndexPart) -> list[int]:
 
 
 def _cost(connection: apsw.Connection, positions: Sequence[int]) -> int:
-    return int(scalar(connection, f"SELECT total({COST}) FROM {LISTED}", positions=json.dumps(positions)))  # noqa: S608
+    return int(scalar(connection, f"SELECT total({COST}) FROM {LISTED}", positions=json.dumps(positions)))  # noqa: S608 - constants
 
 
 def _sample(connection: apsw.Connection, part: _IndexPart, span: Span) -> list[int]:
     """Positions that are spread over the index, and more between them where much of the span has passed."""
-    sql = f"SELECT min({part.key}) FROM event WHERE {part.column} = :number AND {part.key} >= :low"  # noqa: S608
+    sql = f"SELECT min({part.key}) FROM event WHERE {part.column} = :number AND {part.key} >= :low"  # noqa: S608 - constants
     first = scalar(connection, sql, number=part.number, low=part.ranges[-1].start)
     ranges = [range(max(first, keys.start), keys.stop) for keys in part.ranges]
     keys = [first, *spread(ranges, [*map(len, ranges)], SURVEY_ROWS), ranges[0][-1]]
     survey = _probe(connection, part, keys)
-    sql = f"SELECT json_group_array(json_array(e.{part.key}, {happened_at(connection)})) FROM {LISTED}"  # noqa: S608
+    sql = f"SELECT json_group_array(json_array(e.{part.key}, {happened_at(connection)})) FROM {LISTED}"  # noqa: S608 - constants
     times = sorted(json.loads(scalar(connection, sql, positions=json.dumps(survey))))
     return survey + _probe(connection, part, spread_over_time(times, span, SAMPLE_ROWS))
 
 
 def _probe(connection: apsw.Connection, part: _IndexPart, keys: Sequence[int]) -> list[int]:
     """The position of the entry at or before each key, thinned out evenly until they fit in `SAMPLE_BYTES`."""
-    sql = f"SELECT json_group_array(({part.newest_first('<= j.value')} LIMIT 1)) FROM json_each(:keys) j"  # noqa: S608
+    sql = f"SELECT json_group_array(({part.newest_first('<= j.value')} LIMIT 1)) FROM json_each(:keys) j"  # noqa: S608 - constants
     found: list[int] = json.loads(scalar(connection, sql, number=part.number, keys=json.dumps(keys)))
     positions = sorted(set(found))
     while len(positions) > 1 and _cost(connection, positions) > SAMPLE_BYTES:
@@ -145,7 +145,7 @@ def _newest(
     """The first of the descending positions that belongs to the series, if it is found within `EXACT_BYTES`."""
     condition, arguments = matching(connection, view, query)
     rows = connection.execute(
-        f"SELECT e.position FROM (SELECT e.position, sum({COST}) OVER (ROWS UNBOUNDED PRECEDING) - {COST} AS spent "  # noqa: S608
+        f"SELECT e.position FROM (SELECT e.position, sum({COST}) OVER (ROWS UNBOUNDED PRECEDING) - {COST} AS spent "  # noqa: S608 - constants
         f"FROM {LISTED}) n CROSS JOIN event e ON n.spent <= :budget AND e.position = n.position {condition} LIMIT 1",
         arguments | {"positions": json.dumps(positions), "budget": EXACT_BYTES},
     )

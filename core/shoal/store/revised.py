@@ -45,7 +45,7 @@ class RevisedDocuments:
         context, document_id = self._context, PRIVATE_PREFIX + name
         found = self._loaded.get(document_id)
         if found is None or found.number < context.memory.revisions.get(document_id, 0):
-            saved = await context.read_applied(context.queries.snapshots, document_id, None, True)  # noqa: FBT003
+            saved = await context.read_applied(context.queries.snapshots, document_id, None, True)  # noqa: FBT003 - passed by position only
             value = decode(saved[0].data_raw, saved[0].metadata_raw) if saved else decode(None, None)
             found = self._loaded[document_id] = Revision(
                 document_id, saved[0].version if saved else 0, value, decode

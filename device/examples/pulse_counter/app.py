@@ -13,8 +13,8 @@ last_edge_ms = 0
 
 def on_edge(pin: "Pin") -> None:
     """Count a closing of the contact, but not its bouncing. An interrupt handler must not call `emit`."""
-    global pulses, last_edge_ms  # noqa: PLW0603
-    now_ms = time.ticks_ms()  # type: ignore[attr-defined]
+    global pulses, last_edge_ms  # noqa: PLW0603 - shared with the interrupt handler
+    now_ms = time.ticks_ms()  # type: ignore[attr-defined]  # only in MicroPython
     if abs(now_ms - last_edge_ms) > 20 and not pin.value():
         pulses += 1
     last_edge_ms = now_ms

@@ -21,7 +21,7 @@ def measure() -> dict[str, object]:
         if hasattr(esp32, "mcu_temperature"):
             return {"celsius": esp32.mcu_temperature()}
         return {"celsius": round((esp32.raw_temperature() - 32) / 1.8, 1)}
-    return {"celsius": random.randint(190, 230) / 10, "simulated": True}  # noqa: S311
+    return {"celsius": random.randint(190, 230) / 10, "simulated": True}  # noqa: S311 - a simulated reading
 
 
 async def main(device: Device) -> int:
