@@ -28,7 +28,8 @@ from shoal_host.group import main as commands
 
 MODULES = (
     *("shoal", "shoal.aggregator", "shoal.errors", "shoal.gateway", "shoal.store.api", "shoal.sync"),
-    *("shoal.telemetry", "shoal.types"),
+    *("shoal.telemetry", "shoal.types", "shoal.testing", "shoal.clock"),
+    *("shoal.accel.aggregate", "shoal.accel.filter", "shoal.accel.hash"),
 )
 MARKS = {
     inspect.Parameter.POSITIONAL_ONLY: "/",
