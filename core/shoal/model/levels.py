@@ -15,7 +15,7 @@ import msgspec
 from shoal.errors import StorageError
 
 FIRST_LEVEL: Final = 1
-LATEST_LEVEL: Final = 2
+LATEST_LEVEL: Final = 3
 
 CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
     2: (
@@ -45,6 +45,11 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "Reads with `since` and `until` find their events without looking at all of them.",
         "Microcontrollers can be registered and send their events (`shoal mp`).",
     ),
+    3: (
+        "An append with skip_known stores only the events whose ids are new to the stream.",
+        "A value alarm can compare with a text, and a silent alarm can be limited to event types.",
+        "Each alarm is saved separately, and its waiting period survives restarts and changes of the leader.",
+    ),
 }
 """What is new with each level, for the operator who confirms it."""
 
@@ -72,6 +77,12 @@ CUTS: Final = 2
 
 DEVICES: Final = 2
 """From this level on, there is the command `AppendAndSave`, which microcontrollers need."""
+
+SKIP_KNOWN: Final = 3
+"""From this level on, an append can skip the events whose ids its stream already has."""
+
+SEPARATE_ALARMS: Final = 3
+"""From this level on, each alarm is a document of its own, and may have fields that level 2 does not know."""
 
 
 class LevelStatus(msgspec.Struct, frozen=True):

@@ -148,6 +148,7 @@ CATALOG_MIGRATIONS: tuple[str, ...] = (
     CREATE TABLE store (name TEXT PRIMARY KEY, created_index INTEGER NOT NULL) WITHOUT ROWID
     """,
     "",  # level 2 changes no table here, but releases that know only level 1 must not decide its entries
+    "",  # the same holds for level 3 and releases that know only level 2
 )
 
 TOKENS: Final = "tokens"
@@ -165,7 +166,7 @@ class Schemas(NamedTuple):
     store: int
 
 
-SCHEMAS: Final[Mapping[int, Schemas]] = {1: Schemas(1, 2), 2: Schemas(2, 4)}
+SCHEMAS: Final[Mapping[int, Schemas]] = {1: Schemas(1, 2), 2: Schemas(2, 4), 3: Schemas(3, 4)}
 """The migration counts for each feature level."""
 
 
