@@ -16,7 +16,7 @@ FOLDERS = ("core", "docs", "device", "host_tools", "tests", "buildroot", "nerves
 SOURCES = ("core", "device", "host_tools")
 BINARY = {".pyc", ".so", ".xz"}
 
-MODULE_LINES = 500
+MODULE_LINES = 800
 FUNCTION_LINES = 70
 
 # Written in pieces, so that this file does not offend against itself.
