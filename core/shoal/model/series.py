@@ -15,11 +15,20 @@ from shoal.model.names import check_text
 FIELD_BYTES: Final = 1_024
 INDEX_STEPS: Final = 4
 """The limit of numbers in a path. Each may be a key or an array index, and so doubles the paths that SQLite tries."""
+NUMBER_CHARACTERS: Final = 64
+"""A longer string is not read as a number, which bounds the work for each event."""
 
 _INDEX: Final = re.compile(r"0|[1-9][0-9]{0,8}")
 _BAD_ESCAPE: Final = re.compile(r"~(?![01])")
+_DECIMAL: Final = re.compile(r"[+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]+)?")
 
 FieldPath = tuple[str, ...]
+
+
+class DottedPath(FieldPath):
+    """A path that was written with dots. It may also be a single key, as a logger's column `Temp. C` is."""
+
+    __slots__ = ()
 
 
 class Fields(NamedTuple):
@@ -115,7 +124,12 @@ def field_path(text: str, name: str) -> FieldPath:
         steps = [step.replace("~1", "/").replace("~0", "~") for step in text[1:].split("/")]
     if sum(map(is_index, steps)) > INDEX_STEPS:
         raise InvalidRequest(f"{name}: at most {INDEX_STEPS} steps of a path may be numbers", pointer=name)
-    return tuple(steps)
+    return tuple(steps) if text.startswith("/") else DottedPath(steps)
+
+
+def meanings(path: FieldPath) -> tuple[FieldPath, ...]:
+    """The paths that `path` may mean. The first that leads to a value other than null counts."""
+    return (path, (".".join(path),)) if isinstance(path, DottedPath) and len(path) > 1 else (path,)
 
 
 def is_index(step: str) -> bool:
@@ -133,14 +147,40 @@ def summary_of(data: Any, fields: Fields, clock_us: int, position: int) -> Summa
 
 
 def number_at(data: Any, path: FieldPath) -> float | None:
-    """The number at a path in the data of an event, or None if there is none. `{"$sum": n}` counts as n."""
-    for step in path:
+    """The number at a path in the data of an event, or None if there is none. See `number_in`."""
+    return number_in(value_at(data, path))
+
+
+def value_at(data: Any, path: FieldPath) -> Any:
+    """The value at a path in the data of an event, or None if there is none. `{"$sum": n}` counts as n."""
+    for steps in meanings(path):
+        if (value := _follow(data, steps)) is not None:
+            tag = read_tag(value)
+            return tag.value if isinstance(tag, Sum) else value
+    return None
+
+
+def _follow(data: Any, steps: FieldPath) -> Any:
+    for step in steps:
         if isinstance(data, dict):
             data = data.get(step)
         elif isinstance(data, list) and is_index(step) and int(step) < len(data):
             data = data[int(step)]
         else:
             return None
-    tag = read_tag(data)
-    number = tag.value if isinstance(tag, Sum) else data
-    return float(number) if is_number(number) and abs(number) <= sys.float_info.max else None
+    return data
+
+
+def number_in(value: Any) -> float | None:
+    """The finite number that a value counts as in series and alarms, or None.
+
+    True and false are 1 and 0. A string counts if it is a decimal number in ASCII, with optional white space around
+    it. "NaN" and "inf" are no readings, and the comma in "1,500" means different things in different countries.
+    """
+    if isinstance(value, bool):
+        return float(value)
+    if isinstance(value, str):
+        if len(value) > NUMBER_CHARACTERS or not _DECIMAL.fullmatch(value.strip(" \t\r\n")):
+            return None
+        value = float(value)
+    return float(value) if is_number(value) and abs(value) <= sys.float_info.max else None
