@@ -46,6 +46,18 @@ def happened_us(reading_us: int, epoch_us: int) -> int:
     return reading_us if FIRST_US <= reading_us <= LAST_US else epoch_us
 
 
+def capped_us(time_us: int, arrived_us: int, now_us: int | None, trusted_since_us: int = LAST_US) -> int:
+    """The time of an event, or its arrival if the time is later than that by a trusted clock.
+
+    `now_us` is the current time, or None if the clock is not trusted. Events do not record how good the clock was at
+    their arrival, and a sender may have known the time better than the board. So the arrival counts only if the clock
+    has been trusted since then, or if the event's time is still in the future and therefore cannot be right.
+    """
+    if now_us is not None and (time_us > now_us or arrived_us >= trusted_since_us):
+        return min(time_us, arrived_us)
+    return time_us
+
+
 class Known(NamedTuple):
     """What `judge` remembers. Offsets are epoch minus monotonic time, in microseconds.
 
