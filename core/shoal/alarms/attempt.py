@@ -1,32 +1,59 @@
-"""The limits of one attempt to deliver a notification, and the error when it fails."""
+"""The limits of one attempt to deliver a notification, and its outcome."""
 
 from __future__ import annotations
 
 import socket
 import time
-from typing import Final
+from typing import Final, Literal, NamedTuple
 
 TIMEOUT_S: Final = 10.0
-ANSWER_BYTES: Final = 64 * 1024
+RESPONSE_BYTES: Final = 64 * 1024
+TOO_LATE: Final = "the server did not answer in time"
+
+
+class Outcome(NamedTuple):
+    """The result of an attempt.
+
+    - `delivered`: no further attempt is needed. `error` may name recipients that the server refuses permanently.
+    - `partial`: the recipients in `reached` have the mail, and the server has deferred others.
+    - `refused`: the target rejects this notification, but may accept another.
+    - `failed`: the target accepts nothing at present. It may have asked for a pause of `retry_after_s`.
+
+    Readers and the log see `error`. So it quotes neither the URL nor the server, which may repeat a secret.
+    """
+
+    status: Literal["delivered", "partial", "refused", "failed"]
+    error: str | None = None
+    retry_after_s: float = 0.0
+    reached: frozenset[str] = frozenset()
 
 
 class NotDelivered(Exception):
-    """Why a target did not get a notification.
-
-    Readers and the log see the text. So it quotes neither the URL nor the server, which may repeat a secret.
-    """
+    """Ends an attempt as `failed`. Its text becomes the outcome's `error`."""
 
 
 class Attempt:
-    """Limits the time of a whole conversation with a server, and the bytes of all its answers."""
+    """Limits the time of a conversation with a server, and the bytes of all its responses.
 
-    def __init__(self) -> None:
-        self._deadline_s = time.monotonic() + TIMEOUT_S
-        self._left_bytes = ANSWER_BYTES
+    No step gets time beyond `at_most_s` from the start.
+    """
+
+    def __init__(self, at_most_s: float = float("inf")) -> None:
+        self._end_s = time.monotonic() + at_most_s
+        self._left_bytes = RESPONSE_BYTES
+        self.allow(TIMEOUT_S)
+
+    def allow(self, timeout_s: float) -> None:
+        """Give the following steps this much time from now."""
+        self._deadline_s = time.monotonic() + timeout_s
+
+    def cancel(self) -> None:
+        """End the conversation at its next step. Any thread may call this."""
+        self._end_s = 0.0
 
     def left_s(self) -> float:
         """The time that is left. Raises TimeoutError if there is none."""
-        left_s = self._deadline_s - time.monotonic()
+        left_s = min(self._deadline_s, self._end_s) - time.monotonic()
         if left_s <= 0:
             raise TimeoutError
         return left_s
@@ -39,6 +66,6 @@ class Attempt:
             connection.settimeout(self.left_s())
             received = connection.recv(min(size, self._left_bytes))
         except TimeoutError:  # the libraries would report a closed connection
-            raise NotDelivered("the server did not answer in time") from None
+            raise NotDelivered(TOO_LATE) from None
         self._left_bytes -= len(received)
         return received

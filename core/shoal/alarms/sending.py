@@ -9,7 +9,8 @@ import ssl
 import threading
 from concurrent.futures import Future
 
-from shoal.alarms.attempt import Attempt, NotDelivered
+from shoal.alarms import attempt
+from shoal.alarms.attempt import TOO_LATE, Attempt, NotDelivered, Outcome
 from shoal.alarms.targets import Mailbox, Topic, Webhook, lacks_secrets, parse_target
 from shoal.alarms.views import Notification
 
@@ -17,39 +18,50 @@ NOT_RESTORED = "a backup does not keep the secrets of a target: set the alarm ag
 
 
 async def send(url: str, notification: Notification) -> str | None:
-    """Try once. Returns None if the target has the notification, else the reason, which contains no secret."""
+    """Try once, for a user who waits. Returns None if the target has the notification, else the reason."""
+    return (await _try(url, notification, frozenset(), Attempt(at_most_s=2 * attempt.TIMEOUT_S))).error
+
+
+async def deliver(url: str, notification: Notification, reached: frozenset[str]) -> Outcome:
+    """Try once, for as long as the protocol allows. The recipients in `reached` have the mail already."""
+    return await _try(url, notification, reached, Attempt())
+
+
+async def _try(url: str, notification: Notification, reached: frozenset[str], limits: Attempt) -> Outcome:
     if lacks_secrets(url):
-        return NOT_RESTORED
-    outcome: Future[str | None] = Future()
+        return Outcome("failed", NOT_RESTORED)
+    outcome: Future[Outcome] = Future()
     outcome.set_running_or_notify_cancel()
 
-    def attempt() -> None:
+    def run() -> None:
         try:
-            _send_blocking(url, notification)
-        except Exception as error:  # noqa: BLE001 - reported; a server's answer must not stop other alarms
-            outcome.set_result(_reason(error))
-        else:
-            outcome.set_result(None)
+            outcome.set_result(_send_blocking(url, notification, reached, limits))
+        except Exception as error:  # noqa: BLE001 - reported; a server's response must not stop other alarms
+            outcome.set_result(Outcome("failed", _reason(error)))
 
     # In a pool, dead targets and name servers would hold up other targets, other work, and the end of the process.
-    threading.Thread(target=attempt, name="shoal-notify", daemon=True).start()
-    return await asyncio.wrap_future(outcome)
+    threading.Thread(target=run, name="shoal-notify", daemon=True).start()
+    try:
+        return await asyncio.wrap_future(outcome)
+    finally:
+        limits.cancel()  # a mail that is sent minutes after a cancellation would arrive out of order
 
 
-def _send_blocking(url: str, notification: Notification) -> None:
+def _send_blocking(url: str, notification: Notification, reached: frozenset[str], limits: Attempt) -> Outcome:
     match target := parse_target(url):
         case Webhook():
             from shoal.alarms.webhook import post
 
-            asyncio.run(post(target, notification, Attempt(), ssl.create_default_context()))
+            asyncio.run(post(target, notification, limits, ssl.create_default_context()))
         case Topic():
             from shoal.alarms.mqtt import publish
 
-            publish(target, notification, Attempt())
+            publish(target, notification, limits)
         case Mailbox():
             from shoal.alarms.mail import send_mail
 
-            send_mail(target, notification, Attempt())
+            send_mail(target, notification, limits)
+    return Outcome("delivered", reached=reached)
 
 
 def _reason(error: Exception) -> str:
@@ -58,7 +70,7 @@ def _reason(error: Exception) -> str:
         case NotDelivered():
             reason = str(error)
         case TimeoutError():
-            reason = "the server did not answer in time"
+            reason = TOO_LATE
         case ssl.SSLCertVerificationError():
             reason = f"the server's certificate is not trusted: {error.verify_message}"
         case ssl.SSLError():
