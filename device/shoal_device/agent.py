@@ -19,6 +19,7 @@ from typing import Any
 import shoal
 from shoal.base.clock import SystemClock
 from shoal.base.ids import EventIds, unpack
+from shoal.base.text import escape_controls
 from shoal.errors import ConfigError, ShoalError
 from shoal.server.signals import prepare_signals
 from shoal.system.printed import LogFiles, open_standard_files, print_line
@@ -64,7 +65,7 @@ def parse_interval(text: str) -> float:
 
 def report(line: str) -> None:
     """Write a line to the agent's log."""
-    print_line(f"board agent: {line}")
+    print_line(f"board agent: {escape_controls(line)}")
 
 
 def _reopen(log_files: LogFiles) -> None:

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
-import click
-
 from shoal.firmware.status import ServiceStatus
 from shoal_host.device_client import DeviceClient
 from shoal_host.exits import one_line
-from shoal_host.output import note, print_json
+from shoal_host.output import note, print_json, print_verbatim
 
 
 def describe_service(service: ServiceStatus | None) -> str:
@@ -22,11 +20,6 @@ def describe_service(service: ServiceStatus | None) -> str:
     return one_line(f"{state} (starts: {service.starts}, last end: {service.last_exit})")
 
 
-def printable(log: str) -> str:
-    """A log without the characters that a terminal would obey."""
-    return "\n".join(one_line(line.expandtabs()) for line in log.split("\n"))
-
-
 async def print_log(client: DeviceClient, service: str, *, follow: bool, as_json: bool) -> None:
     """Print a service's log; with `follow`, also what is added, until cancelled."""
     cursor = None
@@ -35,7 +28,7 @@ async def print_log(client: DeviceClient, service: str, *, follow: bool, as_json
         if not as_json:
             if log.skipped:
                 note("some output may be missing here: the board keeps only the end of a log")
-            click.echo(printable(log.text), nl=False)
+            print_verbatim(log.text)
         elif log.text or not follow:
             print_json(log)
         if not follow:

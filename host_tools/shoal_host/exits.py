@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -11,6 +10,7 @@ import click
 import msgspec
 
 from shoal import errors
+from shoal.base.text import escape_controls, escape_json_controls
 
 ERROR: Final = 1
 USAGE: Final = 2
@@ -22,8 +22,6 @@ DAMAGED: Final = 7
 INTERRUPTED: Final = 130
 
 _encode: Final = msgspec.json.Encoder(enc_hook=str, decimal_format="number").encode
-_CONTROLS: Final = re.compile(rb"\x7f|\xc2[\x80-\x9f]")
-"""U+007F to U+009F in UTF-8."""
 
 CODES_HELP: Final = (
     "Exit codes: 0 done, 1 error, 2 usage or configuration, 3 conflict, 4 not found, 5 no board answered "
@@ -115,7 +113,7 @@ def refuse(error: errors.ShoalError, *, as_json: bool) -> int:
     if as_json:
         _print_document(error.code, error.detail, {"outcome": error.outcome} | error.facts)
     else:
-        sentence, hint = one_line(str(error)), advice(error)
+        sentence, hint = one_line(str(error)), one_line(advice(error))
         between = " " if sentence.endswith(("?", ".", "!")) else "; "
         click.echo(f"shoal: {sentence}{between + hint if hint else ''}", err=True)
     return exit_code(error)
@@ -126,6 +124,7 @@ def refuse_usage(error: click.ClickException, *, as_json: bool) -> int:
     if as_json:
         _print_document("usage-error", error.format_message(), {"outcome": "not-applied"})
     else:
+        error.message = "\n".join(map(escape_controls, error.message.split("\n")))  # it may quote a file
         error.show()
     return error.exit_code
 
@@ -144,7 +143,7 @@ def _print_document(code: str, detail: str, facts: Mapping[str, Any]) -> None:
 
 
 def json_document(value: Any) -> bytes:
-    """A value as JSON without characters that a terminal obeys: in its texts U+007F to U+009F may stand as they are.
+    """A value as JSON on one line, without characters that a terminal obeys.
 
     The name of a file may be no UTF-8; then all that is not ASCII is escaped, as Python's own encoder does it.
     """
@@ -152,16 +151,14 @@ def json_document(value: Any) -> bytes:
         document = _encode(value)
     except UnicodeEncodeError:
         document = json.dumps(value, default=str).encode()
-    # Stored JSON is included as it was written. A line end in it can only be white space between two tokens.
-    document = document.translate(None, b"\r\n")
-    return _CONTROLS.sub(lambda found: b"\\u%04x" % ord(found[0].decode()), document)
+    return escape_json_controls(document)
 
 
 def one_line(text: str) -> str:
     """`text` on one line, without anything that a terminal would obey."""
-    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in " ".join(text.splitlines()))
+    return escape_controls(" ".join(text.splitlines()))
 
 
 def visible(name: str) -> str:
     r"""A name on one line, as `one_line`, but no two names look alike: line breaks and `\\` are escaped too."""
-    return "".join(char if char.isprintable() and char != "\\" else repr(char)[1:-1] for char in name)
+    return escape_controls(name.replace("\\", "\\\\"))

@@ -16,6 +16,7 @@ from typing import Any
 
 import click
 
+from shoal.base.text import escape_controls
 from shoal.errors import ShoalError
 from shoal.model.event_json import printed_payload
 from shoal.types import CBOR, JSON, Appended, Event
@@ -43,7 +44,8 @@ def brief_payload(raw: bytes, content_type: str | None) -> str:
     if content_type not in {None, JSON, CBOR}:
         return f"<{len(raw)} bytes, {one_line(content_type or '')}>"
     text = raw if content_type != CBOR else json_document(printed_payload(raw, content_type)["data"])
-    return one_line(text.decode("utf-8", "replace"))
+    # In JSON, a line end or a tab can only be white space between two tokens.
+    return escape_controls(b" ".join(text.splitlines()).replace(b"\t", b" ").decode("utf-8", "replace"))
 
 
 def local_time(epoch_us: int) -> str:
@@ -58,11 +60,21 @@ def print_event(event: Event) -> None:
     click.echo(f"{local_time(event.clock_us)}  {place}  {visible(event.event_type)}  {payload}")
 
 
+def print_verbatim(text: str) -> None:
+    """Print text without adding a line end. A file or pipe gets every character, and a terminal gets escapes."""
+    click.echo(_for_terminal(text.replace("\r\n", "\n")) if sys.stdout.isatty() else text.encode(), nl=False)
+
+
+def _for_terminal(text: str) -> str:
+    """The lines of a text, without the characters that a terminal would obey."""
+    return "\n".join(escape_controls(line.expandtabs()) for line in text.split("\n"))
+
+
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """A table on a terminal; tab-separated lines with a heading for anything else."""
     if not sys.stdout.isatty():
         for row in (columns, *rows):
-            click.echo("\t".join(one_line(_shown(cell)) for cell in row))
+            click.echo("\t".join(escape_controls(_shown(cell)) for cell in row))
         return
     from rich.console import Console
     from rich.table import Table
@@ -72,7 +84,7 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Non
     for column in columns:
         table.add_column(column, overflow="fold")
     for row in rows:
-        table.add_row(*(Text(one_line(_shown(cell))) for cell in row))
+        table.add_row(*(Text(escape_controls(_shown(cell))) for cell in row))
     Console().print(table)
 
 
@@ -93,13 +105,13 @@ def note_board(lost: ShoalError | None) -> None:
 def note(text: str) -> None:
     """A remark for people, beside what a program would read. One that cannot be printed ends nothing."""
     with suppress(OSError):
-        click.echo(text, err=True)
+        click.echo(_for_terminal(text), err=True)
 
 
 def say(text: str) -> None:
     """A line for people from a command that keeps something running, which goes on if it cannot be printed."""
     with suppress(OSError):
-        click.echo(text)
+        click.echo(_for_terminal(text))
 
 
 def own_name() -> str:

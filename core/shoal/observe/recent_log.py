@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from shoal.base.text import escape_controls
 from shoal.types import timestamp
 
 LINES: Final = 200
@@ -38,7 +39,7 @@ class RecentLog:
 
     def add(self, epoch_us: int, level: str, message: str) -> None:
         """Keep a line, without access tokens, join tokens and the credentials of URLs."""
-        shown = _shortened(_SECRETS.sub("[hidden]", message))
+        shown = _shortened(escape_controls(_SECRETS.sub("[hidden]", message)))
         with self._lock:
             self._count += 1
             self._lines.append(LogLine(self._count, timestamp(epoch_us), level, shown))

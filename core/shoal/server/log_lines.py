@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
+from shoal.base.text import escape_controls, escape_json_controls
 from shoal.config import Config
 from shoal.observe.recent_log import RecentLog
 from shoal.system.printed import STDERR
@@ -30,9 +31,22 @@ def configure_logging(config: Config) -> PrintingHandler:
     if config.log_format == "json":
         handler.setFormatter(JsonFormatter())
     else:
-        handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)-7s %(name)s %(message)s"))
+        handler.setFormatter(TextFormatter())
     logging.basicConfig(level=config.log_level.upper(), handlers=[handler], force=True)
     return handler
+
+
+class TextFormatter(logging.Formatter):
+    """Formats a record so that no text in it can pass for another record or control a terminal.
+
+    The message takes one line, whatever it quotes. The lines of a traceback are indented.
+    """
+
+    def format(self, record: logging.LogRecord) -> str:
+        lines = [f"{self.formatTime(record)} {record.levelname:<7} {record.name} {record.getMessage()}"]
+        if record.exc_info:
+            lines += (f"    {line}" for line in self.formatException(record.exc_info).split("\n"))
+        return "\n".join(map(escape_controls, lines))
 
 
 class JsonFormatter(logging.Formatter):
@@ -48,7 +62,7 @@ class JsonFormatter(logging.Formatter):
         line |= {"telemetry": values} if (values := getattr(record, "telemetry", None)) else {}
         if record.exc_info:
             line["traceback"] = self.formatException(record.exc_info)
-        return msgspec.json.encode(line, enc_hook=repr).decode()
+        return escape_json_controls(msgspec.json.encode(line, enc_hook=repr)).decode()
 
 
 class PrintingHandler(logging.Handler):

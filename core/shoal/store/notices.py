@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 
 from shoal import telemetry
+from shoal.base.text import escape_controls
 from shoal.model.window import Item
 
 _log = logging.getLogger(__name__)
@@ -25,7 +26,7 @@ class Notices:
             _log.warning(
                 "subscription %r: consumer %r has not acked %s@%d within ack_timeout_ms, %d ms, so others may take it. "
                 "If the work takes longer, extend the event meanwhile (subscription.run does), or raise ack_timeout_ms",
-                *(self._name, item.consumer, item.stream_id, item.version, ack_timeout_ms),
+                *(self._name, item.consumer, escape_controls(item.stream_id), item.version, ack_timeout_ms),
             )
 
     def waits(self, consumer: str, active: str, consumer_timeout_ms: int) -> None:

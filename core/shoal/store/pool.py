@@ -12,6 +12,7 @@ from typing import Protocol
 
 from shoal import telemetry
 from shoal.accel.hash import partition_hash
+from shoal.base.text import escape_controls
 from shoal.errors import LeaseExpired, ShoalError
 from shoal.types import Delivered, SubscriptionOptions
 
@@ -138,7 +139,12 @@ class Pool:
         except Exception as error:  # noqa: BLE001 - any exception means that the event has failed
             _log.exception(
                 "subscription %r: the handler failed at %s@%d, which is retried, and parked after %d retries",
-                *(self._settler.name, event.stream_id, event.version, self._options.max_retries),
+                *(
+                    self._settler.name,
+                    escape_controls(event.stream_id),
+                    event.version,
+                    self._options.max_retries,
+                ),
             )
             failure = error
         else:
@@ -162,7 +168,7 @@ class Pool:
             _log.warning(
                 "subscription %r: others have events that were handled here, %s@%d or one before it. If handlers need "
                 "longer than max_work_ms, %d ms, raise that; if it blocks the event loop, use asyncio.to_thread",
-                *(self._settler.name, event.stream_id, event.version, self._max_work_ms),
+                *(self._settler.name, escape_controls(event.stream_id), event.version, self._max_work_ms),
             )
 
 

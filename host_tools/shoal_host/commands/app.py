@@ -11,7 +11,7 @@ import click
 from shoal.firmware.device import DeviceStatus, Install
 from shoal_host.app_archive import pack, require_program
 from shoal_host.device_client import DeviceClient, with_device
-from shoal_host.device_output import describe_service, print_log, printable
+from shoal_host.device_output import describe_service, print_log
 from shoal_host.exits import Failure, one_line
 from shoal_host.options import Target, target_options
 from shoal_host.output import note, print_json
@@ -63,7 +63,7 @@ def push(*, directory: Path, watch_s: int, target: Target, as_json: bool) -> Non
         if service.last_exit is not None:
             log = (await client.log("app", cursor)).text
             if not as_json:
-                click.echo(printable(log), nl=False, err=True)
+                note(log.removesuffix("\n"))
             raise Failure(
                 f"the program ended ({service.last_exit}), and the board will keep restarting it: "
                 "push a corrected one, or use `shoal app remove`",

@@ -2,25 +2,16 @@
 
 from __future__ import annotations
 
-import sys
-from functools import partial
-from typing import Final
-
 import click
 import msgspec
 
-from shoal.model.event_json import event_fields
 from shoal.store.api import Store
-from shoal.types import MAX_VERSION, Direction, Event, EventFilter, EventsPage
+from shoal.types import MAX_VERSION, Direction, EventFilter, EventsPage
+from shoal_host.commands.event_output import PAGE, EventOutput, csv_options
 from shoal_host.commands.selection import selection_options
-from shoal_host.event_files.event_table import EventTable
 from shoal_host.options import Target, target_options, with_store
-from shoal_host.output import note, print_event, print_json
 from shoal_host.progress import LongWork
 from shoal_host.when import until_option
-
-PAGE: Final = 1_000
-SHOWN: Final = 100
 
 
 @click.command(
@@ -42,12 +33,7 @@ Examples:
 )
 @click.option("--count", type=click.IntRange(1), help="Maximum number of events.  [default: 100]")
 @click.option("--backward", is_flag=True, help="Show the newest first.")
-@click.option(
-    "--csv",
-    "as_csv",
-    is_flag=True,
-    help="Print a table for spreadsheets, with a column for each field; all events unless --count is given.",
-)
+@csv_options
 @target_options
 def query(
     target: Target,
@@ -58,6 +44,7 @@ def query(
     count: int | None,
     backward: bool,
     as_csv: bool,
+    bom: bool,
     as_json: bool,
 ) -> None:
     """Show events of all streams, in the order of their positions.
@@ -67,41 +54,27 @@ def query(
 
     With --json one document: {"events", "head", "next"}; pass "next" as --after to get the next page.
     """
-    if as_csv and as_json:
-        raise click.UsageError("--csv and --json exclude each other")
     direction: Direction = "backward" if backward else "forward"
     selection = msgspec.structs.replace(selection, until=until)
-    shown: list[Event] = []
-    with EventTable() as table:
-        show = shown.extend if as_json else table.take if as_csv else _print
-        most = count or (sys.maxsize if as_csv else SHOWN)
+    with EventOutput(count, as_json=as_json, as_csv=as_csv, bom=bom) as output:
 
         async def pages(store: Store) -> EventsPage:
-            page = await store.streams.read_events(selection, after, min(PAGE, most), direction)
+            page = await store.streams.read_events(selection, after, min(PAGE, output.limit), direction)
             with LongWork("reading") as work:
                 while True:
-                    show(page.events)
+                    output.add(page.events)
                     work.advance(len(page.events))
-                    left = most - work.done
+                    left = output.limit - work.done
                     if left <= 0 or _at_end(page, direction):
                         return page
                     page = await store.streams.read_events(selection, page.next, min(PAGE, left), direction)
 
         page = with_store(target, pages)
-        if as_json:
-            print_json(
-                {"events": [event_fields(event) for event in shown], "head": page.head, "next": page.next}
-            )
-        elif as_csv:
-            table.write(partial(click.echo, nl=False))
-        elif not _at_end(page, direction) and sys.stderr.isatty():
-            note(f"there may be more: --after {page.next}")
+        output.finish(
+            {"events": [], "head": page.head, "next": page.next},
+            None if _at_end(page, direction) else f"there may be more: --after {page.next}",
+        )
 
 
 def _at_end(page: EventsPage, direction: Direction) -> bool:
     return page.next >= page.head if direction == "forward" else page.next <= 1
-
-
-def _print(events: list[Event]) -> None:
-    for event in events:
-        print_event(event)

@@ -2,23 +2,17 @@
 
 from __future__ import annotations
 
-import sys
 from functools import partial
-from typing import Final, get_args
+from typing import get_args
 
 import click
 
-from shoal.model.event_json import event_fields
 from shoal.store.api import Store
-from shoal.types import MAX_VERSION, Consistency, Direction, Event, StreamPage
-from shoal_host.event_files.event_table import EventTable
+from shoal.types import MAX_VERSION, Consistency, Direction, StreamPage
+from shoal_host.commands.event_output import PAGE, EventOutput, csv_options
 from shoal_host.options import NAME, Target, target_options, with_store
-from shoal_host.output import note, print_event, print_json
 from shoal_host.progress import LongWork
 from shoal_host.when import since_option, until_option
-
-PAGE: Final = 1_000
-SHOWN: Final = 100
 
 
 @click.command(
@@ -29,7 +23,7 @@ Examples:
   shoal read bed-2 --since yesterday
   shoal read bed-2 --since 2h --until '90m ago'
   shoal read user-1 --from 100 --json | jq .events[].data
-  shoal read bed-2 --csv >bed-2.csv
+  shoal read bed-2 --csv --bom >bed-2.csv
 """
 )
 @click.argument("stream_id", metavar="STREAM", type=NAME)
@@ -49,12 +43,7 @@ Examples:
     type=click.Choice(get_args(Consistency)),
     help="How new: all that was acknowledged (linearizable, the default), what the leader has, or this board (local).",
 )
-@click.option(
-    "--csv",
-    "as_csv",
-    is_flag=True,
-    help="Print a table for spreadsheets, with a column for each field; all events unless --count is given.",
-)
+@csv_options
 @target_options
 def read(
     target: Target,
@@ -67,44 +56,30 @@ def read(
     until: int | None,
     consistency: Consistency | None,
     as_csv: bool,
+    bom: bool,
     as_json: bool,
 ) -> None:
     """Show the events of STREAM.
 
     With --json one document: {"stream_id", "version", "events", "next"}.
     """
-    if as_csv and as_json:
-        raise click.UsageError("--csv and --json exclude each other")
     direction: Direction = "backward" if backward else "forward"
-    shown: list[Event] = []
-    with EventTable() as table:
-        show = shown.extend if as_json else table.take if as_csv else _print
-        most = count or (sys.maxsize if as_csv else SHOWN)
+    with EventOutput(count, as_json=as_json, as_csv=as_csv, bom=bom) as output:
 
         async def pages(store: Store) -> StreamPage:
             read_page = partial(store.streams.read_page, since=since, until=until, consistency=consistency)
-            page = await read_page(stream_id, start, min(PAGE, most), direction)
+            page = await read_page(stream_id, start, min(PAGE, output.limit), direction)
             with LongWork("reading") as work:
                 while True:
-                    show(page.events)
+                    output.add(page.events)
                     work.advance(len(page.events))
-                    left = most - work.done
+                    left = output.limit - work.done
                     if page.next is None or left <= 0:
                         return page
                     page = await read_page(stream_id, page.next, min(PAGE, left), direction)
 
         page = with_store(target, pages)
-        if as_json:
-            events = [event_fields(event) for event in shown]
-            print_json(
-                {"stream_id": page.stream_id, "version": page.version, "events": events, "next": page.next}
-            )
-        elif as_csv:
-            table.write(partial(click.echo, nl=False))
-        elif page.next is not None and sys.stderr.isatty():
-            note(f"there is more: --from {page.next}")
-
-
-def _print(events: list[Event]) -> None:
-    for event in events:
-        print_event(event)
+        output.finish(
+            {"stream_id": page.stream_id, "version": page.version, "events": [], "next": page.next},
+            None if page.next is None else f"there is more: --from {page.next}",
+        )

@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from decimal import Decimal
 from tempfile import SpooledTemporaryFile
-from typing import Any, Final, Self
+from typing import Any, Final
 
 import msgspec
 
@@ -25,7 +25,11 @@ MEMORY_BYTES: Final = 16 * 1024 * 1024
 """Longer tables wait in a temporary file for the names of their columns."""
 TEXT_AT_ONCE: Final = 64 * 1024
 
-_FORMULA: Final = re.compile(r"[=+\-@\t\r]")
+_BEFORE_FORMULA: Final = re.compile(
+    r"""(?:^|(?<=[;\t\r\n]))(?=[ "']*[=+\-@\uff1d\uff0b\uff0d\uff20])|^(?=[\t\r])"""
+)
+"""Where an apostrophe must stand. A spreadsheet that expects semicolons or tabs ignores the quotes around a cell, so
+for that spreadsheet a cell can also begin after one of these characters or after a line break."""
 _NUMBER: Final = re.compile(r"[+-]?\d+([.,]\d+)*")
 _encode: Final = msgspec.json.Encoder(decimal_format="number").encode
 
@@ -37,10 +41,8 @@ class EventTable:
         self._columns = dict.fromkeys(OWN_COLUMNS)
         self._rows = SpooledTemporaryFile(max_size=MEMORY_BYTES)  # noqa: SIM115 # it is closed with the table
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *error: object) -> None:
+    def close(self) -> None:
+        """Release the temporary file."""
         self._rows.close()
 
     def take(self, events: Iterable[Event]) -> None:
@@ -104,4 +106,4 @@ def _cell(value: object) -> object:
 
 def _as_text(text: str) -> str:
     """A text that no spreadsheet takes for a formula."""
-    return f"'{text}" if _FORMULA.match(text) and not _NUMBER.fullmatch(text) else text
+    return text if _NUMBER.fullmatch(text) else _BEFORE_FORMULA.sub("'", text)

@@ -9,7 +9,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from shoal.server.log_lines import WAITING_LINES, JsonFormatter, PrintingHandler
+from shoal.server.log_lines import WAITING_LINES, JsonFormatter, PrintingHandler, TextFormatter
+
+FORGED = "a\n2026-01-01 00:00:00,000 ERROR   shoal the disk fails\x1b[2J\x9b\u2028\u202e\r"
 
 
 def test_what_was_lost_while_nobody_read_is_said_in_the_next_line_that_is_written(tmp_path: Path) -> None:
@@ -48,3 +50,21 @@ def test_a_process_whose_stderr_is_full_prints_on_and_leaves_with_its_own_code()
     with Path("/dev/full").open("wb") as full:
         ended = subprocess.run([sys.executable, "-c", code], stdout=full, stderr=full, check=False)
     assert ended.returncode == 3
+
+
+def forged_record() -> logging.LogRecord:
+    error = ValueError(FORGED)
+    return logging.LogRecord("n", logging.INFO, "f", 1, "at %s", (FORGED,), (ValueError, error, None))
+
+
+def test_text_in_a_message_or_a_traceback_cannot_pass_for_a_record() -> None:
+    first, *traceback = TextFormatter().format(forged_record()).split("\n")
+    assert first.endswith(f" INFO    n at {FORGED.encode('unicode_escape').decode()}")
+    assert [line[:4] for line in traceback] == ["    "] * 2
+    assert "".join(traceback).isprintable()
+
+
+def test_a_json_record_keeps_every_character_and_controls_no_terminal() -> None:
+    line = JsonFormatter().format(forged_record())
+    assert line.isprintable()
+    assert json.loads(line)["message"] == f"at {FORGED}"

@@ -5,11 +5,13 @@ from __future__ import annotations
 import csv
 import io
 import json
+import sys
 
 import pytest
 from cli_kit import Shell
 
 from shoal_host.event_files import event_table
+from shoal_host.output import print_verbatim
 
 
 @pytest.fixture
@@ -59,7 +61,7 @@ def test_it_holds_all_events_unless_a_count_is_given(shoal: Shell, monkeypatch: 
     assert len(table(shoal, "read", "bed", "--count", "7")) == 7
 
 
-@pytest.mark.parametrize("text", ["=1+2", "+cmd|' /C calc'!A0", "-2+3", "@SUM(A1)", "\t=1", "\r=1"])
+@pytest.mark.parametrize("text", ["=1+2", "+cmd|' /C calc'!A0", "-2+3", "@SUM(A1)", "\uff1d1", " =1", "'=1"])
 def test_text_stays_text_in_a_spreadsheet(shoal: Shell, text: str) -> None:
     shoal("append", "bed", "noted", json.dumps({text: text, "number": "-12,5"}))
     (row,) = table(shoal, "read", "bed")
@@ -81,3 +83,45 @@ def test_numbers_keep_all_their_digits(shoal: Shell, number: str) -> None:
     shoal("append", "bed", "measured", f'{{"n": {number}, "list": [{number}], "sum": {{"$sum": {number}}}}}')
     (row,) = table(shoal, "read", "bed")
     assert (row["n"], row["list"], row["sum"]) == (number, f"[{number}]", number)
+
+
+@pytest.mark.parametrize("separator", ",;\t")
+def test_no_cell_is_a_formula_whichever_separator_is_expected(shoal: Shell, separator: str) -> None:
+    texts = ["a;=2+2;b", "a\t=2+2", "\t=1", "\r=1", 'a;"=1"', "a\n@SUM(A1)", "a,=1", "a; +1", "a;-5"]
+    shoal("append", "s;=1", "t\t=1", json.dumps({text: text for text in texts} | {"list": texts}))
+    printed = shoal("read", "s;=1", "--csv").stdout_bytes.decode()
+    cells = [
+        cell for row in csv.reader(io.StringIO(printed, newline=""), delimiter=separator) for cell in row
+    ]
+    assert [cell for cell in cells if cell.lstrip(" ").startswith(tuple("=+-@"))] == []
+
+
+def test_a_file_gets_every_character(shoal: Shell) -> None:
+    text = "a\x1b[31mb\x1b]0;title\x07\x00\u202e\r\nc\u00a0\U0001f469\u200d\U0001f33e"
+    shoal("append", "bed", "noted", json.dumps({"note": text}))
+    printed = shoal("read", "bed", "--csv").stdout_bytes.decode()
+    assert next(csv.DictReader(io.StringIO(printed, newline="")))["note"] == text
+
+
+def test_a_terminal_gets_escapes(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    print_verbatim("°C\r\na\x1b[2J\x9b\rb\u202e\r\n")
+    assert capsys.readouterr().out == "°C\na\\x1b[2J\\x9b\\rb\\u202e\n"
+
+
+@pytest.mark.parametrize("command", [("read", "bed"), ("query",)])
+def test_the_byte_order_mark_is_written_on_request(shoal: Shell, command: tuple[str, ...]) -> None:
+    shoal("append", "bed", "measured", '{"°C": 21.5}')
+    plain = shoal(*command, "--csv").stdout_bytes
+    assert plain.startswith(b"time,")
+    assert shoal(*command, "--csv", "--bom").stdout_bytes == b"\xef\xbb\xbf" + plain
+    assert "add --csv" in shoal(*command, "--bom", code=2).stderr
+
+
+@pytest.mark.parametrize("command", [("read", "bed"), ("query",)])
+def test_a_script_is_told_when_the_default_count_left_events_out(
+    shoal: Shell, command: tuple[str, ...]
+) -> None:
+    shoal("append", "bed", "measured", "-", stdin="1\n" * 101)
+    assert " more: --" in shoal(*command).stderr
+    assert shoal(*command, "--count", "5").stderr == ""
