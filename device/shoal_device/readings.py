@@ -36,11 +36,12 @@ class Space:
 
     total_bytes: int
     used_bytes: int
+    available_bytes: int
 
     @property
     def used_percent(self) -> float:
-        """Used part, 0 to 100, one decimal."""
-        return round(100 * self.used_bytes / self.total_bytes, 1) if self.total_bytes else 0.0
+        """The used share from 0 to 100, with one decimal. As in `df`, blocks reserved for root do not count."""
+        return _used_percent(self.used_bytes + self.available_bytes, self.available_bytes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,7 +169,7 @@ class PsutilBoard:
                 usage = self._psutil.disk_usage(mount)
             except OSError:
                 continue
-            disks[mount] = Space(usage.total, usage.used)
+            disks[mount] = Space(usage.total, usage.used, usage.free)
         return disks
 
     def _mounts(self) -> list[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import datetime
+from math import ceil
 from typing import Any, Final
 
 from shoal.types import Event
@@ -47,7 +48,7 @@ def _disk(disks: Any) -> str:
     if not isinstance(disks, dict) or not disks:
         return ""
     mount, space = max(disks.items(), key=lambda entry: float(entry[1]["used_percent"]))
-    return f"disk {mount} {space['used_percent']:.0f} %"
+    return f"disk {mount} {ceil(space['used_percent'])} %"  # rounded up, as by df
 
 
 def _network(data: Mapping[str, Any]) -> str:

@@ -21,7 +21,7 @@ def reading(epoch_us: int, celsius: float) -> dict:
     """2,000 bytes were received since the previous one."""
 
     def state(received: int) -> Reading:
-        disks, temperatures = {"/data": Space(1000, 420)}, {"cpu": celsius}
+        disks, temperatures = {"/data": Space(1000, 420, 580)}, {"cpu": celsius}
         return Reading(
             celsius - 30, 0.4, 0, 0, 1000, 700, disks, 0, received * 9, received, 0, temperatures, 90
         )

@@ -113,7 +113,10 @@ def _reading(number: int) -> Reading:
         load_15m=0.37,
         memory_total_bytes=4_000_000_000,
         memory_available_bytes=2_500_000_000 - number * 4096,
-        disks={"/": Space(15_600_000_000, 5_100_000_000), "/boot/firmware": Space(530_000_000, 70_000_000)},
+        disks={
+            "/": Space(15_600_000_000, 5_100_000_000, 9_700_000_000),
+            "/boot/firmware": Space(530_000_000, 70_000_000, 460_000_000),
+        },
         disk_read_bytes=number % 7 * 4096,
         disk_written_bytes=number % 50 * 8192,
         network_received_bytes=number * 100,

@@ -33,12 +33,22 @@ class Cpu(msgspec.Struct, frozen=True):
 
 
 class Space(msgspec.Struct, frozen=True):
-    """The memory that the node may use, or the disk that holds its data."""
+    """The memory that the node may use, or the disk that holds its data.
+
+    `used_ratio` is `used_bytes / (used_bytes + available_bytes)`, as in `df`: blocks that are reserved for root
+    count as neither. Nodes of earlier releases do not report `used_bytes`.
+    """
 
     total_bytes: int
     available_bytes: int
     used_ratio: float
     level: Level
+    used_bytes: int | None = None
+
+    def used_percent(self) -> float:
+        """The used share from 0 to 100, not rounded."""
+        used = self.total_bytes - self.available_bytes if self.used_bytes is None else self.used_bytes
+        return 100 * _used_ratio(used, self.available_bytes)
 
 
 class Temperature(msgspec.Struct, frozen=True):
@@ -97,8 +107,10 @@ def read_health(data_dir: Path, now_s: float) -> Health:
     process = psutil.Process()
     with process.oneshot():
         own = Process(process.pid, process.memory_info().rss, process.num_threads(), process.num_fds())
-    memory_space = _space(memory.total, memory.available, _ELEVATED, _CRITICAL)
-    disk_space = _space(disk.total, disk.free, _DISK_ELEVATED, _DISK_CRITICAL)
+    memory_space = _space(
+        memory.total, memory.total - memory.available, memory.available, _ELEVATED, _CRITICAL
+    )
+    disk_space = _space(disk.total, disk.used, disk.free, _DISK_ELEVATED, _DISK_CRITICAL)
     temperatures = _temperatures(getattr(psutil, "sensors_temperatures", dict)())
     levels = [memory_space.level, disk_space.level, *(each.level for each in temperatures)]
     return Health(
@@ -112,9 +124,13 @@ def read_health(data_dir: Path, now_s: float) -> Health:
     )
 
 
-def _space(total: int, available: int, elevated: float, critical: float) -> Space:
-    used = 1 - available / total if total else 1.0
-    return Space(total, available, round(used, 4), level_of(used, elevated, critical))
+def _space(total: int, used: int, available: int, elevated: float, critical: float) -> Space:
+    ratio = _used_ratio(used, available)
+    return Space(total, available, round(ratio, 4), level_of(ratio, elevated, critical), used)
+
+
+def _used_ratio(used: int, available: int) -> float:
+    return used / (used + available) if used + available else 1.0
 
 
 def _temperatures(sensors: dict[str, list[object]]) -> list[Temperature]:

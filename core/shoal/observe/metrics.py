@@ -60,7 +60,7 @@ METRICS: Final[Mapping[str, Metric]] = {
     "event_bytes_total": Metric("counter", "Payload bytes of the events appended.", _STORE),
     "entries_total": Metric("counter", "Entries proposed; appends that come together share one."),
     "commands_total": Metric("counter", "Commands in these entries."),
-    "refused_total": Metric("counter", "Commands that the state machine refused."),
+    "refused_total": Metric("counter", "Writes that were refused because the queue or the disk was full."),
     "journal_syncs_total": Metric("counter", "fdatasync calls of the journal."),
     "journal_sync_seconds_total": Metric("counter", "Time spent in them."),
     "journal_segments": Metric("gauge", "Segments of the journal."),
@@ -82,9 +82,7 @@ METRICS: Final[Mapping[str, Metric]] = {
     "follower_lag_entries": Metric("gauge", "Committed entries a member lacks, on the leader.", ("node",)),
     "peers_connected": Metric("gauge", "Other members that can be reached."),
     "quorum_margin": Metric("gauge", "How many voters may fail; below 0 nothing can be written."),
-    "subscription_lag": Metric(
-        "gauge", "Positions after that up to which nothing is known to be left.", _SUBSCRIPTION
-    ),
+    "subscription_lag": Metric("gauge", "Matching events that are not yet settled.", _SUBSCRIPTION),
     "subscription_in_flight": Metric("gauge", "Events delivered and not settled.", _SUBSCRIPTION),
     "subscription_parked": Metric("gauge", "Events put aside.", _SUBSCRIPTION),
     "subscription_delivered_total": Metric("counter", "Deliveries of events.", _SUBSCRIPTION),

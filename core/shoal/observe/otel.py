@@ -86,13 +86,14 @@ def attach_opentelemetry(node_id: str) -> Export:
         from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
         from opentelemetry.sdk.metrics import MeterProvider
         from opentelemetry.sdk.metrics.export import PeriodicExportingMetricReader
-        from opentelemetry.sdk.resources import Resource
+        from opentelemetry.sdk.resources import OTELResourceDetector, Resource
         from opentelemetry.sdk.trace import TracerProvider
         from opentelemetry.sdk.trace.export import BatchSpanProcessor
     except ImportError as error:
         advice = f"opentelemetry needs `pip install 'shoal[otel]'` ({error}), or take it off the list"
         raise ConfigError("telemetry_handlers", advice) from error
-    resource = Resource.create({"service.name": "shoald", "service.instance.id": node_id})
+    defaults = Resource.create({"service.name": "shoald", "service.instance.id": node_id})
+    resource = defaults.merge(OTELResourceDetector().detect())  # the variables take precedence
     tracing = TracerProvider(resource=resource)
     tracing.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
     metering = MeterProvider([PeriodicExportingMetricReader(OTLPMetricExporter())], resource=resource)

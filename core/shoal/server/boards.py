@@ -34,4 +34,4 @@ class ClusterBoards:
             health = msgspec.json.decode(answer, type=Health)
         else:
             return None
-        return 100 - 100 * health.disk.available_bytes / max(1, health.disk.total_bytes)
+        return health.disk.used_percent()

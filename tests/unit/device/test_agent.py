@@ -37,7 +37,7 @@ READING = Reading(
     load_15m=0.3,
     memory_total_bytes=1000,
     memory_available_bytes=250,
-    disks={"/": Space(200, 50)},
+    disks={"/": Space(220, 50, 150)},
     disk_read_bytes=10,
     disk_written_bytes=20,
     network_received_bytes=30,
@@ -333,7 +333,7 @@ def test_an_event_has_gauges_as_they_are_and_counters_as_sums() -> None:
     assert data["measured_epoch_us"] == 77
     assert data["measurements"] == {"$sum": 1}
     assert data["memory_used_percent"] == 75.0
-    assert data["disks"] == {"/": {"total_bytes": 200, "used_bytes": 50, "used_percent": 25.0}}
+    assert data["disks"] == {"/": {"total_bytes": 220, "used_bytes": 50, "used_percent": 25.0}}
     assert data["network_received_bytes"] == {"$sum": 25}
     assert data["disk_written_bytes"] == {"$sum": 0}  # went back: reset, not negative growth
 

@@ -121,3 +121,22 @@ def test_the_real_exporters_attach_and_close() -> None:
     assert HANDLER_ID in telemetry._ids()
     export.close()
     assert HANDLER_ID not in telemetry._ids()
+
+
+@pytest.mark.parametrize(
+    ("variables", "name"),
+    [
+        ({}, "shoald"),
+        ({"OTEL_SERVICE_NAME": "barn"}, "barn"),
+        ({"OTEL_RESOURCE_ATTRIBUTES": "service.name=boat"}, "boat"),
+    ],
+)
+def test_the_variables_of_opentelemetry_name_the_service(
+    monkeypatch: pytest.MonkeyPatch, variables: dict[str, str], name: str
+) -> None:
+    for variable, value in variables.items():
+        monkeypatch.setenv(variable, value)
+    export = attach_opentelemetry("node")
+    attributes = export._providers[0].resource.attributes
+    export.close()
+    assert (attributes["service.name"], attributes["service.instance.id"]) == (name, "node")

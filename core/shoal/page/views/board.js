@@ -68,7 +68,7 @@ export function boardView(_parameters, signal) {
 }
 
 const usage = ({ used_ratio, total_bytes, level }) =>
-  badge(level === "ok", `${Math.round(used_ratio * 100)} % of ${bytes(total_bytes)}`);
+  badge(level === "ok", `${(used_ratio * 100).toFixed(1)} % of ${bytes(total_bytes)}`);
 
 function diskCard(disk, board) {
   return card(

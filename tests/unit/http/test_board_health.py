@@ -1,0 +1,25 @@
+"""The figures of a board's disk follow the definition of `df`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+
+import psutil
+import pytest
+
+from shoal.http.board import Space, read_health
+from shoal_device.readings import PsutilBoard
+
+
+def test_blocks_that_are_reserved_for_root_count_as_neither_used_nor_free(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(psutil, "disk_usage", lambda _: SimpleNamespace(total=1000, used=200, free=600))
+    disk = read_health(tmp_path, 0).disk
+    assert (disk.used_ratio, disk.used_percent()) == (0.25, 25)
+    assert [space.used_percent for space in PsutilBoard(tmp_path)._disks().values()] == [25]
+
+
+def test_the_disk_of_a_node_that_does_not_report_used_bytes_is_estimated() -> None:
+    assert Space(1000, 600, 0.4, "ok").used_percent() == 40
