@@ -20,6 +20,8 @@ LARGE_BYTES: Final = 64 * 1024
 _PART_BYTES: Final = 128 * 1024
 _BUDGET_PAGES: Final = 4
 """How many pages of the largest size may be in memory at once."""
+_LIVE_BYTES: Final = 16 * 1024 * 1024
+_CATCHING_UP: Final = 3
 
 
 class Reservation:
@@ -77,6 +79,16 @@ class ByteBudget:
 
     def _fits(self, size: int) -> bool:
         return size <= LARGE_BYTES or size <= self.free or self.free >= self._whole
+
+
+class LiveBudget:
+    """What all live responses of a server share. It is separate from `ByteBudget`, so neither can use up the other."""
+
+    def __init__(self) -> None:
+        self.free = _LIVE_BYTES
+        """The bytes left for events that wait for their clients. See shoal.http.live_writer."""
+        self.catching_up = asyncio.Semaphore(_CATCHING_UP)
+        """Limits how many tails read old events at once, which leaves reader threads to other requests."""
 
 
 class Paced(web.StreamResponse):

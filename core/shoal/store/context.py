@@ -15,10 +15,13 @@ from shoal.model.positions import check_reached
 from shoal.store.memory import StoreMemory
 from shoal.store.ports import Queries, Reader
 from shoal.store.sequencer import Sequencer
+from shoal.store.turns import Turns
 from shoal.types import Consistency, Limits
 
 T = TypeVar("T")
 ASK_AGAIN_S = 0.02
+CONCURRENT_FOLDS = 2
+WAITING_FOLDS = 4096
 
 
 class Leadership(Protocol):
@@ -97,7 +100,11 @@ class StoreContext:
         """Returns the id of the history that the store's positions belong to."""
         self.steady_us = steady_us
         """The current time if it is reliable enough to remove events by age (shoal.model.steady_time), else None."""
-        self._timeout_ms = timeout_ms
+        self.folds = Turns(
+            "aggregates", running=CONCURRENT_FOLDS, waiting=WAITING_FOLDS, timeout_ms=timeout_ms
+        )
+        """An aggregate takes a turn for each page, so that few pages are in memory and long ones let short ones pass."""
+        self.timeout_ms = timeout_ms
         self._partitions = writer_partitions
         self._queue_limit = queue_limit
         self._closed = self._dropped = False
@@ -143,7 +150,7 @@ class StoreContext:
         self.leadership.require_leader()
         lane = partition_hash(stream_id.encode(), self._partitions)
         return self.sequencer.submit(
-            command, size, lane=lane, lane_limit=self._queue_limit, timeout_ms=self._timeout_ms
+            command, size, lane=lane, lane_limit=self._queue_limit, timeout_ms=self.timeout_ms
         )
 
     async def read_applied(self, query: Callable[..., T], *arguments: Any) -> T:
@@ -164,7 +171,7 @@ class StoreContext:
         """
         if self._needs_no_barrier(consistency):
             return
-        deadline_ms = self.now_ms() + self._timeout_ms
+        deadline_ms = self.now_ms() + self.timeout_ms
         had = self.sequencer.applied_index
         index = await self._read_index(consistency, deadline_ms)
         self._keeps_up = index <= had
@@ -185,7 +192,7 @@ class StoreContext:
             await self.read_barrier(consistency)
             return await read()
         had = self.sequencer.applied_index
-        deadline_ms = self.now_ms() + self._timeout_ms
+        deadline_ms = self.now_ms() + self.timeout_ms
         asking = asyncio.ensure_future(self._read_index(consistency, deadline_ms))
         try:
             found = await _outcome(read())

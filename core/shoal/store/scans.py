@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Final
 
 from shoal.base.wildcard import compile_wildcard
@@ -10,10 +9,12 @@ from shoal.errors import Timeout
 from shoal.model.series import Series, SeriesQuery
 from shoal.store.context import StoreContext
 from shoal.store.ports import Bounds, Relation, ScanView, Scope
+from shoal.store.turns import Turns
 from shoal.types import MAX_VERSION, Direction, Event, EventFilter, EventsPage
 
 CONCURRENT_SCANS: Final = 2
 """Further scans wait without a thread, so that a page full of charts leaves readers and cores to other requests."""
+WAITING_SCANS: Final = 64
 
 
 class LocalScans:
@@ -21,14 +22,16 @@ class LocalScans:
 
     def __init__(self, context: StoreContext) -> None:
         self._context = context
-        self._slots = asyncio.Semaphore(CONCURRENT_SCANS)
+        self._turns = Turns(
+            "scans", running=CONCURRENT_SCANS, waiting=WAITING_SCANS, timeout_ms=context.timeout_ms
+        )
 
     async def series(self, query: SeriesQuery, scope: Scope) -> Series:
-        """A numeric field over time, from a sample if the board is too slow for all events. Raises Timeout."""
+        """A numeric field over time, from a sample if the board is too slow for all events. Raises Timeout, TooBusy."""
         context = self._context
         types = () if query.event_type is None else (query.event_type,)
         selection = EventFilter(types, system=scope.system, since=query.since_us, until=query.until_us)
-        async with self._slots:
+        async with self._turns.take():
             view = self._view(scope, selection, query.stream_id)
             try:
                 return await context.reader.run(context.queries.series, view, query)
@@ -40,12 +43,12 @@ class LocalScans:
     async def related(
         self, relation: Relation, scope: Scope, after: int | None, count: int, direction: Direction
     ) -> EventsPage:
-        """A page of the related events, with the paging of `read_events`. Raises InvalidRequest, Timeout."""
+        """A page of the related events, with the paging of `read_events`. Raises InvalidRequest, Timeout, TooBusy."""
         context = self._context
         backward = direction == "backward"
         if after is not None:
             await context.require_reached(after - 1 if backward else after, "after")
-        async with self._slots:
+        async with self._turns.take():
             head = context.memory.state.position
             bounds = Bounds(1, head, direction, count, context.limits.page_bytes)
             if after is not None:

@@ -1,0 +1,45 @@
+"""Limits how many expensive reads of one kind run at once, how many wait, and for how long."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from shoal.errors import Timeout, TooBusy
+
+
+class Turns:
+    """Lets `running` callers work at once. Up to `waiting` more wait in the order of their arrival, without a thread.
+
+    `work` names the reads in errors, in the plural.
+    """
+
+    def __init__(self, work: str, *, running: int, waiting: int, timeout_ms: int) -> None:
+        self._work = work
+        self._slots = asyncio.Semaphore(running)
+        self._most_waiting = waiting
+        self._timeout_ms = timeout_ms
+        self._waiting = 0
+
+    @asynccontextmanager
+    async def take(self) -> AsyncIterator[None]:
+        """Wait for a turn. Raises TooBusy at once if too many wait, and Timeout if none becomes free in time."""
+        if self._waiting >= self._most_waiting:
+            raise TooBusy(
+                f"{self._waiting} {self._work} are waiting already; send fewer at once, or try again later"
+            )
+        self._waiting += 1
+        try:
+            async with asyncio.timeout(self._timeout_ms / 1_000):
+                await self._slots.acquire()
+        except TimeoutError as error:
+            raise Timeout(
+                f"other {self._work} kept the node busy for {self._timeout_ms} ms; send fewer at once, or try again later"
+            ) from error
+        finally:
+            self._waiting -= 1
+        try:
+            yield
+        finally:
+            self._slots.release()
