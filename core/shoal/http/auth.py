@@ -75,9 +75,10 @@ class Access:
         return not self.patterns or any(_within(pattern, own) for own in self.patterns)
 
     def confine(self, pattern: str | None, parameter: str = "stream_pattern") -> str | None:
-        """The stream pattern to use for a read of all streams. The caller still has to filter its result with `allows`.
+        """The stream pattern to use for a read of all streams.
 
-        Without `pattern`, this is the pattern of the token that includes all its others, or None if there is none.
+        Without `pattern`, this is the pattern of the token that includes all its others. If there is none, it is None,
+        and the caller must limit the query itself to `patterns`: filtering a page afterwards would leak its cursor.
         Raises Forbidden if `pattern` is not within one of the token's patterns; `parameter` is its name in the error.
         """
         if not self.patterns:

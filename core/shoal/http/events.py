@@ -15,8 +15,8 @@ from shoal.http.params import PageLimit, Position, ReadQuery, Since, Text, Texts
 from shoal.http.routing import Answer, Body, Route
 from shoal.model import event_json
 from shoal.model.payload import check_event_id, check_stream_id
-from shoal.model.query import check_filter, check_query
-from shoal.types import Direction, Event, EventFilter, EventsPage, Limits, Query, QueryItem
+from shoal.model.query import check_filter, check_query, scoped
+from shoal.types import Direction, EventFilter, Limits, Query, QueryItem
 
 _READ_MEDIA: Final = (*negotiation.PLAIN, negotiation.SSE)
 
@@ -87,30 +87,33 @@ class SentQuery(QueryItems, frozen=True, forbid_unknown_fields=True):
 async def read(call: Call, query: EventsRead) -> web.StreamResponse:
     """Answer with a page of events in the order of positions, or with a live tail."""
     resumed = await sse.last_event_id(call)
-    pattern = call.access.confine(query.stream_pattern)
-    selection = EventFilter(
+    asked = EventFilter(
         types=query.types or (),
         tags=query.tags or (),
         tags_match=query.tags_match,
-        stream_pattern=pattern,
-        system=query.system or call.access.names_system(pattern),
+        stream_pattern=query.stream_pattern,
+        system=query.system,
         since=with_plus(query.since),
         until=with_plus(query.until),
     )
-    _check(selection, call.context.limits)
+    selection = _confined(call, asked)
     if call.media == negotiation.SSE:
         sse.check_live(query.direction, query.limit)
         return await sse.tail_all(call, selection, (query.after or 0) if resumed is None else resumed)
     page = await call.store.streams.read_events(
         selection, query.after, call.page_limit(query.limit), query.direction, consistency="local"
     )
-    return call.answer_read(answers.all_page(_allowed(call, page), call.media))
+    return call.answer_read(answers.all_page(page, call.media))
 
 
-def _allowed(call: Call, page: EventsPage) -> EventsPage:
-    """The page without events of streams that the token does not grant. `next` stays as it is."""
-    own = [event for event in page.events if call.access.allows(event.stream_id)]
-    return msgspec.structs.replace(page, events=own)
+def _confined(call: Call, selection: EventFilter) -> EventFilter:
+    """The selection, limited to the streams that the token grants. Raises Forbidden, InvalidRequest."""
+    access = call.access
+    pattern = access.confine(selection.stream_pattern)
+    system = selection.system or access.names_system(pattern)
+    selection = msgspec.structs.replace(selection, stream_pattern=pattern, system=system)
+    _check(selection, call.context.limits)
+    return scoped(selection, access.patterns)
 
 
 def _check(selection: EventFilter, limits: Limits) -> None:
@@ -127,20 +130,18 @@ async def query_events(call: Call, query: QueryRead) -> web.StreamResponse:
     """Answer with the events that a query selects, in the order of positions."""
     limits = call.context.limits
     sent = await call.decoded(SentQuery, limits)
-    pattern = call.access.confine(query.stream_pattern)
-    selection = EventFilter(
+    asked = EventFilter(
         query=sent.as_query(limits, ""),
-        stream_pattern=pattern,
-        system=call.access.names_system(pattern),
+        stream_pattern=query.stream_pattern,
         since=with_plus(query.since),
         until=with_plus(query.until),
     )
-    _check(selection, limits)
+    selection = _confined(call, asked)
     await call.store.require_reached(sent.after, "/after")
     page = await call.store.streams.read_events(
         selection, sent.after, call.page_limit(sent.limit), consistency="local"
     )
-    return call.answer_read(answers.all_page(_allowed(call, page), call.media))
+    return call.answer_read(answers.all_page(page, call.media))
 
 
 async def find(call: Call, query: EventById) -> web.StreamResponse:
@@ -150,27 +151,10 @@ async def find(call: Call, query: EventById) -> web.StreamResponse:
     if query.stream is not None:
         check_stream_id(query.stream, call.context.limits, "stream")
         call.access.check(query.stream)
-    event = await _find_own(call, event_id, query.stream)
+    event = await call.store.streams.find_event(
+        event_id, query.stream, consistency="local", patterns=call.access.patterns
+    )
     return call.answer_read(event_json.event(event, call.media))
-
-
-async def _find_own(call: Call, event_id: str, stream_id: str | None) -> Event:
-    """The event, searched only in streams that the token grants. Raises NotFound, Ambiguous."""
-    streams, access = call.store.streams, call.access
-    try:
-        event = await streams.find_event(event_id, stream_id, consistency="local")
-    except Ambiguous as error:
-        own = [each for each in error.facts["candidates"] if access.allows(each["stream_id"])]
-        if len(own) > 1:
-            raise Ambiguous(
-                f"{len(own)} streams hold an event {event_id!r}; name one with stream=", candidates=own
-            ) from error
-        if own:
-            return await streams.find_event(event_id, own[0]["stream_id"], consistency="local")
-    else:
-        if access.allows(event.stream_id):
-            return event
-    raise NotFound(f"no event has the id {event_id!r}", event_id=event_id)
 
 
 ROUTES: Final[tuple[Route[Any], ...]] = (

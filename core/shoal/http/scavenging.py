@@ -12,6 +12,7 @@ from shoal.errors import Forbidden, StreamNotFound, StreamTombstoned
 from shoal.http.context import Call
 from shoal.http.params import NoQuery, Text, Version
 from shoal.http.routing import Answer, Body, Route
+from shoal.http.subscriptions import own_names
 from shoal.types import MAX_VERSION, Scavenged, ScavengedStreams
 
 _Count = Annotated[int, Meta(ge=1, le=MAX_VERSION)]
@@ -25,6 +26,8 @@ _Before = Annotated[
 ]
 EVENTS_AT_ONCE: Final = 100_000
 """The most events that one request about many streams removes, so that it is answered in time."""
+HIDDEN: Final = "(subscriptions that the token may not use)"
+"""Stands for their names in `held_by`. Without it, events would stay and the response would give no reason."""
 
 
 class SentRemoval(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -65,7 +68,8 @@ async def scavenge(call: Call, query: NoQuery) -> web.StreamResponse:
     """Remove the oldest events of the stream."""
     sent = await call.decoded(SentRemoval, call.context.limits)
     done = await call.store.streams.scavenge(call.stream_id, **msgspec.structs.asdict(sent))
-    return call.answer(done)
+    (shown,) = await _without_other_names(call, [done])
+    return call.answer(shown)
 
 
 async def scavenge_matching(call: Call, query: Matching) -> web.StreamResponse:
@@ -78,7 +82,21 @@ async def scavenge_matching(call: Call, query: Matching) -> web.StreamResponse:
     sent = await call.decoded(SentRemoval, call.context.limits)
     asked = msgspec.structs.asdict(sent)
     asked["limit"] = min(sent.limit or EVENTS_AT_ONCE, EVENTS_AT_ONCE)
-    return call.answer(await call.store.streams.scavenge_matching(query.pattern, query.from_, **asked))
+    done = await call.store.streams.scavenge_matching(query.pattern, query.from_, **asked)
+    return call.answer(msgspec.structs.replace(done, streams=await _without_other_names(call, done.streams)))
+
+
+async def _without_other_names(call: Call, results: list[Scavenged]) -> list[Scavenged]:
+    """The results with `HIDDEN` in `held_by`, once, in place of the subscriptions that the token may not use."""
+    if not call.access.patterns or not any(each.held_by for each in results):
+        return results
+    own = await own_names(call)
+    return [
+        msgspec.structs.replace(
+            each, held_by=sorted({name if name in own else HIDDEN for name in each.held_by})
+        )
+        for each in results
+    ]
 
 
 ROUTES: Final[tuple[Route[Any], ...]] = (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Annotated, Any, Final, Literal
 from urllib.parse import quote
 
@@ -27,7 +28,7 @@ from shoal.http.params import (
 )
 from shoal.http.routing import Answer, Route
 from shoal.model import event_json
-from shoal.types import Direction, EventFilter
+from shoal.types import Direction, EventFilter, StreamInfo, StreamsPage
 
 _READ_MEDIA: Final = (*negotiation.PLAIN, negotiation.NDJSON, negotiation.SSE)
 _MISSING: Final = (StreamNotFound, StreamTombstoned)
@@ -165,15 +166,8 @@ async def head(call: Call, query: ReadQuery) -> web.StreamResponse:
 
 async def listing(call: Call, query: StreamListing) -> web.StreamResponse:
     """Streams and their versions."""
-    pattern, limit = _listed(call, query), call.page_limit(query.limit)
-    page = await call.store.streams.list_page(
-        query.prefix or "",
-        pattern,
-        query.after,
-        limit,
-        system=query.system or (query.prefix or "").startswith("$") or call.access.names_system(pattern),
-        consistency="local",
-    )
+    limit = call.page_limit(query.limit)
+    page = await _own_streams(call, query, limit)
     headers = {}
     if page.next is not None:
         kept: dict[str, Any] = {
@@ -184,13 +178,27 @@ async def listing(call: Call, query: StreamListing) -> web.StreamResponse:
         }
         kept |= {"system": "true"} if query.system else {}
         headers["Link"] = _next_link(call, kept)
-    own = (info for info in page.streams if call.access.allows(info.stream_id))
-    streams = [answers.StreamHead(info.stream_id, info.version) for info in own]
+    streams = [answers.StreamHead(info.stream_id, info.version) for info in page.streams]
     return call.answer_read(answers.StreamList(streams, page.next), headers=headers)
 
 
+async def _own_streams(call: Call, query: StreamListing, limit: int) -> StreamsPage:
+    """A page of the streams that the token grants. Each of its patterns reads its own range of the index."""
+    pattern, prefix = _listed(call, query), query.prefix or ""
+    system = query.system or prefix.startswith("$") or call.access.names_system(pattern)
+    read = partial(call.store.streams.list_page, prefix, after=query.after, count=limit, system=system)
+    if pattern is not None or not call.access.patterns:
+        return await read(pattern, consistency="local")
+    found: list[StreamInfo] = []
+    for own in call.access.patterns:
+        page = await read(own, consistency="local")
+        by_id = {info.stream_id: info for info in (*found, *page.streams)}
+        found = [by_id[stream_id] for stream_id in sorted(by_id)[:limit]]
+    return StreamsPage(found, found[-1].stream_id if len(found) == limit else None)
+
+
 def _listed(call: Call, query: StreamListing) -> str | None:
-    """The pattern of a listing, narrowed to the streams that the token grants. Raises Forbidden."""
+    """The pattern of a listing, narrowed to the token's streams if one pattern can do that. Raises Forbidden."""
     covering = call.access.covering(query.prefix) if query.pattern is None and query.prefix else None
     return covering or call.access.confine(query.pattern, "pattern")
 

@@ -47,8 +47,7 @@ async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
 
 async def all_stats(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Answer with the progress of all subscriptions that the token may use."""
-    subscriptions = _subscriptions(call)
-    own = {each.name for each in await subscriptions.list() if _is_own(call.access, each.type, each.selector)}
+    subscriptions, own = _subscriptions(call), await own_names(call)
     return call.answer_read(
         bodies.AllStats([each for each in await subscriptions.all_stats() if each.name in own])
     )
@@ -58,7 +57,16 @@ async def create(call: Call, query: NoQuery) -> web.StreamResponse:
     """Create a subscription. Succeeds also if it exists with the same definition."""
     sent = await call.decoded(bodies.SentSubscription, call.context.limits)
     _check_own(call.access, sent.type, sent.selector)
-    made, new = await _subscriptions(call).create_or_find(call.subscription, sent.fields)
+    try:
+        made, new = await _subscriptions(call).create_or_find(call.subscription, sent.fields)
+    except AlreadyExists as error:
+        if call.access.patterns and call.subscription not in await own_names(call):
+            # The original error says which parts of the other subscription's definition differ.
+            raise AlreadyExists(
+                f"the name {call.subscription!r} belongs to a subscription that the token may not use: choose another",
+                subscription=call.subscription,
+            ) from error
+        raise
     headers = {"Location": call.request.raw_path.partition("?")[0]} if new else None
     return call.answer(bodies.stored(made), status=201 if new else 200, headers=headers)
 
@@ -145,6 +153,8 @@ async def _acked(call: Call, sent: bodies.Acks) -> int:
     if sent.position is not UNSET:
         return await subscriptions.ack_through(name, sent.position)
     events = [] if sent.events is UNSET else sent.events
+    for event in events:
+        call.access.check(event.stream_id)  # otherwise the response would reveal whether the event exists
     return await subscriptions.ack_events(name, [(event.stream_id, event.version) for event in events])
 
 
@@ -217,6 +227,12 @@ async def reset(call: Call, query: NoQuery) -> web.StreamResponse:
 async def stats(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Answer with the progress of a subscription and its consumers."""
     return call.answer_read(await (await _own(call)).stats(call.subscription))
+
+
+async def own_names(call: Call) -> set[str]:
+    """The names of the subscriptions that the token may use."""
+    found = await _subscriptions(call).list()
+    return {each.name for each in found if _is_own(call.access, each.type, each.selector)}
 
 
 def _subscriptions(call: Call) -> ServedSubscriptions:

@@ -6,6 +6,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+import msgspec
+
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import InvalidRequest
 from shoal.model.moments import moment
@@ -14,6 +16,22 @@ from shoal.types import MAX_VERSION, Condition, EventFilter, Limits, Query, Quer
 
 Matches = Callable[[str, str, Sequence[str]], bool]
 """Whether an event is selected, given its stream id, event type and tags."""
+
+
+class ScopedFilter(EventFilter, frozen=True):
+    """A filter that selects only from streams that match one of `patterns`: those that a token grants."""
+
+    patterns: tuple[str, ...] = ()
+
+
+def scoped(selection: EventFilter, patterns: tuple[str, ...]) -> EventFilter:
+    """The selection, limited to the streams that match one of `patterns` if there are any."""
+    return ScopedFilter(**msgspec.structs.asdict(selection), patterns=patterns) if patterns else selection
+
+
+def scope_of(selection: EventFilter) -> tuple[str, ...]:
+    """The patterns that `scoped` has limited the selection to, or none."""
+    return selection.patterns if isinstance(selection, ScopedFilter) else ()
 
 
 def compile_filter(selection: EventFilter) -> Matches:
@@ -27,6 +45,8 @@ def compile_filter(selection: EventFilter) -> Matches:
         parts.append(_all_tags(selection.tags) if selection.tags_match == "all" else _any_tag(selection.tags))
     if selection.stream_pattern is not None:
         parts.append(_stream_pattern(selection.stream_pattern))
+    if patterns := scope_of(selection):
+        parts.append(_any_of([*map(_stream_pattern, patterns)]))
     if selection.query is not None:
         parts.append(compile_query(selection.query))
     return _all_of(parts)
@@ -130,9 +150,7 @@ def check_filter(selection: Any, limits: Limits, pointer: str = "") -> EventFilt
         None if value is None else moment(value, f"{pointer}/{name}")
         for name, value in (("since", selection.since), ("until", selection.until))
     )
-    return EventFilter(
-        types, tags, selection.tags_match, selection.stream_pattern, query, selection.system, since, until
-    )
+    return msgspec.structs.replace(selection, types=types, tags=tags, query=query, since=since, until=until)
 
 
 def types_filter(types: Any, since: Any = None, until: Any = None) -> EventFilter:

@@ -19,7 +19,7 @@ import apsw
 from shoal.model.head import Head
 from shoal.model.machine import Row
 from shoal.model.moments import Span, span_of
-from shoal.model.query import items_of
+from shoal.model.query import items_of, scope_of
 from shoal.model.removed import NOTHING_REMOVED, Removed, last_match
 from shoal.model.sizes import EVENT_ROOM
 from shoal.model.stored_ids import StoredId, stored_id_of
@@ -35,8 +35,10 @@ from shoal.storage.selecting import (
     fields,
     glob,
     glob_literal,
+    globs,
     happened_in,
     in_order,
+    in_scope,
     page_of,
     select,
 )
@@ -56,6 +58,10 @@ FIRST_RANGE = 4_096
 """Positions that `first_match` looks at first."""
 SCAN_ROWS = 20_000
 """Rows looked at per page when only a stream pattern selects: `next` moves on past them."""
+SCOPED_POSITIONS = 200_000
+"""Positions searched per page for types or tags in some streams, because the indexes also list those of all others.
+
+Counting index entries instead would let `next` reveal how many events of the other streams match."""
 
 
 def head(connection: apsw.Connection, stream_id: str) -> Head | None:
@@ -175,6 +181,8 @@ def event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Boun
 def _event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> tuple[list[Row], int]:
     if items_of(selection) is None:
         return _scan(connection, selection, bounds)
+    if scope_of(selection):
+        bounds = bounds.first(SCOPED_POSITIONS)
     branches = all_branches(connection, selection)
     if len(branches) == 1:
         sql, arguments = branches[0]
@@ -197,7 +205,7 @@ def _event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Bou
 
 def _scan(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> tuple[list[Row], int]:
     """All events in position order; with a pattern, at most SCAN_ROWS of them per page."""
-    if selection.stream_pattern is not None:
+    if selection.stream_pattern is not None or scope_of(selection):
         bounds = bounds.first(SCAN_ROWS)
     rows = connection.execute(
         *select(connection, f"s.name, {fields(connection)}", EVERYTHING, (), selection, bounds)
@@ -268,13 +276,18 @@ def _first_in(
     return best
 
 
-def events_of_id(connection: apsw.Connection, event_id: bytes | str, stream_id: str | None) -> list[Row]:
-    """Readable events of that id, in any stream or in one."""
+def events_of_id(
+    connection: apsw.Connection, event_id: bytes | str, stream_id: str | None, patterns: Sequence[str] = ()
+) -> list[Row]:
+    """Readable events of that id, in any stream or in one. With `patterns`, only in streams that match one."""
     sql = f"SELECT s.name, {fields(connection)} FROM event e {JOINS} WHERE e.event_id = ? AND {READABLE}"  # noqa: S608
     arguments: tuple[Any, ...] = (event_id,)
     if stream_id is not None:
         sql += " AND s.name = ?"
         arguments += (stream_id,)
+    if patterns:
+        sql += f" AND {in_scope('?')}"
+        arguments += (globs(patterns),)
     found: list[Row] = [*connection.execute(f"{sql} LIMIT 100", arguments)]
     return found
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -9,7 +10,7 @@ import apsw
 
 from shoal.model.machine import Row
 from shoal.model.moments import Span, span_of
-from shoal.model.query import items_of
+from shoal.model.query import items_of, scope_of
 from shoal.storage.clock_blocks import CLOCK_US, HAPPENED_US, has_times
 from shoal.store.pages import take
 from shoal.store.ports import Bounds
@@ -126,6 +127,9 @@ def select(
     if selection.stream_pattern is not None:
         sql += " AND s.name GLOB ?"
         extra += (glob(selection.stream_pattern),)
+    if patterns := scope_of(selection):
+        sql += f" AND {in_scope('?')}"
+        extra += (globs(patterns),)
     when, times = happened_in(connection, span_of(selection))
     sql, extra = sql + when, extra + times
     return f"{sql} ORDER BY {driver} {in_order(bounds)} LIMIT ?", (*arguments, *extra, bounds.limit)
@@ -170,3 +174,13 @@ def glob_literal(text: str) -> str:
 def glob(pattern: str) -> str:
     """Our wildcards (`*`, `?`) as GLOB, in which `[` is special too."""
     return pattern.replace("[", "[[]")
+
+
+def globs(patterns: Iterable[str]) -> str:
+    """Patterns as the argument of `in_scope`."""
+    return json.dumps([*map(glob, patterns)])
+
+
+def in_scope(parameter: str) -> str:
+    """SQL for whether the stream `s` matches one of the patterns in a parameter."""
+    return f"EXISTS (SELECT 1 FROM json_each({parameter}) WHERE s.name GLOB value)"  # noqa: S608 - constants

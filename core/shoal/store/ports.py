@@ -270,8 +270,10 @@ class Queries(Protocol):
     def series(self, connection: Any, view: ScanView, query: SeriesQuery) -> Series:
         """A numeric field over time. Limited in rows and bytes; beyond the limits it is computed from a sample."""
 
-    def events_of_id(self, connection: Any, event_id: bytes | str, stream_id: str | None) -> list[Row]:
-        """Readable events with that id."""
+    def events_of_id(
+        self, connection: Any, event_id: bytes | str, stream_id: str | None, patterns: Sequence[str] = ()
+    ) -> list[Row]:
+        """Readable events with that id. With `patterns`, only in streams that match one of them."""
 
     def streams(
         self,

@@ -161,14 +161,21 @@ class StoreReads:
         return EventsPage([Event.of_row(row) for row in rows], head, reached)
 
     async def find_event(
-        self, event_id: str, stream_id: str | None = None, *, consistency: Consistency | None = None
+        self,
+        event_id: str,
+        stream_id: str | None = None,
+        *,
+        consistency: Consistency | None = None,
+        patterns: tuple[str, ...] = (),
     ) -> Event:
-        """See shoal.store.api.Streams."""
+        """See shoal.store.api.Streams. With `patterns`, only streams that match one of them are searched."""
         context = self._context
         payload.check_event_id(event_id, context.limits)
         if stream_id is not None:
             payload.check_stream_id(stream_id, context.limits)
-        find = partial(context.read_applied, context.queries.events_of_id, pack(event_id), stream_id)
+        find = partial(
+            context.read_applied, context.queries.events_of_id, pack(event_id), stream_id, patterns
+        )
         rows = await context.read_consistently(consistency, find)
         if not rows:
             raise NotFound(f"no event has the id {event_id!r}", event_id=event_id)
