@@ -142,10 +142,15 @@ class EventIdReused(ShoalError):
     code = "event-id-reused"
     title = "The event id is already used"
 
-    def __init__(self, stream_id: str, event_id: str) -> None:
+    def __init__(self, stream_id: str, event_id: str, *, other_content: bool = False) -> None:
+        why = (
+            "with other content: send the event as it was stored, or give it a new id"
+            if other_content
+            else "with other content or not together with the other events of this append: append the same events "
+            "again as they were, give new ones new ids, or store only the new ones with skip_known"
+        )
         super().__init__(
-            f"event id {event_id!r} is already in stream {stream_id!r}, with other content or not together with the "
-            "other events of this append: append the same events again as they were, or give new ones new ids",
+            f"event id {event_id!r} is already in stream {stream_id!r}, {why}",
             stream_id=stream_id,
             event_id=event_id,
         )

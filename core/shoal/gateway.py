@@ -84,7 +84,9 @@ class Gateway:
 
     # -- streams ---------------------------------------------------------------------------------
 
-    async def append_events(self, store_id: str, stream_id: str, *expected_and_events: Any) -> Appended:
+    async def append_events(
+        self, store_id: str, stream_id: str, *expected_and_events: Any, skip_known: bool = False
+    ) -> Appended:
         """`streams.append`, called with `events`, or with `expected_version, events`. Returns the stream's new version.
 
         The expected version can also be a word of the reference: "any", "no_stream" or "stream_exists".
@@ -96,7 +98,7 @@ class Gateway:
                 expected = _WORDS.get(expected, expected) if isinstance(expected, str) else expected
             case _:
                 raise InvalidRequest("give events, or an expected version and events", pointer="events")
-        return await self.store(store_id).streams.append(stream_id, expected, events)
+        return await self.store(store_id).streams.append(stream_id, expected, events, skip_known=skip_known)
 
     async def get_events(
         self, store_id: str, stream_id: str, start: int, count: int, direction: Direction = "forward"

@@ -180,22 +180,31 @@ class Appended(int):
 
     It is an `int`, so `version = await store.streams.append(...)` works as in the reference. `position` is that of the
     last event of the append. `duplicate` says that all events were stored already. After an append without events,
-    `first_version` is `version + 1`.
+    `first_version` is `version + 1`. `skipped` is the number of known events that `skip_known` left out.
     """
 
     stream_id: str
     first_version: int
     position: int
     duplicate: bool
+    skipped: int = 0
 
     def __new__(
-        cls, stream_id: str, first_version: int, version: int, position: int, duplicate: bool
+        cls,
+        stream_id: str,
+        first_version: int,
+        version: int,
+        position: int,
+        duplicate: bool,
+        skipped: int = 0,
     ) -> Appended:
         self = int.__new__(cls, version)
         self.stream_id = stream_id
         self.first_version = first_version
         self.position = position
         self.duplicate = duplicate
+        if skipped:
+            self.skipped = skipped
         return self
 
     @property
@@ -210,6 +219,11 @@ class AppendedMany(msgspec.Struct, frozen=True):
     position: int
     results: list[Appended]
     duplicate: bool = False
+
+    @property
+    def skipped(self) -> int:
+        """The number of known events that `skip_known` left out, in all streams."""
+        return sum(result.skipped for result in self.results)
 
 
 class StreamWrite(msgspec.Struct, frozen=True):

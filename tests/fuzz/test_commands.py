@@ -15,6 +15,7 @@ from shoal.model.commands import (
     Append,
     AppendAndSave,
     AppendAnew,
+    AppendSkipping,
     ChangeSubscription,
     ChangeTokens,
     CodecError,
@@ -111,6 +112,7 @@ policies = st.builds(RetentionPolicy, texts, texts, st.none() | u53, st.none() |
 commands = on_subscriptions | st.one_of(
     st.builds(Append, texts, writes, conditions),
     st.builds(AppendAnew, texts, timed_writes, conditions, st.lists(st.none() | u53, max_size=3)),
+    st.builds(AppendSkipping, texts, timed_writes, conditions, st.lists(st.none() | u53, max_size=3)),
     st.builds(AppendAndSave, texts, timed_writes, document=st.builds(SaveSnapshot, texts, texts, u53, blobs)),
     st.builds(DeleteStream, texts, texts, st.integers(-4, 2**53), st.booleans()),
     st.builds(SetRetention, texts, policies),

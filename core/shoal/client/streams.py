@@ -36,7 +36,7 @@ from shoal.model.commands import ProposedEvent, Write
 from shoal.model.payload import check_stream_id, check_writable_stream_id, prepare_all
 from shoal.model.query import batch, check_condition, check_filter, check_query, tags_filter, types_filter
 from shoal.store.by_time import ReadsByTime
-from shoal.store.checks import check_each
+from shoal.store.checks import check_each, check_flag
 from shoal.store.pages import follow, following
 from shoal.types import (
     ANY_VERSION,
@@ -79,21 +79,27 @@ class RemoteStreams(RemoteScavenging, ReadsByTime):
         events: Sequence[NewEventLike],
         *,
         reuse_ids: int | None = None,
+        skip_known: bool = False,
     ) -> Appended:
         check_writable_stream_id(stream_id, BOUNDLESS)
         write = Write(
             stream_id, whole(expected_version, "expected_version"), self._prepare(events, "/events")
         )
         body = wire.append_body(write.events, write.expected_version, _deletion(reuse_ids, "reuse_ids"))
-        reply = await self._append(stream_path(stream_id), body, [write])
+        reply = await self._append(stream_path(stream_id), body, [write], skip_known=skip_known)
         answer = wire.decode(reply.body, wire.AppendedAnswer)
         self._transport.saw(answer.position)
         return Appended(
-            answer.stream_id, answer.first_version, answer.version, answer.position, answer.duplicate
+            answer.stream_id,
+            answer.first_version,
+            answer.version,
+            answer.position,
+            answer.duplicate,
+            answer.skipped,
         )
 
     async def append_many(
-        self, writes: Sequence[StreamWrite], condition: Condition | None = None
+        self, writes: Sequence[StreamWrite], condition: Condition | None = None, *, skip_known: bool = False
     ) -> AppendedMany:
         check_each(writes, StreamWrite, "/writes")
         if condition is not None:
@@ -107,7 +113,9 @@ class RemoteStreams(RemoteScavenging, ReadsByTime):
             prepared.append(Write(write.stream_id, expected, events))
             reuse_ids.append(_deletion(write.reuse_ids, f"/writes/{index}/reuse_ids"))
         body = wire.append_many_body(prepared, condition, reuse_ids)
-        reply = await self._append("/append", body, prepared, names_place=_names_place(condition))
+        reply = await self._append(
+            "/append", body, prepared, skip_known=skip_known, names_place=_names_place(condition)
+        )
         answer = wire.decode(reply.body, wire.AppendedManyAnswer)
         self._transport.saw(answer.position)
         return _appended_many(answer, prepared)
@@ -380,10 +388,26 @@ class RemoteStreams(RemoteScavenging, ReadsByTime):
         )
 
     async def _append(
-        self, path: str, body: wire.Body, writes: Sequence[Write], *, names_place: bool = False
+        self,
+        path: str,
+        body: wire.Body,
+        writes: Sequence[Write],
+        *,
+        skip_known: bool,
+        names_place: bool = False,
     ) -> Reply:
+        check_flag("skip_known", skip_known)
+        params = {"skip_known": "true"} if skip_known else {}
         try:
-            return await self._post(path, body, Effect.KEYED, names_place=names_place)
+            return await self._post(path, body, Effect.KEYED, names_place=names_place, params=params)
+        except InvalidRequest as error:
+            if error.pointer == "skip_known" and "is not a parameter" in error.detail:
+                raise InvalidRequest(
+                    "the node runs a release without skip_known: update every board, and then confirm the update "
+                    "with `shoal cluster confirm`",
+                    pointer="skip_known",
+                ) from error
+            raise
         except OutcomeUnknown as error:
             error.facts["event_ids"] = [unpack(event.event_id) for write in writes for event in write.events]
             raise
@@ -433,12 +457,14 @@ def _names_place(condition: Condition | None) -> bool:
 
 
 def _appended_many(answer: wire.AppendedManyAnswer, writes: Sequence[Write]) -> AppendedMany:
-    """Compute the position of each stream's last event: all events of an append have consecutive positions."""
+    """The result, with the position of each stream's last event.
+
+    The node sends these only with `skip_known`. Otherwise all events of an append have consecutive positions.
+    """
     position = answer.position
     results: list[Appended] = []
     for part, write in zip(reversed(answer.results), reversed(writes), strict=True):
-        results.insert(
-            0, Appended(part.stream_id, part.first_version, part.version, position, answer.duplicate)
-        )
-        position -= len(write.events)
+        place = (part.first_version, part.version, part.position or position)
+        results.insert(0, Appended(part.stream_id, *place, answer.duplicate, part.skipped))
+        position -= len(write.events) - part.skipped
     return AppendedMany(answer.position, results, answer.duplicate)

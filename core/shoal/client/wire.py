@@ -109,6 +109,7 @@ class AppendedAnswer(msgspec.Struct):
     version: int
     position: int = 0
     duplicate: bool = False
+    skipped: int = 0
 
 
 class AppendedManyAnswer(msgspec.Struct):

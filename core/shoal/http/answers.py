@@ -61,6 +61,7 @@ class Appended(msgspec.Struct, frozen=True):
     """The result of an append: the versions of its first and its last event, and the position of the last.
 
     `duplicate` is true if an earlier request had stored the same events already; then nothing was stored now.
+    With `skip_known`, `skipped` is the number of events that the stream already had.
     """
 
     stream_id: str
@@ -68,25 +69,33 @@ class Appended(msgspec.Struct, frozen=True):
     version: int
     position: int
     duplicate: bool
+    skipped: int | UnsetType = UNSET
 
 
 class AppendedToStream(msgspec.Struct, frozen=True):
-    """The versions of the first and the last event that an append to several streams added to this one."""
+    """The versions of the first and the last event that an append to several streams added to this one.
+
+    With `skip_known`, there are also the position of the last event and the number of events that were `skipped`.
+    """
 
     stream_id: str
     first_version: int
     version: int
+    position: int | UnsetType = UNSET
+    skipped: int | UnsetType = UNSET
 
 
 class AppendedToMany(msgspec.Struct, frozen=True):
     """The result of an append to several streams. `position` is that of the last event.
 
     `duplicate` is true if an earlier request had stored the same events already; then nothing was stored now.
+    With `skip_known`, `skipped` is the number of events that the streams already had.
     """
 
     position: int
     results: list[AppendedToStream]
     duplicate: bool
+    skipped: int | UnsetType = UNSET
 
 
 class StreamHead(msgspec.Struct, frozen=True):

@@ -30,7 +30,7 @@ from shoal.http.auth import Access
 from shoal.http.bodies import LARGE_BYTES
 from shoal.http.context import HISTORY, Call
 from shoal.http.events import QueryItems
-from shoal.http.params import ExpectedVersion, NoQuery, Position, ReuseIds, Text
+from shoal.http.params import ExpectedVersion, Position, ReuseIds, SkipKnown, Text
 from shoal.http.replies import Reply
 from shoal.http.routing import Answer, Body, Route
 from shoal.model.commands import ProposedEvent, Write
@@ -113,6 +113,7 @@ class SentEvents(msgspec.Struct, Generic[E], frozen=True, forbid_unknown_fields=
     events: list[E]
     expected_version: ExpectedVersion | UnsetType = UNSET
     reuse_ids: ReuseIds | None = None
+    skip_known: SkipKnown | None = None
 
 
 class SentCondition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -136,6 +137,7 @@ class SentWrites(msgspec.Struct, Generic[E], frozen=True, forbid_unknown_fields=
 
     writes: Annotated[list[SentWrite[E]], Meta(min_length=1)]
     condition: SentCondition | None = None
+    skip_known: SkipKnown | None = None
 
 
 class AppendQuery(msgspec.Struct, frozen=True):
@@ -146,6 +148,13 @@ class AppendQuery(msgspec.Struct, frozen=True):
 
     expected_version: ExpectedVersion | None = None
     reuse_ids: ReuseIds | None = None
+    skip_known: SkipKnown | None = None
+
+
+class AppendManyQuery(msgspec.Struct, frozen=True):
+    """Appends the writes of the body. `skip_known` can be given here or in the body."""
+
+    skip_known: SkipKnown | None = None
 
 
 _decode_list = msgspec.json.Decoder(list[SentEvent]).decode
@@ -169,25 +178,27 @@ async def append(call: Call, query: AppendQuery) -> web.StreamResponse:
         query.expected_version, body.expected_version, preconditions.expected_by_header(call)
     )
     write = Write(stream_id, expected, events)
-    reuse_ids = _one_reuse_ids(query.reuse_ids, body.reuse_ids)
+    reuse_ids = (_given_once("reuse_ids", query.reuse_ids, body.reuse_ids),)
+    skip_known = bool(_given_once("skip_known", query.skip_known, body.skip_known))
     del raw, events, body  # frees the memory of a large body while the append waits
     store = call.store
-    many = await store.streams.append_proposed([write], reuse_ids=reuse_ids)
+    many = await store.streams.append_proposed([write], reuse_ids=reuse_ids, skip_known=skip_known)
     appended = many.results[0]
     version = int(appended)
     headers = {"ETag": f'"{version}"', "Content-Type": JSON, HISTORY: store.history}
     new = bool(write.events) and not appended.duplicate
     if new:
         headers["Location"] = f"{call.request.raw_path.partition('?')[0]}/{appended.first_version}"
+    skipped = appended.skipped if skip_known else UNSET
     answer = answers.Appended(
-        stream_id, appended.first_version, version, appended.position, appended.duplicate
+        stream_id, appended.first_version, version, appended.position, appended.duplicate, skipped
     )
     if call.media != JSON:
         return call.answer(answer, status=201 if new else 200, headers=headers | {"Content-Type": call.media})
     return Reply(201 if new else 200, _encode(answer), headers)
 
 
-async def append_many(call: Call, query: NoQuery) -> web.StreamResponse:
+async def append_many(call: Call, query: AppendManyQuery) -> web.StreamResponse:
     """Append to several streams if the condition holds. Either all events are stored, or none."""
     context, access = call.context, call.access
     raw, content_type = await call.body(), call.request.headers.get("Content-Type")
@@ -197,13 +208,22 @@ async def append_many(call: Call, query: NoQuery) -> web.StreamResponse:
         ids = context.ids_for_a_thread()
         appended = await context.bodies.in_thread(_writes, raw, content_type, context.limits, ids, access)
     del raw
-    many = await call.store.streams.append_proposed(*appended)
+    writes, condition, reuse_ids, skip_in_body = appended
+    skip_known = bool(_given_once("skip_known", query.skip_known, skip_in_body))
+    many = await call.store.streams.append_proposed(writes, condition, reuse_ids, skip_known=skip_known)
     results = [
-        answers.AppendedToStream(each.stream_id, each.first_version, int(each)) for each in many.results
+        answers.AppendedToStream(
+            each.stream_id,
+            each.first_version,
+            int(each),
+            *((each.position, each.skipped) if skip_known else ()),
+        )
+        for each in many.results
     ]
-    new = not many.duplicate and any(write.events for write in appended[0])
+    new = not many.duplicate and any(write.events for write in writes)
+    skipped = many.skipped if skip_known else UNSET
     return call.answer(
-        answers.AppendedToMany(many.position, results, many.duplicate), status=201 if new else 200
+        answers.AppendedToMany(many.position, results, many.duplicate, skipped), status=201 if new else 200
     )
 
 
@@ -217,17 +237,17 @@ def _events(
 
 def _writes(
     raw: bytes, content_type: str | None, limits: Limits, ids: EventIds, access: Access
-) -> tuple[list[Write], Condition | None, list[int | None]]:
-    """The validated writes of a body, its condition, and the `reuse_ids` of each write. Raises Forbidden too."""
+) -> tuple[list[Write], Condition | None, list[int | None], bool | None]:
+    """The validated writes of a body, its condition, each write's `reuse_ids`, and `skip_known`. Raises Forbidden."""
     sent = _read_writes(raw, content_type, limits)
     _check_writes(sent, limits, access)
     writes = [_write(write, limits, ids, f"/writes/{index}") for index, write in enumerate(_parts(sent))]
     reuse_ids = [write.reuse_ids for write in _parts(sent)]
     if sent.condition is None:
-        return writes, None, reuse_ids
+        return writes, None, reuse_ids, sent.skip_known
     access.check_unlimited("a condition")
     query = sent.condition.query.as_query(limits, "/condition/query")
-    return writes, Condition(query, sent.condition.after), reuse_ids
+    return writes, Condition(query, sent.condition.after), reuse_ids, sent.skip_known
 
 
 def _read_events(raw: bytes, content_type: str | None, limits: Limits) -> tuple[SentEvents[Any], str]:
@@ -379,10 +399,10 @@ def _from_base64(text: str) -> bytes:
         raise InvalidRequest(f"data_base64 is not base64: {error}", pointer="/data_base64") from error
 
 
-def _one_reuse_ids(in_query: int | None, in_body: int | None) -> tuple[int | None, ...]:
+def _given_once(name: str, in_query: int | None, in_body: int | None) -> int | None:
     if in_query is not None and in_body is not None:
-        raise InvalidRequest("reuse_ids is given twice: in the query and the body", pointer="reuse_ids")
-    return (in_body if in_query is None else in_query,)
+        raise InvalidRequest(f"{name} is given twice: in the query and the body", pointer=name)
+    return in_body if in_query is None else in_query
 
 
 ROUTES: Final[tuple[Route[Any], ...]] = (
@@ -409,7 +429,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "POST",
         "/append",
         append_many,
-        NoQuery,
+        AppendManyQuery,
         "append",
         "Append events to several streams at once",
         {

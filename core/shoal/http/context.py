@@ -55,7 +55,12 @@ class ServedStreams(Streams, Protocol):
     """A store's streams, and an append for events that are already validated and encoded."""
 
     def append_proposed(
-        self, writes: list[Write], condition: Condition | None = None, reuse_ids: Sequence[int | None] = ()
+        self,
+        writes: list[Write],
+        condition: Condition | None = None,
+        reuse_ids: Sequence[int | None] = (),
+        *,
+        skip_known: bool = False,
     ) -> Awaitable[AppendedMany]:
         """As `append_many`, without validation."""
 

@@ -52,6 +52,13 @@ ReuseIds = Annotated[
         "`event-deleted` error that refused them; it is valid for that deletion only.",
     ),
 ]
+SkipKnown = Annotated[
+    bool,
+    Meta(
+        description="Stores only the events whose ids are new to their stream, instead of refusing an append that is "
+        "partly known. A known id with other content is still refused. Needs feature level 3."
+    ),
+]
 WaitMs = Annotated[
     int, Meta(ge=0, le=60_000, description="How many milliseconds to wait for the position `wait_for`.")
 ]

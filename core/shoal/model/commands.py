@@ -87,13 +87,22 @@ class AppendAnew(Append, frozen=True, array_like=True, forbid_unknown_fields=Tru
     reuse_ids: list[int | None] = []
 
 
+class AppendSkipping(AppendAnew, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=23):
+    """An append that skips the events which their streams already have. From feature level 3 on."""
+
+
 def append_command(
-    store: str, writes: list[Write], condition: Condition | None, reuse_ids: Sequence[int | None]
+    store: str,
+    writes: list[Write],
+    condition: Condition | None,
+    reuse_ids: Sequence[int | None],
+    *,
+    skip_known: bool = False,
 ) -> Append:
     """The command for an append. `reuse_ids` is empty or has one value for each write."""
     reuses_ids = any(each is not None for each in reuse_ids)
-    if reuses_ids or has_own_times(writes):
-        return AppendAnew(
+    if skip_known or reuses_ids or has_own_times(writes):
+        return (AppendSkipping if skip_known else AppendAnew)(
             store, [_timed(write) for write in writes], condition, [*reuse_ids] if reuses_ids else []
         )
     return Append(store, writes, condition)
@@ -352,6 +361,7 @@ SubscriptionCommand = (
 Command = (
     Append
     | AppendAnew
+    | AppendSkipping
     | AppendAndSave
     | DeleteStream
     | SaveSnapshot

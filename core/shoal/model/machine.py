@@ -26,6 +26,7 @@ from shoal.model.commands import (
     Append,
     AppendAndSave,
     AppendAnew,
+    AppendSkipping,
     CorrectTimes,
     CutStream,
     DeleteSnapshots,
@@ -43,7 +44,7 @@ from shoal.model.head import Head, heads_in_turn
 from shoal.model.levels import DELETED_IDS_REFUSED, LATEST_LEVEL
 from shoal.model.policies import with_policy, without_policy
 from shoal.model.removed import Removed
-from shoal.model.repetitions import duplicate_of
+from shoal.model.repetitions import all_skipped, duplicate_of, with_skipped, without_known
 from shoal.model.stored_ids import StoredId, StoredIds, encode_tags, removed_duplicate
 from shoal.model.subscriptions import (
     SubscriptionAnswer,
@@ -51,7 +52,16 @@ from shoal.model.subscriptions import (
     SubscriptionState,
     decide_subscription,
 )
-from shoal.types import ANY_VERSION, NO_STREAM, STREAM_EXISTS, Appended, AppendedMany, Query, RetentionPolicy
+from shoal.types import (
+    ANY_VERSION,
+    NO_STREAM,
+    STREAM_EXISTS,
+    Appended,
+    AppendedMany,
+    Condition,
+    Query,
+    RetentionPolicy,
+)
 
 _Text = str | None
 _Bytes = bytes | None
@@ -256,7 +266,7 @@ def next_epoch_us(state: StoreState, clock_us: int) -> int:
 def _append(
     state: StoreState, view: View, command: Append, clock_us: int, reading_us: int, level: int
 ) -> Decision:
-    writes = command.writes
+    writes: list[Write] = command.writes
     heads: list[Head | None] = []
     own_ids = False
     for write in writes:
@@ -273,20 +283,21 @@ def _append(
         stored = [_stored_ids(view, write) for write in writes]
         if level >= DELETED_IDS_REFUSED:
             freed = _free_deleted_ids(state, command, heads, stored)
-        duplicate = duplicate_of(writes, stored, lambda stream_id: _actual(view.head(stream_id)), level)
+        if isinstance(command, AppendSkipping):
+            duplicate = all_skipped(writes, stored, [*map(_actual, heads)])
+            writes = without_known(writes, stored)
+        else:
+            duplicate = duplicate_of(writes, stored, lambda stream_id: _actual(view.head(stream_id)), level)
         if duplicate is not None:
             return Decision(None, duplicate)
     for write, head in zip(writes, heads):  # noqa: B905 - made together, and `strict` costs
         if write.expected_version != ANY_VERSION:
             _check_version(write, head)
     if command.condition is not None:
-        hit = view.first_match(command.condition.query, command.condition.after)
-        if hit is not None:
-            raise ConditionFailed(hit)
-        hit = view.removed_match(command.condition.query, command.condition.after)
-        if hit is not None:
-            raise ConditionFailed(hit, removed=True)
+        _check_condition(view, command.condition)
     decision = _record(state, writes, heads, next_epoch_us(state, clock_us), reading_us)
+    if writes is not command.writes and isinstance(decision.result, AppendedMany):
+        decision = Decision(decision.change, with_skipped(decision.result, command.writes, writes))
     if freed and isinstance(decision.change, RowsAppended):
         return Decision(msgspec.structs.replace(decision.change, freed=freed), decision.result)
     return decision
@@ -372,6 +383,15 @@ def _check_version(write: Write, head: Head | None) -> None:
     actual = NO_STREAM if head is None else head.actual
     if actual != expected and not (expected == STREAM_EXISTS and actual >= 0):
         raise WrongExpectedVersion(write.stream_id, expected, actual)
+
+
+def _check_condition(view: View, condition: Condition) -> None:
+    hit = view.first_match(condition.query, condition.after)
+    if hit is not None:
+        raise ConditionFailed(hit)
+    hit = view.removed_match(condition.query, condition.after)
+    if hit is not None:
+        raise ConditionFailed(hit, removed=True)
 
 
 def _stored_ids(view: View, write: Write) -> StoredIds:

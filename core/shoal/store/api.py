@@ -57,6 +57,7 @@ class Streams(ReadsByTime, Scavenging, Protocol):
         events: Sequence[NewEventLike],
         *,
         reuse_ids: int | None = None,
+        skip_known: bool = False,
     ) -> Appended:
         """Append all `events` atomically and durably. Returns the new version of the stream, which is an int.
 
@@ -64,14 +65,21 @@ class Streams(ReadsByTime, Scavenging, Protocol):
         that were deleted with their stream are refused for 30 days, because the append may be a late retry. To store
         such events again on purpose, catch EventDeleted and pass its `reuse_ids`, which is valid for that deletion.
 
+        An append of which only some events are stored already is refused, unless `skip_known` is set. Then the others
+        are stored, and the result says how many were `skipped`. A known id with other content is always refused.
+        `expected_version` is checked unless all events are known. This needs feature level 3.
+
         Raises WrongExpectedVersion, EventIdReused, EventDeleted, StreamTombstoned, InvalidRequest, TooBusy, DiskFull,
         and Timeout, whose `outcome` says whether the events may still be stored.
         """
 
     async def append_many(
-        self, writes: Sequence[StreamWrite], condition: Condition | None = None
+        self, writes: Sequence[StreamWrite], condition: Condition | None = None, *, skip_known: bool = False
     ) -> AppendedMany:
-        """Append to several streams atomically, if no event matches `condition`. Can also raise ConditionFailed."""
+        """Append to several streams atomically, if no event matches `condition`. Can also raise ConditionFailed.
+
+        `skip_known` is as in `append`. The condition and all expected versions are checked if any event is new.
+        """
 
     async def read_page(
         self,

@@ -26,6 +26,12 @@ def check_range(name: str, value: Any, low: int, high: int) -> None:
         raise InvalidRequest(f"{name} must be a whole number from {low} to {high}", pointer=name)
 
 
+def check_flag(name: str, value: object) -> None:
+    """Refuse anything but a bool, because a text such as "false" would count as true. Raises InvalidRequest."""
+    if type(value) is not bool:
+        raise InvalidRequest(f"{name} must be True or False, not {value!r:.40}", pointer=name)
+
+
 def page_size(name: str, asked: Any, limits: Limits) -> int:
     """The size of a page: as many as were asked for, but at most the limit of the board.
 

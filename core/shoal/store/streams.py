@@ -10,11 +10,11 @@ from shoal import telemetry
 from shoal.errors import BodyTooLarge, InvalidRequest, ShoalError
 from shoal.model import payload
 from shoal.model.commands import Append, DeleteStream, Write, append_command, has_own_times
-from shoal.model.levels import DELETED_IDS_REFUSED, OWN_TIMES
+from shoal.model.levels import DELETED_IDS_REFUSED, OWN_TIMES, SKIP_KNOWN
 from shoal.model.moments import beginning_of
 from shoal.model.query import check_condition, check_filter
 from shoal.model.sizes import entry_bytes, proposed_bytes
-from shoal.store.checks import check_each, check_expected_version, check_range, plain_version
+from shoal.store.checks import check_each, check_expected_version, check_flag, check_range, plain_version
 from shoal.store.context import StoreContext
 from shoal.store.scavenging import LocalScavenging
 from shoal.store.store_reads import StoreReads
@@ -47,15 +47,18 @@ class LocalStreams(LocalScavenging, StoreReads):
         events: Sequence[NewEventLike],
         *,
         reuse_ids: int | None = None,
+        skip_known: bool = False,
     ) -> Appended:
         """See shoal.store.api.Streams."""
         proposed = payload.prepare_all(events, self._context.limits, self._context.ids)
         write = Write(stream_id, plain_version(expected_version), proposed)
-        answer = await self.append_proposed([write], reuse_ids=() if reuse_ids is None else (reuse_ids,))
+        answer = await self.append_proposed(
+            [write], reuse_ids=() if reuse_ids is None else (reuse_ids,), skip_known=skip_known
+        )
         return answer.results[0]
 
     async def append_many(
-        self, writes: Sequence[StreamWrite], condition: Condition | None = None
+        self, writes: Sequence[StreamWrite], condition: Condition | None = None, *, skip_known: bool = False
     ) -> AppendedMany:
         """See shoal.store.api.Streams."""
         context = self._context
@@ -68,10 +71,17 @@ class LocalStreams(LocalScavenging, StoreReads):
             )
             for number, write in enumerate(writes)
         ]
-        return await self.append_proposed(prepared, condition, [write.reuse_ids for write in writes])
+        return await self.append_proposed(
+            prepared, condition, [write.reuse_ids for write in writes], skip_known=skip_known
+        )
 
     def append_proposed(
-        self, writes: list[Write], condition: Condition | None = None, reuse_ids: Sequence[int | None] = ()
+        self,
+        writes: list[Write],
+        condition: Condition | None = None,
+        reuse_ids: Sequence[int | None] = (),
+        *,
+        skip_known: bool = False,
     ) -> Awaitable[AppendedMany]:
         """Append events whose payloads are already checked and encoded (`shoal.model.payload`)."""
         context = self._context
@@ -79,6 +89,8 @@ class LocalStreams(LocalScavenging, StoreReads):
         for deletion in reuse_ids:
             if deletion is not None:
                 self._check_reuse(deletion)
+        if skip_known is not False:
+            self._check_skipping(skip_known)
         if self._context.leadership.feature_level < OWN_TIMES and has_own_times(writes):
             raise InvalidRequest(
                 f"occurred_at needs feature level {OWN_TIMES}: confirm it with `shoal cluster confirm`, or put "
@@ -87,7 +99,7 @@ class LocalStreams(LocalScavenging, StoreReads):
             )
         if condition is not None:
             condition = check_condition(condition, context.limits)
-        command = append_command(context.name, writes, condition, reuse_ids)
+        command = append_command(context.name, writes, condition, reuse_ids, skip_known=skip_known)
         if telemetry.enabled_any(telemetry.STREAM_WRITE):
             return self._append_observed(command, size)
         return context.submit(command, writes[0].stream_id, size)
@@ -110,7 +122,7 @@ class LocalStreams(LocalScavenging, StoreReads):
         for write, result in zip(writes, answer.results, strict=True):
             telemetry.emit(
                 telemetry.STREAM_WRITE_STOP,
-                {"duration": duration, "event_count": len(write.events)},
+                {"duration": duration, "event_count": len(write.events) - result.skipped},
                 {"store_id": store_id, "stream_id": write.stream_id, "new_version": result.version},
             )
         return answer
@@ -122,6 +134,15 @@ class LocalStreams(LocalScavenging, StoreReads):
                 f"reuse_ids needs feature level {DELETED_IDS_REFUSED}: confirm it with `shoal cluster confirm`, or "
                 "give the events new ids",
                 pointer="reuse_ids",
+            )
+
+    def _check_skipping(self, skip_known: object) -> None:
+        check_flag("skip_known", skip_known)
+        if self._context.leadership.feature_level < SKIP_KNOWN:
+            raise InvalidRequest(
+                f"skip_known needs feature level {SKIP_KNOWN}: confirm it with `shoal cluster confirm`, or append "
+                "the events one at a time",
+                pointer="skip_known",
             )
 
     def _check_several(self, writes: list[Write]) -> None:

@@ -44,11 +44,18 @@ class Streams:
         events: Sequence[NewEventLike],
         *,
         reuse_ids: int | None = None,
+        skip_known: bool = False,
     ) -> Appended:
-        return self._loop.call(self._streams.append(stream_id, expected_version, events, reuse_ids=reuse_ids))
+        return self._loop.call(
+            self._streams.append(
+                stream_id, expected_version, events, reuse_ids=reuse_ids, skip_known=skip_known
+            )
+        )
 
-    def append_many(self, writes: Sequence[StreamWrite], condition: Condition | None = None) -> AppendedMany:
-        return self._loop.call(self._streams.append_many(writes, condition))
+    def append_many(
+        self, writes: Sequence[StreamWrite], condition: Condition | None = None, *, skip_known: bool = False
+    ) -> AppendedMany:
+        return self._loop.call(self._streams.append_many(writes, condition, skip_known=skip_known))
 
     def read_page(
         self,

@@ -93,12 +93,15 @@ class MemoryStreams(RemovesMatching):
         events: Sequence[NewEventLike],
         *,
         reuse_ids: int | None = None,
+        skip_known: bool = False,
     ) -> Appended:
-        many = await self.append_many([StreamWrite(stream_id, expected_version, events, reuse_ids)])
+        many = await self.append_many(
+            [StreamWrite(stream_id, expected_version, events, reuse_ids)], skip_known=skip_known
+        )
         return many.results[0]
 
     async def append_many(
-        self, writes: Sequence[StreamWrite], condition: Condition | None = None
+        self, writes: Sequence[StreamWrite], condition: Condition | None = None, *, skip_known: bool = False
     ) -> AppendedMany:
         for write in writes:
             check_writable_stream_id(write.stream_id, self._limits)
@@ -106,16 +109,25 @@ class MemoryStreams(RemovesMatching):
             Write(write.stream_id, write.expected_version, prepare_all(write.events, self._limits, self._ids))
             for write in writes
         ]
-        return await self.append_proposed(prepared, condition, [write.reuse_ids for write in writes])
+        return await self.append_proposed(
+            prepared, condition, [write.reuse_ids for write in writes], skip_known=skip_known
+        )
 
     async def append_proposed(
-        self, writes: list[Write], condition: Condition | None = None, reuse_ids: Sequence[int | None] = ()
+        self,
+        writes: list[Write],
+        condition: Condition | None = None,
+        reuse_ids: Sequence[int | None] = (),
+        *,
+        skip_known: bool = False,
     ) -> AppendedMany:
         """Append what is checked and encoded already."""
         if condition is not None:
             condition = check_condition(condition, self._limits)
             self._memory.require(None, condition.after, "/condition/after")
-        result = await self._memory.run(append_command(self._memory.name, writes, condition, reuse_ids))
+        result = await self._memory.run(
+            append_command(self._memory.name, writes, condition, reuse_ids, skip_known=skip_known)
+        )
         if not isinstance(result, AppendedMany):
             raise AssertionError("an append always has a result")  # noqa: TRY004 - no caller's mistake
         return result

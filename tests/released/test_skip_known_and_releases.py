@@ -1,0 +1,59 @@
+"""`skip_known` is refused, never ignored, until feature level 3 is confirmed. Until then a release can take over."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from released_build import environ_of
+from shoald_process import Shoald
+
+import shoal
+from shoal.errors import InvalidRequest
+from shoal.model.levels import LATEST_LEVEL
+from shoal_host.cluster_boards import boards_of
+from shoal_host.options import Target
+
+SMALL = {"SHOAL_STORAGE_RESERVE_BYTES": "0", "SHOAL_STORAGE_SEGMENT_BYTES": "262144"}
+
+
+async def append(node: Shoald, ids: str, *, skip_known: bool) -> shoal.Appended:
+    events = [shoal.NewEvent("e", 1, event_id=each) for each in ids]
+    async with shoal.connect(node.url) as store:
+        return await store.streams.append("s", shoal.ANY_VERSION, events, skip_known=skip_known)
+
+
+@pytest.mark.parametrize("commit", ["b6116b1"], scope="session")
+async def test_skip_known_waits_for_its_level_and_then_survives_a_crash(
+    release: Path, tmp_path: Path
+) -> None:
+    old = Shoald(tmp_path / "board", environ=environ_of(release) | SMALL)
+    today = Shoald(tmp_path / "board", environ=environ_of(None) | SMALL)
+    try:
+        await old.start()
+        await append(old, "a", skip_known=False)
+        with pytest.raises(InvalidRequest, match="update every board"):
+            await append(old, "b", skip_known=True)
+        await old.stop()
+
+        await today.start()
+        with pytest.raises(InvalidRequest, match="shoal cluster confirm"):
+            await append(today, "b", skip_known=True)
+        assert await append(today, "c", skip_known=False) == 1
+        await today.kill9()
+
+        await old.start()
+        assert await append(old, "d", skip_known=False) == 2
+        await old.stop()
+
+        await today.start()
+        async with boards_of(Target((today.url,), None, "main")) as boards:
+            await boards.confirm(LATEST_LEVEL)
+        assert (await append(today, "abcde", skip_known=True)).skipped == 3
+        await today.kill9()
+        await today.start()
+        async with shoal.connect(today.url) as store:
+            assert "".join(event.event_id for event in await store.streams.read("s")) == "acdbe"
+    finally:
+        await old.close()
+        await today.close()
