@@ -1,29 +1,87 @@
-"""Decides whether the time of a board is reliable enough to remove events by their age."""
+"""Decides whether the time of a board is reliable enough to remove events by their age.
+
+The clock must have been synchronised for 24 hours without a jump. These hours add up across restarts. Only the clock
+says how long a board was off, so each such gap counts towards the age of events after 24 more hours. A clock that comes
+back wrong from a restart therefore removes nothing earlier than one that jumps while the node runs.
+"""
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Annotated, Final, NamedTuple
+
+import msgspec
+from msgspec import Meta
 
 from shoal.base.clock import WallReading
 
-STEADY_MS: Final = 24 * 3_600_000
+HOUR_MS: Final = 3_600_000
+STEADY_MS: Final = 24 * HOUR_MS
 """How long the clock must be synchronised without a jump, so that one wrong clock cannot delete a year of events."""
 JUMP_US: Final = 60_000_000
+GAP_US: Final = 30 * 86_400_000_000
+"""A longer gap at a restart counts as a jump."""
+
+_Amount = Annotated[int, Meta(ge=0)]
+
+
+class Observed(msgspec.Struct, frozen=True):
+    """The clock showed `wall_us` when it had been synchronised for `steady_ms` in total.
+
+    `gaps_us` has the recent periods in which it was not watched, by the `steady_ms` from which they count.
+    """
+
+    wall_us: _Amount
+    steady_ms: _Amount = 0
+    gaps_us: dict[_Amount, _Amount] = {}
+
+
+class ClockState(NamedTuple):
+    """A reading of the clock, and how far it is trusted.
+
+    `steady_us` is a time that has certainly been reached. It is None until the clock has been synchronised for
+    `wait_ms` more. This process has seen the clock synchronised without a jump since it showed `since_us`.
+    """
+
+    reading: WallReading = WallReading(0, "unknown")
+    steady_us: int | None = None
+    wait_ms: int = STEADY_MS
+    since_us: int = 0
 
 
 class SteadyTime:
-    """Watches the clock. `observe` must be called regularly."""
+    """Watches the clock. `observe` must be called regularly. `observed` is what the previous process knew."""
 
-    def __init__(self) -> None:
-        self._since_ms: int | None = None
-        self._offset_us = 0
+    def __init__(self, observed: Observed | None = None) -> None:
+        self.observed = observed
+        """What to pass to the next process."""
+        self._first: tuple[Observed, int] | None = None
+        """The first observation of this process since the last jump, and its monotonic time in milliseconds."""
 
-    def observe(self, reading: WallReading, monotonic_ms: int) -> int | None:
-        """The current time in microseconds, or None unless it was synchronised for long enough."""
-        offset_us = reading.epoch_us - monotonic_ms * 1_000
+    def observe(self, reading: WallReading, monotonic_ms: int) -> ClockState:
+        """Take a reading into account, and return the state of the clock."""
+        now_us = reading.epoch_us
         if reading.quality != "ntp":
-            self._since_ms = None
-            return None
-        if self._since_ms is None or abs(offset_us - self._offset_us) > JUMP_US:
-            self._since_ms, self._offset_us = monotonic_ms, offset_us
-        return reading.epoch_us if monotonic_ms - self._since_ms >= STEADY_MS else None
+            if self._first is not None:  # otherwise the board has just started, and NTP needs some time
+                self._first = self.observed = None
+            return ClockState(reading)
+        first, first_ms = self._first or (_resumed(self.observed, now_us), monotonic_ms)
+        if abs(now_us - first.wall_us - (monotonic_ms - first_ms) * 1_000) > JUMP_US:
+            first, first_ms = Observed(now_us), monotonic_ms
+        self._first = first, first_ms
+        steady_ms = first.steady_ms + monotonic_ms - first_ms
+        gaps_us = {due_ms: gap_us for due_ms, gap_us in first.gaps_us.items() if due_ms > steady_ms}
+        self.observed = Observed(now_us, steady_ms, gaps_us)
+        wait_ms = max(0, STEADY_MS - steady_ms)
+        return ClockState(
+            reading, None if wait_ms else now_us - sum(gaps_us.values()), wait_ms, first.wall_us
+        )
+
+
+def _resumed(before: Observed | None, now_us: int) -> Observed:
+    """The first synchronised reading after a restart."""
+    if before is None or not -JUMP_US <= now_us - before.wall_us <= GAP_US:
+        return Observed(now_us)
+    # Rounding up to the hour keeps the number of gaps small, however often the board restarts.
+    due_ms = -(-(before.steady_ms + STEADY_MS) // HOUR_MS) * HOUR_MS
+    gap_us = before.gaps_us.get(due_ms, 0) + max(0, now_us - before.wall_us)
+    return Observed(now_us, before.steady_ms, before.gaps_us | {due_ms: gap_us})

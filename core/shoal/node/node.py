@@ -23,6 +23,7 @@ from shoal.consensus.driver import RaftDriver
 from shoal.consensus.membership_changes import MembershipChanges
 from shoal.errors import DiskFull, ShuttingDown, StateDiverged, TransferRefused
 from shoal.model.shared_tokens import SharedTokens
+from shoal.node.clock_watch import ClockWatch
 from shoal.node.feature_level import FeatureLevel
 from shoal.node.journal_only import JournalOnly
 from shoal.node.journal_retention import JournalRetention
@@ -86,6 +87,7 @@ class Node:
         """A complete copy of another node's databases, which replaces the ones in use when this node closes."""
         self._threads = Threads(config, means)
         self.helper = self._threads.helper
+        self._clock_watch = ClockWatch(means.clock, config.data_dir, self.helper)
 
     # -- opening ---------------------------------------------------------------------------------
 
@@ -123,6 +125,7 @@ class Node:
         )
         self._opened, self.notes = opened, opened.notes
         self._journal, self._engine = opened.journal, opened.engine
+        await self._clock_watch.load()
         self.driver = await self._make_driver(opened)
         self._make_pipeline(opened.last_event_us)
         self._make_stores()
@@ -242,6 +245,7 @@ class Node:
             reader_worker=self._threads.reader,
             ids=self._ids,
             clock=self.means.clock,
+            clock_state=self._clock_watch.state,
             leadership=self.leadership,
             vfs=self.means.vfs,
             failed=self.fail,
@@ -399,6 +403,7 @@ class Node:
             return
         self._closed = self._retention.closed = True
         self._room.close()
+        self._clock_watch.close()
         await self._compaction.close()
         self.leadership.close()
         await self._stores.close_subscriptions()

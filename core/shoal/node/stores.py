@@ -14,7 +14,7 @@ from shoal.base.ids import EventIds
 from shoal.config import Config, valid_store_name
 from shoal.errors import InvalidRequest, NoLeader, NotFound
 from shoal.model.commands import CatalogCommand, ChangeTokens, CreateStore, DropStore
-from shoal.model.steady_time import SteadyTime
+from shoal.model.steady_time import ClockState
 from shoal.storage import queries
 from shoal.storage.engine import Engine
 from shoal.storage.open_files import stores_that_fit
@@ -45,6 +45,7 @@ class Stores:
         reader_worker: Worker,
         ids: EventIds,
         clock: Clock,
+        clock_state: Callable[[], ClockState],
         leadership: Leadership,
         vfs: str | None,
         failed: Callable[[BaseException], None],
@@ -58,6 +59,7 @@ class Stores:
         self._reader_worker = reader_worker
         self._ids = ids
         self._clock = clock
+        self._clock_state = clock_state
         self._leadership = leadership
         self._vfs = vfs
         self._failed = failed
@@ -68,7 +70,6 @@ class Stores:
         self._tasks: set[asyncio.Task[None]] = set()
         self._served = asyncio.Event()
         self._closed = False
-        self._steady = SteadyTime()
         sequencer.catalog_changed = self._on_catalog
 
     @property
@@ -217,7 +218,7 @@ class Stores:
             leadership=self._leadership,
             parked=partial(self._parked, name),
             history=partial(self._history, created_index),
-            steady_us=lambda: self._steady.observe(self._clock.wall(), self._clock.monotonic_ms()),
+            steady_us=lambda: self._clock_state().steady_us,
         )
         self._readers[name], self._contexts[name] = readers, context
         self._open[name] = LocalStore(context)
