@@ -37,6 +37,8 @@ from shoal.types import (
     AppendedMany,
     Condition,
     Consistency,
+    Event,
+    EventFilter,
     Limits,
 )
 
@@ -63,6 +65,21 @@ class ServedStreams(Streams, Protocol):
         skip_known: bool = False,
     ) -> Awaitable[AppendedMany]:
         """As `append_many`, without validation."""
+
+    async def find_event(
+        self,
+        event_id: str,
+        stream_id: str | None = None,
+        *,
+        consistency: Consistency | None = None,
+        patterns: tuple[str, ...] = (),
+    ) -> Event:
+        """As `Streams.find_event`. With `patterns`, only streams that match one of them are searched."""
+
+    def tail_pages(
+        self, selection: EventFilter, after: int | None, stream_id: str | None
+    ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
+        """As `tail`, in pages that the caller may clear. A page that reaches the head comes with its position."""
 
 
 class ServedSnapshots(Snapshots, Protocol):
@@ -294,6 +311,7 @@ class Context:
         self._now_ms = now_ms
         self.bodies = BodyReader(config.limits, config.http.body_timeout_ms / 1000)
         self.answer_budget = pacing.ByteBudget(config.limits)
+        self.live_budget = pacing.LiveBudget()
         self.closing = asyncio.Event()
         self.openapi: Callable[[], bytes] = bytes
         """Generates the OpenAPI document. That takes a small board half a second, so it is done on first use."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Sequence
+from contextlib import aclosing
 
 from shoal import telemetry
 from shoal.errors import BodyTooLarge, InvalidRequest, ShoalError
@@ -209,6 +210,22 @@ class LocalStreams(LocalScavenging, StoreReads):
         history: str | None = None,
     ) -> AsyncIterator[Event | CaughtUp]:
         """See shoal.store.api.Streams."""
+        caught_up = False
+        async with aclosing(self.tail_pages(selection, after, stream_id, history=history)) as pages:
+            async for page, head in pages:
+                for event in page:
+                    yield event
+                if head is not None and not caught_up:
+                    caught_up = True
+                    yield CaughtUp(head)
+
+    async def tail_pages(
+        self, selection: EventFilter, after: int | None, stream_id: str | None, *, history: str | None = None
+    ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
+        """Like `tail`, in small pages. A page that reaches the store's head comes with that position, others with None.
+
+        The caller may clear a page to free its events.
+        """
         context = self._context
         selection = check_filter(selection, context.limits)
         if history:
@@ -223,15 +240,10 @@ class LocalStreams(LocalScavenging, StoreReads):
         if stream_id is not None:
             payload.check_stream_id(stream_id, context.limits)
             source = self._tail_stream(stream_id, after, when)
-        caught_up = False
         deletes = context.memory.deletes
         async for page, head in source:
-            for event in page:
-                yield event
+            yield page, head
             if head is not None:
-                if not caught_up:
-                    caught_up = True
-                    yield CaughtUp(head)
                 await context.wait_beyond(head, deletes)
                 deletes = context.memory.deletes
 

@@ -244,9 +244,12 @@ class MemoryStreams(RemovesMatching):
                 while memory.changes == changes:
                     await memory.grown.wait()
 
-    async def find_event(self, event_id: str, stream_id: str | None = None, **_: Any) -> Event:
+    async def find_event(
+        self, event_id: str, stream_id: str | None = None, *, patterns: tuple[str, ...] = (), **_: Any
+    ) -> Event:
         packed = pack(event_id)
         found = [row for row in self._memory.readable() if row[3] == packed and stream_id in (None, row[0])]
+        found = [row for row in found if any(compile_wildcard(each)(row[0]) for each in patterns or ("*",))]
         if not found:
             raise NotFound(f"no event has the id {event_id!r}", event_id=event_id)
         if len(found) > 1:
