@@ -391,12 +391,19 @@ class RetentionPlan(RetentionPolicy, frozen=True, forbid_unknown_fields=False, k
 
     While `age_counts` is false, no event is removed because of its age. The clock of the board must first be
     synchronised for 24 hours.
+
+    All policies apply, so the strictest one decides. `overrules` names the policies whose streams can lose events to
+    this one that they would keep, and `overruled_by` those that can remove events that this one would keep. `notes`
+    explains why removal by age is waiting or blocked.
     """
 
     streams: int
     events: int
     bytes: int
     age_counts: bool
+    overrules: list[str] = []
+    overruled_by: list[str] = []
+    notes: list[str] = []
 
 
 class CaughtUp(msgspec.Struct, frozen=True):
