@@ -374,43 +374,44 @@ async def test_a_feature_level_is_confirmed_when_every_member_understands_it(
 ) -> None:
     leader = await cluster.grow()
     members = leader.node.members
-    monkeypatch.setattr(feature_level, "LATEST_LEVEL", 3)
-    monkeypatch.setattr(levels, "LATEST_LEVEL", 3)
-    monkeypatch.setitem(SCHEMAS, 3, SCHEMAS[2])
-    monkeypatch.setitem(levels.CHANGES, 3, ("Everything is new.",))
+    now, later = levels.LATEST_LEVEL, levels.LATEST_LEVEL + 1
+    monkeypatch.setattr(feature_level, "LATEST_LEVEL", later)
+    monkeypatch.setattr(levels, "LATEST_LEVEL", later)
+    monkeypatch.setitem(SCHEMAS, later, SCHEMAS[now])
+    monkeypatch.setitem(levels.CHANGES, later, ("Everything is new.",))
     asked = await cluster.up["n2"].board.call("GET", "/v1/cluster/level")
     assert asked.json["changes"] == ["Everything is new."]
     assert asked.json["waits_for"] == [
-        "n2 runs a release that understands levels up to 2",
-        "n3 runs a release that understands levels up to 2",
+        f"n2 runs a release that understands levels up to {now}",
+        f"n3 runs a release that understands levels up to {now}",
     ]
     old_hello = structs.replace(members.met["n2"].hello, feature_level=1)
     refusal = members.refusal(structs.replace(members.met["n2"], hello=old_hello))
     assert refusal is not None
     assert refusal.reason == OLD_RELEASE
     await members.tend()
-    early = await leader.board.call("POST", "/v1/cluster/confirm", {"level": 3})
+    early = await leader.board.call("POST", "/v1/cluster/confirm", {"level": later})
     assert (early.status, early.json["outcome"]) == (503, "not-applied")
     assert "n2 runs a release" in early.json["detail"]
-    monkeypatch.setattr(cluster_node, "LATEST_LEVEL", 3)
+    monkeypatch.setattr(cluster_node, "LATEST_LEVEL", later)
     for node_id in ("n2", "n3"):  # they are updated
         await cluster.stop(node_id)
         await cluster.start(node_id)
         await cluster.ready(node_id)
     await members.tend()
-    assert members.configuration.feature_level == 2, "nobody has confirmed it"
-    other = await leader.board.call("POST", "/v1/cluster/confirm", {"level": 2})
+    assert members.configuration.feature_level == now, "nobody has confirmed it"
+    other = await leader.board.call("POST", "/v1/cluster/confirm", {"level": now})
     assert (other.status, other.code) == (400, "invalid-request")
     for _ in range(2):  # it may be repeated
-        confirmed = await cluster.up["n2"].board.call("POST", "/v1/cluster/confirm", {"level": 3})
-        assert (confirmed.status, confirmed.json["confirmed"]) == (200, 3)
-    monkeypatch.setattr(cluster_node, "LATEST_LEVEL", 2)
+        confirmed = await cluster.up["n2"].board.call("POST", "/v1/cluster/confirm", {"level": later})
+        assert (confirmed.status, confirmed.json["confirmed"]) == (200, later)
+    monkeypatch.setattr(cluster_node, "LATEST_LEVEL", now)
     await cluster.start("n4")
     old = await leader.board.call("POST", "/v1/cluster/join", {"address": cluster.peer_address("n4")})
     assert (old.status, old.code) == (400, "invalid-request")
     assert "install shoal" in old.json["detail"]
-    await until(lambda: cluster.up["n2"].node.members.configuration.feature_level == 3)
+    await until(lambda: cluster.up["n2"].node.members.configuration.feature_level == later)
     await cluster.stop("n2")
-    monkeypatch.setattr(levels, "LATEST_LEVEL", 2)
-    with pytest.raises(StorageError, match="understands levels up to 2"):
+    monkeypatch.setattr(levels, "LATEST_LEVEL", now)
+    with pytest.raises(StorageError, match=f"understands levels up to {now}"):
         await cluster.start("n2")

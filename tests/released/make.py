@@ -4,6 +4,7 @@ It builds the release from git's history, and writes the folder `COMMIT` beside 
 
     offers.json               names, commands, options, configuration keys and routes with their signatures
     board.tar.xz, board.json  the data directory of a board that was killed, and what it must show over HTTP
+    backup.xz                 a backup of that board; the first release could not make one
     log.tar.xz, log.json      a journal with every kind of command, their outcomes, and what it must show over HTTP
 
 Run it in the checkout of the release itself, when it is made: the log is written with the release's own modules.

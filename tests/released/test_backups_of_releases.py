@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import lzma
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -57,6 +58,18 @@ async def restored(chain: Sequence[BackupFile], data_dir: Path) -> Path:
     return data_dir
 
 
+@pytest.mark.parametrize(
+    "backup", sorted(kept.FOLDER.glob(f"*/{kept.BACKUP}")), ids=lambda path: path.parent.name
+)
+async def test_the_backup_of_a_release_restores_all_that_it_showed(backup: Path, tmp_path: Path) -> None:
+    must_show = kept.read(backup.parent.name, "board.json")["answers"]
+    del must_show["/v1/mp/devices"]  # backups leave out the keys of microcontrollers
+    (tmp_path / "backup").write_bytes(lzma.decompress(backup.read_bytes()))
+    chain = [await asyncio.to_thread(BackupFile, tmp_path / "backup")]
+    async with running(await restored(chain, tmp_path / "board")) as (board, writer):
+        assert list(lost(must_show, await ask_again(writer.session, board.url, must_show))) == []
+
+
 @pytest.mark.soak
 async def test_a_release_starts_on_a_backup_from_before_a_confirmation(
     commit: str, release: Path, tmp_path: Path
@@ -84,7 +97,7 @@ async def test_a_release_starts_on_a_backup_from_before_a_confirmation(
     refused = Shoald(after, environ=environ_of(release))
     await refused.launch()
     assert await asyncio.wait_for(refused.ended(), PATIENCE_S) not in {None, 0}
-    assert "written by a later release" in refused.log
+    assert kept.TOO_NEW.search(refused.log)
     async with running(after) as (board, writer):
         shown = await ask_again(writer.session, board.url, must_show)
         assert list(lost(shown_after, shown)) == []

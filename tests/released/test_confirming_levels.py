@@ -15,7 +15,7 @@ from released_workload import Writer, readings
 from shoald_process import Shoald
 
 from shoal.errors import Unavailable
-from shoal.model.levels import FIRST_LEVEL, LATEST_LEVEL
+from shoal.model.levels import LATEST_LEVEL
 from shoal_host.cluster_boards import boards_of
 from shoal_host.options import Target
 
@@ -40,12 +40,12 @@ async def test_a_release_refuses_its_data_once_a_later_level_is_confirmed(
         try:
             await today.start()
             writer = Writer(session, today.url)
-            assert (await writer.call("GET", "cluster/level"))["confirmed"] == FIRST_LEVEL
+            assert (await writer.call("GET", "cluster/level"))["confirmed"] < LATEST_LEVEL
             done = await writer.call("POST", "cluster/confirm", {"level": LATEST_LEVEL})
             assert done["confirmed"] == LATEST_LEVEL
             await today.kill9()  # its files are marked before the level is in force
             told = await refusal(Shoald(data_dir, environ=environ_of(release)))
-            assert "written by a later release" in told
+            assert kept.TOO_NEW.search(told)
             assert "Traceback" not in told
             await today.start()
             assert list(lost(must_show, await ask_again(session, today.url, must_show))) == []
@@ -53,10 +53,10 @@ async def test_a_release_refuses_its_data_once_a_later_level_is_confirmed(
             await today.close()
 
 
-async def test_what_a_release_deleted_is_stored_anew_once_the_level_is_confirmed(
-    commit: str, tmp_path: Path
+async def test_what_the_first_release_deleted_is_stored_again_once_the_level_is_confirmed(
+    tmp_path: Path,
 ) -> None:
-    data_dir = kept.unpack(commit, kept.BOARD, tmp_path / "board")
+    data_dir = kept.unpack("d7668b9", kept.BOARD, tmp_path / "board")
     today = Shoald(data_dir, environ={**environ_of(None), "SHOAL_STORAGE_RESERVE_BYTES": "0"})
     again = readings(0, 2)
     async with aiohttp.ClientSession() as session:

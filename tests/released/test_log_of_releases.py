@@ -53,7 +53,7 @@ async def test_the_log_shows_what_it_showed(commit: str, data_dir: Path) -> None
     assert list(lost(must_show, shown)) == []
 
 
-def test_the_first_log_has_every_kind_of_command_that_was_released(tmp_path: Path) -> None:
-    kinds = command_kinds(kept.unpack("d7668b9", kept.LOG, tmp_path / "board"))
-    assert len(kinds) == 12
+def test_the_log_has_every_kind_of_command_that_was_released(commit: str, data_dir: Path) -> None:
+    kinds = command_kinds(data_dir)
+    assert len(kinds) == {"d7668b9": 12, "b6116b1": 20}[commit]
     assert kinds <= {kind.__name__ for kind in get_args(Command)}

@@ -27,7 +27,7 @@ EVENTS = [
     NewEvent("measured", {"n": n, "celsius": 20.5}, {"by": "client"}, [f"room:{n % 2}"], f"id-{n}")
     for n in range(4)
 ]
-MADE_BY_THE_STORE = {"created", "created_us", "epoch_us", "event_id", "timestamp"}
+MADE_BY_THE_STORE = {"clock_time", "created", "created_us", "epoch_us", "event_id", "timestamp"}
 
 
 def plain(value: Any) -> Any:

@@ -6,23 +6,36 @@ from collections.abc import Callable, Iterator
 
 from shoal.model.commands import (
     Append,
+    AppendAndSave,
+    AppendAnew,
     ChangeSubscription,
+    ChangeTokens,
     Command,
+    CorrectTimes,
     CreateStore,
     CreateSubscription,
+    CutStream,
     Definition,
     DeleteSnapshots,
     DeleteStream,
     DeleteSubscription,
     DropStore,
+    ExtendLeases,
     Parked,
     ProposedEvent,
+    RemoveRetention,
     ReplayParked,
     ResetSubscription,
     SaveSnapshot,
+    SetRetention,
     Settle,
+    TimedEvent,
+    TimedWrite,
     Write,
 )
+from shoal.model.corrections import Correction
+from shoal.model.names import PRIVATE_PREFIX
+from shoal.model.removed import Removed
 from shoal.types import (
     ANY_VERSION,
     NO_STREAM,
@@ -30,6 +43,7 @@ from shoal.types import (
     Condition,
     Query,
     QueryItem,
+    RetentionPolicy,
     SubscriptionOptions,
 )
 
@@ -71,6 +85,7 @@ def entries(life_of: Callable[[str], int]) -> Iterator[list[Command]]:
     yield from _deletes_and_snapshots()
     yield from _subscriptions()
     yield from _settlements(life_of("all"))
+    yield from _level_two(life_of("all"))
     other = Append("second", [Write("s", ANY_VERSION, [event(1)])])
     yield [other, other, CreateStore(MAIN), DropStore("second")]
     yield [other, DropStore("never made")]
@@ -179,3 +194,32 @@ def _settlements(life: int) -> Iterator[list[Command]]:
         Settle(MAIN, "all", life, 9),
     ]
     yield [ResetSubscription(MAIN, "late", "end", created_us=1), ResetSubscription(MAIN, "late", "beginning")]
+
+
+def _level_two(life: int) -> Iterator[list[Command]]:
+    def dated(stream_id: str, *numbers: int) -> list[TimedWrite]:
+        events = [
+            TimedEvent(
+                f"id-{n}", own_id=True, event_type="dated", data=b"1", occurred_us=1_700_000_000_000_000 + n
+            )
+            for n in numbers
+        ]
+        return [TimedWrite(stream_id, ANY_VERSION, events)]
+
+    yield [AppendAnew(MAIN, dated("d", 40, 41, 42)), AppendAnew(MAIN, dated("d", 40, 41, 42))]
+    yield [AppendAnew(MAIN, dated("e", 40)), DeleteStream(MAIN, "e", ANY_VERSION, hard=False)]
+    yield [AppendAnew(MAIN, dated("e", 40)), AppendAnew(MAIN, dated("e", 40), reuse_ids=[0])]
+    yield [
+        CutStream(MAIN, "a", 2, Removed(2, {"measured": 2}, {"odd": 2})),
+        CutStream(MAIN, "none", 1, Removed()),
+    ]
+    document = SaveSnapshot(MAIN, PRIVATE_PREFIX + "kept", 1, b"{}")
+    yield [AppendAndSave(MAIN, dated("d", 43), document=document), AppendAndSave(MAIN, [], document=document)]
+    yield [CorrectTimes(MAIN, Correction(name, 3, 5, -1_000)) for name in ("stays", "goes")]
+    yield [CorrectTimes(MAIN, back="goes"), CorrectTimes(MAIN, Correction("beyond", 1, 10_000, 1))]
+    yield [
+        SetRetention(MAIN, RetentionPolicy(name=name, pattern="d", max_count=100))
+        for name in ("stays", "goes")
+    ]
+    yield [RemoveRetention(MAIN, "goes"), RemoveRetention(MAIN, "none"), ExtendLeases(MAIN, "all", life, [5])]
+    yield [ChangeTokens([], ["0123456789ab"])]

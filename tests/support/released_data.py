@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import tarfile
 from collections.abc import Mapping
 from pathlib import Path
@@ -13,6 +14,10 @@ FOLDER = Path(__file__).parents[1] / "released"
 OFFERS = "offers.json"
 BOARD = "board"
 LOG = "log"
+BACKUP = "backup.xz"
+
+TOO_NEW = re.compile(r"written by a later release|understands levels up to \d")
+"""What a release says of data that is too new for it, depending on whether it sees the files or the log first."""
 
 UNWANTED = {"LOCK", "spare"}
 """What a board makes again, and what says nothing about its data."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import lzma
 import subprocess
 import sys
 from collections.abc import Mapping
@@ -14,9 +15,9 @@ from typing import Any
 
 import aiohttp
 import released_data as kept
-from released_answers import Answers, everything
+from released_answers import Answers, ask_again, everything
 from released_build import environ_of
-from released_workload import DELETED, Writer, first_life, readings, second_life
+from released_workload import DELETED, SETTINGS_PATHS, Writer, first_life, readings, second_life
 from shoald_process import Shoald
 
 SETTINGS = {
@@ -92,6 +93,11 @@ async def _shown(commit: str, name: str, environ: Mapping[str, str], data_dir: P
     async with aiohttp.ClientSession() as session:
         try:
             await board.start()
-            return {"answers": await everything(session, board.url, DELETED)}
+            answers = await everything(session, board.url, DELETED)
+            if name == kept.BOARD:
+                async with session.get(f"{board.url}/v1/backup", raise_for_status=True) as backup:
+                    (kept.FOLDER / commit / kept.BACKUP).write_bytes(lzma.compress(await backup.read()))
+            settings = await ask_again(session, board.url, SETTINGS_PATHS)
+            return {"answers": answers | settings}
         finally:
             await board.close()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from collections import defaultdict
 from collections.abc import Sequence
 from concurrent.futures import Future
 from pathlib import Path
@@ -56,7 +57,9 @@ class Machine:
         answers: list[Future[Any]] = [Future() for _ in entry.futures]
         entry.futures = answers
         needs = self.decider.needs(entry.proposal.commands)
-        nothing = {need.store: ReadSet(dict.fromkeys(need.heads)) for need in needs}
+        nothing = {
+            need.store: ReadSet(dict.fromkeys(need.heads), revisions=defaultdict(int)) for need in needs
+        }
         self.decider.decide(Proposed(index, term), entry, nothing)
         if answers:
             self.outcomes.append([_outcome(answer) for answer in answers])
@@ -81,7 +84,7 @@ def _outcome(answer: Future[Any]) -> Any:
             options = msgspec.structs.asdict(state.options)
             return {"created": created, "options": options} | {name: getattr(state, name) for name in fields}
         case result:
-            return result
+            return msgspec.to_builtins(result)
 
 
 def write_log(data_dir: Path) -> dict[str, Any]:

@@ -12,6 +12,9 @@ import cbor2
 DELETED = ("deleted", "deleted-for-ever", "never-written")
 """Streams that are not listed any more, or never were."""
 
+SETTINGS_PATHS = ("/v1/retention", "/v1/corrections", "/v1/alarms", "/v1/mp/devices")
+"""The routes that show what `_use_level_two` defines."""
+
 ODD_NAME = "küche ☃/a b?c"
 
 
@@ -71,6 +74,7 @@ async def first_life(writer: Writer) -> None:
     acked, parked = await writer.pull("one-stream", 2)
     await writer.settle("one-stream", "ack", leases=[acked])
     await writer.settle("one-stream", "nack", leases=[parked], action="park", reason="holds its stream up")
+    await _use_level_two(writer, 1)
 
 
 async def second_life(writer: Writer) -> None:
@@ -88,6 +92,24 @@ async def second_life(writer: Writer) -> None:
     await writer.call("POST", "subscriptions/all/parked/replay?limit=1")
     await writer.call("POST", "subscriptions/begun-again/reset", {"to": 5})
     await writer.call("DELETE", "subscriptions/passing", status=204)
+    await _use_level_two(writer, 2)
+
+
+async def _use_level_two(writer: Writer, run: int) -> None:
+    """Own times, a removed beginning, a policy, a correction, an alarm and a microcontroller."""
+    stream_id = f"imported-{run}"
+    dated = [
+        {**event, "occurred_at": f"2026-01-0{day}T12:00:00Z"} for day, event in enumerate(readings(0, 4), 1)
+    ]
+    await writer.append(stream_id, dated)
+    removal = {"before_version": 2, "require_snapshot": False, "force": True}
+    await writer.call("POST", f"streams/{stream_id}/scavenge", removal)
+    await writer.call("PUT", f"retention/policy-{run}", {"pattern": stream_id, "max_count": 1_000})
+    shift = {"id": f"shift-{run}", "from_position": run, "to_position": 3, "shift_us": -60_000_000}
+    await writer.call("POST", "corrections", shift)
+    condition = {"kind": "value", "field": "celsius", "stream": stream_id, "above": 90}
+    await writer.call("PUT", f"alarms/hot-{run}", {"condition": condition, "for_ms": 60_000})
+    await writer.call("PUT", f"mp/devices/chip-{run}", {"key": f"{run:064x}"})
 
 
 async def _append_every_kind(writer: Writer) -> None:
