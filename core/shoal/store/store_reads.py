@@ -17,7 +17,7 @@ from shoal.store.context import StoreContext
 from shoal.store.memory import StoreMemory
 from shoal.store.pages import follow, following, take
 from shoal.store.ports import Bounds
-from shoal.store.stream_reads import TAIL_PAGE
+from shoal.store.stream_reads import TAIL_BYTES, TAIL_PAGE
 from shoal.types import MAX_VERSION, Consistency, Direction, Event, EventFilter, EventsPage, Moment, Query
 
 
@@ -119,10 +119,12 @@ class StoreReads:
                 consistency, partial(self._read_backward, selection, after, count)
             )
         return await context.read_consistently(
-            consistency, partial(self._read_forward, selection, after or 0, count)
+            consistency, partial(self._read_forward, selection, after or 0, count, context.limits.page_bytes)
         )
 
-    async def _read_forward(self, selection: EventFilter, after: int, count: int) -> EventsPage:
+    async def _read_forward(
+        self, selection: EventFilter, after: int, count: int, page_bytes: int
+    ) -> EventsPage:
         context = self._context
         memory = context.memory
         head, base, deletes = memory.state.position, memory.base, memory.deletes
@@ -130,13 +132,13 @@ class StoreReads:
         stored, through = list[Row](), base
         if after < base:
             readable = memory.readable_now()
-            bounds = Bounds(after + 1, base, "forward", count, context.limits.page_bytes)
+            bounds = Bounds(after + 1, base, "forward", count, page_bytes)
             stored, through = await context.reader.run(context.queries.event_rows, selection, bounds)
             stored = readable(stored)
         if through < base:
             page, reached = stored, through
         else:
-            page, full = take(stored + in_tail[: count - len(stored)], context.limits.page_bytes)
+            page, full = take(stored + in_tail[: count - len(stored)], page_bytes)
             reached = page[-1][2] if full or len(page) >= count else head
         rows = _still_readable(memory, page, deletes)
         return EventsPage([Event.of_row(row) for row in rows], head, max(reached, after))
@@ -202,9 +204,10 @@ class StoreReads:
 
         At the head of the store, its position is yielded too, and the caller waits for more.
         """
-        count = min(TAIL_PAGE, self._context.limits.page_events)
+        limits = self._context.limits
+        count, page_bytes = min(TAIL_PAGE, limits.page_events), min(TAIL_BYTES, limits.page_bytes)
         while True:
-            page = await self.read_events(selection, at, count, consistency="local")
+            page = await self._read_forward(selection, at, count, page_bytes)
             at = max(at, page.next)
             yield page.events, max(at, page.head) if at >= page.head else None
 

@@ -33,6 +33,8 @@ from shoal.types import (
 )
 
 TAIL_PAGE = 500
+TAIL_BYTES = 256 * 1024
+"""The pages of a tail are small, because a board may serve hundreds of tails at once."""
 
 
 class StreamReads(ReadsByTime):
@@ -81,9 +83,10 @@ class StreamReads(ReadsByTime):
             check_range("from", start, 0, MAX_VERSION)
         count = page_size("limit", count, context.limits)
         when = between(since, until)
-        read = partial(self._read_page, stream_id, start, count, backward=backward)
+        asked = (stream_id, start, count, context.limits.page_bytes)
+        read = partial(self._read_page, *asked, backward=backward)
         if when is not None:
-            read = partial(self._read_page_within, stream_id, start, count, when=when, backward=backward)
+            read = partial(self._read_page_within, *asked, when=when, backward=backward)
         if not telemetry.enabled_any(telemetry.STREAM_READ):
             return await context.read_consistently(consistency, read)
         with telemetry.Span(
@@ -98,7 +101,7 @@ class StreamReads(ReadsByTime):
         return page
 
     async def _read_page(
-        self, stream_id: str, start: int | None, count: int, *, backward: bool
+        self, stream_id: str, start: int | None, count: int, page_bytes: int, *, backward: bool
     ) -> StreamPage:
         """A page of a stream. Versions before the first one in the tail come from SQLite, the others from the tail."""
         context = self._context
@@ -109,7 +112,7 @@ class StreamReads(ReadsByTime):
         in_tail = memory.tail.of_stream(stream_id, max(low, edge + 1), high, count, backward=backward)
         rows = in_tail
         if low <= min(high, edge) and (not backward or len(in_tail) < count):
-            bounds = Bounds(0, 0, "backward" if backward else "forward", count, context.limits.page_bytes)
+            bounds = Bounds(0, 0, "backward" if backward else "forward", count, page_bytes)
             if backward:
                 bounds = bounds._replace(limit=count - len(in_tail))
             stored = await context.reader.run(
@@ -117,11 +120,11 @@ class StreamReads(ReadsByTime):
             )
             rows = _join(stored, in_tail, edge - low + 1, count, backward=backward, last=min(high, edge))
         if in_tail:  # otherwise SQLite has limited the page already
-            rows, _ = take(rows, context.limits.page_bytes)
+            rows, _ = take(rows, page_bytes)
         return _stream_page(stream_id, head, rows, low, backward=backward)
 
     async def _read_page_within(
-        self, stream_id: str, start: int | None, count: int, *, when: Span, backward: bool
+        self, stream_id: str, start: int | None, count: int, page_bytes: int, *, when: Span, backward: bool
     ) -> StreamPage:
         """Read like `_read_page`, but only events within a span of time. A page may be short although more follow."""
         context = self._context
@@ -142,7 +145,6 @@ class StreamReads(ReadsByTime):
             return await context.reader.run(query, stream_id, low, min(high, edge), bounds, when)
 
         following: int | None
-        page_bytes = context.limits.page_bytes
         if backward:
             rows, full = take(in_tail[:count], page_bytes)
             following = rows[-1][1] - 1 if full or len(rows) == count else None
@@ -272,18 +274,20 @@ class StreamReads(ReadsByTime):
         if version is None:
             version = context.memory.tail.first_version(stream_id)
         count = min(TAIL_PAGE, context.limits.page_events)
+        page_bytes = min(TAIL_BYTES, context.limits.page_bytes)
         read = self._read_page if when == ALWAYS else partial(self._read_page_within, when=when)
         while True:
             head = context.memory.state.position
             try:
-                page = await read(stream_id, version, count, backward=False)
+                page = await read(stream_id, version, count, page_bytes, backward=False)
             # The stream may be created again; after a hard delete, StreamTombstoned ends the tail.
             except StreamNotFound:
                 yield [], head
                 continue
-            events = [event for event in page.events if event.position > at]
+            # In place, so that the caller frees the events by clearing the list.
+            page.events[:] = [event for event in page.events if event.position > at]
             version = max(version or 0, page.version + 1) if page.next is None else page.next
-            yield events, head if page.next is None else None
+            yield page.events, head if page.next is None else None
 
 
 def _asked(head: Head, start: int | None, *, backward: bool) -> tuple[int, int]:
