@@ -129,6 +129,15 @@ def stream_rows_within(
 ) -> tuple[list[Row], int | None]:
     """Like `stream_rows`, filtered by `span`. Also returns the version to continue from, or None at the end."""
     backward = bounds.direction == "backward"
+    # Each page scans a limited number of positions, so it must begin where the previous one ended.
+    start = connection.execute(
+        "SELECT position FROM event WHERE stream = (SELECT id FROM stream WHERE name = ?) "  # noqa: S608 - constants
+        f"AND version BETWEEN ? AND ? ORDER BY version {in_order(bounds)} LIMIT 1",
+        (stream_id, low, high),
+    ).get
+    if start is None:
+        return [], None
+    bounds = bounds._replace(high=min(bounds.high, start)) if backward else bounds._replace(low=start)
 
     def after(position: int) -> int:
         return version_after(connection, stream_id, position) or 0
