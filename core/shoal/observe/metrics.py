@@ -88,6 +88,10 @@ METRICS: Final[Mapping[str, Metric]] = {
     "subscription_delivered_total": Metric("counter", "Deliveries of events.", _SUBSCRIPTION),
     "subscription_redeliveries_total": Metric("counter", "Those that were not the first.", _SUBSCRIPTION),
 }
+_OF_CONTENTS: Final = frozenset(
+    {"append_errors_total", "refused_total", "bytes_written_total", "journal_bytes_total", "journal_segments"}
+)
+"""Metrics without the label `store` that reveal how large the events of any stream are, or why they were refused."""
 _CONFLICTS: Final = frozenset({"wrong-expected-version", "condition-failed"})
 _BOUNDS_S: Final = (
     *(0.000_05, 0.000_1, 0.000_2, 0.000_5, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05),
@@ -189,7 +193,7 @@ class Metrics:
         """The metrics as text, and its content type. Any thread may call it.
 
         `stats` holds the counters of the node and its HTTP server, read where they are updated. Without
-        `names`, metrics whose labels name stores or subscriptions are omitted.
+        `names`, metrics whose labels name stores or subscriptions are omitted, and so are `_OF_CONTENTS`.
         """
         # Imported at the first scrape: it takes 1.2 MB, and a board that nobody scrapes does not need it.
         from prometheus_client import (
@@ -279,7 +283,7 @@ class Metrics:
             metric = METRICS.get(name, Metric(kind, "Counted by the node.", _STORE))
             family = CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily
             labels = (metric.labels or _STORE) if any(values) else ()
-            if "store" in labels and not names:
+            if not names and ("store" in labels or name in _OF_CONTENTS):
                 continue
             shown = family(f"shoal_{name}", metric.doc, labels=labels)
             for label, value in sorted(values.items()):
