@@ -22,6 +22,8 @@ _KEEPALIVE_S: Final = 75.0
 _LINGER_S: Final = 1.0
 _STALL_S: Final = 30.0
 _HEAD_BYTES: Final = 64 * 1024
+_LIVE_BUFFER_BYTES: Final = 16 * 1024
+"""A live response pauses at this many unsent bytes. The default is four times as much, and with TLS half a megabyte."""
 _SETTINGS: Final[dict[str, Any]] = {
     "access_log": None,
     "keepalive_timeout": _KEEPALIVE_S,
@@ -111,8 +113,10 @@ class Connection(web.RequestHandler):
         "_head_timer",
         "_lost",
         "_patient",
+        "_reading",
         "_stall_timer",
         "_time",
+        "_writable",
     )
 
     def __init__(self, server: Connections) -> None:
@@ -127,6 +131,8 @@ class Connection(web.RequestHandler):
         self._head_timer: asyncio.TimerHandle | None = None
         self._lost: asyncio.Future[None] | None = None
         self._stall_timer: asyncio.TimerHandle | None = None
+        self._reading: asyncio.Task[Any] | None = None
+        self._writable: asyncio.Event | None = None
 
     @property
     def idle(self) -> bool:
@@ -135,6 +141,7 @@ class Connection(web.RequestHandler):
 
     def answered(self, request: web.BaseRequest, response: web.StreamResponse) -> None:
         """Note that a request has its answer. If its body was not read, the connection is closed after the answer."""
+        self._reading = None
         if self._patient:
             self.may_stall(patient=False)
         if request.content.is_eof():
@@ -176,7 +183,31 @@ class Connection(web.RequestHandler):
                 timer.cancel()
         if self._lost is not None and not self._lost.done():
             self._lost.set_result(None)
+        if self._writable is not None:
+            self._writable.set()
+        if self._reading is not None:
+            self._reading.cancel()
         super().connection_lost(exc)
+
+    def cancel_if_lost(self) -> None:
+        """Cancel the calling task if the client disconnects before the response. Only for requests that change nothing.
+
+        Raises ConnectionResetError if it has disconnected already.
+        """
+        if self.transport is None:
+            raise ConnectionResetError("the client left before its response")
+        self._reading = asyncio.current_task()
+
+    async def writable(self) -> None:
+        """Wait until the socket accepts more. Unlike aiohttp's `drain`, this may be cancelled and called again.
+
+        Raises ConnectionResetError if the client has disconnected.
+        """
+        while self.writing_paused and self.transport is not None:
+            self._writable = asyncio.Event()
+            await self._writable.wait()
+        if self.transport is None:
+            raise ConnectionResetError("the client left before the end of its response")
 
     async def lost(self) -> None:
         """Wait until the client disconnects. Only the request in progress may call this."""
@@ -191,6 +222,8 @@ class Connection(web.RequestHandler):
 
     def resume_writing(self) -> None:
         super().resume_writing()
+        if self._writable is not None:
+            self._writable.set()
         if self._stall_timer is not None:
             self._stall_timer.cancel()
             self._stall_timer = None
@@ -198,6 +231,8 @@ class Connection(web.RequestHandler):
     def may_stall(self, *, patient: bool = True) -> None:
         """Switch the timeout for clients that stop reading off (`patient`), as for live answers, or on again."""
         self._patient = patient
+        if patient and self.transport is not None:
+            self.transport.set_write_buffer_limits(_LIVE_BUFFER_BYTES)
         if not patient and self.writing_paused and self._stall_timer is None:
             self._watch_stall()
 

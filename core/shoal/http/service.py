@@ -41,6 +41,7 @@ from shoal.http import (
     subscriptions,
 )
 from shoal.http.auth import ACCESS, EVERYTHING, Authenticator, Tokens, decode_access
+from shoal.http.connections import Connection
 from shoal.http.context import HISTORY, Call, Context, ServedCluster, ServedNode, ServedStore
 from shoal.http.pacing import Paced
 from shoal.http.page import PAGE_PATH, page_file
@@ -164,6 +165,8 @@ class Service:
         if route.by_leader and context.leader_proxy is not None and not (forwarded or context.node.leads):
             return await context.leader_proxy.forward(call)
         query = params.parse(route.query, raw_query) if raw_query else self._default(route.query)
+        if isinstance(request.protocol, Connection) and _only_reads(route, query):
+            request.protocol.cancel_if_lost()
         local = isinstance(query, ReadQuery) and query.consistency == "local"
         if route.names_store and not local and call.store_name not in context.node.stores:
             await context.node.look_for(call.store_name)
@@ -203,6 +206,11 @@ class Service:
                     pointer="store",
                 )
         return ids
+
+
+def _only_reads(route: Route[Any], query: msgspec.Struct) -> bool:
+    """Whether a request changes nothing, so that it can be cancelled at any point. A write always runs to its end."""
+    return isinstance(query, ReadQuery) or route.handler is ops.verify
 
 
 async def _require_history(call: Call, in_query: str | None) -> None:

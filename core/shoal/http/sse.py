@@ -1,30 +1,31 @@
 """Live answers as server-sent events: tails of streams, and events that a subscription pushes.
 
 A tail first sends the stored events, then `event: caught-up` once, and then new events as they are stored. The next
-event or batch is taken from the store only after the socket has accepted the one before. A client that stops reading
-therefore uses one buffer, and when it continues, the store reads the events for it from disk.
+page or batch is taken from the store only after the socket has accepted the one before. If a client stops reading, only
+the buffer of its connection is kept (see `live_writer`). When it continues, its events are read again.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
+from functools import partial
 from typing import Final
 
 import msgspec
 from aiohttp import web
 
-from shoal.errors import InvalidRequest, NotFound, ShoalError, ShuttingDown, StreamNotFound
+from shoal.errors import InvalidRequest, NotFound, ShoalError, ShuttingDown, StreamNotFound, StreamTombstoned
 from shoal.http import cancellation, negotiation, problems
 from shoal.http.connections import Connection
 from shoal.http.context import HISTORY, Call
+from shoal.http.live_writer import LiveWriter
 from shoal.http.ndjson import one_line
-from shoal.http.pacing import LARGE_BYTES
 from shoal.http.params import whole
 from shoal.http.subscription_bodies import delivered
 from shoal.model import event_json
-from shoal.types import JSON, MAX_VERSION, CaughtUp, Delivered, Event, EventFilter
+from shoal.types import JSON, MAX_VERSION, Delivered, Event, EventFilter
 
 _MEDIA: Final = f"{negotiation.SSE}; charset=utf-8"
 _COMMENT: Final = b": still here\n"
@@ -50,14 +51,13 @@ async def tail_stream(
     The stream may not exist yet.
     """
     after = await _position_before(call, start) if resumed is None else resumed
-    tail = call.store.streams.tail(selection, after, call.stream_id)
-    return await _serve(call, _tail_blocks(call, tail, start))
+    return await _serve(call, _Tail(call, selection, after, call.stream_id, start).send)
 
 
 async def tail_all(call: Call, selection: EventFilter, after: int) -> web.StreamResponse:
     """Send the events of all streams after the position `after`."""
     await call.store.require_reached(after, "after")  # while the answer can still have an error status
-    return await _serve(call, _tail_blocks(call, call.store.streams.tail(selection, after), 0))
+    return await _serve(call, _Tail(call, selection, after).send)
 
 
 async def push(call: Call, batches: AsyncGenerator[list[Delivered], None]) -> web.StreamResponse:
@@ -65,7 +65,7 @@ async def push(call: Call, batches: AsyncGenerator[list[Delivered], None]) -> we
 
     An error ends it with `event: end` and a problem document.
     """
-    return await _serve(call, _push_blocks(batches), tells_end=True)
+    return await _serve(call, partial(_push, call, batches), tells_end=True)
 
 
 async def last_event_id(call: Call) -> int | None:
@@ -93,7 +93,7 @@ async def _position_before(call: Call, start: int) -> int:
 
 
 async def _serve(
-    call: Call, blocks: AsyncGenerator[bytes, None], *, tells_end: bool = False
+    call: Call, send: Callable[[LiveWriter], Awaitable[None]], *, tells_end: bool = False
 ) -> web.StreamResponse:
     """Send until the client disconnects, the token is revoked, the history changes, or the server shuts down."""
     context, store = call.context, call.store
@@ -103,7 +103,8 @@ async def _serve(
     if call.head_only:
         return response
     _may_stall(call, patient=True)
-    delivery = asyncio.create_task(_deliver(call, blocks, response, tells_end=tells_end))
+    writer = LiveWriter(call.request, response, context.live_budget)
+    delivery = asyncio.create_task(_deliver(send, writer, response, tells_end=tells_end))
     wait_s = _FIRST_S
     try:
         async with cancellation.stop_signals(call) as ending:
@@ -113,22 +114,18 @@ async def _serve(
                 )
                 if done:
                     break
-                await _beat(call, response)
+                if response.prepared:
+                    await writer.interject(_COMMENT)
+                else:
+                    await response.prepare(call.request)
                 wait_s = context.config.http.heartbeat_ms / 1000
     finally:
         await cancellation.cancel(delivery)
+    writer.require_whole()
     _may_stall(call, patient=False)
     await response.prepare(call.request)
     await response.write_eof()
     return response
-
-
-async def _beat(call: Call, response: web.StreamResponse) -> None:
-    """Begin the answer, or send a comment that keeps a silent connection open."""
-    if not response.prepared:
-        await response.prepare(call.request)
-    elif not call.request.protocol.writing_paused:  # the client does not read, so it would not arrive
-        await response.write(_COMMENT)
 
 
 def _may_stall(call: Call, *, patient: bool) -> None:
@@ -137,51 +134,96 @@ def _may_stall(call: Call, *, patient: bool) -> None:
 
 
 async def _deliver(
-    call: Call, blocks: AsyncGenerator[bytes, None], response: web.StreamResponse, *, tells_end: bool
+    send: Callable[[LiveWriter], Awaitable[None]],
+    writer: LiveWriter,
+    response: web.StreamResponse,
+    *,
+    tells_end: bool,
 ) -> None:
-    """Write each block after the socket has accepted the one before. Expected errors end the answer properly."""
+    """Send the events. Expected errors end the response properly."""
     try:
-        async with aclosing(blocks):
-            async for block in blocks:
-                await response.prepare(call.request)
-                await _write(call, response, block)
+        await send(writer)
     except ShuttingDown:
         raise
     except ShoalError as error:
         if not response.prepared or problems.status_of(error) == 500:
             raise
         if tells_end:
+            writer.require_whole()
             await response.write(b"event: end\ndata: %b\n\n" % problems.encode(error))
         elif not isinstance(error, NotFound):  # the store was dropped, which the client hears on reconnecting
             raise
 
 
-async def _write(call: Call, response: web.StreamResponse, block: bytes) -> None:
-    if len(block) <= LARGE_BYTES:
-        await response.write(block)
-    else:
-        # It occupies memory until it is read, so the timeout applies; the client can resume.
-        _may_stall(call, patient=False)
-        await response.write(block)
-        _may_stall(call, patient=True)
+class _Tail:
+    """A tail that begins again at the first unsent event whenever its writer has dropped a page."""
+
+    def __init__(
+        self, call: Call, selection: EventFilter, after: int, stream_id: str | None = None, start: int = 0
+    ) -> None:
+        self._call = call
+        self._open = partial(call.store.streams.tail_pages, selection, stream_id=stream_id)
+        self._after = after
+        self._start = start
+        self._caught_up = False
+
+    async def send(self, writer: LiveWriter) -> None:
+        """Send events without end."""
+        while True:
+            async with aclosing(self._open(self._after)) as pages:
+                await self._send_pages(pages, writer)
+
+    async def _send_pages(
+        self, pages: AsyncIterator[tuple[list[Event], int | None]], writer: LiveWriter
+    ) -> None:
+        head = None
+        while True:
+            if head is None:
+                async with self._call.context.live_budget.catching_up:
+                    events, head = await anext(pages)
+            else:
+                events, head = await anext(pages)
+            positions, blocks = self._encoded(events)
+            sent = await writer.send(blocks)
+            if sent < len(positions):
+                self._after = positions[sent] - 1
+                return
+            if head is not None and not self._caught_up:
+                self._caught_up = True
+                await writer.send([b'event: caught-up\nid: %d\ndata: {"position":%d}\n\n' % (head, head)])
+
+    def _encoded(self, events: list[Event]) -> tuple[list[int], list[bytes]]:
+        """The positions and blocks of the events to send. Clears `events`, which the store still refers to."""
+        allows = self._call.access.allows
+        own = [event for event in events if event.version >= self._start and allows(event.stream_id)]
+        events.clear()
+        return [e.position for e in own], [_block(e.position, event_json.event(e, JSON)) for e in own]
 
 
-async def _tail_blocks(
-    call: Call, tail: AsyncIterator[Event | CaughtUp], start: int
-) -> AsyncGenerator[bytes, None]:
-    async with aclosing(tail) as items:  # type: ignore[type-var]
-        async for item in items:
-            if isinstance(item, CaughtUp):
-                yield b'event: caught-up\nid: %d\ndata: {"position":%d}\n\n' % (item.position, item.position)
-            elif item.version >= start and call.access.allows(item.stream_id):
-                yield _block(item.position, event_json.event(item, JSON))
+async def _push(call: Call, batches: AsyncGenerator[list[Delivered], None], writer: LiveWriter) -> None:
+    """Send each batch. Events that the writer has dropped keep their leases, and are read again one by one."""
+    async with aclosing(batches):
+        async for batch in batches:
+            leased = [(event.stream_id, event.version, event.lease, event.attempt) for event in batch]
+            blocks = [_block(event.position, delivered(event, JSON)) for event in batch]
+            batch.clear()  # the subscription still refers to the list
+            sent = await writer.send(blocks)
+            while sent < len(leased):
+                blocks = await _read_again(call, *leased[sent])
+                deleted = not blocks
+                if await writer.send(blocks) or deleted:
+                    sent += 1
 
 
-async def _push_blocks(batches: AsyncGenerator[list[Delivered], None]) -> AsyncGenerator[bytes, None]:
-    """Encode each batch as one block, so that it needs one write and wakes the client once."""
-    async with aclosing(batches) as each:
-        async for batch in each:
-            yield b"".join([_block(event.position, delivered(event, JSON)) for event in batch])
+async def _read_again(call: Call, stream_id: str, version: int, lease: str, attempt: int) -> list[bytes]:
+    """The block of a leased event, or none if the event was deleted meanwhile."""
+    try:
+        async with call.context.live_budget.catching_up:
+            event = await call.store.streams.read_event(stream_id, version, consistency="local")
+    except (NotFound, StreamNotFound, StreamTombstoned):
+        return []
+    again = Delivered(**msgspec.structs.asdict(event), lease=lease, attempt=attempt)
+    return [_block(event.position, delivered(again, JSON))]
 
 
 def _block(position: int, shown: event_json.RecordedEvent) -> bytes:

@@ -1,6 +1,10 @@
 """Runs reads outside the event loop, on a pool of read-only connections per store or on the writer's connection.
 
 A read that runs longer than the store's timeout is interrupted, so that no reader pins the WAL for long.
+
+Only a few heavy reads run at once: those that take long or return many bytes. That limits their memory, and leaves
+threads to the others. Which kind a read is shows only when it runs, so while the slots for heavy reads are taken, a
+read is first tried with small limits.
 """
 
 from __future__ import annotations
@@ -10,7 +14,7 @@ import math
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
@@ -19,15 +23,19 @@ import apsw
 
 from shoal.base.futures import fail, resolve
 from shoal.errors import DatabaseCorrupt, NotFound, ShoalError, ShuttingDown, Timeout
+from shoal.model.sizes import row_bytes
 from shoal.storage import queries
 from shoal.storage.database import open_connection
 from shoal.storage.sql_view import fetch_one
 from shoal.storage.store_db import StoreDb, is_corrupt
 from shoal.storage.workers import Submits, Worker
-from shoal.store.ports import Hit, Need, ReadSet, Search
+from shoal.store.ports import Bounds, Hit, Need, ReadSet, Search
 
 T = TypeVar("T")
 READER_CACHE_BYTES = 512 * 1024
+HEAVY_READS = 3
+"""The least number of slots for heavy reads. It exceeds `CONCURRENT_SCANS`, so that scans never take them all."""
+LIGHT_BYTES = 1024 * 1024
 BRIEF_MS = 25
 BRIEF_STEPS = 20_000
 """The number of SQLite virtual machine steps between clock checks, about half a millisecond."""
@@ -45,8 +53,8 @@ class _Running:
         self._connection: apsw.Connection | None = None
         self.expired = False
 
-    def begin(self, connection: apsw.Connection) -> None:
-        """The query runs on this connection from now on."""
+    def begin(self, connection: apsw.Connection | None) -> None:
+        """The query runs from now on, on this connection if that may be interrupted."""
         with self._lock:
             self._connection = connection
             if self.expired:
@@ -88,6 +96,7 @@ class StoreReaders:
         self._failed = failed
         self._vfs = vfs
         self._slots = asyncio.Semaphore(pool_size)
+        self._heavy = asyncio.Semaphore(max(HEAVY_READS, pool_size // 3))
         self._idle: list[apsw.Connection] = []
         self._lock = threading.Lock()
         self._closed = False
@@ -98,8 +107,15 @@ class StoreReaders:
 
     async def run(self, query: Callable[..., T], *arguments: Any) -> T:
         """See shoal.store.ports.Reader."""
-        async with self._in_time() as running, self._slots:
-            return await self._await(self._pool, partial(self._read, running, query, arguments))
+        async with self._in_time() as running:
+            if self._heavy.locked():
+                with suppress(apsw.InterruptError):
+                    light = partial(self._read, running, _lightly, (query, *arguments), budget_ms=BRIEF_MS)
+                    async with self._slots:
+                        found: T = await self._await(self._pool, light)
+                        return found
+            async with self._heavy, self._slots:
+                return await self._await(self._pool, partial(self._read, running, query, arguments))
 
     async def run_briefly(
         self, worker: Submits, budget_ms: int, query: Callable[..., T], *arguments: Any
@@ -181,12 +197,10 @@ class StoreReaders:
         connection = (
             store.connection
         )  # what was kept back is written: only the read itself may be interrupted
-        try:
-            running.begin(connection)
-            with _limited(connection, running):
-                return query(connection, *arguments)
-        finally:
-            running.end()
+        # Only the progress handler ends this read. An interrupt from another thread could hit the next write.
+        running.begin(None)
+        with _limited(connection, running):
+            return query(connection, *arguments)
 
     # -- connections -----------------------------------------------------------------------------
 
@@ -228,6 +242,19 @@ class StoreReaders:
             for connection in self._idle:
                 connection.close()
             self._idle.clear()
+
+
+def _lightly(connection: apsw.Connection, query: Callable[..., T], *arguments: Any) -> T:
+    """Run a query. Raises apsw.InterruptError instead of reading a page of more than `LIGHT_BYTES`."""
+    bounds = next((each for each in arguments if isinstance(each, Bounds)), None)
+    if bounds is None or bounds.max_bytes <= LIGHT_BYTES:
+        return query(connection, *arguments)
+    smaller = bounds._replace(max_bytes=LIGHT_BYTES)
+    found = query(connection, *(smaller if each is bounds else each for each in arguments))
+    rows: Any = found[0] if isinstance(found, tuple) else found
+    if sum(map(row_bytes, rows)) > LIGHT_BYTES:
+        raise apsw.InterruptError("the page is too large for a light read")
+    return found
 
 
 @contextmanager

@@ -103,7 +103,7 @@ class StoreContext:
         self.folds = Turns(
             "aggregates", running=CONCURRENT_FOLDS, waiting=WAITING_FOLDS, timeout_ms=timeout_ms
         )
-        """An aggregate takes a turn for each page, so that few pages are in memory and long ones let short ones pass."""
+        """An aggregate takes a turn for each page, so few pages are in memory and long ones let short ones pass."""
         self.timeout_ms = timeout_ms
         self._partitions = writer_partitions
         self._queue_limit = queue_limit
