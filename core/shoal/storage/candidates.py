@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from itertools import islice
+from itertools import islice, pairwise
 from typing import Any, Final, NamedTuple
 
 import apsw
@@ -17,6 +17,7 @@ from shoal.model.sampling import spread, spread_over_time
 from shoal.model.series import SeriesQuery
 from shoal.storage.clock_blocks import stretches
 from shoal.storage.scanning import COST, VISIBLE, scalar, visible_arguments
+from shoal.storage.scope_db import own_streams
 from shoal.storage.selecting import JOINS, happened_at, version_after
 from shoal.store.ports import ScanView
 
@@ -39,12 +40,14 @@ class _IndexPart(NamedTuple):
     number: int | None
     key: str
     ranges: list[range]
+    only: str = ""
+    """A further condition, which leaves out the entries of streams outside the caller's scope."""
 
     def newest_first(self, condition: str) -> str:
         """SQL for the positions of the entries whose key meets a condition."""
         return (
             f"SELECT position FROM event INDEXED BY event_by_{self.column} "  # noqa: S608 - constants
-            f"WHERE {self.column} = :number AND {self.key} {condition} ORDER BY {self.key} DESC"
+            f"WHERE {self.column} = :number AND {self.key} {condition}{self.only} ORDER BY {self.key} DESC"
         )
 
 
@@ -61,11 +64,17 @@ def matching(connection: apsw.Connection, view: ScanView, query: SeriesQuery) ->
 def candidates(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> tuple[list[int], bool]:
     """The positions to read, and whether they are only a sample."""
     span = query.span(ALWAYS)
-    parts = _index_parts(connection, query, _position_ranges(connection, span, view.base))
+    ranges = _position_ranges(connection, span, view.base)
+    most = SURVEY_ROWS if query.only_sample else EXACT_ROWS
+    own = own_streams(connection, view.scope, query.stream_id)
+    if own is not None and own.events <= EXACT_ROWS:
+        positions = own.positions(connection, query.event_type, ranges)
+        if len(positions) <= most and _cost(connection, positions) <= EXACT_BYTES:
+            return positions, False
+    parts = _index_parts(connection, query, ranges, "" if own is None else own.condition)
     part, positions = min(
         ((each, _listed(connection, each)) for each in parts), key=lambda both: len(both[1])
     )
-    most = SURVEY_ROWS if query.only_sample else EXACT_ROWS
     if len(positions) <= most and _cost(connection, positions) <= EXACT_BYTES:
         return positions, False
     return sorted({*_sample(connection, part, span), *_newest(connection, view, query, positions)}), True
@@ -81,16 +90,22 @@ def _position_ranges(connection: apsw.Connection, span: Span, base: int) -> list
     return ranges
 
 
-def _index_parts(connection: apsw.Connection, query: SeriesQuery, ranges: list[range]) -> list[_IndexPart]:
+def _index_parts(
+    connection: apsw.Connection, query: SeriesQuery, ranges: list[range], only: str
+) -> list[_IndexPart]:
     """The parts of the stream index and of the type index, either of which has all events of the series."""
     parts = []
     if query.stream_id is not None:
         number = scalar(connection, "SELECT id FROM stream WHERE name = :name", name=query.stream_id)
         versions = [_versions(connection, query.stream_id, positions) for positions in ranges]
         parts.append(_IndexPart("stream", number, "version", [*filter(None, versions)]))
+        if (
+            only and query.only_sample
+        ):  # skipping the other streams in the type index may be what took too long
+            return parts
     if query.event_type is not None:
         number = scalar(connection, "SELECT id FROM type WHERE name = :name", name=query.event_type)
-        parts.append(_IndexPart("type", number, "position", ranges))
+        parts.append(_IndexPart("type", number, "position", ranges, only))
     return parts
 
 
@@ -119,7 +134,10 @@ def _cost(connection: apsw.Connection, positions: Sequence[int]) -> int:
 
 def _sample(connection: apsw.Connection, part: _IndexPart, span: Span) -> list[int]:
     """Positions that are spread over the index, and more between them where much of the span has passed."""
-    sql = f"SELECT min({part.key}) FROM event WHERE {part.column} = :number AND {part.key} >= :low"  # noqa: S608 - constants
+    sql = (
+        f"SELECT min({part.key}) FROM event INDEXED BY event_by_{part.column} "  # noqa: S608 - constants
+        f"WHERE {part.column} = :number AND {part.key} >= :low{part.only}"
+    )
     first = scalar(connection, sql, number=part.number, low=part.ranges[-1].start)
     ranges = [range(max(first, keys.start), keys.stop) for keys in part.ranges]
     keys = [first, *spread(ranges, [*map(len, ranges)], SURVEY_ROWS), ranges[0][-1]]
@@ -131,9 +149,11 @@ def _sample(connection: apsw.Connection, part: _IndexPart, span: Span) -> list[i
 
 def _probe(connection: apsw.Connection, part: _IndexPart, keys: Sequence[int]) -> list[int]:
     """The position of the entry at or before each key, thinned out evenly until they fit in `SAMPLE_BYTES`."""
-    sql = f"SELECT json_group_array(({part.newest_first('<= j.value')} LIMIT 1)) FROM json_each(:keys) j"  # noqa: S608 - constants
-    found: list[int] = json.loads(scalar(connection, sql, number=part.number, keys=json.dumps(keys)))
-    positions = sorted(set(found))
+    # Each search ends at the key before it, so that entries which `only` leaves out are passed once.
+    newest = part.newest_first("BETWEEN j.value ->> 0 AND j.value ->> 1")
+    sql = f"SELECT json_group_array(({newest} LIMIT 1)) FROM json_each(:gaps) j"  # noqa: S608 - constants
+    gaps = json.dumps([*pairwise([0, *sorted(keys)])])
+    positions = sorted({*json.loads(scalar(connection, sql, number=part.number, gaps=gaps))} - {None})
     while len(positions) > 1 and _cost(connection, positions) > SAMPLE_BYTES:
         positions = positions[::2]
     return positions

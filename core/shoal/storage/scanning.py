@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import apsw
 
-from shoal.storage.selecting import READABLE, glob
+from shoal.storage.selecting import READABLE, globs, in_scope
 from shoal.store.ports import ScanView
 
 COST: Final = (
@@ -20,7 +20,7 @@ SQLite computes this from the header of a row, without reading the payloads."""
 
 VISIBLE: Final = (
     f"{READABLE} AND (:system OR substr(s.name, 1, 1) <> '$') "  # noqa: S608 - constants
-    "AND (:globs = '[]' OR EXISTS (SELECT 1 FROM json_each(:globs) WHERE s.name GLOB value)) "
+    f"AND (:globs = '[]' OR {in_scope(':globs')}) "
     "AND (s.name NOT IN (SELECT key FROM json_each(:hidden)) "
     "OR e.version >= (SELECT value FROM json_each(:hidden) WHERE key = s.name))"
 )
@@ -29,8 +29,11 @@ VISIBLE: Final = (
 
 def visible_arguments(view: ScanView) -> dict[str, Any]:
     """The arguments of `VISIBLE`."""
-    globs = [glob(pattern) for pattern in view.scope.patterns]
-    return {"system": view.scope.system, "globs": json.dumps(globs), "hidden": json.dumps(view.hidden)}
+    return {
+        "system": view.scope.system,
+        "globs": globs(view.scope.patterns),
+        "hidden": json.dumps(view.hidden),
+    }
 
 
 def scalar(connection: apsw.Connection, sql: str, **arguments: Any) -> Any:
