@@ -7,8 +7,10 @@ the reference's native code sums in doubles.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from decimal import Decimal
 from typing import Any, Literal, NamedTuple
 
+from shoal.base.decimals import add_exactly
 from shoal.base.tagged import Sum, add, fields_of, is_number, read_tag
 
 
@@ -30,15 +32,15 @@ def implementation() -> Literal["native", "python"]:
     return "native" if is_native() else "python"
 
 
-def sum_field(events: Iterable[Any], field: str) -> int | float:
-    """Sum of a field: plain numbers and `Sum` tags count, anything else does not."""
-    total: int | float = 0
-    for fields in _fields(events):
+def sum_field(events: Iterable[Any], field: str, *, exact: bool = False) -> int | float | Decimal:
+    """Sum of a field: plain numbers and `Sum` tags count, anything else does not. `exact` is as in `foldl`."""
+    total: int | float | Decimal = 0
+    for fields in _fields(events, exact=exact):
         value = read_tag(fields.get(field))
         if isinstance(value, Sum):
             value = value.value
         if is_number(value):
-            total = add(total, value)
+            total = add_exactly(total, value, field) if exact else add(total, value)
     return total
 
 
@@ -60,5 +62,5 @@ def aggregation_stats(events: Iterable[Any]) -> AggregationStats:
     return AggregationStats(len(items), len(with_data), len(names))
 
 
-def _fields(events: Iterable[Any]) -> Iterator[Mapping[str, Any]]:
-    return (fields for fields in map(fields_of, events) if fields is not None)
+def _fields(events: Iterable[Any], *, exact: bool = False) -> Iterator[Mapping[str, Any]]:
+    return (fields for item in events if (fields := fields_of(item, exact=exact)) is not None)

@@ -14,6 +14,9 @@ from typing import Any
 
 import msgspec
 
+from shoal.base.decimals import exact_value
+from shoal.types import Event
+
 
 class Sum(msgspec.Struct, frozen=True):
     """Adds `value` to the field; one that is not a number replaces the field instead."""
@@ -40,15 +43,19 @@ def read_tag(value: Any) -> Any:
     return value
 
 
-def fields_of(item: Any) -> Mapping[str, Any] | None:
+def fields_of(item: Any, *, exact: bool = False) -> Mapping[str, Any] | None:
     """The fields of an item: of an event its `data`, of a mapping the mapping under `data`, else itself.
 
-    None for everything else, such as an event whose data is no mapping.
+    None for everything else, such as an event whose data is no mapping. With `exact`, an event's numbers keep
+    all their digits.
     """
     if isinstance(item, Mapping):
         inner = item.get("data")
         return inner if isinstance(inner, Mapping) else item
-    data = getattr(item, "data", None)
+    if exact and isinstance(item, Event):
+        data = exact_value(item.data_raw, item.content_type)
+    else:
+        data = getattr(item, "data", None)
     return data if isinstance(data, Mapping) else None
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
+from shoal.base.decimals import add_exactly, exact_value
 from shoal.base.tagged import Overwrite, Sum, add, fields_of, is_number, read_tag
 from shoal.types import Event, Snapshot
 
@@ -25,24 +26,31 @@ def fields(events: Iterable[Event], decode: Decode) -> Iterator[Mapping[str, Any
             yield {"data": data}
 
 
-def foldl(events: Iterable[Any], initial: Mapping[str, Any] | None = None) -> dict[str, Any]:
+def foldl(
+    events: Iterable[Any], initial: Mapping[str, Any] | None = None, *, exact: bool = False
+) -> dict[str, Any]:
     """The state after folding `events` in their order into `initial`. Tags are kept.
 
     An item may be an event or a mapping that has a mapping under `data`, whose data is folded, or any other mapping,
     which is folded itself. All other items are ignored.
+
+    With `exact`, numbers are added as they are written, so that 0.1 and 0.2 give 0.3, and a number that a float would
+    round is a Decimal. A sum of more than 700 digits then raises InvalidRequest.
     """
     state = {} if initial is None else dict(initial)
     for item in events:
-        for name, value in (fields_of(item) or {}).items():
+        for name, value in (fields_of(item, exact=exact) or {}).items():
             if type(value) is dict:
                 value = read_tag(value)  # noqa: PLW2901 - the same value, as the tag it stands for
-            state[name] = _added(state.get(name), value) if isinstance(value, Sum) else value
+            state[name] = _added(state, name, value, exact=exact) if isinstance(value, Sum) else value
     return state
 
 
-def foldr(events: Sequence[Any], initial: Mapping[str, Any] | None = None) -> dict[str, Any]:
+def foldr(
+    events: Sequence[Any], initial: Mapping[str, Any] | None = None, *, exact: bool = False
+) -> dict[str, Any]:
     """Do the same as `foldl` from the last event to the first, so that the oldest of plain values wins."""
-    return foldl(reversed(events), initial)
+    return foldl(reversed(events), initial, exact=exact)
 
 
 def finalize(state: Mapping[str, Any]) -> dict[str, Any]:
@@ -57,29 +65,31 @@ def aggregate(
     *,
     finalize: bool = True,
     initial_state: Mapping[str, Any] | None = None,
+    exact: bool = False,
 ) -> dict[str, Any]:
     """Fold `events` into the snapshot's data, and remove the tags if `finalize` is true.
 
-    `initial_state` is used only without a snapshot. A snapshot whose data is no mapping counts as an empty state. Both
-    options may also be given in the mapping `options`, as in the reference.
+    `initial_state` is used only without a snapshot. A snapshot whose data is no mapping counts as an empty state. For
+    `exact` see `foldl`. The options may also be given in the mapping `options`, as in the reference.
     """
     if options:
         return aggregate(
-            events, snapshot, **{"finalize": finalize, "initial_state": initial_state, **options}
+            events,
+            snapshot,
+            **{"finalize": finalize, "initial_state": initial_state, "exact": exact, **options},
         )
-    if snapshot is None:
-        start = initial_state
-    else:
-        data = snapshot.data if isinstance(snapshot, Snapshot) else snapshot
-        start = data if isinstance(data, Mapping) else None
-    state = foldl(events, start)
+    start: Any = initial_state if snapshot is None else snapshot
+    if isinstance(start, Snapshot):
+        start = exact_value(start.data_raw, start.content_type) if exact else start.data
+    state = foldl(events, start if snapshot is None or isinstance(start, Mapping) else None, exact=exact)
     return _finalize(state) if finalize else state
 
 
 _finalize = finalize  # `aggregate` has a parameter of that name
 
 
-def _added(current: Any, new: Sum) -> Sum:
+def _added(state: Mapping[str, Any], name: str, new: Sum, *, exact: bool) -> Sum:
+    current = state.get(name)
     if type(current) is Sum and type(current.value) is int and type(new.value) is int:
         # A fast path: the code below gives the same in three times the time.
         return Sum(current.value + new.value)
@@ -88,7 +98,9 @@ def _added(current: Any, new: Sum) -> Sum:
     current = read_tag(current)
     if isinstance(current, Sum):
         current = current.value
-    return Sum(add(current, new.value)) if is_number(current) else new
+    if not is_number(current):
+        return new
+    return Sum(add_exactly(current, new.value, name) if exact else add(current, new.value))
 
 
 def _untagged(value: Any) -> Any:

@@ -11,11 +11,14 @@ from typing import Any
 
 import msgspec
 
+from shoal.base.decimals import as_double
+from shoal.base.decimals import exact_value as exact_value  # noqa: PLC0414 - the counterpart of encode_value
+from shoal.base.decimals import read_number as read_number  # noqa: PLC0414 - as above
 from shoal.base.tagged import Overwrite, Sum
 from shoal.errors import InvalidRequest
 from shoal.model.cbor import GREATEST_INTEGER, LEAST_INTEGER, MAX_CONTAINERS, MAX_DIGITS
 from shoal.model.strict_json import check_json
-from shoal.types import BINARY, CBOR, JSON, Limits, decode_payload
+from shoal.types import BINARY, CBOR, Limits
 
 flatten = chain.from_iterable
 
@@ -33,8 +36,6 @@ _DICT = frozenset({dict})
 _encode = msgspec.json.Encoder(decimal_format="number").encode
 _encode_lines = msgspec.json.Encoder().encode_lines
 _members = dict.values
-_perhaps_rounded = re.compile(rb"[0-9][0-9.]{15}|[eE]-").search
-"""Finds what may be a number that a double cannot hold exactly: it has more than 15 digits, or is tiny."""
 _null = re.compile(b"null").search  # a third faster than `in`
 
 
@@ -63,24 +64,6 @@ def encode_value(value: Any, limits: Limits, pointer: str = "") -> tuple[bytes, 
     return _encode_rich(value, limits, pointer)
 
 
-def exact_value(raw: bytes, content_type: str | None) -> Any:
-    """Decode like `shoal.types.decode_payload`, but return numbers that a double would round as Decimal."""
-    if content_type in {None, JSON} and _perhaps_rounded(raw):
-        return _decode_exactly(raw)
-    return decode_payload(raw, content_type)
-
-
-def read_number(text: str) -> float | Decimal:
-    """A number from JSON as a double if that is exact, otherwise as a Decimal with all its digits."""
-    return as_double(Decimal(text))
-
-
-def as_double(written: Decimal) -> float | Decimal:
-    """The double if it is exact, otherwise the number itself."""
-    number = float(written)
-    return number if Decimal(repr(number)) == written else written
-
-
 def plain_number(written: Decimal) -> float | Decimal:
     """The normalised number: a double if that is exact, otherwise an integer or a decimal without trailing zeros."""
     number = as_double(written)
@@ -90,9 +73,6 @@ def plain_number(written: Decimal) -> float | Decimal:
     kept = len("".join(map(str, digits)).rstrip("0"))
     exponent = int(exponent) + len(digits) - kept
     return int(written) if exponent >= 0 else Decimal((sign, digits[:kept], exponent))
-
-
-_decode_exactly = msgspec.json.Decoder(float_hook=read_number).decode
 
 
 def encode_flat(values: list[Any]) -> list[bytes] | None:

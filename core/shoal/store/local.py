@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Literal, Self
+from collections.abc import Awaitable, Callable
+from typing import Literal, Self
 
-from shoal.errors import BeginningRemoved, InvalidRequest
-from shoal.model import aggregates
-from shoal.model.payload import check_stream_id, exact_value
-from shoal.store.checks import check_range
+from shoal.model.payload import check_stream_id
 from shoal.store.context import StoreContext
 from shoal.store.correcting import LocalCorrections
+from shoal.store.folding import Folder, Folding
 from shoal.store.private import PrivateDocument
 from shoal.store.retention import LocalRetention
 from shoal.store.revised import RevisedDocuments
@@ -19,9 +17,7 @@ from shoal.store.scans import LocalScans
 from shoal.store.snapshots import LocalSnapshots
 from shoal.store.streams import LocalStreams
 from shoal.store.subscriptions import LocalSubscriptions
-from shoal.types import MAX_VERSION, AggregateResult, Consistency, decode_payload
-
-FOLD_PAGE = 1_000
+from shoal.types import AggregateResult, Consistency, Moment
 
 
 class LocalStore:
@@ -29,7 +25,6 @@ class LocalStore:
 
     def __init__(self, context: StoreContext) -> None:
         self._context = context
-        self._page = min(FOLD_PAGE, context.limits.page_events)
         self.on_close: Callable[[], Awaitable[None]] | None = None
         self._closing: asyncio.Future[None] | None = None
         self.name = context.name
@@ -84,52 +79,17 @@ class LocalStore:
         finalize: bool = True,
         fold: Literal["left", "right"] = "left",
         at: int | None = None,
+        until: Moment | None = None,
         consistency: Consistency | None = None,
         exact: bool = False,
     ) -> AggregateResult:
         """See shoal.store.api.Store."""
-        if fold not in ("left", "right"):
-            raise InvalidRequest("fold is left or right", pointer="fold")
-        if at is not None:
-            check_range("at", at, 0, MAX_VERSION)
+        folder = Folder(
+            self.streams, Folding(stream_id, finalize, fold, at, until, exact), turn=self._context.folds.take
+        )
         check_stream_id(stream_id, self._context.limits)
         await self._context.read_barrier(consistency)
-        head = (await self.streams.live_head(stream_id)).version
-        last = head if at is None else min(at, head)
-        decode = exact_value if exact else decode_payload
-        fold_up = self._fold_right if fold == "right" else self._fold_left
-        state = await fold_up(stream_id, last, decode)
-        return AggregateResult(last, aggregates.finalize(state) if finalize else state)
-
-    async def _fold_left(self, stream_id: str, last: int, decode: aggregates.Decode) -> dict[str, Any]:
-        """Fold from the latest snapshot, one page at a time."""
-        snapshot = await self.snapshots.latest_up_to(stream_id, last)
-        saved = None if snapshot is None else decode(snapshot.data_raw, snapshot.content_type)
-        state = dict(saved) if isinstance(saved, Mapping) else {}
-        first = (await self.streams.live_head(stream_id)).life_from
-        at: int | None = first if snapshot is None else snapshot.version + 1
-        while at is not None and at <= last:
-            page = await self.streams.read_page(stream_id, at, self._page, consistency="local")
-            if page.events and page.events[0].version != at:
-                raise BeginningRemoved(stream_id, page.events[0].version)
-            events = (event for event in page.events if event.version <= last)
-            state = aggregates.foldl(aggregates.fields(events, decode), state)
-            at = page.next
-        return state
-
-    async def _fold_right(self, stream_id: str, last: int, decode: aggregates.Decode) -> dict[str, Any]:
-        """Fold from the last event to the first, one page at a time."""
-        state: dict[str, Any] = {}
-        at: int | None = last
-        while at is not None:
-            head = await self.streams.live_head(stream_id)
-            # A snapshot cannot help, because it covers the events that come last here.
-            if head.begins_at is not None:
-                raise BeginningRemoved(stream_id, head.begins_at)
-            page = await self.streams.read_page(stream_id, at, self._page, "backward", consistency="local")
-            state = aggregates.foldl(aggregates.fields(page.events, decode), state)
-            at = page.next
-        return state
+        return await folder.result(self.snapshots.latest_up_to)
 
     async def __aenter__(self) -> Self:
         """Return the store itself."""
