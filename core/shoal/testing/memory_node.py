@@ -96,6 +96,9 @@ class MemoryNode:
             events=sum(len(memory.rows) for memory in memories),
         )
 
+    async def count_lags(self) -> None:
+        """There are no subscriptions."""
+
     def stats(self) -> dict[str, float]:
         """One gauge a store."""
         return {f"shoal_store_head_{name}": store.head for name, store in self.stores.items()}
