@@ -88,10 +88,20 @@ METRICS: Final[Mapping[str, Metric]] = {
     "subscription_delivered_total": Metric("counter", "Deliveries of events.", _SUBSCRIPTION),
     "subscription_redeliveries_total": Metric("counter", "Those that were not the first.", _SUBSCRIPTION),
 }
-_OF_CONTENTS: Final = frozenset(
-    {"append_errors_total", "refused_total", "bytes_written_total", "journal_bytes_total", "journal_segments"}
+_OF_THE_NODE: Final = frozenset(
+    {
+        *("is_leader", "term", "commit_index", "applied_index", "lag_seconds", "follower_lag_entries"),
+        *(
+            "peers_connected",
+            "quorum_margin",
+            "stores",
+            "task_restarts_total",
+            "telemetry_handlers_failed_total",
+        ),
+        *("http_answers_total", "append_duration_seconds", "read_duration_seconds"),
+    }
 )
-"""Metrics without the label `store` that reveal how large the events of any stream are, or why they were refused."""
+"""The metrics for a token that is limited to some streams. The others reveal names, or what other streams store."""
 _CONFLICTS: Final = frozenset({"wrong-expected-version", "condition-failed"})
 _BOUNDS_S: Final = (
     *(0.000_05, 0.000_1, 0.000_2, 0.000_5, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05),
@@ -193,7 +203,7 @@ class Metrics:
         """The metrics as text, and its content type. Any thread may call it.
 
         `stats` holds the counters of the node and its HTTP server, read where they are updated. Without
-        `names`, metrics whose labels name stores or subscriptions are omitted, and so are `_OF_CONTENTS`.
+        `names`, only the process's metrics and `_OF_THE_NODE` are included.
         """
         # Imported at the first scrape: it takes 1.2 MB, and a board that nobody scrapes does not need it.
         from prometheus_client import (
@@ -283,13 +293,15 @@ class Metrics:
             metric = METRICS.get(name, Metric(kind, "Counted by the node.", _STORE))
             family = CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily
             labels = (metric.labels or _STORE) if any(values) else ()
-            if not names and ("store" in labels or name in _OF_CONTENTS):
+            if not names and name not in _OF_THE_NODE:
                 continue
             shown = family(f"shoal_{name}", metric.doc, labels=labels)
             for label, value in sorted(values.items()):
                 shown.add_metric(label.split(":", len(labels) - 1) if labels else [], value)
             yield shown
         for name, histogram in self._histograms.items():
+            if not names and name not in _OF_THE_NODE:
+                continue
             family_of = HistogramMetricFamily(f"shoal_{name}", METRICS[name].doc)
             family_of.add_metric([], histogram.buckets(), histogram.sum_s)
             yield family_of
