@@ -110,7 +110,7 @@ async def readyz(call: Call, query: Readiness) -> web.StreamResponse:
 
 
 async def metrics(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Answer with metrics for Prometheus. A token for some streams does not get names of stores and subscriptions."""
+    """Answer with metrics for Prometheus. A token for some streams gets only those about the node itself."""
     context = call.context
     render = partial(
         context.metrics.render,

@@ -58,7 +58,7 @@ FIRST_RANGE = 4_096
 """Positions that `first_match` looks at first."""
 SCAN_ROWS = 20_000
 """Rows looked at per page when only a stream pattern selects: `next` moves on past them."""
-SCOPED_POSITIONS = 200_000
+SCOPED_POSITIONS = 100_000
 """Positions searched per page for types or tags in some streams, because the indexes also list those of all others.
 
 Counting index entries instead would let `next` reveal how many events of the other streams match."""
