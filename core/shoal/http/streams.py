@@ -84,12 +84,14 @@ class Folding(ReadQuery, frozen=True, kw_only=True):
     """Folds the stream's events, up to the version `at`, into one state.
 
     The oldest event is folded first, or the newest if `fold` is `right`. With `finalize`, tagged values such as
-    `{"$sum": 5}` become plain values.
+    `{"$sum": 5}` become plain values. Sums are exact, unless `exact` is false: then they are sums of doubles.
     """
 
     finalize: bool = True
     fold: Literal["left", "right"] = "left"
     at: Version | None = None
+    until: Until | None = None
+    exact: bool = True
 
 
 async def read(call: Call, query: StreamRead) -> web.StreamResponse:
@@ -217,8 +219,9 @@ async def aggregate(call: Call, query: Folding) -> web.StreamResponse:
         finalize=query.finalize,
         fold=query.fold,
         at=query.at,
+        until=with_plus(query.until),
         consistency="local",
-        exact=True,
+        exact=query.exact,
     )
     return call.answer_read(answers.folded(result))
 

@@ -25,6 +25,7 @@ from shoal.model.sizes import EVENT_ROOM
 from shoal.model.stored_ids import StoredId, stored_id_of
 from shoal.storage.clock_blocks import CLOCK_US, read_within
 from shoal.storage.deletions_db import deletion_of, has_deletions, last_removed, removed_event
+from shoal.storage.lag_db import matching_positions as matching_positions  # noqa: PLC0414 - a part of Queries
 from shoal.storage.related_db import related_rows as related_rows  # noqa: PLC0414 - a part of Queries
 from shoal.storage.selecting import (
     EVERYTHING,

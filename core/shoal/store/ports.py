@@ -12,6 +12,7 @@ from shoal.model.head import Head
 from shoal.model.machine import Change, Row, StoreState
 from shoal.model.moments import Span
 from shoal.model.removed import NOTHING_REMOVED, Removed
+from shoal.model.selectors import Selector
 from shoal.model.series import Series, SeriesQuery
 from shoal.model.stored_ids import StoredId
 from shoal.types import Direction, EventFilter, Query, Snapshot, StreamInfo
@@ -266,6 +267,11 @@ class Queries(Protocol):
         self, connection: Any, view: ScanView, relation: Relation, bounds: Bounds
     ) -> tuple[list[Row], int]:
         """Like `event_rows`, for the events with a value in their metadata."""
+
+    def matching_positions(
+        self, connection: Any, selector: Selector, bounds: Bounds, hidden: Mapping[str, int]
+    ) -> list[int]:
+        """The first positions that the selector's stream or `selection` matches. For `hidden` see `first_match`."""
 
     def series(self, connection: Any, view: ScanView, query: SeriesQuery) -> Series:
         """A numeric field over time. Limited in rows and bytes; beyond the limits it is computed from a sample."""
