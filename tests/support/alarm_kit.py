@@ -14,7 +14,7 @@ from aiohttp.test_utils import RawTestServer
 from cluster_kit import PATIENCE_S
 from http_board import Board
 
-from shoal.alarms import probes, running
+from shoal.alarms import outbox, probes
 
 SECRET = "s3cret"
 HOT = {"kind": "value", "field": "celsius", "above": 30}
@@ -57,7 +57,7 @@ async def webhook(tls: ssl.SSLContext | None = None) -> AsyncIterator[Hook]:
 def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have alarms look and retry many times a second."""
     monkeypatch.setattr(probes.Probe, "interval_s", 0.02)
-    monkeypatch.setattr(running, "RETRY_FIRST_S", 0.02)
+    monkeypatch.setattr(outbox, "RETRY_FIRST_S", 0.02)
 
 
 async def set_alarm(board: Board, name: str, condition: Any, *notify: str, for_ms: int = 0) -> Any:

@@ -5,26 +5,22 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import NamedTuple
 from uuid import uuid4
 
 import msgspec
 
 from shoal.alarms.judging import Observation
+from shoal.alarms.outbox import Outbox, Source
 from shoal.alarms.probes import Boards, Sources, make_probe
 from shoal.alarms.rules import AlarmRule, describe
-from shoal.alarms.sending import NOT_RESTORED, send
 from shoal.alarms.state import MAX_WAITING, AlarmState, Notice, Status
-from shoal.alarms.targets import hide_secrets, lacks_secrets
-from shoal.alarms.views import Alarm, AlarmTest, Firing, Notification, TargetResult
+from shoal.alarms.targets import hide_secrets
+from shoal.alarms.views import Alarm, AlarmTest, Firing, Notification
 from shoal.base.clock import Clock
-from shoal.errors import NotFound, ShoalError, Unavailable
+from shoal.errors import NotFound, ShoalError
 from shoal.store.local import LocalStore
 from shoal.types import timestamp
-
-RETRY_FIRST_S: Final = 1.0
-RETRY_MOST_S: Final = 300.0
 
 _log = logging.getLogger("shoal.alarms")
 
@@ -46,19 +42,16 @@ class RunningAlarm:
         self.name = name
         self.state = state
         self._store, self._boards, self._clock, self._changed, self._save = surroundings
-        self._errors = [NOT_RESTORED if lacks_secrets(url) else None for url in state.rule.notify]
-        self._testing = asyncio.Lock()
-        self._queued = asyncio.Event()
+        self._outbox = Outbox(Source(name, state, self._notification, self._changed, self._save))
 
     def view(self) -> Alarm:
         """The alarm as clients see it."""
         rule = self.state.rule
         targets = [hide_secrets(url) for url in rule.notify]
-        errors = "; ".join(
-            f"{target}: {error}" for target, error in zip(targets, self._errors, strict=True) if error
-        )
         firing = [Firing(name, each.since, each.message) for name, each in sorted(self.state.firing.items())]
-        return Alarm(self.name, rule.condition, rule.for_ms, targets, describe(rule), firing, errors or None)
+        return Alarm(
+            self.name, rule.condition, rule.for_ms, targets, describe(rule), firing, self._outbox.error
+        )
 
     def state_with(self, rule: AlarmRule) -> AlarmState:
         """The state from which another rule continues. What fired under another condition is over."""
@@ -71,20 +64,13 @@ class RunningAlarm:
 
     async def test(self) -> AlarmTest:
         """Send a test notification to all targets, once."""
-        urls = self.state.rule.notify
-        notification = self._notification(self._notice("test", "", "this is a test"))
-        async with self._testing:  # limits the number of threads
-            errors = await asyncio.gather(*(send(url, notification) for url in urls))
-        return AlarmTest(
-            [TargetResult(hide_secrets(url), error) for url, error in zip(urls, errors, strict=True)]
-        )
+        return await self._outbox.test(self._notice("test", "", "this is a test"))
 
     async def run(self) -> None:
         """Judge and deliver until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._keep_judging())
-            for target in range(len(self.state.rule.notify)):
-                tasks.create_task(self._keep_delivering(target))
+            tasks.create_task(self._outbox.run())
 
     async def _keep_judging(self) -> None:
         probe = make_probe(self.state, Sources(self._store, self._boards, self._clock))
@@ -113,40 +99,7 @@ class RunningAlarm:
             _log.warning("alarm %r drops its oldest undelivered notification: check its targets", self.name)
         self.state.record(notice, change.version)
         self._changed()
-        self._queued.set()
-
-    async def _keep_delivering(self, target: int) -> None:
-        pause_s = RETRY_FIRST_S
-        while True:
-            while not self.state.waiting[target]:
-                self._queued.clear()
-                await self._queued.wait()
-            error = await self._deliver(target)
-            if error not in {None, self._errors[target]}:
-                shown = hide_secrets(self.state.rule.notify[target])
-                _log.warning("alarm %r cannot notify %s, and keeps trying: %s", self.name, shown, error)
-            self._errors[target] = error
-            if error is None:
-                pause_s = RETRY_FIRST_S
-            else:
-                await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, RETRY_MOST_S)
-
-    async def _deliver(self, target: int) -> str | None:
-        """Send what waits for a target, in order. Returns the reason if that fails."""
-        notices = self.state.waiting_for(target)
-        try:
-            await self._save()  # or the next leader could report the same change under another id
-        except Unavailable as error:
-            return f"the notification cannot be stored: {error}"
-        for notice in notices:
-            if (reason := await send(self.state.rule.notify[target], self._notification(notice))) is not None:
-                return reason
-            self.state.delivered(target, notice)
-            self._changed()
-        with suppress(Unavailable):  # the task that judges saves again, and reports the error
-            await self._save()
-        return None
+        self._outbox.wake()
 
     def _notice(self, status: Status, subject: str, message: str) -> Notice:
         return Notice(str(uuid4()), status, subject, message, timestamp(self._clock.wall().epoch_us))
