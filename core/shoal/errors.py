@@ -472,3 +472,7 @@ def rebuild(code: str, detail: str, facts: Mapping[str, Any]) -> ShoalError:
         error.detail = detail
         error.args = (detail,)
     return error
+
+
+class TruncatedReadWarning(UserWarning):
+    """A read without a count returned only the first events."""

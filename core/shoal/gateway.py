@@ -14,7 +14,7 @@ names. Some behaviour of the reference could lose or duplicate events, and is di
 - Retries end with the timeout of the call, and a version conflict is never retried.
 
 There are no functions for schemas, links, causation and channels. Calls that only `shoal.connect` has, such as
-`streams.scavenge`, can be made through `Gateway.store`.
+`streams.scavenge` and appends with `skip_known`, can be made through `Gateway.store`.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from shoal.types import (
     STREAM_EXISTS,
     Appended,
     Beginning,
+    DefaultCount,
     Delivered,
     Direction,
     Event,
@@ -45,8 +46,8 @@ from shoal.types import (
 
 _WORDS: Final = {"any": ANY_VERSION, "no_stream": NO_STREAM, "stream_exists": STREAM_EXISTS}
 _NO_OPTIONS: Final[Mapping[str, Any]] = MappingProxyType({})
-BATCH: Final = 1_000
-"""The default number of events for reads by types or tags, as in the reference."""
+BATCH: Final = DefaultCount(1_000)
+"""The default number of events for reads by types or tags, as in the reference. None reads all."""
 
 
 Handler = Callable[[Delivered], Awaitable[None]]
@@ -84,9 +85,7 @@ class Gateway:
 
     # -- streams ---------------------------------------------------------------------------------
 
-    async def append_events(
-        self, store_id: str, stream_id: str, *expected_and_events: Any, skip_known: bool = False
-    ) -> Appended:
+    async def append_events(self, store_id: str, stream_id: str, *expected_and_events: Any) -> Appended:
         """`streams.append`, called with `events`, or with `expected_version, events`. Returns the stream's new version.
 
         The expected version can also be a word of the reference: "any", "no_stream" or "stream_exists".
@@ -98,7 +97,7 @@ class Gateway:
                 expected = _WORDS.get(expected, expected) if isinstance(expected, str) else expected
             case _:
                 raise InvalidRequest("give events, or an expected version and events", pointer="events")
-        return await self.store(store_id).streams.append(stream_id, expected, events, skip_known=skip_known)
+        return await self.store(store_id).streams.append(stream_id, expected, events)
 
     async def get_events(
         self, store_id: str, stream_id: str, start: int, count: int, direction: Direction = "forward"
@@ -119,22 +118,15 @@ class Gateway:
         return await self.store(store_id).streams.get_version(stream_id)
 
     async def get_streams(self, store_id: str) -> list[str]:
-        """`streams.list_page`, to its end: the ids of all streams."""
-        found: list[str] = []
-        after: str | None = None
-        while True:
-            page = await self.store(store_id).streams.list_page(after=after, count=BATCH)
-            found += [stream.stream_id for stream in page.streams]
-            after = page.next
-            if after is None:
-                return found
+        """`streams.list_streams`: the ids of all streams."""
+        return await self.store(store_id).streams.list_streams()
 
     async def delete_stream(self, store_id: str, stream_id: str) -> None:
         """`streams.delete`. The stream can be appended to again."""
         await self.store(store_id).streams.delete(stream_id)
 
     async def read_by_event_types(
-        self, store_id: str, event_types: Sequence[str], batch_size: int | Mapping[str, Any] = BATCH
+        self, store_id: str, event_types: Sequence[str], batch_size: int | Mapping[str, Any] | None = BATCH
     ) -> list[Event]:
         """`streams.read_by_event_types`: the first events by position. Raises InvalidRequest if there are no types."""
         return await self.store(store_id).streams.read_by_event_types(event_types, batch_size)
@@ -144,7 +136,7 @@ class Gateway:
         store_id: str,
         tags: Sequence[str],
         match: Literal["any", "all"] = "any",
-        batch_size: int = BATCH,
+        batch_size: int | None = BATCH,
     ) -> list[Event]:
         """`streams.read_by_tags`: the first events by position."""
         return await self.store(store_id).streams.read_by_tags(tags, match, batch_size)

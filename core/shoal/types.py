@@ -30,6 +30,15 @@ Moment = int | str | datetime
 Consistency = Literal["local", "leader", "linearizable"]
 """How recent a read must be: as this board has the data, as the leader has it, or as a quorum confirms it."""
 
+
+class DefaultCount(int):
+    """The number of events for a read whose caller gave none. The read warns if there are more."""
+
+    __slots__ = ()
+
+
+DEFAULT_COUNT: Final = DefaultCount(100)
+
 _decode_json = msgspec.json.decode
 
 

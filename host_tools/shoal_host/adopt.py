@@ -192,7 +192,7 @@ class _Moving:
         events = [_new(event) for event in page]
         if self._takes_times:
             timed = [
-                msgspec.structs.replace(new, occurred_at=event.clock_us)
+                msgspec.structs.replace(new, occurred_at=event.clock_time)
                 for new, event in zip(events, page, strict=True)
             ]
             try:

@@ -13,9 +13,8 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from shoal.errors import ConfigError, ShoalError
+from shoal.errors import ShoalError
 from shoal.store.api import Store
-from shoal.system.text_files import read_text
 
 DEFAULT_URL: Final = "http://127.0.0.1:4589"
 DEFAULT_DATA_DIR: Final = "./shoal-data"
@@ -142,22 +141,15 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
         **rest: Any,
     ) -> Any:
         if not token and token_file is not None:
-            token = _token_in(token_file)
+            from shoal.client.environment import token_in
+
+            token = token_in(token_file, "--token-file")
         return command(target=Target(url, token, store, ca_file), **rest)
 
     options = with_target
     for option in _TARGET_OPTIONS:
         options = option(options)
     return json_option(options)
-
-
-def _token_in(file: Path) -> str:
-    """Read a token from a file. Raises ConfigError."""
-    try:
-        return read_text(file.read_bytes()).strip()
-    except (OSError, ValueError) as error:
-        why = error.strerror if isinstance(error, OSError) else error
-        raise ConfigError("--token-file", f"{file} cannot be read: {why}") from error
 
 
 def json_option(command: Callable[..., Any]) -> Callable[..., Any]:

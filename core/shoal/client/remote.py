@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random as chance
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -13,6 +14,7 @@ from shoal.base.clock import Clock, SystemClock
 from shoal.base.ids import EventIds
 from shoal.base.tagged import read_tag
 from shoal.client import wire
+from shoal.client.environment import token_of, urls_of
 from shoal.client.exchange import HttpExchange, trusting
 from shoal.client.members import is_base
 from shoal.client.retention import RemoteRetention
@@ -101,7 +103,7 @@ class RemoteStore:
 
 def connect(
     *urls: str,
-    store: str = "main",
+    store: str | None = None,
     token: str | None = None,
     tls: ssl.SSLContext | None = None,
     ca_file: str | Path | None = None,
@@ -117,6 +119,10 @@ def connect(
 ) -> RemoteStore:
     """Use the store `store` on the boards at `urls`. Nothing is sent before the first call. Raises ConfigError.
 
+    Without `urls`, the environment is used as by the command line: SHOAL_URL, and unless an argument replaces them,
+    SHOAL_TOKEN or SHOAL_TOKEN_FILE, SHOAL_CA_FILE and SHOAL_STORE. With `urls` it is ignored, so that its token never
+    goes to another address. The default store is `main`.
+
     The client also finds the other members of their cluster. It reads from each board in turn, and sends writes to the
     leader if it is known.
 
@@ -128,7 +134,12 @@ def connect(
       a whole TLS context. Without both, the certificates of the system are used.
     """
     if not urls:
-        raise ConfigError("urls", "give at least one, such as http://127.0.0.1:4589")
+        urls = urls_of(os.environ)
+        token = token_of(os.environ) if token is None else token
+        store = (os.environ.get("SHOAL_STORE") or None) if store is None else store
+        if tls is None and ca_file is None:
+            ca_file = os.environ.get("SHOAL_CA_FILE") or None
+    store = "main" if store is None else store
     if token:
         check_sendable(token)
     if ca_file is not None:

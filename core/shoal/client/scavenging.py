@@ -10,7 +10,7 @@ from shoal.client import wire
 from shoal.client.retry import Effect
 from shoal.client.selections import BOUNDLESS, stream_path
 from shoal.client.transport import HttpTransport, Request
-from shoal.model.moments import moment
+from shoal.model.moments import as_sent, moment
 from shoal.model.names import check_stream_id
 from shoal.types import Moment, Scavenged, ScavengedStreams
 
@@ -100,8 +100,8 @@ def _asked(
     before_version: int | None, before: Moment | None, keep_versions: int | None, **flags: bool
 ) -> dict[str, Any]:
     """The fields of a request to remove events. Raises InvalidRequest."""
-    before_us = None if before is None else moment(before, "before")
-    return {"before_version": before_version, "before": before_us, "keep_versions": keep_versions, **flags}
+    time = None if before is None else as_sent(moment(before, "before"))
+    return {"before_version": before_version, "before": time, "keep_versions": keep_versions, **flags}
 
 
 def _joined(earlier: Scavenged | None, later: Scavenged) -> Scavenged:

@@ -40,7 +40,7 @@ from shoal.store.checks import check_each, check_flag
 from shoal.store.pages import follow, following
 from shoal.types import (
     ANY_VERSION,
-    MAX_VERSION,
+    DEFAULT_COUNT,
     NO_STREAM,
     Appended,
     AppendedMany,
@@ -58,9 +58,6 @@ from shoal.types import (
     StreamsPage,
     StreamWrite,
 )
-
-_NAMES = 10_000
-"""The page size for listing all streams. Boards with the first release refuse more."""
 
 
 class RemoteStreams(RemoteScavenging, ReadsByTime):
@@ -137,7 +134,7 @@ class RemoteStreams(RemoteScavenging, ReadsByTime):
         self,
         stream_id: str,
         start: int | None = None,
-        count: int = 100,
+        count: int | None = DEFAULT_COUNT,
         direction: Direction = "forward",
         *,
         since: Moment | None = None,
@@ -206,7 +203,7 @@ class RemoteStreams(RemoteScavenging, ReadsByTime):
     async def read_all(
         self,
         after: int | None = None,
-        count: int = 100,
+        count: int | None = DEFAULT_COUNT,
         direction: Direction = "forward",
         *,
         since: Moment | None = None,
@@ -220,7 +217,7 @@ class RemoteStreams(RemoteScavenging, ReadsByTime):
     async def read_by_event_types(
         self,
         types: Sequence[str],
-        count: int | Mapping[str, Any] = 100,
+        count: int | Mapping[str, Any] | None = DEFAULT_COUNT,
         after: int | None = None,
         *,
         since: Moment | None = None,
@@ -235,7 +232,7 @@ class RemoteStreams(RemoteScavenging, ReadsByTime):
         self,
         tags: Sequence[str],
         match: Literal["any", "all"] = "any",
-        count: int = 100,
+        count: int | None = DEFAULT_COUNT,
         after: int | None = None,
         *,
         since: Moment | None = None,
@@ -250,7 +247,7 @@ class RemoteStreams(RemoteScavenging, ReadsByTime):
         self,
         selection: EventFilter,
         after: int | None,
-        count: int,
+        count: int | None,
         direction: Direction,
         consistency: Consistency | None,
     ) -> list[Event]:
@@ -343,11 +340,10 @@ class RemoteStreams(RemoteScavenging, ReadsByTime):
         consistency: Consistency | None = None,
     ) -> list[str]:
         async def read(at: str | None, left: int) -> tuple[list[str], str | None]:
-            asked = _NAMES if count is None else left
-            page = await self.list_page(prefix, pattern, at, asked, system=system, consistency=consistency)
+            page = await self.list_page(prefix, pattern, at, left, system=system, consistency=consistency)
             return [stream.stream_id for stream in page.streams], page.next
 
-        return await follow(read, after, MAX_VERSION if count is None else count)
+        return await follow(read, after, count)
 
     async def list_page(
         self,

@@ -22,6 +22,7 @@ from shoal.store.checks import check_events
 from shoal.store.consumer import PullingConsumer, own_name
 from shoal.store.pages import follow
 from shoal.types import (
+    DEFAULT_COUNT,
     Beginning,
     Delivered,
     NackAction,
@@ -264,7 +265,9 @@ class RemoteSubscriptions:
 
     # -- what is parked, and where it stands -----------------------------------------------------
 
-    async def parked(self, name: str, after: int = 0, count: int = 100) -> builtins.list[ParkedEvent]:
+    async def parked(
+        self, name: str, after: int = 0, count: int | None = DEFAULT_COUNT
+    ) -> builtins.list[ParkedEvent]:
         async def read(at: int, left: int) -> tuple[builtins.list[ParkedEvent], int | None]:
             page = await self.parked_page(name, at, left)
             return page.events, page.next

@@ -19,6 +19,7 @@ from shoal.client.selections import BOUNDLESS
 from shoal.errors import InternalError, InvalidRequest
 from shoal.model.commands import ProposedEvent, Write
 from shoal.model.event_json import ReadEvent, ReadSnapshot, microseconds
+from shoal.model.moments import YEAR_US
 from shoal.model.payload import encode_value, exact_value
 from shoal.types import (
     CBOR,
@@ -33,6 +34,7 @@ from shoal.types import (
     SubscriptionOptions,
     SubscriptionStats,
     SubscriptionType,
+    timestamp,
 )
 
 T = TypeVar("T")
@@ -309,7 +311,9 @@ def _event(event: ProposedEvent, *, cbor: bool) -> dict[str, Any]:
     if event.tags is not None:
         fields["tags"] = event.tags
     if event.occurred_us is not None:
-        fields["occurred_at"] = event.occurred_us
+        # The node would refuse a small number as seconds or milliseconds.
+        small = abs(event.occurred_us) < YEAR_US
+        fields["occurred_at"] = timestamp(event.occurred_us) if small else event.occurred_us
     return fields
 
 

@@ -71,7 +71,7 @@ SentTime = Annotated[
     int | str,
     Meta(
         description="When the event happened, if that was earlier than now: RFC 3339 with a time zone, or microseconds "
-        "since 1970.",
+        "since 1970. A number that looks like seconds or milliseconds is refused.",
         examples=["2026-12-12T18:00:00+01:00"],
     ),
 ]

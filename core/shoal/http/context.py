@@ -31,6 +31,7 @@ from shoal.observe.metrics import HANDLER_ID, Metrics
 from shoal.store.api import Snapshots, Streams
 from shoal.store.retention_api import Retention
 from shoal.store.scans import LocalScans
+from shoal.store.time_bounds import check_bounds
 from shoal.types import (
     JSON,
     AggregateResult,
@@ -40,6 +41,7 @@ from shoal.types import (
     Event,
     EventFilter,
     Limits,
+    Moment,
 )
 
 T = TypeVar("T")
@@ -407,6 +409,10 @@ class Call:
     def page_limit(self, asked: int | None) -> int:
         """The number of items for a page: the requested one or the default, and at most the configured one."""
         return min(DEFAULT_PAGE if asked is None else asked, self.context.limits.page_events)
+
+    async def check_bounds(self, bounds: Mapping[str, Moment | None]) -> None:
+        """Raise InvalidRequest for times in the wrong unit. Only events that the token may read count as of 1970."""
+        await check_bounds(self.store.streams, bounds, "local", self.access.patterns)
 
     async def body(self) -> bytes:
         """The request's body. Raises BodyTooLarge, SlowBody, TooBusy."""

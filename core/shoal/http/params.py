@@ -10,13 +10,14 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from functools import lru_cache
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final, TypeVar, get_args
 from urllib.parse import unquote_to_bytes
 
 import msgspec
 from msgspec import Meta, inspect
 
 from shoal.errors import InvalidRequest
+from shoal.model.moments import FORMS
 from shoal.types import MAX_VERSION, Consistency
 
 _DIGITS: Final = re.compile(r"0|-?[1-9][0-9]{0,18}")
@@ -73,13 +74,15 @@ Time = Annotated[
     str,
     Meta(
         min_length=1,
-        description="RFC 3339 with a time zone, or microseconds since 1970.",
+        description="RFC 3339 with a time zone, or microseconds since 1970. A number that looks like seconds or "
+        "milliseconds is refused, unless the store has events of 1970.",
         examples=["2026-12-12T18:00:00+01:00", "1797094800000000"],
         extra_json_schema={
             "anyOf": [{"format": "date-time"}, {"pattern": "^(0|[1-9][0-9]{0,16}|-[1-9][0-9]{0,15})$"}]
         },
     ),
 ]
+_TIME: Final = get_args(Time)[1]
 Since = Annotated[Time, Meta(description="Only events whose `clock_time` is this time or later.")]
 Until = Annotated[Time, Meta(description="Only events whose `clock_time` is this time or earlier.")]
 NO_NUL: Final = {"pattern": "^[^\\u0000]*$"}
@@ -171,6 +174,20 @@ def with_plus(time: str | None) -> str | None:
     return None if time is None else _SPACED_OFFSET.sub(r"+\1", time)
 
 
+def time_bounds(query: msgspec.Struct) -> dict[str, str | None]:
+    """The values of a query's parameters of the type `Time`, by their names."""
+    return {name: with_plus(getattr(query, field)) for name, field in _time_fields(type(query))}
+
+
+@lru_cache
+def _time_fields(struct: type[msgspec.Struct]) -> tuple[tuple[str, str], ...]:
+    return tuple(
+        (field.encode_name, field.name)
+        for field in msgspec.structs.fields(struct)
+        if any(_TIME in get_args(kind) for kind in (field.type, *get_args(field.type)))
+    )
+
+
 def invalid(error: msgspec.ValidationError, subject: str = "") -> InvalidRequest:
     """Turn a msgspec error into an InvalidRequest with a JSON pointer to the field."""
     message = str(error)
@@ -185,6 +202,8 @@ def invalid(error: msgspec.ValidationError, subject: str = "") -> InvalidRequest
     pointer = escaped[0] if subject and escaped else "".join(f"/{step}" for step in escaped)
     if field and field[1] == "missing required":
         return InvalidRequest(_missing(field[2], inside, subject), pointer=pointer)
+    if steps[-1:] in (["occurred_at"], ["before"]) and not field:
+        text += f"; it must be {FORMS}"
     place = f"{subject}{pointer or 'the body'}: " if pointer or not subject else ""
     return InvalidRequest(f"{place}{text[0].lower()}{text[1:]}", pointer=pointer)
 

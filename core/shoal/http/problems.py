@@ -79,8 +79,8 @@ class Problem(msgspec.Struct, frozen=True):
 class MethodNotAllowed(errors.InvalidRequest):
     """The path does not support the method. `allowed` lists the methods that it supports."""
 
-    def __init__(self, allowed: list[str]) -> None:
-        super().__init__(f"this resource takes {', '.join(allowed)}", allowed=allowed)
+    def __init__(self, allowed: list[str], hint: str = "") -> None:
+        super().__init__(f"this resource takes {', '.join(allowed)}{hint}", allowed=allowed)
         self.allowed = allowed
 
 

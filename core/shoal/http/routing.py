@@ -25,6 +25,7 @@ Q = TypeVar("Q", bound=msgspec.Struct)
 
 STORE_PATH: Final = "/v1/stores/{store}"
 DEFAULT_PATH: Final = "/v1"
+SLASH_HINT: Final = "; a slash in an id is written %2F"
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +140,7 @@ class Router:
             below = node.literals.get(segment)
             if below is None:
                 if node.parameter is None:
-                    raise NotFound(f"nothing is at {path[:200]!r}, see /openapi.json for what is")
+                    raise _nothing_at(path, parameters)
                 name, below = node.parameter
                 parameters[name] = segment
             node = below
@@ -147,8 +148,22 @@ class Router:
         if route is not None:
             return route, parameters
         if node.routes:
-            raise MethodNotAllowed(sorted(node.routes))
-        raise NotFound(f"nothing is at {path[:200]!r}, see /openapi.json for what is")
+            raise MethodNotAllowed(sorted(node.routes), _slash_hint(path, parameters))
+        raise _nothing_at(path, parameters)
+
+
+def _nothing_at(path: str, parameters: Mapping[str, str]) -> NotFound:
+    return NotFound(
+        f"nothing is at {path[:200]!r}, see /openapi.json for what is{_slash_hint(path, parameters)}"
+    )
+
+
+def _slash_hint(path: str, parameters: Mapping[str, str]) -> str:
+    """A hint if the path continues after an id, because the rest may have been meant as a part of it."""
+    ids = (
+        f"/{kind}s/{parameters[f'{kind}_id']}/" for kind in ("stream", "event") if f"{kind}_id" in parameters
+    )
+    return SLASH_HINT if any(each in path for each in ids) else ""
 
 
 def request_target(raw_path: str) -> str:

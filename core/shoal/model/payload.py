@@ -16,7 +16,7 @@ from shoal.errors import BodyTooLarge, InvalidRequest
 from shoal.model.canonical import content_digest
 from shoal.model.cbor import decode_cbor
 from shoal.model.commands import ProposedEvent, TimedEvent
-from shoal.model.moments import moment
+from shoal.model.moments import occurred
 from shoal.model.names import (
     SYSTEM_PREFIX,
     check_event_id,
@@ -196,7 +196,7 @@ def propose(
     return (
         ProposedEvent(*fields)
         if occurred_at is None
-        else TimedEvent(*fields, moment(occurred_at, "/occurred_at"))
+        else TimedEvent(*fields, occurred(occurred_at, "/occurred_at"))
     )
 
 

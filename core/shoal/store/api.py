@@ -8,6 +8,10 @@ its leader had when it answered. `linearizable`, the default: all that were ackn
 On a single board all three are the same.
 
 `since` and `until` select events by the time at which they happened, as described for `read`.
+
+A read that returns a list and is given no `count` returns at most 100 events, and issues a TruncatedReadWarning if it
+left some out. With `count=None` it returns all. A read that returns a page never warns, because the page says
+where to continue.
 """
 
 from __future__ import annotations
@@ -21,6 +25,7 @@ from shoal.store.parked_api import Parking
 from shoal.store.retention_api import Retention, Scavenging
 from shoal.types import (
     ANY_VERSION,
+    DEFAULT_COUNT,
     AggregateResult,
     Appended,
     AppendedMany,
@@ -102,7 +107,7 @@ class Streams(ReadsByTime, Scavenging, Protocol):
     async def read_all(
         self,
         after: int | None = None,
-        count: int = 100,
+        count: int | None = DEFAULT_COUNT,
         direction: Direction = "forward",
         *,
         since: Moment | None = None,
@@ -114,7 +119,7 @@ class Streams(ReadsByTime, Scavenging, Protocol):
     async def read_by_event_types(
         self,
         types: Sequence[str],
-        count: int | Mapping[str, Any] = 100,
+        count: int | Mapping[str, Any] | None = DEFAULT_COUNT,
         after: int | None = None,
         *,
         since: Moment | None = None,
@@ -130,7 +135,7 @@ class Streams(ReadsByTime, Scavenging, Protocol):
         self,
         tags: Sequence[str],
         match: Literal["any", "all"] = "any",
-        count: int = 100,
+        count: int | None = DEFAULT_COUNT,
         after: int | None = None,
         *,
         since: Moment | None = None,

@@ -6,7 +6,7 @@ from typing import Protocol
 
 from shoal.errors import BeginningRemoved
 from shoal.model.moments import moment
-from shoal.types import MAX_VERSION, NO_STREAM, Consistency, Direction, Event, Moment, StreamPage
+from shoal.types import DEFAULT_COUNT, NO_STREAM, Consistency, Direction, Event, Moment, StreamPage
 
 
 class ReadsByTime(Protocol):
@@ -19,7 +19,7 @@ class ReadsByTime(Protocol):
         self,
         stream_id: str,
         start: int | None = None,
-        count: int = 100,
+        count: int | None = DEFAULT_COUNT,
         direction: Direction = "forward",
         *,
         since: Moment | None = None,
@@ -28,8 +28,11 @@ class ReadsByTime(Protocol):
     ) -> list[Event]:
         """Events from version `start` on (default: the beginning, or backward the head). Raises StreamNotFound.
 
+        Without a `count`, at most 100 are returned, with a TruncatedReadWarning if there are more. None reads all.
+
         With `since` and `until`, only events that happened within that time: microseconds since 1970, RFC 3339, or an
-        aware datetime.
+        aware datetime. A number that looks like seconds or milliseconds is refused, unless the store has events of
+        1970.
         """
         ...
 
@@ -61,11 +64,9 @@ class ReadsByTime(Protocol):
         Raises StreamNotFound, and BeginningRemoved if the first events of the stream were removed. `read` returns the
         others.
         """
-        events = await self.read(
-            stream_id, None, _all(count), direction, until=until, consistency=consistency
-        )
+        events = await self.read(stream_id, None, count, direction, until=until, consistency=consistency)
         first = min((event.version for event in events), default=1)
-        if first > 0 and (direction == "forward" or len(events) < _all(count)):
+        if first > 0 and (direction == "forward" or count is None or len(events) < count):
             page = await self.read_page(stream_id, None, 1, consistency=consistency)
             if page.begins_at is not None:
                 raise BeginningRemoved(stream_id, page.begins_at)
@@ -83,7 +84,7 @@ class ReadsByTime(Protocol):
     ) -> list[Event]:
         """All events within a span of time, or the first `count` in that direction. Raises StreamNotFound."""
         return await self.read(
-            stream_id, None, _all(count), direction, since=since, until=until, consistency=consistency
+            stream_id, None, count, direction, since=since, until=until, consistency=consistency
         )
 
     async def version_at(self, stream_id: str, at: Moment, *, consistency: Consistency | None = None) -> int:
@@ -92,7 +93,3 @@ class ReadsByTime(Protocol):
             stream_id, None, 1, "backward", until=moment(at, "at"), consistency=consistency
         )
         return latest[0].version if latest else NO_STREAM
-
-
-def _all(count: int | None) -> int:
-    return MAX_VERSION if count is None else count

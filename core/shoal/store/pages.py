@@ -6,30 +6,47 @@ Their size is limited in bytes too, because ten thousand events of 4 MiB would n
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
+from shoal.base.caller_warnings import warn_caller
+from shoal.errors import TruncatedReadWarning
 from shoal.model.machine import Row
 from shoal.model.sizes import row_bytes
-from shoal.types import Direction, EventsPage
+from shoal.types import DefaultCount, Direction, EventsPage
 
 T = TypeVar("T")
 At = TypeVar("At")
 
+PAGE_OF_ALL: Final = 10_000
+"""The page size for reading everything. Nodes with the first release refuse more."""
+
 
 async def follow(
-    read: Callable[[At, int], Awaitable[tuple[list[T], At | None]]], start: At, count: int
+    read: Callable[[At, int], Awaitable[tuple[list[T], At | None]]], start: At, count: int | None
 ) -> list[T]:
-    """Collect up to `count` items from several pages, because a page may have fewer than were asked for.
+    """Collect up to `count` items (None: all) from several pages, because a page may have fewer than were asked for.
 
-    `read` gets a place and a count, and returns a page and the place of the next one, or None at the end.
+    `read` gets a place and a count, and returns a page and the place of the next one, or None at the end. If `count` is
+    a DefaultCount and items are left out, the caller gets a TruncatedReadWarning.
     """
-    found, at = await read(start, count)
-    while at is not None and len(found) < count:
+    is_default = isinstance(count, DefaultCount)
+    if count is not None and is_default:
+        count = int(count)
+    found, at = await read(start, PAGE_OF_ALL if count is None else count)
+    while at is not None and (count is None or len(found) < count):
         before = at
-        more, at = await read(before, count - len(found))
+        more, at = await read(before, PAGE_OF_ALL if count is None else count - len(found))
         found += more
         if at == before:  # no progress, so asking again would never end
-            break
+            return found
+    # With a filter, a next page does not prove that another item matches.
+    if is_default and at is not None and await follow(read, at, 1):
+        warn_caller(
+            TruncatedReadWarning(
+                f"this read has no count, so it returned only {count} events and left out the others: pass "
+                "count=None (batch_size=None in shoal.gateway) to read all, or the number that you want"
+            )
+        )
     return found
 
 

@@ -5,14 +5,16 @@ from __future__ import annotations
 import builtins
 from typing import Protocol
 
-from shoal.types import ParkedEvent, ParkedPage
+from shoal.types import DEFAULT_COUNT, ParkedEvent, ParkedPage
 
 
 class Parking(Protocol):
     """Lists, replays and skips the events that a subscription has parked."""
 
-    async def parked(self, name: str, after: int = 0, count: int = 100) -> builtins.list[ParkedEvent]:
-        """Parked events after position `after`, in the order of their positions."""
+    async def parked(
+        self, name: str, after: int = 0, count: int | None = DEFAULT_COUNT
+    ) -> builtins.list[ParkedEvent]:
+        """Parked events after position `after`, in the order of their positions. `count` is as in `read`."""
 
     async def parked_page(self, name: str, after: int = 0, count: int = 100) -> ParkedPage:
         """Read like `parked`, and also return where to continue."""

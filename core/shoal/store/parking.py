@@ -14,7 +14,7 @@ from shoal.store.leasing import REPLAY_ROWS
 from shoal.store.pages import follow
 from shoal.store.pump import Pump
 from shoal.store.settling import POSITION_BYTES
-from shoal.types import MAX_VERSION, ParkedEvent, ParkedPage
+from shoal.types import DEFAULT_COUNT, MAX_VERSION, ParkedEvent, ParkedPage
 
 
 class ParkingSubscriptions(DefinedSubscriptions, ABC):
@@ -24,7 +24,9 @@ class ParkingSubscriptions(DefinedSubscriptions, ABC):
     async def _pump(self, name: str) -> Pump:
         """The subscription's pump. Raises NoLeader."""
 
-    async def parked(self, name: str, after: int = 0, count: int = 100) -> builtins.list[ParkedEvent]:
+    async def parked(
+        self, name: str, after: int = 0, count: int | None = DEFAULT_COUNT
+    ) -> builtins.list[ParkedEvent]:
         """See shoal.store.parked_api.Parking."""
 
         async def read(after: int, left: int) -> tuple[builtins.list[ParkedEvent], int | None]:

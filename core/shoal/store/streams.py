@@ -13,12 +13,13 @@ from shoal.model import payload
 from shoal.model.commands import Append, DeleteStream, Write, append_command, has_own_times
 from shoal.model.levels import DELETED_IDS_REFUSED, OWN_TIMES, SKIP_KNOWN
 from shoal.model.moments import beginning_of
-from shoal.model.query import check_condition, check_filter
+from shoal.model.query import check_condition, check_filter, scope_of
 from shoal.model.sizes import entry_bytes, proposed_bytes
 from shoal.store.checks import check_each, check_expected_version, check_flag, check_range, plain_version
 from shoal.store.context import StoreContext
 from shoal.store.scavenging import LocalScavenging
 from shoal.store.store_reads import StoreReads
+from shoal.store.time_bounds import check_bounds
 from shoal.types import (
     ANY_VERSION,
     MAX_VERSION,
@@ -35,7 +36,7 @@ from shoal.types import (
 EVENT_OVERHEAD = 128
 
 
-class LocalStreams(LocalScavenging, StoreReads):
+class LocalStreams(StoreReads, LocalScavenging):
     """See shoal.store.api.Streams."""
 
     def __init__(self, context: StoreContext) -> None:
@@ -234,6 +235,7 @@ class LocalStreams(LocalScavenging, StoreReads):
             check_range("after", after, 0, MAX_VERSION)
             await context.require_reached(after, "after")
         when = beginning_of(selection)
+        await check_bounds(self, {"since": selection.since}, "local", scope_of(selection))
         if after is None:
             after = context.memory.state.position if selection.since is None else 0
         source = self._tail_all(selection, after)

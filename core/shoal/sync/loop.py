@@ -17,6 +17,7 @@ from queue import SimpleQueue
 from typing import Any, Generic, TypeVar
 from weakref import WeakSet
 
+from shoal.base.caller_warnings import deferred, warn_caller
 from shoal.base.processes import not_ours, own
 from shoal.errors import ShuttingDown
 from shoal.system.own_threads import work_for, works_for
@@ -41,6 +42,7 @@ class LoopCall(Generic[T]):
         self._ended = ended
         self._task: asyncio.Task[T] | None = None
         self._abandoned = False
+        self._warnings: list[Warning] = []
         self._ends: SimpleQueue[asyncio.Task[T] | None] = SimpleQueue()
 
     def start(self) -> None:
@@ -48,6 +50,7 @@ class LoopCall(Generic[T]):
         if self._abandoned:
             self._coroutine.close()
             return
+        deferred.set(self._warnings)  # in the context of this callback, which the task copies
         self._task = asyncio.get_running_loop().create_task(self._coroutine)
         self._task.add_done_callback(self._end)
 
@@ -74,6 +77,8 @@ class LoopCall(Generic[T]):
             raise ShuttingDown("the store is closed; open it again")
         if task.cancelled():
             raise ShuttingDown("the store was closed while this call waited", outcome="unknown")
+        for warning in self._warnings:
+            warn_caller(warning)
         return task.result()
 
 

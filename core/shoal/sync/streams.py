@@ -10,6 +10,7 @@ from shoal.sync.loop import LoopThread
 from shoal.sync.tail import Tail
 from shoal.types import (
     ANY_VERSION,
+    DEFAULT_COUNT,
     Appended,
     AppendedMany,
     Condition,
@@ -80,7 +81,7 @@ class Streams:
     def read_all(
         self,
         after: int | None = None,
-        count: int = 100,
+        count: int | None = DEFAULT_COUNT,
         direction: Direction = "forward",
         *,
         since: Moment | None = None,
@@ -94,7 +95,7 @@ class Streams:
     def read_by_event_types(
         self,
         types: Sequence[str],
-        count: int | Mapping[str, Any] = 100,
+        count: int | Mapping[str, Any] | None = DEFAULT_COUNT,
         after: int | None = None,
         *,
         since: Moment | None = None,
@@ -111,7 +112,7 @@ class Streams:
         self,
         tags: Sequence[str],
         match: Literal["any", "all"] = "any",
-        count: int = 100,
+        count: int | None = DEFAULT_COUNT,
         after: int | None = None,
         *,
         since: Moment | None = None,
@@ -213,7 +214,7 @@ class Streams:
         self,
         stream_id: str,
         start: int | None = None,
-        count: int = 100,
+        count: int | None = DEFAULT_COUNT,
         direction: Direction = "forward",
         *,
         since: Moment | None = None,

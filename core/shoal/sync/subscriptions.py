@@ -10,6 +10,7 @@ from shoal.store import api
 from shoal.sync.consumer import Consumer
 from shoal.sync.loop import LoopThread
 from shoal.types import (
+    DEFAULT_COUNT,
     Beginning,
     Delivered,
     NackAction,
@@ -117,7 +118,9 @@ class Subscriptions:
     def all_stats(self) -> builtins.list[SubscriptionStats]:
         return self._loop.call(self._subscriptions.all_stats())
 
-    def parked(self, name: str, after: int = 0, count: int = 100) -> builtins.list[ParkedEvent]:
+    def parked(
+        self, name: str, after: int = 0, count: int | None = DEFAULT_COUNT
+    ) -> builtins.list[ParkedEvent]:
         return self._loop.call(self._subscriptions.parked(name, after, count))
 
     def parked_page(self, name: str, after: int = 0, count: int = 100) -> ParkedPage:

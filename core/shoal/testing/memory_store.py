@@ -35,15 +35,19 @@ from shoal.model.query import (
     check_filter,
     compile_filter,
     query_filter,
+    scope_of,
     tags_filter,
     types_filter,
 )
 from shoal.model.sizes import EVENT_ROOM, row_bytes
+from shoal.store.pages import follow, following
 from shoal.store.removals import RemovesMatching, check_removal, end_of_removal, require_cover
+from shoal.store.time_bounds import check_bounds
 from shoal.testing.memory_retention import MemoryRetention
 from shoal.testing.memory_state import Memory, MemoryCorrections, selected
 from shoal.types import (
     ANY_VERSION,
+    DEFAULT_COUNT,
     MAX_VERSION,
     AggregateResult,
     Appended,
@@ -132,8 +136,19 @@ class MemoryStreams(RemovesMatching):
             raise AssertionError("an append always has a result")  # noqa: TRY004 - no caller's mistake
         return result
 
-    async def read(self, stream_id: str, *window: Any, **given: Any) -> list[Event]:
-        return (await self.read_page(stream_id, *window, **given)).events
+    async def read(
+        self,
+        stream_id: str,
+        start: int | None = None,
+        count: int | None = DEFAULT_COUNT,
+        *more: Any,
+        **given: Any,
+    ) -> list[Event]:
+        async def read(at: int | None, left: int) -> tuple[list[Event], int | None]:
+            page = await self.read_page(stream_id, at, left, *more, **given)
+            return page.events, page.next
+
+        return await follow(read, start, count)
 
     async def read_page(
         self,
@@ -145,15 +160,16 @@ class MemoryStreams(RemovesMatching):
         until: Moment | None = None,
         **_: Any,
     ) -> StreamPage:
+        await check_bounds(self, {"since": since, "until": until}, None)
         head, when = self._head(stream_id), between(since, until) or ALWAYS
         rows = [row for row in self._memory.readable() if row[0] == stream_id and when.has(happened(row))]
         if direction == "forward":
             rows = [row for row in rows if row[1] >= (start or 0)]
         else:
             rows = [row for row in reversed(rows) if start is None or row[1] <= start]
-        following = rows[count][1] if len(rows) > count else None
+        at = rows[count][1] if len(rows) > count else None
         events = [Event.of_row(row) for row in rows[:count]]
-        return StreamPage(stream_id, head.version, events, following, head.begins_at)
+        return StreamPage(stream_id, head.version, events, at, head.begins_at)
 
     async def read_event(self, stream_id: str, version: int, **_: Any) -> Event:
         self._head(stream_id)
@@ -170,23 +186,38 @@ class MemoryStreams(RemovesMatching):
             raise StreamNotFound(stream_id)
         return head
 
-    async def read_all(self, *window: Any, **given: Any) -> list[Event]:
-        return (await self.read_events(_within(EventFilter(), **given), *window, **given)).events
+    async def read_all(
+        self,
+        after: int | None = None,
+        count: int | None = DEFAULT_COUNT,
+        direction: Direction = "forward",
+        **given: Any,
+    ) -> list[Event]:
+        return await self._read_up_to(_within(EventFilter(), **given), after, count, direction)
+
+    async def _read_up_to(
+        self, selection: EventFilter, after: int | None, count: int | None, direction: Direction = "forward"
+    ) -> list[Event]:
+        async def read(at: int | None, left: int) -> tuple[list[Event], int | None]:
+            page = await self.read_events(selection, at, left, direction)
+            return page.events, following(page, direction)
+
+        return await follow(read, after, count)
 
     async def read_by_event_types(
-        self, types: Sequence[str], count: Any = 100, after: int | None = None, **given: Any
+        self, types: Sequence[str], count: Any = DEFAULT_COUNT, after: int | None = None, **given: Any
     ) -> list[Event]:
-        return (await self.read_events(_within(types_filter(types), **given), *batch(count, after))).events
+        return await self._read_up_to(_within(types_filter(types), **given), *batch(count, after))
 
     async def read_by_tags(
         self,
         tags: Sequence[str],
         match: Literal["any", "all"] = "any",
-        count: int = 100,
+        count: int | None = DEFAULT_COUNT,
         after: int | None = None,
         **given: Any,
     ) -> list[Event]:
-        return (await self.read_events(_within(tags_filter(tags, match), **given), after, count)).events
+        return await self._read_up_to(_within(tags_filter(tags, match), **given), after, count)
 
     async def query(
         self, query: Query, after: int | None = None, count: int = 100, **given: Any
@@ -204,6 +235,9 @@ class MemoryStreams(RemovesMatching):
         **_: Any,
     ) -> EventsPage:
         matches, when = compile_filter(check_filter(selection, self._limits)), span_of(selection) or ALWAYS
+        await check_bounds(
+            self, {"since": selection.since, "until": selection.until}, None, scope_of(selection)
+        )
         head = self._memory.state.position
         self._memory.require(history, (after or 0) - (direction == "backward"))
         rows = [row for row in self._memory.readable() if selected(matches, row, when)]
@@ -213,8 +247,8 @@ class MemoryStreams(RemovesMatching):
         else:
             start, end = MAX_VERSION if after is None else after, 1
             rows = [row for row in reversed(rows) if row[2] < start]
-        following = rows[count - 1][2] if len(rows) > count else end
-        return EventsPage([Event.of_row(row) for row in rows[:count]], head, following)
+        at = rows[count - 1][2] if len(rows) > count else end
+        return EventsPage([Event.of_row(row) for row in rows[:count]], head, at)
 
     async def tail(
         self,
@@ -226,6 +260,7 @@ class MemoryStreams(RemovesMatching):
     ) -> AsyncIterator[Event | CaughtUp]:
         memory, matches = self._memory, compile_filter(check_filter(selection, self._limits))
         when = beginning_of(selection)
+        await check_bounds(self, {"since": selection.since}, None, scope_of(selection))
         position = (memory.state.position if when == ALWAYS else 0) if after is None else after
         memory.require(history, position)
         caught_up = False

@@ -1,0 +1,22 @@
+"""Issues warnings at the line of the program that called shoal, also if the call runs on another thread."""
+
+from __future__ import annotations
+
+import inspect
+import warnings
+from contextvars import ContextVar
+from typing import Final
+
+deferred: Final[ContextVar[list[Warning] | None]] = ContextVar("deferred_warnings", default=None)
+"""Set while a coroutine runs for a caller on another thread. That thread issues the warnings that are put here."""
+
+
+def warn_caller(warning: Warning) -> None:
+    """Issue a warning for the innermost frame outside this package."""
+    if (waiting := deferred.get()) is not None:
+        waiting.append(warning)
+        return
+    frame, level = inspect.currentframe(), 1
+    while frame is not None and frame.f_globals.get("__name__", "").startswith("shoal."):
+        frame, level = frame.f_back, level + 1
+    warnings.warn(warning, stacklevel=level)

@@ -1,0 +1,35 @@
+"""Reads the environment variables that name the nodes and the credentials for them, as the command line does."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+from shoal.errors import ConfigError
+from shoal.system.text_files import read_text
+
+
+def urls_of(environ: Mapping[str, str]) -> tuple[str, ...]:
+    """The addresses in SHOAL_URL. Raises ConfigError if there are none."""
+    urls = tuple(environ.get("SHOAL_URL", "").split())
+    if not urls:
+        raise ConfigError("urls", "give at least one, such as http://127.0.0.1:4589, or set SHOAL_URL")
+    for url in urls:
+        if "," in url:
+            raise ConfigError("SHOAL_URL", f"{url!r}: separate several addresses with spaces")
+    return urls
+
+
+def token_of(environ: Mapping[str, str]) -> str | None:
+    """SHOAL_TOKEN, or else the content of SHOAL_TOKEN_FILE. Raises ConfigError."""
+    token, file = environ.get("SHOAL_TOKEN"), environ.get("SHOAL_TOKEN_FILE")
+    return token or (token_in(Path(file), "SHOAL_TOKEN_FILE") if file else None)
+
+
+def token_in(file: Path, setting: str) -> str:
+    """Read a token from the file that `setting` names. Raises ConfigError."""
+    try:
+        return read_text(file.read_bytes()).strip()
+    except (OSError, ValueError) as error:
+        why = error.strerror if isinstance(error, OSError) else error
+        raise ConfigError(setting, f"{file} cannot be read: {why}") from error
