@@ -230,11 +230,12 @@ class BeginningRemoved(ShoalError):
     code = "beginning-removed"
     title = "The beginning of the stream was removed"
 
-    def __init__(self, stream_id: str, first_version: int) -> None:
+    def __init__(self, stream_id: str, first_version: int, detail: str = "") -> None:
         super().__init__(
-            f"stream {stream_id!r} begins at version {first_version}: the events before it were removed, and no usable "
-            f"snapshot covers them. Save a snapshot of version {first_version - 1} or later if the state is known, or "
-            "read the events that are there",
+            detail
+            or f"stream {stream_id!r} begins at version {first_version}: the events before it were removed, and no "
+            f"usable snapshot covers them. Save a snapshot of version {first_version - 1} or later if the state is "
+            "known, or read the events that are there",
             stream_id=stream_id,
             first_version=first_version,
         )

@@ -468,10 +468,11 @@ class Subscription(msgspec.Struct, frozen=True):
 class SubscriptionStats(msgspec.Struct, frozen=True):
     """The progress of a subscription.
 
-    `lag` is the number of positions after the last one up to which nothing is known to be left. While there are no
-    consumers, each call searches a little further. `in_flight` events are delivered and not settled, and `waiting` ones
-    wait for their next delivery. `delivered` and `redeliveries` are counted since the node started. The subscription
-    protects events after position `holds_after` from removal, or none if that is None.
+    `lag` is the number of matching events that are not settled. Each call searches a limited part of the store, and the
+    next continues there. Until the search is complete, `lag` includes `uncounted` events that may or may not match.
+    `in_flight` events are delivered and not settled, and `waiting` ones wait for their next delivery. `delivered` and
+    `redeliveries` are counted since the node started. The subscription protects events after position `holds_after`
+    from removal, or none if that is None.
     """
 
     name: str
@@ -485,6 +486,7 @@ class SubscriptionStats(msgspec.Struct, frozen=True):
     redeliveries: int
     consumers: list[str]
     holds_after: int | None
+    uncounted: int = 0
 
 
 class Delivered(Event):

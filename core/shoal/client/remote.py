@@ -12,24 +12,22 @@ from urllib.parse import quote
 
 from shoal.base.clock import Clock, SystemClock
 from shoal.base.ids import EventIds
-from shoal.base.tagged import read_tag
-from shoal.client import wire
+from shoal.client import aggregates, wire
 from shoal.client.environment import token_of, urls_of
 from shoal.client.exchange import HttpExchange, trusting
 from shoal.client.members import is_base
 from shoal.client.retention import RemoteRetention
 from shoal.client.retry import RetryPolicy
-from shoal.client.selections import BOUNDLESS, stream_path, whole
 from shoal.client.snapshots import RemoteSnapshots
 from shoal.client.streams import RemoteStreams
 from shoal.client.subscriptions import RemoteSubscriptions
 from shoal.client.transport import HttpTransport, Options, Request, nobody_listens
 from shoal.errors import ConfigError, ShoalError
-from shoal.model.payload import check_stream_id, exact_value
 from shoal.security.tokens import check_sendable
 from shoal.store.api import Snapshots, Streams, Subscriptions
+from shoal.store.folding import Folding
 from shoal.store.retention_api import Retention
-from shoal.types import AggregateResult, Consistency, decode_payload
+from shoal.types import AggregateResult, Consistency, Moment
 
 if TYPE_CHECKING:
     import ssl
@@ -67,20 +65,12 @@ class RemoteStore:
         finalize: bool = True,
         fold: Literal["left", "right"] = "left",
         at: int | None = None,
+        until: Moment | None = None,
         consistency: Consistency | None = None,
         exact: bool = False,
     ) -> AggregateResult:
-        check_stream_id(stream_id, BOUNDLESS)
-        params = {"finalize": "true" if finalize else "false", "fold": fold}
-        if at is not None:
-            params["at"] = str(whole(at, "at"))
-        path = f"{stream_path(stream_id)}/aggregate"
-        reply = await self._transport.call(Request("GET", path, params=params, consistency=consistency))
-        folded = wire.decode(reply.body, wire.FoldedAnswer)
-        state: dict[str, Any] = (exact_value if exact else decode_payload)(bytes(folded.state), None)
-        if finalize:
-            return AggregateResult(folded.version, state)
-        return AggregateResult(folded.version, {key: read_tag(value) for key, value in state.items()})
+        asked = Folding(stream_id, finalize, fold, at, until, exact)
+        return await aggregates.aggregate(self, self._transport, asked, consistency)
 
     async def ask(self, method: str, path: str) -> dict[str, Any]:
         """The answer to a request about the board itself that changes nothing, such as `GET /v1/health`.

@@ -153,6 +153,7 @@ class ServedStore(Protocol):
         finalize: bool = True,
         fold: Literal["left", "right"] = "left",
         at: int | None = None,
+        until: Moment | None = None,
         consistency: Consistency | None = None,
         exact: bool = False,
     ) -> AggregateResult: ...
@@ -217,6 +218,9 @@ class ServedNode(Protocol):
     def clock(self) -> ServedClock: ...
     def info(self) -> dict[str, Any]:
         """node_id, cluster_id, role, term, commit_index, applied_index, mode ..."""
+
+    async def count_lags(self) -> None:
+        """Bring the lags of subscriptions in `stats` up to date."""
 
     def stats(self) -> dict[str, float]:
         """Counters and gauges."""

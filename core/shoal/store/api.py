@@ -488,12 +488,15 @@ class Store(Protocol):
         finalize: bool = True,
         fold: Literal["left", "right"] = "left",
         at: int | None = None,
+        until: Moment | None = None,
         consistency: Consistency | None = None,
         exact: bool = False,
     ) -> AggregateResult:
         """Fold the events of a stream (up to version `at`), starting from its latest usable snapshot.
 
-        With `exact`, numbers that a float would round are `Decimal` in the state, but sums are always sums of floats.
+        With `until`, only the events that had happened by then are folded, in the order of their versions. NotFound is
+        raised if there are none. With `exact`, numbers are added as they are written, so that 0.1 and 0.2 give 0.3, and
+        those that a float would round are `Decimal` in the state.
         Raises StreamNotFound, StreamTombstoned, and BeginningRemoved if events that it needs were removed.
         """
 

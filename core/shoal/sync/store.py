@@ -17,6 +17,7 @@ from shoal.sync.subscriptions import Subscriptions
 from shoal.types import (
     AggregateResult,
     Consistency,
+    Moment,
 )
 
 
@@ -54,12 +55,19 @@ class Store:
         finalize: bool = True,
         fold: Literal["left", "right"] = "left",
         at: int | None = None,
+        until: Moment | None = None,
         consistency: Consistency | None = None,
         exact: bool = False,
     ) -> AggregateResult:
         return self._loop.call(
             self._store.aggregate(
-                stream_id, finalize=finalize, fold=fold, at=at, consistency=consistency, exact=exact
+                stream_id,
+                finalize=finalize,
+                fold=fold,
+                at=at,
+                until=until,
+                consistency=consistency,
+                exact=exact,
             )
         )
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Self
 
 import msgspec
@@ -16,8 +17,7 @@ import msgspec
 from shoal.base.clock import Clock
 from shoal.base.ids import EventIds, pack
 from shoal.base.wildcard import compile_wildcard
-from shoal.errors import Ambiguous, BeginningRemoved, NotFound, StreamNotFound, StreamTombstoned, Timeout
-from shoal.model import aggregates
+from shoal.errors import Ambiguous, NotFound, StreamNotFound, StreamTombstoned, Timeout
 from shoal.model.commands import CutStream, DeleteSnapshots, DeleteStream, SaveSnapshot, Write, append_command
 from shoal.model.head import Head
 from shoal.model.moments import ALWAYS, beginning_of, between, happened, span_of
@@ -26,7 +26,6 @@ from shoal.model.payload import (
     check_writable_stream_id,
     encode_metadata,
     encode_value,
-    exact_value,
     prepare_all,
 )
 from shoal.model.query import (
@@ -40,6 +39,7 @@ from shoal.model.query import (
     types_filter,
 )
 from shoal.model.sizes import EVENT_ROOM, row_bytes
+from shoal.store.folding import Folder, Folding
 from shoal.store.pages import follow, following
 from shoal.store.removals import RemovesMatching, check_removal, end_of_removal, require_cover
 from shoal.store.time_bounds import check_bounds
@@ -69,7 +69,6 @@ from shoal.types import (
     StreamPage,
     StreamsPage,
     StreamWrite,
-    decode_payload,
 )
 
 if TYPE_CHECKING:
@@ -480,22 +479,12 @@ class MemoryStore:
         finalize: bool = True,
         fold: Literal["left", "right"] = "left",
         at: int | None = None,
+        until: Moment | None = None,
         exact: bool = False,
         **_: Any,
     ) -> AggregateResult:
-        page = await self.streams.read_page(stream_id, 0, MAX_VERSION)
-        decode = exact_value if exact else decode_payload
-        last = page.version if at is None else min(at, page.version)
-        head, state, first = self._memory.heads[stream_id], {}, 0
-        if head.visible_from > head.life_from:
-            snapshot = self._memory.covering(stream_id, last)
-            if fold == "right" or snapshot is None or snapshot.version < min(last, head.visible_from - 1):
-                raise BeginningRemoved(stream_id, head.visible_from)
-            state, first = decode(snapshot.data_raw, snapshot.content_type), snapshot.version + 1
-        events = [event for event in page.events if first <= event.version <= last]
-        fields = list(aggregates.fields(events, decode))
-        state = (aggregates.foldl if fold == "left" else aggregates.foldr)(fields, state)
-        return AggregateResult(last, aggregates.finalize(state) if finalize else state)
+        folder = Folder(self.streams, Folding(stream_id, finalize, fold, at, until, exact))
+        return await folder.result(partial(folder.snapshot_among, self.snapshots))
 
     async def __aenter__(self) -> Self:
         return self
