@@ -75,6 +75,10 @@ page-test: $(PAGE)  ## Lint the web page and test it in Chromium; needs chromium
 	$(VENV)/node_modules/.bin/biome check --error-on-warnings core/shoal/page
 	$(BIN)/pytest tests/page $(ARGS)
 
+.PHONY: bench-test
+bench-test: $(DEV) $(BENCH)  ## Run every scenario of the benchmark once at a tiny size; needs etcd.
+	$(BIN)/pytest tests/bench $(ARGS)
+
 .PHONY: firmware-test
 firmware-test: $(DEV)  ## Build real images and test them in an emulator. .ci/packages lists what that needs.
 	$(BIN)/pytest tests/firmware -m 'not soak' --timeout=900 $(ARGS)

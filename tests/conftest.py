@@ -13,10 +13,8 @@ import pytest
 from blockbuster import BlockBuster, BlockBusterFunction, blockbuster_ctx
 from hypothesis import settings
 
-collect_ignore = [
-    "firmware",
-    "page",
-]  # they need an emulator or a browser, and have make targets of their own
+# These need other stores, an emulator or a browser, and have make targets of their own.
+collect_ignore = ["bench", "firmware", "page"]
 
 OURS = ["shoal", "shoal_device"]
 

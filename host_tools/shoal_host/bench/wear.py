@@ -12,7 +12,7 @@ import msgspec
 
 from shoal_host.bench.bench import Bench
 from shoal_host.bench.probe import Device
-from shoal_host.bench.processes import call
+from shoal_host.bench.processes import JobFailed, call
 from shoal_host.bench.rows import Ratio, Row, Spread, at_most
 from shoal_host.bench.workload import fill, new_events, payload_json
 
@@ -49,9 +49,9 @@ async def _batch(bench: Bench, name: str, batch: int, events: int, limit: int) -
     device = Device(directory)
     with device.counting(bench.sizes.quiet_s) as counted:
         found = await call(Wear, append_counting, str(directory / "data"), events, batch)
-    alone = await call(int, sqlite_counting, str(directory), events, batch)
+    reference = await _sqlite_per_event(directory, events, batch)
     bench.done_with(directory)
-    per_event, reference = found.per_event, alone / events
+    per_event = found.per_event
     return Row(
         name,
         f"bytes to disk per 200-byte event, batch {batch}",
@@ -87,6 +87,15 @@ def _written() -> int:
     if found is None:
         raise RuntimeError("/proc/self/io cannot be read here, so bytes written are not known")
     return found
+
+
+async def _sqlite_per_event(directory: Path, events: int, batch: int) -> float:
+    written = await call(int, sqlite_counting, str(directory), events, batch)
+    if not written:
+        raise JobFailed(
+            "the kernel counts no writes on this file system, as on tmpfs: give a --data-dir on a disk"
+        )
+    return written / events
 
 
 def sqlite_counting(directory: str, events: int, batch: int) -> int:
@@ -136,9 +145,8 @@ async def slowly(bench: Bench) -> list[Row]:
     device = Device(directory)
     with device.counting(bench.sizes.quiet_s) as counted:
         found = await call(Wear, append_slowly, str(directory / "data"), seconds)
-    alone = await call(int, sqlite_counting, str(directory), seconds, 1)
+    reference = await _sqlite_per_event(directory, seconds, 1)
     bench.done_with(directory)
-    reference = alone / seconds
     return [
         Row(
             "wear-slow",

@@ -21,7 +21,7 @@ from shoal_host.bench.workload import append_for, payload_json
 
 _WARM_UP_S: Final = 0.1
 _COMMIT_ROWS: Final = 5_000
-_ROW: Final = "(?,?,?,?,?,?,?,?,?,?,?,?,?,?)"
+_COLUMNS: Final = ("position", "stream", "version", "type", "event_id", "own_id", "epoch_us", "data", "chain")
 
 
 class Phase(msgspec.Struct, frozen=True):
@@ -203,7 +203,8 @@ def raw_phase(directory: str, seconds: float, rows_per_statement: int) -> float:
     connection = open_connection(Path(directory) / "raw.db", cache_bytes=8 * 1024 * 1024)
     migrate(connection, STORE_MIGRATIONS, "raw.db")
     connection.execute("PRAGMA wal_autocheckpoint=1000")
-    insert = f"INSERT INTO event VALUES {','.join([_ROW] * rows_per_statement)}"  # noqa: S608 - question marks
+    values = ",".join([f"({','.join('?' * len(_COLUMNS))})"] * rows_per_statement)
+    insert = f"INSERT INTO event ({','.join(_COLUMNS)}) VALUES {values}"  # noqa: S608 - made of constants
     took, done = 0.0, 0
     transactions = raw_rows()
     while took < seconds:
@@ -233,5 +234,5 @@ def raw_rows() -> Iterator[list[tuple[Any, ...]]]:
             event_id = position.to_bytes(6, "big") + noise[at : at + 10]
             data = payload_json(position)
             link = noise[at : at + 32]
-            rows.append((position, 1, position - 1, 1, event_id, 0, position, None, data, *[None] * 4, link))
+            rows.append((position, 1, position - 1, 1, event_id, 0, position, data, link))
         yield rows

@@ -1,0 +1,54 @@
+"""Every scenario of the benchmark runs to its end. At this size the figures mean nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from shoal_host.bench.bench import Bench, Sizes
+from shoal_host.bench.catalogue import SCENARIOS
+from shoal_host.bench.memory import build_large
+from shoal_host.bench.report import one_line
+
+TINY = Sizes(
+    phase_s=0.05,
+    probe_s=0.01,
+    large_events=6_000,
+    small_events=2_000,
+    rare_events=100,
+    long_stream_events=2_000,
+    long_appends=20,
+    read_events=1_000,
+    starts=1,
+    wear_single=50,
+    wear_batched=500,
+    slow_s=60,
+    quiet_s=0.1,
+    peer_phases=1,
+    latency_events=10,
+    catch_up_events=1_000,
+    push_s=0.2,
+    idle_pairs=2,
+    ack_s=0.05,
+    kills=1,
+    pauses=1,
+    slow_disk_s=2.0,
+)
+
+
+@pytest.fixture(scope="module")
+def bench(pytestconfig: pytest.Config) -> Iterator[Bench]:
+    """It works on a real disk, because `tmp_path` may be in memory, where no writes are counted."""
+    (build := pytestconfig.rootpath / "build").mkdir(exist_ok=True)
+    with TemporaryDirectory(prefix="bench-", dir=build) as directory:
+        yield Bench(Path(directory), TINY, lambda _: None, build_large)
+
+
+@pytest.mark.parametrize("name", SCENARIOS)
+async def test_a_scenario_measures_all_its_rows(name: str, bench: Bench) -> None:
+    rows = await SCENARIOS[name].measure(bench)
+    assert rows
+    assert [one_line(row) for row in rows if row.problem or row.value is None] == []
