@@ -67,6 +67,7 @@ class Matching(msgspec.Struct, frozen=True, kw_only=True):
 async def scavenge(call: Call, query: NoQuery) -> web.StreamResponse:
     """Remove the oldest events of the stream."""
     sent = await call.decoded(SentRemoval, call.context.limits)
+    await call.check_bounds({"before": sent.before})
     done = await call.store.streams.scavenge(call.stream_id, **msgspec.structs.asdict(sent))
     (shown,) = await _without_other_names(call, [done])
     return call.answer(shown)
@@ -80,6 +81,7 @@ async def scavenge_matching(call: Call, query: Matching) -> web.StreamResponse:
             "one"
         )
     sent = await call.decoded(SentRemoval, call.context.limits)
+    await call.check_bounds({"before": sent.before})
     asked = msgspec.structs.asdict(sent)
     asked["limit"] = min(sent.limit or EVENTS_AT_ONCE, EVENTS_AT_ONCE)
     done = await call.store.streams.scavenge_matching(query.pattern, query.from_, **asked)

@@ -12,7 +12,7 @@ from shoal.base.wildcard import compile_wildcard
 from shoal.errors import InvalidRequest
 from shoal.model.moments import moment
 from shoal.model.names import SYSTEM_PREFIX, check_event_type, check_tags, check_text
-from shoal.types import MAX_VERSION, Condition, EventFilter, Limits, Query, QueryItem
+from shoal.types import DEFAULT_COUNT, MAX_VERSION, Condition, EventFilter, Limits, Query, QueryItem
 
 Matches = Callable[[str, str, Sequence[str]], bool]
 """Whether an event is selected, given its stream id, event type and tags."""
@@ -158,7 +158,7 @@ def types_filter(types: Any, since: Any = None, until: Any = None) -> EventFilte
     return EventFilter(types=_not_empty(types, "types"), since=since, until=until)
 
 
-def batch(count: int | Mapping[str, Any], after: int | None) -> tuple[int | None, int]:
+def batch(count: int | Mapping[str, Any] | None, after: int | None) -> tuple[int | None, int | None]:
     """The `after` and the count for `read_by_event_types`, which may come as a mapping. Raises InvalidRequest."""
     if not isinstance(count, Mapping):
         return after, count
@@ -167,7 +167,7 @@ def batch(count: int | Mapping[str, Any], after: int | None) -> tuple[int | None
     counts = [options.pop(name) for name in ("count", "limit", "batch_size") if name in options]
     if options or len(counts) > 1:
         raise InvalidRequest("options are after and one of count, limit and batch_size", pointer="count")
-    return after, counts[0] if counts else 100
+    return after, counts[0] if counts else DEFAULT_COUNT
 
 
 def tags_filter(tags: Any, match: Any, since: Any = None, until: Any = None) -> EventFilter:

@@ -10,7 +10,7 @@ from shoal.base.ids import pack
 from shoal.errors import Ambiguous, NotFound
 from shoal.model import payload
 from shoal.model.machine import Row
-from shoal.model.query import batch, check_filter, query_filter, tags_filter, types_filter
+from shoal.model.query import batch, check_filter, query_filter, scope_of, tags_filter, types_filter
 from shoal.model.sizes import row_bytes
 from shoal.store.checks import check_range, is_backward, page_size
 from shoal.store.context import StoreContext
@@ -18,7 +18,18 @@ from shoal.store.memory import StoreMemory
 from shoal.store.pages import follow, following, take
 from shoal.store.ports import Bounds
 from shoal.store.stream_reads import TAIL_BYTES, TAIL_PAGE
-from shoal.types import MAX_VERSION, Consistency, Direction, Event, EventFilter, EventsPage, Moment, Query
+from shoal.store.time_bounds import check_bounds
+from shoal.types import (
+    DEFAULT_COUNT,
+    MAX_VERSION,
+    Consistency,
+    Direction,
+    Event,
+    EventFilter,
+    EventsPage,
+    Moment,
+    Query,
+)
 
 
 class StoreReads:
@@ -29,7 +40,7 @@ class StoreReads:
     async def read_all(
         self,
         after: int | None = None,
-        count: int = 100,
+        count: int | None = DEFAULT_COUNT,
         direction: Direction = "forward",
         *,
         since: Moment | None = None,
@@ -43,7 +54,7 @@ class StoreReads:
     async def read_by_event_types(
         self,
         types: Sequence[str],
-        count: int | Mapping[str, Any] = 100,
+        count: int | Mapping[str, Any] | None = DEFAULT_COUNT,
         after: int | None = None,
         *,
         since: Moment | None = None,
@@ -58,7 +69,7 @@ class StoreReads:
         self,
         tags: Sequence[str],
         match: Literal["any", "all"] = "any",
-        count: int = 100,
+        count: int | None = DEFAULT_COUNT,
         after: int | None = None,
         *,
         since: Moment | None = None,
@@ -85,7 +96,7 @@ class StoreReads:
         return await self.read_events(selection, after, count, consistency=consistency, history=history)
 
     async def _read_up_to(
-        self, selection: EventFilter, after: int | None, count: int, direction: Direction
+        self, selection: EventFilter, after: int | None, count: int | None, direction: Direction
     ) -> list[Event]:
         async def read(at: int | None, left: int) -> tuple[list[Event], int | None]:
             page = await self.read_events(selection, at, left, direction, consistency="local")
@@ -110,6 +121,8 @@ class StoreReads:
         if after is not None:
             check_range("after", after, 0, MAX_VERSION)
         backward = is_backward(direction)
+        bounds = {"since": selection.since, "until": selection.until}
+        await check_bounds(self, bounds, consistency, scope_of(selection))
         if history:
             await context.require_history(history)
         if after is not None:

@@ -20,7 +20,9 @@ from shoal.store.context import StoreContext
 from shoal.store.memory import StoreMemory
 from shoal.store.pages import follow, take
 from shoal.store.ports import Bounds
+from shoal.store.time_bounds import ReadsEvents, check_bounds
 from shoal.types import (
+    DEFAULT_COUNT,
     MAX_VERSION,
     NO_STREAM,
     Consistency,
@@ -37,7 +39,7 @@ TAIL_BYTES = 256 * 1024
 """The pages of a tail are small, because a board may serve hundreds of tails at once."""
 
 
-class StreamReads(ReadsByTime):
+class StreamReads(ReadsByTime, ReadsEvents):
     """The part of shoal.store.api.Streams that reads single streams, and lists them."""
 
     _context: StoreContext
@@ -46,7 +48,7 @@ class StreamReads(ReadsByTime):
         self,
         stream_id: str,
         start: int | None = None,
-        count: int = 100,
+        count: int | None = DEFAULT_COUNT,
         direction: Direction = "forward",
         *,
         since: Moment | None = None,
@@ -86,6 +88,7 @@ class StreamReads(ReadsByTime):
         asked = (stream_id, start, count, context.limits.page_bytes)
         read = partial(self._read_page, *asked, backward=backward)
         if when is not None:
+            await check_bounds(self, {"since": since, "until": until}, consistency)
             read = partial(self._read_page_within, *asked, when=when, backward=backward)
         if not telemetry.enabled_any(telemetry.STREAM_READ):
             return await context.read_consistently(consistency, read)
