@@ -79,7 +79,12 @@ class ServedStreams(Streams, Protocol):
         """As `Streams.find_event`. With `patterns`, only streams that match one of them are searched."""
 
     def tail_pages(
-        self, selection: EventFilter, after: int | None, stream_id: str | None
+        self,
+        selection: EventFilter,
+        after: int | None,
+        stream_id: str | None,
+        *,
+        consistency: Consistency | None = None,
     ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
         """As `tail`, in pages that the caller may clear. A page that reaches the head comes with its position."""
 

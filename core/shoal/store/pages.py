@@ -5,14 +5,15 @@ Their size is limited in bytes too, because ten thousand events of 4 MiB would n
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import aclosing
 from typing import Any, Final, TypeVar
 
 from shoal.base.caller_warnings import warn_caller
 from shoal.errors import TruncatedReadWarning
 from shoal.model.machine import Row
 from shoal.model.sizes import row_bytes
-from shoal.types import DefaultCount, Direction, EventsPage
+from shoal.types import CaughtUp, DefaultCount, Direction, Event, EventsPage
 
 T = TypeVar("T")
 At = TypeVar("At")
@@ -54,6 +55,20 @@ def following(page: EventsPage, direction: Direction) -> int | None:
     """The `after` for the next page over all streams, or None at the end."""
     done = page.next <= 1 if direction == "backward" else page.next >= page.head
     return None if done else page.next
+
+
+async def events_of(
+    pages: AsyncGenerator[tuple[list[Event], int | None], None],
+) -> AsyncIterator[Event | CaughtUp]:
+    """The events in the pages of a tail, and CaughtUp after the first page that comes with the store's head."""
+    caught_up = False
+    async with aclosing(pages):
+        async for page, head in pages:
+            for event in page:
+                yield event
+            if head is not None and not caught_up:
+                caught_up = True
+                yield CaughtUp(head)
 
 
 def take(rows: Iterable[Any], max_bytes: int) -> tuple[list[Row], bool]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Sequence
-from contextlib import aclosing
 
 from shoal import telemetry
 from shoal.errors import BodyTooLarge, InvalidRequest, ShoalError
@@ -17,6 +16,7 @@ from shoal.model.query import check_condition, check_filter, scope_of
 from shoal.model.sizes import entry_bytes, proposed_bytes
 from shoal.store.checks import check_each, check_expected_version, check_flag, check_range, plain_version
 from shoal.store.context import StoreContext
+from shoal.store.pages import events_of
 from shoal.store.scavenging import LocalScavenging
 from shoal.store.store_reads import StoreReads
 from shoal.store.time_bounds import check_bounds
@@ -27,6 +27,7 @@ from shoal.types import (
     AppendedMany,
     CaughtUp,
     Condition,
+    Consistency,
     Event,
     EventFilter,
     NewEventLike,
@@ -202,7 +203,7 @@ class LocalStreams(StoreReads, LocalScavenging):
         command = DeleteStream(self._context.name, stream_id, expected_version, hard)
         await self._context.submit(command, stream_id, EVENT_OVERHEAD)
 
-    async def tail(
+    def tail(
         self,
         selection: EventFilter,
         after: int | None = None,
@@ -211,21 +212,20 @@ class LocalStreams(StoreReads, LocalScavenging):
         history: str | None = None,
     ) -> AsyncIterator[Event | CaughtUp]:
         """See shoal.store.api.Streams."""
-        caught_up = False
-        async with aclosing(self.tail_pages(selection, after, stream_id, history=history)) as pages:
-            async for page, head in pages:
-                for event in page:
-                    yield event
-                if head is not None and not caught_up:
-                    caught_up = True
-                    yield CaughtUp(head)
+        return events_of(self.tail_pages(selection, after, stream_id, history=history))
 
     async def tail_pages(
-        self, selection: EventFilter, after: int | None, stream_id: str | None, *, history: str | None = None
+        self,
+        selection: EventFilter,
+        after: int | None,
+        stream_id: str | None,
+        *,
+        history: str | None = None,
+        consistency: Consistency | None = None,
     ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
         """Like `tail`, in small pages. A page that reaches the store's head comes with that position, others with None.
 
-        The caller may clear a page to free its events.
+        The caller may clear a page to free its events. `consistency` is for the read that checks the unit of `since`.
         """
         context = self._context
         selection = check_filter(selection, context.limits)
@@ -235,7 +235,7 @@ class LocalStreams(StoreReads, LocalScavenging):
             check_range("after", after, 0, MAX_VERSION)
             await context.require_reached(after, "after")
         when = beginning_of(selection)
-        await check_bounds(self, {"since": selection.since}, "local", scope_of(selection))
+        await check_bounds(self, {"since": selection.since}, consistency, scope_of(selection))
         if after is None:
             after = context.memory.state.position if selection.since is None else 0
         source = self._tail_all(selection, after)

@@ -8,7 +8,7 @@ millions.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Self
 
@@ -40,7 +40,7 @@ from shoal.model.query import (
 )
 from shoal.model.sizes import EVENT_ROOM, row_bytes
 from shoal.store.folding import Folder, Folding
-from shoal.store.pages import follow, following
+from shoal.store.pages import events_of, follow, following
 from shoal.store.removals import RemovesMatching, check_removal, end_of_removal, require_cover
 from shoal.store.time_bounds import check_bounds
 from shoal.testing.memory_retention import MemoryRetention
@@ -249,7 +249,7 @@ class MemoryStreams(RemovesMatching):
         at = rows[count - 1][2] if len(rows) > count else end
         return EventsPage([Event.of_row(row) for row in rows[:count]], head, at)
 
-    async def tail(
+    def tail(
         self,
         selection: EventFilter,
         after: int | None = None,
@@ -257,23 +257,30 @@ class MemoryStreams(RemovesMatching):
         *,
         history: str | None = None,
     ) -> AsyncIterator[Event | CaughtUp]:
+        return events_of(self.tail_pages(selection, after, stream_id, history=history))
+
+    async def tail_pages(
+        self,
+        selection: EventFilter,
+        after: int | None,
+        stream_id: str | None,
+        *,
+        history: str | None = None,
+        **_: Any,
+    ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
+        """The pages of a tail, each with the head that it reaches."""
         memory, matches = self._memory, compile_filter(check_filter(selection, self._limits))
         when = beginning_of(selection)
         await check_bounds(self, {"since": selection.since}, None, scope_of(selection))
         position = (memory.state.position if when == ALWAYS else 0) if after is None else after
         memory.require(history, position)
-        caught_up = False
         while True:
             if stream_id is not None and (gone := memory.head(stream_id)) is not None and gone.tombstoned:
                 raise StreamTombstoned(stream_id)
             changes = memory.changes
-            for row in memory.readable():
-                if row[2] > position and stream_id in (None, row[0]) and selected(matches, row, when):
-                    yield Event.of_row(row)
+            new = [row for row in memory.readable() if row[2] > position and stream_id in (None, row[0])]
             position = max(position, memory.state.position)
-            if not caught_up:
-                caught_up = True
-                yield CaughtUp(position)
+            yield [Event.of_row(row) for row in new if selected(matches, row, when)], position
             async with memory.grown:
                 while memory.changes == changes:
                     await memory.grown.wait()
