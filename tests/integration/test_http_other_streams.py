@@ -1,7 +1,7 @@
 """A token for some streams learns nothing about the others.
 
 Two nodes store the same events at the same positions in the token's streams. All their other streams differ in names,
-types, tags, ids, data and metadata. The token must get equal responses from both on every route.
+types, tags, ids, times, data and metadata. The token must get equal responses from both on every route.
 """
 
 from __future__ import annotations
@@ -39,6 +39,8 @@ OTHERS = (("attic", "garden-10", "hall", "kitchen", "secret"), ("garden-", "gate
 CROWD = 101
 """How many other streams have an event with one id: more than an error lists as candidates."""
 EVENTS = 90
+SECONDS = 1_700_000_000
+"""A time in the wrong unit, which is refused unless there are events of 1970. Only another stream has one."""
 LIVE = "text/event-stream"
 CUT = {"keep_versions": 1, "require_snapshot": False}
 
@@ -79,7 +81,7 @@ REQUESTS: dict[str, list[Request]] = {
     ),
     "GET /events": [
         *paged("system=true", "types=a,secret", "tags=x", "types=b&tags=y,secret&since=0"),
-        *each("stream_pattern=kitchen-1&limit=1", "stream_pattern=secret"),
+        *each("stream_pattern=kitchen-1&limit=1", "stream_pattern=secret", f"since={SECONDS}"),
         Request("?types=a", accept=LIVE),
     ],
     "POST /query": [
@@ -91,13 +93,16 @@ REQUESTS: dict[str, list[Request]] = {
     "GET /series": each(
         *(f"field={field}&type={name}" for field in ("n", "secret") for name in ("a", "b", "secret")),
         *("field=n&type=a&stream=kitchen-1", "field=n&stream=kitchen-1", "field=n&stream=secret"),
+        f"field=n&type=a&from={SECONDS}",
     ),
     "GET /streams/{stream_id}": [
-        *each("limit=2", "since=0&direction=backward&limit=2"),
+        *each("limit=2", "since=0&direction=backward&limit=2", f"since={SECONDS}"),
+        Request(f"?since={SECONDS}", accept=LIVE),
         Request(accept="application/x-ndjson"),
         Request(accept=LIVE),
     ],
-    "GET /streams/{stream_id}/version_at": each("at=2099-01-01T00:00:00Z"),
+    "GET /streams/{stream_id}/version_at": each("at=2099-01-01T00:00:00Z", f"at={SECONDS}"),
+    "GET /streams/{stream_id}/aggregate": each("finalize=true", f"until={SECONDS}"),
     "POST /streams/{stream_id}": [Request("?expected_version=0", NEW), Request(body=NEW)],
     "POST /append": bodies(
         *({"writes": [{"stream_id": name, "events": NEW}]} for name in ("kitchen-9", "secret")),
@@ -107,7 +112,7 @@ REQUESTS: dict[str, list[Request]] = {
         },
     ),
     "PUT /streams/{stream_id}/snapshots/{version}": bodies({"data": {"n": 1}}),
-    "POST /streams/{stream_id}/scavenge": bodies(CUT),
+    "POST /streams/{stream_id}/scavenge": bodies(CUT, CUT | {"before": SECONDS}),
     "POST /scavenge": [Request(f"?pattern={one}", CUT) for one in ("kitchen-*", "kitchen-*&from=hall", "*")],
     "PUT /subscriptions/{name}": bodies({"type": "stream", "selector": "kitchen-1"}),
     "PATCH /subscriptions/{name}": bodies({"max_retries": 3}),
@@ -158,6 +163,10 @@ def history(seed: int, side: int) -> Iterator[tuple[str, NewEvent]]:
         yield stream, event(shared, event_id, "a b x y n")
     for stream in OTHERS[side]:
         yield stream, event(private, ("secret", "other")[side], words, padding)
+    yield (
+        OTHERS[side][0],
+        NewEvent("old", 1, event_id="old", occurred_at=f"{(1970, 2020)[side]}-01-02T00:00:00Z"),
+    )
     for number in range(EVENTS):
         if shared.random() < 0.5:
             yield shared.choice(OWN), event(shared, f"own-{number}", "a b x y n")
