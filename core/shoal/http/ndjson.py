@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -73,5 +74,8 @@ async def _read(
     page = await call.store.streams.read_page(
         call.stream_id, start, min(limit, _PAGE), direction, since=since, until=until, consistency="local"
     )
-    lines = [one_line(_encode(event_json.event(event, JSON))) for event in page.events]
-    return _Page(b"\n".join([*lines, b""]) if lines else b"", len(page.events), page.version, page.next)
+    lines = io.BytesIO()  # a list of lines and their concatenation would hold the page twice
+    for event in page.events:
+        lines.write(one_line(_encode(event_json.event(event, JSON))))
+        lines.write(b"\n")
+    return _Page(lines.getvalue(), len(page.events), page.version, page.next)

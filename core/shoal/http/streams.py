@@ -28,7 +28,7 @@ from shoal.http.params import (
 )
 from shoal.http.routing import Answer, Route
 from shoal.model import event_json
-from shoal.types import Direction, EventFilter, StreamInfo, StreamsPage
+from shoal.types import MAX_VERSION, Direction, EventFilter, StreamInfo, StreamsPage
 
 _READ_MEDIA: Final = (*negotiation.PLAIN, negotiation.NDJSON, negotiation.SSE)
 _MISSING: Final = (StreamNotFound, StreamTombstoned)
@@ -104,8 +104,8 @@ async def read(call: Call, query: StreamRead) -> web.StreamResponse:
         preconditions.check_known(call.request, ())  # a live answer has no ETag
         # A stream that does not exist yet may be tailed. One that was deleted for ever is refused here, while the
         # answer can still have an error status.
-        with suppress(StreamNotFound):
-            await call.store.streams.read_page(call.stream_id, None, 1, consistency="local")
+        with suppress(StreamNotFound):  # beginning after the last version, this reads no event
+            await call.store.streams.read_page(call.stream_id, MAX_VERSION, 1, consistency="local")
         selection = EventFilter(system=True, since=since, until=until)
         return await sse.tail_stream(call, selection, query.from_ or 0, resumed)
     if (same := await _same(call)) is not None:

@@ -345,7 +345,10 @@ class Reader(Protocol):
     """Runs queries of one store outside of the event loop."""
 
     async def run(self, query: Callable[..., T], *arguments: Any) -> T:
-        """Run a query on a reading connection, which sees what SQLite has committed. Raises Timeout."""
+        """Run a query on a reading connection, which sees what SQLite has committed. Raises Timeout.
+
+        The query may be run twice. One that takes `Bounds` must return rows, alone or as the first item of a tuple.
+        """
 
     async def run_on_writer(self, query: Callable[..., T], *arguments: Any) -> T:
         """Run a query on the writer's connection, which also sees what is decided and not committed. Raises Timeout."""
