@@ -49,6 +49,17 @@ async def test_a_series_has_the_intervals_with_values(board: Board) -> None:
     }
 
 
+@pytest.mark.parametrize(("selection", "events"), [("stream=a", 2), ("stream=b", 1), ("type=t", 3)])
+async def test_a_wrong_field_is_told_apart_from_a_time_without_events(
+    board: Board, selection: str, events: int
+) -> None:
+    found = (await board.call("GET", f"/v1/series?{selection}&field=celsius")).json
+    assert (found["points"], found["events_without_value"]) == ([], events)
+    assert found["numeric_fields"] == ["/disks/~1data", "range.0", "range.1"]
+    found = (await board.call("GET", f"/v1/series?{selection}&field=celsius&until={NOON_US}")).json
+    assert set(found) == {"points", "interval_us", "sampled"}
+
+
 async def test_summaries_give_their_own_minimum_and_maximum(board: Board) -> None:
     path = "/v1/series?stream=a&field=disks./data&min_field=range.0&max_field=range.1&points=1"
     (point,) = (await board.call("GET", path)).json["points"]

@@ -7,6 +7,7 @@ import tempfile
 from collections import defaultdict
 from decimal import Decimal
 from fnmatch import fnmatchcase
+from itertools import product
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -17,33 +18,22 @@ from hypothesis import strategies as st
 from node_kit import commit, opened, small
 
 from shoal.model.corrections import Correction
-from shoal.model.series import Fields, SeriesQuery, field_path
+from shoal.model.series import Fields, SeriesQuery, field_path, number_at
 from shoal.store.pages import following
 from shoal.store.ports import Relation, Scope
 from shoal.testing.power_cut import scratch_root
-from shoal.types import CBOR, Event, NewEvent
+from shoal.types import CBOR, Event, NewEvent, timestamp
 
 NUMBERS = [0, -3, 7, 0.1 + 0.2, -1e300, 2**70, Decimal("1.25"), {"$sum": 4}, {"$sum": -0.5}]
-OTHERS = [
-    True,
-    None,
-    "5",
-    [1],
-    {},
-    10**400,
-    -(10**400),
-    {"$sum": "1"},
-    {"$sum": True},
-    {"$sum": 1, "x": 2},
-    '{"$sum":1}',
-]
+WRITTEN = [True, False, "5", " -21.5\n", "1e3", {"$sum": "1"}, {"$sum": True}]
+OTHERS = [None, "n/a", "21,5", [1], {}, 10**400, -(10**400), {"$sum": "x"}, {"$sum": 1, "x": 2}, '{"$sum":1}']
 STREAMS = ["a1", "a2", "b"]
 SCOPES = [Scope(), Scope(), Scope(("a*",)), Scope(("a1", "?"))]
 keys = st.sampled_from(["0", "", "$sum", "~1"]) | st.text("a.\"'\\/~[]$ é😀\n", max_size=4)
 
 
 def new_event(random: Random, key: str) -> NewEvent:
-    values = {name: random.choice(NUMBERS * 2 + OTHERS) for name in ("value", "low", "high")}
+    values = {name: random.choice(NUMBERS * 2 + WRITTEN + OTHERS) for name in ("value", "low", "high")}
     data: Any = [values] if key == "0" and random.random() < 0.5 else {key: values}
     data, media = random.choice(
         [(data, None), (data, None), (cbor2.dumps(data), CBOR), (b"\xff", "image/png")]
@@ -147,3 +137,36 @@ def test_scans_agree_with_reading_every_event(random: Random, key: str) -> None:
 
     with tempfile.TemporaryDirectory(dir=scratch_root()) as folder:
         asyncio.run(compare(Path(folder)))
+
+
+async def test_sqlite_reads_the_same_numbers_as_python(tmp_path: Path) -> None:
+    words = ["".join(each) for size in range(5) for each in product("1.e- ", repeat=size)]
+    words += [
+        "+1E+2",
+        "+-1",
+        "1e1.1",
+        "1e1e1",
+        "1.1.1",
+        "1e-1-1",
+        "1\0",
+        "1\0x",
+        "\t1\r",
+        "\v1",
+        "\u0661",
+        "1_0",
+    ]
+    words += ["NaN", "inf", "1e999", "0x1", "true", "1" + " " * 63, "1" + " " * 64]
+    values = [*words, *WRITTEN, *OTHERS, {"$sum": None}, {"$sum": {"$sum": 1}}, {"$sum": " 2 "}]
+    documents = [{"a.b": value} for value in values] + [
+        {"a": {"b": each}, "a.b": 1} for each in (None, 2, "x")
+    ]
+    path = field_path("a.b", "field")
+    expected = {at: n for at, data in enumerate(documents) if (n := number_at(data, path)) is not None}
+    query = SeriesQuery("t", None, Fields(path), 0, len(documents), len(documents))
+    async with opened(small(tmp_path)) as node:
+        store = node.store("main")
+        events = [NewEvent("t", data, occurred_at=timestamp(at)) for at, data in enumerate(documents)]
+        await store.streams.append("s", -2, events)
+        await commit(node)
+        found = await store.scans.series(query, Scope())
+    assert {at: point.last.number for at, point in found.points.items()} == expected

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 from aiohttp import web
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from shoal.errors import InvalidRequest
 from shoal.http import answers
@@ -34,6 +34,8 @@ PointLimit = Annotated[
 class SeriesRead(ReadQuery, frozen=True, kw_only=True):
     """Groups the numbers in `field` by intervals of time. At least one of `type` and `stream` is needed.
 
+    `true` and `false` count as 1 and 0, and a decimal number in a string as that number.
+
     `from` and `until` default to the times of the first and the last event. For events that are summaries, `min_field`
     and `max_field` say where their minimum and maximum are.
     """
@@ -60,11 +62,17 @@ class SeriesPoint(msgspec.Struct, frozen=True):
 
 
 class SeriesPoints(msgspec.Struct, frozen=True):
-    """The intervals that have values. If `sampled`, there was too much to read, and they describe only a sample."""
+    """The intervals that have values. If `sampled`, there was too much to read, and they describe only a sample.
+
+    If there are events but none has a number in the field, `events_without_value` is their number, and `numeric_fields`
+    lists some fields in which the last of them has one. For a time without events, both are left out.
+    """
 
     points: list[SeriesPoint]
     interval_us: int
     sampled: bool
+    events_without_value: int | UnsetType = UNSET
+    numeric_fields: tuple[str, ...] | UnsetType = UNSET
 
 
 class RelatedRead(ReadQuery, frozen=True, kw_only=True):
@@ -91,7 +99,8 @@ async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
         SeriesPoint(timestamp(start_us), start_us, each.minimum, each.maximum, each.last.number, each.events)
         for start_us, each in found.points.items()
     ]
-    return call.answer_read(SeriesPoints(points, found.interval_us, found.sampled))
+    missing = (found.events_without_value, found.numeric_fields) if found.events_without_value else ()
+    return call.answer_read(SeriesPoints(points, found.interval_us, found.sampled, *missing))
 
 
 def _checked(query: SeriesRead, limits: Limits) -> SeriesQuery:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
 from shoal.base.tagged import Sum, is_number, read_tag
 from shoal.errors import InvalidRequest
 from shoal.model.moments import Span
 from shoal.model.names import check_text
+from shoal.model.values import escape_key
 
 FIELD_BYTES: Final = 1_024
 INDEX_STEPS: Final = 4
@@ -85,11 +86,16 @@ class Summary(NamedTuple):
 
 
 class Series(NamedTuple):
-    """The intervals that have values, by their start and in order. `sampled`: not all events were read."""
+    """The intervals that have values, by their start and in order. `sampled`: not all events were read.
+
+    If there are no points, `events_without_value` were read, and the last of them has numbers in `numeric_fields`.
+    """
 
     points: dict[int, Summary]
     interval_us: int
     sampled: bool
+    events_without_value: int = 0
+    numeric_fields: tuple[str, ...] = ()
 
 
 class Intervals(NamedTuple):
@@ -169,6 +175,16 @@ def _follow(data: Any, steps: FieldPath) -> Any:
         else:
             return None
     return data
+
+
+def numeric_fields(data: Any, steps: FieldPath = ()) -> Iterator[str]:
+    """The names of the fields that hold numbers, as `field_path` reads them."""
+    if steps and number_at(data, ()) is not None:
+        plain = all(step and "." not in step and "/" not in step for step in steps)
+        yield ".".join(steps) if plain else "".join(f"/{escape_key(step)}" for step in steps)
+    elif isinstance(data, dict | list):
+        for key, value in data.items() if isinstance(data, dict) else enumerate(data):
+            yield from numeric_fields(value, (*steps, str(key)))
 
 
 def number_in(value: Any) -> float | None:

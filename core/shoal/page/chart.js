@@ -85,9 +85,7 @@ export class Chart {
       ? [Math.min(...points.map((each) => each.min)), Math.max(...points.map((each) => each.max))]
       : [0, 0];
     const [low, high] = bounds(Math.min(this.floor, min), max);
-    const summary = points.length
-      ? `Lowest ${this.format(min)}, highest ${this.format(max)}`
-      : "No values in this time. Try a longer range";
+    const summary = points.length ? `Lowest ${this.format(min)}, highest ${this.format(max)}` : this.#whyEmpty();
     const tick = (ms) => (this.rangeMs > DAY_MS ? day : timeOfDay)(new Date(ms));
     this.#drawLines(
       (ms) => percent(ms, from, until),
@@ -107,6 +105,14 @@ export class Chart {
       this.series.map((series, index) => this.#value(series, index)),
     );
     patch(this.#caption, this.#describe(summary));
+  }
+
+  #whyEmpty() {
+    const series = this.series.find(({ otherFields }) => otherFields);
+    if (!series) return "No values in this time. Try a longer range";
+    const others = series.otherFields.map((name) => visible(name, 40)).join(", ");
+    const found = `There are events, but none has a number in the field ${visible(series.query.field, 80)}`;
+    return others ? `${found}. The last one has numbers in ${others}` : found;
   }
 
   #drawLines(x, y) {

@@ -13,13 +13,24 @@ export function keysOf(field) {
     .map((key) => key.replaceAll("~1", "/").replaceAll("~0", "~"));
 }
 
+const DECIMAL = /^[ \t\r\n]*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?[ \t\r\n]*$/;
+const NUMBER_CHARACTERS = 64;
+
+/** The number that a value counts as, or null. This follows `number_at` in shoal/model/series.py. */
 function asNumber(value) {
-  const plain = value?.$sum ?? value;
-  return Number.isFinite(plain) ? plain : null;
+  const plain = value?.$sum !== undefined && Object.keys(value).length === 1 ? value.$sum : value;
+  const written = typeof plain === "string" && plain.length <= NUMBER_CHARACTERS && DECIMAL.test(plain);
+  const number = written || typeof plain === "boolean" ? Number(plain) : plain;
+  return Number.isFinite(number) ? number : null;
 }
 
-/** The number in a field, or null. */
-export const numberAt = (data, field) => asNumber(keysOf(field).reduce((value, key) => value?.[key], data));
+// Strings and arrays have properties, such as `length`, that are not part of the data.
+const member = (value, key) =>
+  value && typeof value === "object" && Object.prototype.propertyIsEnumerable.call(value, key) ? value[key] : null;
+
+/** The number in a field, or null. A name with dots may also be a single key. */
+export const numberAt = (data, field) =>
+  asNumber(keysOf(field).reduce(member, data) ?? (field.startsWith("/") ? null : member(data, field)));
 
 /** Up to `limit` fields that hold numbers. */
 export function numericFields(data, limit = 100) {

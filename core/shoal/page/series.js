@@ -1,14 +1,17 @@
 // The points of one line in a chart: read from the board once, and then continued with live events.
 
 import { get, inStore } from "./api.js";
-import { happenedMs, numberAt } from "./fields.js";
+import { happenedMs, numberAt, numericFields } from "./fields.js";
 
 const POINTS = 240;
+const SUGGESTED_FIELDS = 20;
 
 export class Series {
   points = [];
   sampled = false;
   stale = false;
+  /** If events lack a number in the field: the fields in which the last of them has one. Otherwise null. */
+  otherFields = null;
   #intervalMs = 0;
   #pending = null;
 
@@ -29,6 +32,7 @@ export class Series {
       consistency: "local",
     }).finally(() => (this.#pending = null));
     this.sampled = answer.sampled;
+    this.otherFields = answer.numeric_fields ?? null;
     this.#intervalMs = answer.interval_us / 1000;
     this.points = answer.points.map(({ epoch_us, min, max, last }) => this.#point(epoch_us / 1000, min, max, last));
     for (const point of pending) this.#merge(point);
@@ -41,6 +45,7 @@ export class Series {
     if (type !== event_type || (stream && stream !== stream_id)) return;
     this.stale ||= "data_base64" in event; // only the board decodes CBOR
     const last = numberAt(data, field);
+    this.otherFields = last === null ? numericFields(data, SUGGESTED_FIELDS) : null;
     if (last === null) return;
     const point = this.#point(
       happenedMs(event),

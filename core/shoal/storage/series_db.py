@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from itertools import chain, product
+from itertools import chain, islice, product
 from typing import Any, Final, NamedTuple
 
 import apsw
 
 from shoal.model.moments import Span, happened
 from shoal.model.series import (
+    FIELD_BYTES,
+    NUMBER_CHARACTERS,
     FieldPath,
     Fields,
     Intervals,
@@ -19,6 +21,8 @@ from shoal.model.series import (
     Summary,
     Value,
     is_index,
+    meanings,
+    numeric_fields,
     summary_of,
 )
 from shoal.storage.candidates import LISTED, candidates, matching
@@ -27,6 +31,9 @@ from shoal.store.ports import ScanView
 from shoal.types import CBOR, decode_payload
 
 _INFINITY: Final = "9e999"
+SUGGESTED_FIELDS: Final = 20
+SUGGESTING_BYTES: Final = 64 * 1024
+"""Fields are not suggested from larger data, which would take long to search."""
 
 
 class _Events(NamedTuple):
@@ -48,7 +55,19 @@ def series(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> S
         _grouped_json(connection, events, query.fields, intervals),
         _decoded(connection, events, view, query.fields),
     )
-    return Series(intervals.group(summaries), intervals.length_us, sampled)
+    found = Series(intervals.group(summaries), intervals.length_us, sampled)
+    return found if found.points else _explained(connection, events, view, found)
+
+
+def _explained(connection: apsw.Connection, events: _Events, view: ScanView, empty: Series) -> Series:
+    """A series without points, with what tells a wrong field from a time without events."""
+    sql = f"SELECT count(*), max(e.position) FROM {events.source}"  # noqa: S608 - constants
+    count, position = connection.execute(sql, events.arguments).get
+    sql = "SELECT data, content_type FROM event WHERE position = ?"
+    last = view.tail[-1][6:8] if view.tail else connection.execute(sql, (position,)).fetchone()
+    data = decode_payload(*last) if last and len(last[0]) <= SUGGESTING_BYTES else None
+    names = (name for name in islice(numeric_fields(data), SUGGESTED_FIELDS) if len(name) <= FIELD_BYTES)
+    return empty._replace(events_without_value=count + len(view.tail), numeric_fields=tuple(names))
 
 
 def _span(connection: apsw.Connection, events: _Events, view: ScanView, query: SeriesQuery) -> Span:
@@ -112,23 +131,42 @@ def _json_paths(name: str, path: FieldPath | None) -> dict[str, str]:
     """The paths in SQLite's notation that `path` may mean, as named arguments. A number is a key or an array index."""
     if path is None:
         return {}
-    steps = [(f'."{step}"', f"[{step}]") if is_index(step) else (f".{json.dumps(step)}",) for step in path]
-    return {f"{name}_{index}": "$" + "".join(each) for index, each in enumerate(product(*steps))}
+    tried = chain.from_iterable(product(*map(_json_steps, steps)) for steps in meanings(path))
+    return {f"{name}_{index}": "$" + "".join(each) for index, each in enumerate(tried)}
+
+
+def _json_steps(step: str) -> tuple[str, ...]:
+    return (f'."{step}"', f"[{step}]") if is_index(step) else (f".{json.dumps(step)}",)
 
 
 def _text_at(paths: dict[str, str]) -> str:
     """SQL for the JSON text at the one of the paths that an event's data has."""
-    tried = ", ".join(f"CAST(e.data AS TEXT) -> :{name}" for name in paths)
+    tried = ", ".join(f"nullif(CAST(e.data AS TEXT) -> :{name}, 'null')" for name in paths)
     return f"coalesce({tried}, NULL)" if paths else "NULL"
 
 
 def _number_in(text: str) -> str:
-    """SQL for the number that a JSON text is, plain or as `{"$sum": n}`. NULL for anything else."""
+    """SQL for what `number_at` makes of a JSON text, which is plain or `{"$sum": n}`. NULL if that is no number."""
     summed = f"({text} -> '$.$sum')"
-    # Of all JSON texts, only numbers sort between these two characters. That is much faster than json_type().
-    numeric = "BETWEEN '-' AND ':'"
     number = (
-        f"CASE WHEN {text} {numeric} THEN {text} "
-        f"WHEN {summed} {numeric} AND json_remove({text}, '$.$sum') = '{{}}' THEN {summed} END"
+        f"CASE WHEN {text} < '{{' THEN {_digits(text)} "
+        f"WHEN {summed} IS NOT NULL AND json_remove({text}, '$.$sum') = '{{}}' THEN {_digits(summed)} END"
     )
     return f"nullif(nullif(CAST({number} AS REAL), {_INFINITY}), -{_INFINITY})"
+
+
+def _digits(text: str) -> str:
+    """SQL for the digits of the number that a JSON text counts as. It follows `shoal.model.series.number_in`."""
+    # Calling that function would acquire the GIL for each row, and SQLite has no regular expressions.
+    decimal = (
+        "(ltrim(word, '+-') GLOB '[0-9]*' OR ltrim(word, '+-') GLOB '.[0-9]*') AND word GLOB '*[0-9.]' "
+        "AND word NOT GLOB '*[^0-9.eE+-]*' AND word NOT GLOB '*[^eE][+-]*' "
+        "AND word NOT GLOB '*[.eE]*.*' AND word NOT GLOB '*[eE]*[eE]*'"
+    )
+    # The first character tells the kind of a JSON text much faster than json_type(). GLOB would stop at a NUL.
+    return (
+        f"CASE WHEN {text} BETWEEN '-' AND ':' THEN {text} WHEN {text} = 'true' THEN 1 WHEN {text} = 'false' THEN 0 "  # noqa: S608 - constants
+        f"WHEN {text} < '#' AND length({text} ->> '$') <= {NUMBER_CHARACTERS} AND NOT instr({text}, '\\u0000') THEN "
+        f"(SELECT word FROM (SELECT trim({text} ->> '$', char(9, 10, 13, 32)) AS word LIMIT -1 OFFSET 0) "
+        f"WHERE {decimal}) END"
+    )
