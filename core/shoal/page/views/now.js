@@ -12,6 +12,9 @@ import { coalesced, repeat } from "../polling.js";
 import { status } from "../status.js";
 import { address, card, cards, heading, hint, link, stack } from "../widgets.js";
 
+// Any token that may append can choose the type of a reading, but only to the streams that it was given.
+const BOARD_PREFIX = "board-";
+
 const RANGE_MINUTES = new Map([
   ["1 min", 1],
   ["10 min", 10],
@@ -45,9 +48,9 @@ export async function nowView(parameters, signal) {
   onEvents(signal, ({ events, gap }) => {
     // Two readings are needed to know the interval, and so the rates.
     const board = readings[0]?.stream_id ?? parameters.board;
+    const isShown = (id) => (board ? id === board : id.startsWith(BOARD_PREFIX));
     const reading =
-      readings.length < 2 &&
-      events.findLast((event) => event.event_type === MEASURED && event.stream_id === (board ?? event.stream_id));
+      readings.length < 2 && events.findLast((event) => event.event_type === MEASURED && isShown(event.stream_id));
     if (reading) {
       readings.unshift(reading);
       build();
@@ -74,8 +77,8 @@ async function findReadings(wanted) {
   const latest = async (stream_pattern) =>
     (await read(inStore("events"), { types: MEASURED, stream_pattern, direction: "backward", limit: 30 })).events;
   const [recent, { streams }] = await Promise.all([
-    latest(wanted),
-    read(inStore("streams"), { prefix: "board-", limit: 100 }),
+    latest(wanted ?? `${BOARD_PREFIX}*`),
+    read(inStore("streams"), { prefix: BOARD_PREFIX, limit: 100 }),
   ]);
   const summarised = streams.flatMap(({ stream_id }) => stream_id.match(/^.+(?=-minutes$)/) ?? []);
   const active = recent.map((event) => event.stream_id);
