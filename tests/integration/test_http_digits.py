@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 from decimal import Decimal
+from fractions import Fraction
 from typing import Any
 
 import cbor2
@@ -91,7 +92,6 @@ async def test_numbers_that_a_double_holds_stay_doubles_in_cbor(board: Board) ->
 
 @pytest.mark.parametrize("fold", ["left", "right"])
 async def test_an_aggregate_has_the_values_of_its_events(board: Board, fold: str) -> None:
-    """Only what is added up is a sum of doubles."""
     path = f"/v1/streams/s/aggregate?fold={fold}"
     event = f'{{"event_type": "t", "data": {{"n": {LONG}, "sum": {{"$sum": {LONG}}}}}}}'.encode()
     assert (await board.call("POST", "/v1/streams/s", b"[%b]" % event)).status == 201
@@ -100,7 +100,7 @@ async def test_an_aggregate_has_the_values_of_its_events(board: Board, fold: str
     assert read["state"]["n"] == Decimal(LONG)
     assert (await board.call("POST", "/v1/streams/s", b"[%b]" % event)).status == 201
     state = exact((await board.call("GET", path)).body)["state"]
-    assert (state["n"], float(state["sum"])) == (Decimal(LONG), 2 * float(LONG))
+    assert (state["n"], Fraction(state["sum"])) == (Decimal(LONG), 2 * Fraction(LONG))
     body = f'{{"data": {{"old": {LONG}}}}}'.encode()
     assert (await board.call("PUT", "/v1/streams/s/snapshots/1", body)).status == 204
     if fold == "left":

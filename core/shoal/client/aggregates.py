@@ -11,11 +11,11 @@ from shoal.client import wire
 from shoal.client.selections import BOUNDLESS, stream_path, whole
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest
-from shoal.model.moments import moment
+from shoal.model.moments import as_sent, moment
 from shoal.model.payload import check_stream_id
 from shoal.store.api import Store
 from shoal.store.folding import Folder, Folding
-from shoal.types import AggregateResult, Consistency, decode_payload, timestamp
+from shoal.types import AggregateResult, Consistency, decode_payload
 
 
 async def aggregate(
@@ -28,7 +28,7 @@ async def aggregate(
         params["at"] = str(whole(asked.at, "at"))
     newer = {"exact": "true" if asked.exact else "false"}
     if asked.until is not None:
-        newer["until"] = timestamp(moment(asked.until, "until"))
+        newer["until"] = str(as_sent(moment(asked.until, "until")))
     request = partial(Request, "GET", f"{stream_path(asked.stream_id)}/aggregate", consistency=consistency)
     try:
         reply = await transport.call(request(params=params | newer))

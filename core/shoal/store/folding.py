@@ -9,7 +9,7 @@ from typing import Any, Final, Literal, NamedTuple
 from shoal.base.decimals import exact_value
 from shoal.errors import BeginningRemoved, InvalidRequest, NotFound
 from shoal.model import aggregates
-from shoal.model.moments import LATEST_US, moment
+from shoal.model.moments import LATEST_US, Exact, moment
 from shoal.store.api import Snapshots, Streams
 from shoal.store.checks import check_range
 from shoal.types import (
@@ -115,7 +115,7 @@ class Folder:
         last = latest[0].version
         if until_us == LATEST_US:
             return last, last
-        later = await read(stream_id, None, 1, since=until_us + 1, consistency=consistency)
+        later = await read(stream_id, None, 1, since=Exact(until_us + 1), consistency=consistency)
         return last, min([last, *(event.version - 1 for event in later)])
 
     async def _fold_left(self, snapshot: Snapshot | None, last: int) -> dict[str, Any]:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 import click
 
-from shoal.errors import NotFound
 from shoal.store.api import Store
-from shoal.types import MAX_VERSION, NO_STREAM, AggregateResult
+from shoal.types import MAX_VERSION, AggregateResult
 from shoal_host.exits import json_document, visible
 from shoal_host.options import NAME, Target, target_options, with_store
 from shoal_host.output import note, print_json, print_table
@@ -28,7 +29,7 @@ Examples:
     "--until",
     type=When("until"),
     metavar="TIME",
-    help="Fold up to the last event that had happened then: yesterday, 2h, '2026-12-12 18:00'.",
+    help="Fold the events that had happened by then: yesterday, 2h, '2026-12-12 18:00'.",
 )
 @click.option(
     "--fold",
@@ -51,7 +52,7 @@ def aggregate(
 ) -> None:
     """Fold the data of STREAM's events into one state, starting from its latest snapshot.
 
-    A field written as {"$sum": n} is added up. Any other field replaces its earlier value.
+    A field written as {"$sum": n} is added up exactly. Any other field replaces its earlier value.
 
     With --json one document: {"version", "state"}.
     """
@@ -59,14 +60,16 @@ def aggregate(
         raise click.UsageError("give --at or --until, not both")
 
     async def folded(store: Store) -> AggregateResult:
-        last = at if until is None else await store.streams.version_at(stream_id, until)
-        if last == NO_STREAM:
-            raise NotFound(f"no event of {stream_id!r} had happened then")
+        side: Literal["left", "right"] = "right" if fold == "right" else "left"
         return await store.aggregate(
-            stream_id, finalize=not tagged, fold="right" if fold == "right" else "left", at=last, exact=True
+            stream_id, finalize=not tagged, fold=side, at=at, until=until, exact=True
         )
 
     result = with_store(target, folded)
+    if not result.state:
+        note(
+            f"the state is empty: no event of {visible(stream_id)} up to version {result.version} has data with fields"
+        )
     if as_json:
         print_json(result)
         return
