@@ -137,7 +137,7 @@ async def test_where_nobody_consumes_stats_look_at_so_many_positions_a_call(
     assert [await lags() for _ in range(4)] == [(150, 150), (50, 50), (0, 0), (0, 0)]
     await node.store("main").streams.append("s", ANY_VERSION, [NewEvent("e", {"n": -1})])
     await append(node, 10)
-    assert await lags() == await lags() == (11, 11)
+    assert await lags() == await lags() == (1, 1)
     found = await subscriptions.pull("sub")
     await subscriptions.ack_leases("sub", leases(found))
     await subscriptions.leave("sub", "default")
@@ -147,3 +147,4 @@ async def test_where_nobody_consumes_stats_look_at_so_many_positions_a_call(
     assert node.stats()["subscription_lag:main:sub"] == 0
     await subscriptions.reset("sub", "beginning")
     assert await lags() == (161, 161)
+    assert (await subscriptions.stats("sub")).uncounted == 61

@@ -55,7 +55,7 @@ async def backlogs(context: StoreContext, stream_id: str, first: int, end: int) 
     removed: Removed | None = None
     for each in list(context.memory.subscriptions.values()):
         selector = compile_selector(each.definition)
-        if not _selects_stream(selector, stream_id):
+        if not selects_stream(selector, stream_id):
             continue
         after = await context.read_applied(context.queries.version_after, stream_id, each.checkpoint)
         begin = max(first, after or 0)
@@ -83,7 +83,8 @@ async def _names(context: StoreContext, stream_id: str, first: int, end: int) ->
     return together(parts)
 
 
-def _selects_stream(selector: Selector, stream_id: str) -> bool:
+def selects_stream(selector: Selector, stream_id: str) -> bool:
+    """Whether the selector may match events of the stream."""
     if selector.stream_id is not None:
         return selector.stream_id == stream_id
     pattern = selector.selection.stream_pattern

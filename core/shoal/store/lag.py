@@ -7,10 +7,8 @@ from array import array
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Final
 
-from shoal.model.machine import Row
 from shoal.model.selectors import Selector
 from shoal.store.context import StoreContext
 from shoal.store.ports import Bounds, Queries
@@ -20,6 +18,8 @@ BLOCK_EVENTS: Final = 5_000
 INDEXED_POSITIONS: Final = 1_000_000
 PAYLOAD_ROWS: Final = 1_000
 PAYLOAD_BYTES: Final = 1024 * 1024
+NEWEST_PAYLOADS: Final = 20
+"""How many payloads `count_newest` decodes at most, because it does not yield to other tasks."""
 
 
 @dataclass(slots=True)
@@ -106,7 +106,7 @@ class Lag:
     def count_newest(self) -> None:
         """Search the events that were appended since the last count, if that takes a single step in memory."""
         memory = self._context.memory
-        few = PAYLOAD_ROWS // 10 if self.selector.residual else BLOCK_EVENTS
+        few = NEWEST_PAYLOADS if self.selector.residual else BLOCK_EVENTS
         if self._searched >= memory.base and 0 < self.uncounted <= few and not self._lock.locked():
             self._append(self._search_tail(self._searched + 1, memory.state.position))
 
@@ -161,8 +161,9 @@ class Lag:
             await asyncio.sleep(0)
         else:
             deletes = self._deletes
-            search = partial(_search_stored, context.queries, self.selector, low, min(high, memory.base))
-            block = await context.reader.run(search, dict(memory.hidden()))
+            bounds = _step(self.selector, low, min(high, memory.base))
+            hidden = dict(memory.hidden())
+            block = await context.reader.run(_search_stored, context.queries, self.selector, bounds, hidden)
         block.outdated = deletes != self._deletes
         return block
 
@@ -176,22 +177,24 @@ class Lag:
         return _block(low, high, [row[2] for row in rows if selector.matches(row) and not memory.hides(row)])
 
 
-def _search_stored(
-    queries: Queries, selector: Selector, low: int, high: int, connection: Any, hidden: dict[str, int]
-) -> _Block:
+def _step(selector: Selector, low: int, high: int) -> Bounds:
+    """The limits of one search in the database."""
     if selector.residual is not None:
-        bounds = Bounds(low, high, "forward", PAYLOAD_ROWS, PAYLOAD_BYTES)
-        rows: list[Row]
-        rows, high = queries.event_rows(connection, selector.selection, bounds)
-        return _block(
-            low, high, [row[2] for row in rows if row[1] >= hidden.get(row[0], 0) and selector.residual(row)]
-        )
+        return Bounds(low, high, "forward", PAYLOAD_ROWS, PAYLOAD_BYTES)
     indexed = selector.stream_id is not None or selector.selection.types or selector.selection.tags
-    bounds = Bounds(low, high, "forward", BLOCK_EVENTS, 0).first(
-        INDEXED_POSITIONS if indexed else BLOCK_EVENTS
-    )
-    found = queries.matching_positions(connection, selector, bounds, hidden)
-    return _block(low, found[-1] if len(found) == BLOCK_EVENTS else bounds.high, found)
+    return Bounds(low, high, "forward", BLOCK_EVENTS, 0).first(INDEXED_POSITIONS if indexed else BLOCK_EVENTS)
+
+
+def _search_stored(
+    connection: Any, queries: Queries, selector: Selector, bounds: Bounds, hidden: dict[str, int]
+) -> _Block:
+    if selector.residual is None:
+        found = queries.matching_positions(connection, selector, bounds, hidden)
+        high = found[-1] if len(found) == bounds.limit else bounds.high
+    else:
+        rows, high = queries.event_rows(connection, selector.selection, bounds)
+        found = [row[2] for row in rows if row[1] >= hidden.get(row[0], 0) and selector.residual(row)]
+    return _block(bounds.low, high, found)
 
 
 def _block(low: int, high: int, positions: list[int]) -> _Block:

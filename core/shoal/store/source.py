@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Collection
-from functools import partial
+from collections.abc import Callable
 from typing import Any
 
 from shoal.model.machine import Row
@@ -61,39 +60,28 @@ class Source:
 
     async def next(self, count: int) -> list[Row]:
         """The next matching rows, at most `count`, or none at the head of the store. Raises Timeout, ShuttingDown."""
-        await self._look(count, MAX_VERSION)
+        await self._look(count)
         return [self._ahead.popleft() for _ in range(min(count, len(self._ahead)))]
 
-    async def settled_through(self, settled: Collection[int], through: int) -> int:
-        """The position up to which nothing matches except the events at `settled` positions. Searches up to `through`.
-
-        Raises the errors of `next`.
-        """
-        while True:
-            await self._look(1, through)
-            if not self._ahead or self._ahead[0][2] not in settled:
-                return self.scanned
-            self._ahead.popleft()
-
-    async def _look(self, count: int, through: int) -> None:
-        """Read the next matching rows up to `through` into `_ahead`, if there are any."""
+    async def _look(self, count: int) -> None:
+        """Read the next matching rows into `_ahead`, if there are any."""
         memory = self._context.memory
         self.stop_listening()
         if self._ahead and memory.deletes != self._deletes:
             self._reached = self.scanned  # some of the rows may be hidden now
             self._ahead.clear()
-        while not self._ahead and self._reached < min(through, memory.state.position):
+        while not self._ahead and self._reached < memory.state.position:
             self._deletes = memory.deletes
             if self._reached < memory.base:
-                await self._read(count, through)
+                await self._read(count)
             else:
-                self._look_at_tail(count, through)
+                self._look_at_tail(count)
                 if not self._ahead:
                     await asyncio.sleep(0)
 
-    def _look_at_tail(self, count: int, through: int) -> None:
+    def _look_at_tail(self, count: int) -> None:
         memory, selector = self._context.memory, self._selector
-        high = min(through, memory.state.position, self._reached + max(count, TAIL_ROWS))
+        high = min(memory.state.position, self._reached + max(count, TAIL_ROWS))
         if selector.stream_id is None:
             rows = memory.tail.candidates(selector.selection, self._reached + 1, high, backward=False)
         else:
@@ -108,13 +96,13 @@ class Source:
                     break
         self._reached = high
 
-    async def _read(self, count: int, through: int) -> None:
+    async def _read(self, count: int) -> None:
         context, selector = self._context, self._selector
-        high = min(through, context.memory.base)
+        high = context.memory.base
         readable = context.memory.readable_now()
         limit = max(count, AHEAD_ROWS) if selector.residual is None else RESIDUAL_ROWS
         bounds = Bounds(self._reached + 1, high, "forward", limit, max(AHEAD_BYTES, count * 1024))
-        rows, reached = await context.reader.run(partial(_matching, context.queries, selector, bounds))
+        rows, reached = await context.reader.run(_matching, context.queries, selector, bounds)
         self._ahead.extend(readable(rows))
         self._reached = reached
 
@@ -166,7 +154,7 @@ def _ignore() -> None:
     """The default for `_wake`."""
 
 
-def _matching(queries: Queries, selector: Selector, bounds: Bounds, connection: Any) -> tuple[list[Row], int]:
+def _matching(connection: Any, queries: Queries, selector: Selector, bounds: Bounds) -> tuple[list[Row], int]:
     """The matching rows within bounds, and the position up to which all rows were searched."""
     if selector.stream_id is not None:
         return _matching_of_stream(queries, selector.stream_id, bounds, connection)

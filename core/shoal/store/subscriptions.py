@@ -37,11 +37,11 @@ from shoal.store.context import StoreContext
 from shoal.store.defined import COMMAND_BYTES
 from shoal.store.exchange import Exchange
 from shoal.store.extensions import Extensions
-from shoal.store.holding import hold_expired_us
+from shoal.store.holding import hold_expired_us, selects_stream
+from shoal.store.lag import Lag
 from shoal.store.parking import ParkingSubscriptions
 from shoal.store.pump import Pump
 from shoal.store.settling import POSITION_BYTES
-from shoal.store.source import Source
 from shoal.store.streams import LocalStreams
 from shoal.types import (
     MAX_VERSION,
@@ -57,8 +57,12 @@ MAX_DELAY_MS = 86_400_000
 MAX_LEASES = 10_000
 REASON_BYTES = 1_000
 CONSUMER_BYTES = 128
-LOOKED_AT = 10_000
-"""How many positions one call of `stats` searches at most."""
+LOOKED_AT = 100_000
+"""How many payloads one call searches at most to count lags."""
+COUNTING_STEPS = 200
+"""How many steps of a few milliseconds one call takes at most to count lags."""
+COUNTING_SECONDS = 3
+"""How long metrics wait for lags."""
 IDLE_PUMPS = 16
 """How many pumps may exist without consumers. Idle ones are dropped again whenever the number of pumps has doubled."""
 
@@ -73,7 +77,7 @@ class LocalSubscriptions(ParkingSubscriptions):
         self._extensions = Extensions(context.now_ms)
         self._pumps: dict[str, Pump] = {}
         self._counts: dict[str, tuple[int, int]] = {}
-        self._looked: dict[str, tuple[int, int]] = {}  # life, and up to where nothing is left to deliver
+        self._lags: dict[str, Lag] = {}
         self._closed = False
         self._drop_at = IDLE_PUMPS
         memory = context.memory
@@ -90,12 +94,15 @@ class LocalSubscriptions(ParkingSubscriptions):
         """A stream was deleted."""
         for pump in self._pumps.values():
             pump.unblock(stream_id)
+        for lag in self._lags.values():
+            if selects_stream(lag.selector, stream_id):
+                lag.outdate()
 
     def changed(self, change: SubscriptionChange) -> None:
         """A subscription was changed or deleted."""
         if isinstance(change, SubscriptionDeleted):
             self._counts.pop(change.name, None)
-            self._looked.pop(change.name, None)
+            self._lags.pop(change.name, None)
             self._resumed.discard(change.name)
             self._extensions.forget(change.name)
             pump = self._pumps.pop(change.name, None)
@@ -318,7 +325,7 @@ class LocalSubscriptions(ParkingSubscriptions):
         """Drop pumps without consumers whose changes are all stored."""
         for name in [name for name, pump in self._pumps.items() if pump.idle]:
             self._counts[name] = self._delivered(name)
-            self._looked[name] = (self._pumps[name].delivery.life, self._pumps[name].reached)
+            self._lag(self._state(name))  # keeps how far the pump has come
             self._pumps.pop(name).end()
         self._drop_at = 2 * len(self._pumps) + IDLE_PUMPS
 
@@ -326,13 +333,16 @@ class LocalSubscriptions(ParkingSubscriptions):
 
     async def stats(self, name: str) -> SubscriptionStats:
         """See shoal.store.api.Subscriptions."""
+        return await self._stats(name, 1)
+
+    async def _stats(self, name: str, sharing: int) -> SubscriptionStats:
         context = self._context
         created_us = self._state(name).created_us
-        if name not in self._pumps:
-            await self._look(self._state(name))
         parked = await context.read_applied(context.queries.parked_count, name)
+        await self._count(self._require_same(name, created_us), sharing)
         state, head = self._require_same(name, created_us), context.memory.state.position
-        reached = self._reached(state)
+        lag = self._lag(state)
+        reached = lag.reached
         delivered, redeliveries = self._delivered(name)
         delivery = self._pumps[name].delivery if name in self._pumps else None
         kept = hold_expired_us(context, state) is None and reached < head
@@ -340,7 +350,7 @@ class LocalSubscriptions(ParkingSubscriptions):
             name=name,
             checkpoint=state.checkpoint,
             head=head,
-            lag=max(0, head - reached),
+            lag=lag.events,
             in_flight=0 if delivery is None else delivery.in_flight,
             waiting=0 if delivery is None else delivery.waiting,
             parked=parked,
@@ -348,29 +358,39 @@ class LocalSubscriptions(ParkingSubscriptions):
             redeliveries=redeliveries,
             consumers=[] if delivery is None else delivery.consumers.names,
             holds_after=reached if kept else None,
+            uncounted=lag.uncounted,
         )
 
     async def all_stats(self) -> builtins.list[SubscriptionStats]:
         """See shoal.store.api.Subscriptions."""
         found = []
-        for name in sorted(self._context.memory.subscriptions):
+        names = sorted(self._context.memory.subscriptions)
+        for name in names:
             with suppress(NotFound):  # it was deleted meanwhile
-                found.append(await self.stats(name))
+                found.append(await self._stats(name, len(names)))
         return found
 
-    async def _look(self, state: SubscriptionState) -> None:
-        """Search how far nothing is left to deliver. The next call continues from there."""
-        after = self._reached(state)
-        source = Source(self._context, self._exchange, compile_selector(state.definition), after)
-        reached = await source.settled_through(set(state.settled), after + LOOKED_AT)
-        if state.name in self._context.memory.subscriptions:
-            self._looked[state.name] = (state.life, reached)
+    async def count_lags(self) -> None:
+        """Bring the lags in `metrics` up to date. If the store cannot be read, they include uncounted events."""
+        with suppress(TimeoutError, ShoalError):  # metrics are needed most when reads fail
+            subscriptions = self._context.memory.subscriptions
+            async with asyncio.timeout(COUNTING_SECONDS):
+                for name in list(subscriptions):
+                    if name in subscriptions:
+                        await self._count(subscriptions[name], len(subscriptions))
 
-    def _reached(self, state: SubscriptionState) -> int:
-        life, looked = self._looked.get(state.name, (state.life, 0))
-        reached = max(state.checkpoint, looked) if life == state.life else state.checkpoint
+    async def _count(self, state: SubscriptionState, sharing: int) -> None:
+        """Continue counting, with a part of the limits if `sharing` subscriptions are counted in this call."""
+        await self._lag(state).count(max(2, COUNTING_STEPS // sharing), max(1, LOOKED_AT // sharing))
+
+    def _lag(self, state: SubscriptionState) -> Lag:
+        """What is known of the subscription's unsettled events without reading from the database."""
+        lag = self._lags.get(state.name)
+        if lag is None or lag.life != state.life:
+            lag = self._lags[state.name] = Lag(self._context, compile_selector(state.definition), state.life)
         pump = self._pumps.get(state.name)
-        return reached if pump is None else max(reached, pump.reached)
+        lag.advance(max(state.checkpoint, 0 if pump is None else pump.reached), state.settled)
+        return lag
 
     def _delivered(self, name: str) -> tuple[int, int]:
         delivered, redeliveries = self._counts.get(name, (0, 0))
@@ -382,12 +402,14 @@ class LocalSubscriptions(ParkingSubscriptions):
 
     def metrics(self) -> Iterator[tuple[str, float]]:
         """Numbers for shoal.observe.metrics, named `metric:store:subscription`."""
-        head, parked = self._context.memory.state.position, self._context.parked()
+        parked = self._context.parked()
         for name, state in self._context.memory.subscriptions.items():
             pump = self._pumps.get(name)
             delivered, redeliveries = self._delivered(name)
             label = f"{self._context.name}:{name}"
-            yield f"subscription_lag:{label}", max(0, head - self._reached(state))
+            lag = self._lag(state)
+            lag.count_newest()
+            yield f"subscription_lag:{label}", lag.events
             yield f"subscription_in_flight:{label}", 0 if pump is None else pump.delivery.in_flight
             yield f"subscription_parked:{label}", parked.get(name, 0)
             yield f"subscription_delivered_total:{label}", delivered

@@ -47,8 +47,8 @@ Example:
 def list_(target: Target, *, as_json: bool) -> None:
     """List the subscriptions with their lag and parked events.
 
-    `lag` counts the positions of the store from where the subscription stands to the latest event. Parked events have
-    failed too often, and wait for `shoal subscription replay`.
+    `lag` is the number of matching events that are not processed yet. Parked events have failed too often, and wait for
+    `shoal subscription replay`.
     """
 
     async def look(store: Store) -> tuple[list[Subscription], dict[str, SubscriptionStats]]:
@@ -68,6 +68,12 @@ def list_(target: Target, *, as_json: bool) -> None:
         for one, numbers in found
     ]
     print_table(("name", "type", "selector", "checkpoint", "lag", "parked"), rows)
+    for one, numbers in found:
+        if numbers.uncounted:
+            note(
+                f"the lag of {visible(one.name)} includes {numbers.uncounted:,} events that may not match; "
+                "run the command again to continue the count"
+            )
 
 
 @subscription.command(

@@ -9,7 +9,7 @@ import { polled } from "../polling.js";
 import { badge, card, facts, heading, hint, link, row, table, text } from "../widgets.js";
 
 const PROGRESS = {
-  Lag: ({ lag }) => count(lag, "event"),
+  Lag: ({ lag, uncounted }) => `${uncounted ? "at most " : ""}${count(lag, "event")}`,
   Consumers: ({ consumers }) => text(consumers.join(", ") || "none", 200),
   "In flight": ({ in_flight }) => count(in_flight, "event"),
   Parked: ({ parked }) => (parked ? badge(false, count(parked, "event")) : "none"),
