@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final, cast
@@ -24,6 +25,8 @@ _STALL_S: Final = 30.0
 _HEAD_BYTES: Final = 64 * 1024
 _LIVE_BUFFER_BYTES: Final = 16 * 1024
 """A live response pauses at this many unsent bytes. The default is four times as much, and with TLS half a megabyte."""
+_LIVE_UNSENT_BYTES: Final = 256 * 1024
+"""How much of a live response the kernel queues. It would take megabytes for each client that does not read."""
 _SETTINGS: Final[dict[str, Any]] = {
     "access_log": None,
     "keepalive_timeout": _KEEPALIVE_S,
@@ -233,6 +236,7 @@ class Connection(web.RequestHandler):
         self._patient = patient
         if patient and self.transport is not None:
             self.transport.set_write_buffer_limits(_LIVE_BUFFER_BYTES)
+            _limit_unsent(self.transport)
         if not patient and self.writing_paused and self._stall_timer is None:
             self._watch_stall()
 
@@ -288,6 +292,14 @@ class Connection(web.RequestHandler):
             self.transport.abort()
         else:
             self._stall_timer = self._loop.call_later(self._guard.stall_s, self._check_stall, unsent)
+
+
+def _limit_unsent(transport: asyncio.Transport) -> None:
+    """Limit what the kernel queues beyond the bytes in flight, which does not limit throughput."""
+    sock = transport.get_extra_info("socket")
+    if sock is not None and hasattr(socket, "TCP_NOTSENT_LOWAT"):
+        with suppress(OSError):  # the socket is closed already, or the kernel lacks the option
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _LIVE_UNSENT_BYTES)
 
 
 def _refuse(transport: asyncio.BaseTransport, limit: int) -> None:

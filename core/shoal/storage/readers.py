@@ -14,7 +14,7 @@ import math
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
@@ -109,11 +109,12 @@ class StoreReaders:
         """See shoal.store.ports.Reader."""
         async with self._in_time() as running:
             if self._heavy.locked():
-                with suppress(apsw.InterruptError):
-                    light = partial(self._read, running, _lightly, (query, *arguments), budget_ms=BRIEF_MS)
-                    async with self._slots:
-                        found: T = await self._await(self._pool, light)
-                        return found
+                async with self._slots:
+                    found = await self._await(
+                        self._pool, partial(self._read_lightly, running, query, arguments)
+                    )
+                if found is not None:
+                    return found[0]
             async with self._heavy, self._slots:
                 return await self._await(self._pool, partial(self._read, running, query, arguments))
 
@@ -190,6 +191,27 @@ class StoreReaders:
             running.end()
             self._give(connection, idle)
 
+    def _read_lightly(
+        self, running: _Running, query: Callable[..., T], arguments: Sequence[Any]
+    ) -> tuple[T] | None:
+        """The result of a query, or None if it takes over `BRIEF_MS` or its page has more than `LIGHT_BYTES`."""
+        bounds = next(
+            (each for each in arguments if isinstance(each, Bounds) and each.max_bytes > LIGHT_BYTES), None
+        )
+        if bounds is not None:
+            arguments = [
+                bounds._replace(max_bytes=LIGHT_BYTES) if each is bounds else each for each in arguments
+            ]
+        try:
+            found = self._read(running, query, arguments, budget_ms=BRIEF_MS)
+        except apsw.InterruptError:
+            return None
+        if bounds is not None:
+            rows: Any = found[0] if isinstance(found, tuple) else found
+            if len(rows) < bounds.limit and sum(map(row_bytes, rows)) > LIGHT_BYTES:
+                return None
+        return (found,)
+
     def _read_on_writer(self, running: _Running, query: Callable[..., T], arguments: Sequence[Any]) -> T:
         store = self._store()
         if store is None:
@@ -242,19 +264,6 @@ class StoreReaders:
             for connection in self._idle:
                 connection.close()
             self._idle.clear()
-
-
-def _lightly(connection: apsw.Connection, query: Callable[..., T], *arguments: Any) -> T:
-    """Run a query. Raises apsw.InterruptError instead of reading a page of more than `LIGHT_BYTES`."""
-    bounds = next((each for each in arguments if isinstance(each, Bounds)), None)
-    if bounds is None or bounds.max_bytes <= LIGHT_BYTES:
-        return query(connection, *arguments)
-    smaller = bounds._replace(max_bytes=LIGHT_BYTES)
-    found = query(connection, *(smaller if each is bounds else each for each in arguments))
-    rows: Any = found[0] if isinstance(found, tuple) else found
-    if sum(map(row_bytes, rows)) > LIGHT_BYTES:
-        raise apsw.InterruptError("the page is too large for a light read")
-    return found
 
 
 @contextmanager

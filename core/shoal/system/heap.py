@@ -18,17 +18,21 @@ QUIET_S: Final = 3.0
 _MAP_BYTES: Final = 1024 * 1024
 """Blocks of at least this size are mapped individually. A lower value makes 1 MB appends cost 50% more."""
 _TRIM_BYTES: Final = 8 * 1024 * 1024
+_ARENAS: Final = 2
+"""By default each thread gets its own heap, and each of these keeps up to `_TRIM_BYTES` of free memory."""
+_M_ARENA_MAX: Final = -8
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 """Of malloc.h, for mallopt(3)."""
 
 
 def limit_heap() -> None:
-    """Map large blocks one by one from now on. For a process that is shoal's alone."""
+    """Map large blocks one by one from now on, and let threads share heaps. For a process that is shoal's alone."""
     set_option = _of_glibc("mallopt")
     if set_option is not None:
         set_option(_M_MMAP_THRESHOLD, _MAP_BYTES)
         set_option(_M_TRIM_THRESHOLD, _TRIM_BYTES)
+        set_option(_M_ARENA_MAX, _ARENAS)
 
 
 class HeapTrimmer:
