@@ -46,7 +46,7 @@ from shoal.http.context import HISTORY, Call, Context, ServedCluster, ServedNode
 from shoal.http.pacing import Paced
 from shoal.http.page import PAGE_PATH, page_file
 from shoal.http.params import ReadQuery
-from shoal.http.routing import Route, Router, request_target
+from shoal.http.routing import SLASH_HINT, Route, Router, request_target
 from shoal.http.single_node import SingleNode
 from shoal.model.definitions import check_subscription_name
 from shoal.model.payload import check_stream_id
@@ -175,6 +175,8 @@ class Service:
             await _require_history(call, history)
         if isinstance(query, ReadQuery):
             await _wait_until_readable(call.store, query)
+            if bounds := params.time_bounds(query):
+                await call.check_bounds(bounds)
         if route.offers:
             call.media = negotiation.answer_type(request.headers.get("Accept"), route.offers)
         response = await route.handler(call, query)
@@ -228,5 +230,9 @@ async def _wait_until_readable(store: ServedStore, query: ReadQuery) -> None:
 
 
 def _check_version(text: str) -> None:
-    if not 0 <= params.whole("version", text) <= MAX_VERSION:
+    try:
+        version = params.whole("version", text)
+    except InvalidRequest as error:
+        raise InvalidRequest(error.detail + SLASH_HINT, pointer="version") from error
+    if not 0 <= version <= MAX_VERSION:
         raise InvalidRequest(f"version must be from 0 to {MAX_VERSION}", pointer="version")

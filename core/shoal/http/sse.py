@@ -162,7 +162,9 @@ class _Tail:
         self, call: Call, selection: EventFilter, after: int, stream_id: str | None = None, start: int = 0
     ) -> None:
         self._call = call
-        self._open = partial(call.store.streams.tail_pages, selection, stream_id=stream_id)
+        self._open = partial(
+            call.store.streams.tail_pages, selection, stream_id=stream_id, consistency="local"
+        )
         self._after = after
         self._start = start
         self._caught_up = False
