@@ -12,6 +12,7 @@ from shoal.base.processes import not_ours, own
 from shoal.errors import InvalidRequest, NoLeader, NotFound, OtherHistory, ShoalError, ShuttingDown, Timeout
 from shoal.model.commands import Command
 from shoal.model.positions import check_reached
+from shoal.model.steady_time import ClockState
 from shoal.store.memory import StoreMemory
 from shoal.store.ports import Queries, Reader
 from shoal.store.sequencer import Sequencer
@@ -83,7 +84,8 @@ class StoreContext:
         leadership: Leadership,
         parked: Callable[[], Mapping[str, int]],
         history: Callable[[], str],
-        steady_us: Callable[[], int | None] = lambda: None,
+        steady_us: Callable[[], int | None] | None = None,
+        clock_state: Callable[[], ClockState] = ClockState,
     ) -> None:
         self.name = name
         self.sequencer = sequencer
@@ -98,7 +100,9 @@ class StoreContext:
         """The number of parked events of each subscription that are in the database."""
         self.history = history
         """Returns the id of the history that the store's positions belong to."""
-        self.steady_us = steady_us
+        self.clock_state = clock_state
+        """Reads the board's clock, and says how far it is trusted."""
+        self.steady_us = steady_us or (lambda: clock_state().steady_us)
         """The current time if it is reliable enough to remove events by age (shoal.model.steady_time), else None."""
         self.folds = Turns(
             "aggregates", running=CONCURRENT_FOLDS, waiting=WAITING_FOLDS, timeout_ms=timeout_ms
