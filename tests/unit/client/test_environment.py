@@ -1,0 +1,59 @@
+"""`connect` without an address uses the environment, as the command line does. With one, it ignores it."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+import pytest_asyncio
+from scripted_board import ScriptedBoard, answer
+
+from shoal.client import connect
+from shoal.errors import ConfigError
+
+
+@pytest.fixture(autouse=True)
+def environment(monkeypatch):
+    for name in ("URL", "TOKEN", "TOKEN_FILE", "CA_FILE", "STORE"):
+        monkeypatch.setenv(f"SHOAL_{name}", "")
+
+
+@pytest_asyncio.fixture
+async def board():
+    async with ScriptedBoard(*[answer({})] * 4) as running:
+        yield running
+
+
+async def sent(board, *urls, **options) -> tuple[str, str | None]:
+    """The store and the credentials of a request."""
+    async with await asyncio.to_thread(connect, *urls, **options) as store:
+        await store.streams.delete("s")
+    return store.name, board.seen[-1].headers.get("Authorization")
+
+
+async def test_the_token_goes_only_to_the_address_of_the_environment(board, monkeypatch, tmp_path):
+    (tmp_path / "token").write_bytes(b"\xef\xbb\xbffrom-file\r\n")
+    monkeypatch.setenv("SHOAL_URL", f" {board.url}  {board.url}/ ")
+    monkeypatch.setenv("SHOAL_TOKEN_FILE", str(tmp_path / "token"))
+    assert await sent(board) == ("main", "Bearer from-file")
+    monkeypatch.setenv("SHOAL_TOKEN", "from-variable")
+    monkeypatch.setenv("SHOAL_STORE", "shed")
+    assert await sent(board) == ("shed", "Bearer from-variable")
+    assert await sent(board, token="given", store="main") == ("main", "Bearer given")
+    assert await sent(board, board.url) == ("main", None)
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "message"),
+    [
+        ("SHOAL_URL", " ", "set SHOAL_URL"),
+        ("SHOAL_URL", "http://127.0.0.1:1,http://127.0.0.1:2", "with spaces"),
+        ("SHOAL_TOKEN_FILE", "missing.token", "missing.token cannot be read"),
+        ("SHOAL_CA_FILE", "missing.pem", "missing.pem"),
+    ],
+)
+def test_a_wrong_variable_is_reported_at_once(monkeypatch, name, value, message):
+    monkeypatch.setenv("SHOAL_URL", "https://127.0.0.1:1")
+    monkeypatch.setenv(name, value)
+    with pytest.raises(ConfigError, match=message):
+        connect()
