@@ -175,8 +175,9 @@ def with_plus(time: str | None) -> str | None:
 
 
 def time_bounds(query: msgspec.Struct) -> dict[str, str | None]:
-    """The values of a query's parameters of the type `Time`, by their names."""
-    return {name: with_plus(getattr(query, field)) for name, field in _time_fields(type(query))}
+    """The given parameters of the type `Time`, by their names."""
+    fields = _time_fields(type(query))
+    return {name: with_plus(time) for name, field in fields if (time := getattr(query, field)) is not None}
 
 
 @lru_cache
