@@ -7,6 +7,7 @@ import email
 import email.policy
 import getpass
 import json
+import random
 import shutil
 import socket
 import ssl
@@ -24,8 +25,10 @@ from paho.mqtt.client import CallbackAPIVersion, Client
 from tcp_server import tcp_server
 
 from shoal.alarms import attempt
-from shoal.alarms.sending import send
+from shoal.alarms.mail import greeting_name
+from shoal.alarms.sending import deliver, send
 from shoal.alarms.views import Notification
+from shoal.alarms.webhook import retry_after_s
 from shoal.security.certificates import make_ca, make_key, make_request, sign
 from shoal_host.local_cluster import free_ports
 
@@ -61,24 +64,31 @@ class Inbox:
         self.port = 0
         self.passwords = []
         self.mails = []
+        self.greetings = []
+        self.refusals = {}
+        self.confirmation = "250 OK"
+        self.delay_s = 0
 
     def authenticate(self, server, session, envelope, mechanism, login):
         self.passwords.append(login.password.decode())
         return AuthResult(success=self.passwords[-1] == SECRET, handled=False)
 
     async def handle_RCPT(self, server, session, envelope, address, options):  # noqa: N802 - named by aiosmtpd
-        envelope.rcpt_tos.append(address)
-        return "550 unknown" if address.startswith("nobody") else "250 OK"
+        if address not in self.refusals:
+            envelope.rcpt_tos.append(address)
+        return self.refusals.get(address, "250 OK")
 
     async def handle_DATA(self, server, session, envelope):  # noqa: N802 - named by aiosmtpd
         self.mails.append(
             (envelope.rcpt_tos, email.message_from_bytes(envelope.content, policy=email.policy.default))
         )
-        return "250 OK"
+        self.greetings.append(session.host_name)
+        await asyncio.sleep(self.delay_s)
+        return self.confirmation
 
 
 @asynccontextmanager
-async def mail_server(*, starttls=None, tls=None):
+async def mail_server(*, starttls=None, tls=None, login=True):
     inbox, sessions = Inbox(), []
 
     def session():
@@ -88,7 +98,7 @@ async def mail_server(*, starttls=None, tls=None):
                 hostname="test",
                 tls_context=starttls,
                 authenticator=inbox.authenticate,
-                auth_require_tls=bool(starttls),
+                auth_require_tls=bool(starttls) or not login,
             )
         )
         return sessions[-1]
@@ -106,8 +116,10 @@ def broker(tmp_path, tls):
         pytest.skip("MQTT IS NOT TESTED: install Debian's mosquitto")
     plain, secure = free_ports(2)
     subprocess.run(["mosquitto_passwd", "-c", "-b", "users", "ada", SECRET], cwd=tmp_path, check=True)
+    (tmp_path / "acl").write_text("user ada\ntopic readwrite shop/#\n")
     (tmp_path / "conf").write_text(
-        f"user {getpass.getuser()}\npassword_file users\nlistener {plain} 127.0.0.1\n"
+        f"user {getpass.getuser()}\nallow_zero_length_clientid false\nacl_file acl\n"
+        f"password_file users\nlistener {plain} 127.0.0.1\n"
         f"listener {secure} 127.0.0.1\ncertfile server.pem\nkeyfile server.pem\n"
     )
     with subprocess.Popen([MOSQUITTO, "-c", "conf"], cwd=tmp_path, stderr=subprocess.PIPE) as process:
@@ -137,10 +149,6 @@ async def test_mail_and_its_password_go_only_to_a_trusted_server(scheme, option,
         trust()
         assert await send(url, NOTE) is None
         assert await send(url.replace(SECRET, "x"), NOTE) == "the server refused the user or the password"
-        assert (
-            await send(f"{url},nobody@x.test", NOTE)
-            == "the server refused the recipient nobody@x.test with 550"
-        )
     ((recipients, mail),) = inbox.mails
     assert recipients == ["ada+alarms@x.test", "bob@x.test"]
     assert (mail["Subject"], mail["Message-ID"]) == (NOTE.text, "<id-1@x.test>")
@@ -169,7 +177,7 @@ async def test_the_name_of_a_stream_adds_no_mail_header(tmp_path):
 async def test_a_subscriber_of_a_broker_gets_the_notification(broker, trust):
     plain, secure = broker
     got, subscribed = [], []
-    client = Client(CallbackAPIVersion.VERSION2)
+    client = Client(CallbackAPIVersion.VERSION2, "subscriber")
     client.on_message = lambda _client, _data, message: got.append((message.qos, json.loads(message.payload)))
     client.on_subscribe = lambda *answer: subscribed.append(answer)
     client.username_pw_set("ada", SECRET)
@@ -182,6 +190,10 @@ async def test_a_subscriber_of_a_broker_gets_the_notification(broker, trust):
             == "the broker refused the connection: not authorized"
         )
         assert await send(f"mqtt://ada:{SECRET}@127.0.0.1:{plain}/shop/alarms", NOTE) is None
+        assert (
+            await send(f"mqtt://ada:{SECRET}@127.0.0.1:{plain}/denied", NOTE)
+            == "the broker refused the message for this topic: not authorized"
+        )
         url = f"mqtts://ada:{SECRET}@127.0.0.1:{secure}/shop/alarms"
         assert UNTRUSTED in await send(url, NOTE)
         trust()
@@ -217,3 +229,191 @@ async def test_an_answer_without_end_is_not_collected(url, start, result):
 
     async with tcp_server(answer) as port:
         assert await send(url.format(port), NOTE) == result
+
+
+@pytest.mark.parametrize(
+    ("host_name", "address", "name"),
+    [
+        ("shed.example.org", "10.0.0.2", "shed.example.org"),
+        ("shed", "10.0.0.2", "[10.0.0.2]"),
+        ("shed.local", "10.0.0.2", "[10.0.0.2]"),
+        ("my_shed.example.org", "10.0.0.2", "[10.0.0.2]"),
+        ("shed", "fe80::2%eth0", "[IPv6:fe80::2]"),
+    ],
+)
+def test_the_greeting_is_a_full_name_or_an_address(host_name, address, name):
+    assert greeting_name(host_name, address) == name
+
+
+async def test_a_mail_server_on_the_board_needs_no_trusted_certificate(tls, monkeypatch):
+    monkeypatch.setattr(socket, "gethostname", lambda: "shed")
+    async with mail_server(starttls=tls) as inbox:
+        assert await send(URLS[2].format(inbox.port), NOTE) is None
+        assert "SSL_CERT_FILE" in await send(f"smtp://127.1:{inbox.port}{ADDRESSES}", NOTE)
+    assert inbox.greetings == ["[127.0.0.1]"]
+
+
+async def test_a_login_at_a_server_without_logins_says_so():
+    async with mail_server(login=False) as inbox:
+        assert "offers no login" in await send(f"smtp://ada:x@127.0.0.1:{inbox.port}{ADDRESSES}", NOTE)
+
+
+async def test_a_slow_confirmation_is_awaited_except_in_a_test(monkeypatch):
+    monkeypatch.setattr(attempt, "TIMEOUT_S", 0.15)
+    async with mail_server() as inbox:
+        inbox.delay_s, url = 0.4, URLS[2].format(inbox.port)
+        outcome, tested = await asyncio.gather(deliver(url, NOTE, frozenset()), send(url, NOTE))
+    assert outcome.status == "delivered"
+    assert "in time" in tested
+
+
+async def test_a_refused_recipient_does_not_keep_the_mail_from_the_others():
+    async with mail_server() as inbox:
+        url = URLS[2].format(inbox.port)
+        inbox.refusals = {"bob@x.test": "450 4.2.0 Greylisted"}
+        first = await deliver(url, NOTE, frozenset())
+        assert (first.status, first.reached) == ("partial", {"ada+alarms@x.test"})
+        assert (await deliver(url, NOTE, first.reached)).status == "partial"
+        inbox.refusals = {}
+        assert (await deliver(url, NOTE, first.reached))[:2] == ("delivered", None)
+        inbox.refusals = {"bob@x.test": f"550 5.1.1 <relay@x.test> {SECRET}"}
+        assert (await deliver(url, NOTE, frozenset()))[:2] == (
+            "delivered",
+            "the server refused the recipient bob@x.test with 550 5.1.1; the other recipients have the mail",
+        )
+        inbox.refusals["ada+alarms@x.test"] = "554 5.7.1 Relay access denied"
+        nobody = await deliver(url, NOTE, frozenset())
+    assert nobody.status == "failed"
+    assert "requires a login" in nobody.error
+    assert [to for to, _ in inbox.mails] == [["ada+alarms@x.test"], ["bob@x.test"], ["ada+alarms@x.test"]]
+
+
+@pytest.mark.parametrize(("confirmation", "status"), [("451 later", "failed"), ("554 spam", "refused")])
+async def test_only_a_permanent_refusal_is_blamed_on_the_mail(confirmation, status):
+    async with mail_server() as inbox:
+        inbox.confirmation = confirmation
+        assert (await deliver(URLS[2].format(inbox.port), NOTE, frozenset())).status == status
+
+
+async def test_a_password_that_http_cannot_carry_is_named_as_the_cause():
+    async with webhook() as hook:
+        assert "Latin-1" in await send(hook.url.replace("//", "//ada:%E2%82%AC@"), NOTE)
+
+
+async def mqtt_packet(reader):
+    await reader.readexactly(1)
+    length = (await reader.readexactly(1))[0]
+    if length >= 128:
+        length += 128 * ((await reader.readexactly(1))[0] - 1)
+    return await reader.readexactly(length)
+
+
+@pytest.mark.parametrize("refusal", [b"\x20\x02\0\x01", b"\x20\x03\0\x84\0", b"\x20\x02\0\x02", b"", None])
+async def test_a_broker_without_mqtt_5_gets_the_message_with_3_1_1(refusal, monkeypatch):
+    monkeypatch.setattr(attempt, "TIMEOUT_S", 0.3 if refusal is None else 10)
+    versions = []
+
+    async def serve(reader, writer):
+        versions.append((await mqtt_packet(reader))[6])
+        if versions[-1] == 4:
+            writer.write(b"\x20\x02\0\0")
+            writer.write(b"\x40\x02" + (await mqtt_packet(reader))[3:5])
+        elif refusal is not None:
+            writer.write(refusal)
+            writer.write_eof()
+        await reader.read()
+
+    async with tcp_server(serve) as port:
+        assert (await deliver(URLS[1].format(port), NOTE, frozenset()))[:2] == ("delivered", None)
+    assert versions == [5, 4]
+
+
+@pytest.mark.parametrize(
+    ("response", "status", "error"),
+    [
+        (b"\x40\x03\0\x01\x10", "delivered", ""),
+        (b"\x40\x03\0\x01\x97", "failed", "quota exceeded"),
+        (b"\xe0\x03\x95\0\0", "refused", "packet too large"),
+        (b"", "failed", "may publish to the topic"),
+    ],
+)
+async def test_the_reason_code_of_a_broker_decides(response, status, error):
+    async def serve(reader, writer):
+        await mqtt_packet(reader)
+        writer.write(b"\x20\x03\0\0\0")
+        await mqtt_packet(reader)
+        writer.write(response)
+        writer.write_eof()
+        await reader.read()
+
+    async with tcp_server(serve) as port:
+        outcome = await deliver(URLS[1].format(port), NOTE, frozenset())
+    assert outcome.status == status
+    assert error in (outcome.error or "")
+
+
+@pytest.mark.parametrize(
+    ("head", "status", "error", "pause_s"),
+    [
+        ("429 x\r\nRetry-After: 20", "failed", "rate limit", 20),
+        ("413 x\r\nRetry-After: 20", "failed", "too large", 20),
+        ("400 x", "refused", "400", 0),
+        ("401 x", "failed", "check the login", 0),
+        (f"301 x\r\nLocation: https://127.0.0.1/{SECRET}", "failed", "use https://", 0),
+        (f"307 x\r\nLocation: /{SECRET}/", "failed", "add / to the path", 0),
+        (f"302 x\r\nLocation: //{SECRET}.test/login", "failed", "another host", 0),
+        ("302 x\r\nLocation: //[", "failed", "use the final URL", 0),
+        (SECRET, "failed", "not valid HTTP", 0),
+    ],
+)
+async def test_the_response_of_a_plain_webhook_decides(head, status, error, pause_s, monkeypatch):
+    monkeypatch.delattr(ssl.SSLContext, "load_default_certs")
+    monkeypatch.setenv("SSL_CERT_FILE", __file__)  # so that no context of an earlier test is reused
+
+    async def serve(reader, writer):
+        await reader.read(1)
+        writer.write(f"HTTP/1.1 {head}\r\nContent-Length: 0\r\n\r\n".encode())
+        await reader.read()
+
+    async with tcp_server(serve) as port:
+        outcome = await deliver(f"http://127.0.0.1:{port}/{SECRET}", NOTE, frozenset())
+    assert (outcome.status, outcome.retry_after_s) == (status, pause_s)
+    assert error in outcome.error
+    assert SECRET not in outcome.error
+
+
+@pytest.mark.parametrize(
+    ("headers", "pause_s"),
+    [
+        ({"Retry-After": "1.5"}, 1.5),
+        ({"Retry-After": "999999"}, 3600),
+        ({"Retry-After": "Thu, 01 Jan 1970 00:02:00 GMT"}, 20),
+        ({"Retry-After": "Fri Jan  1 00:00:30 2027", "Date": "Friday, 01-Jan-27 00:00:00 GMT"}, 30),
+        *(({"Retry-After": text}, 0) for text in ("-1", "nan", "soon", "Thu, 01 Jan 1970 00:00:01 GMT")),
+    ],
+)
+def test_retry_after_is_read_as_seconds_or_as_a_date(headers, pause_s):
+    assert retry_after_s(headers, now_s=100) == pause_s
+
+
+def test_no_retry_after_gives_an_unusable_pause():
+    chance = random.Random(1)
+    words = [
+        "Fri,",
+        "1",
+        "Jan",
+        "2027",
+        "9" * 400,
+        "00:00:30",
+        "0:" + "9" * 400,
+        "GMT",
+        "-",
+        "+99999",
+        "inf",
+        "",
+    ]
+    for _ in range(3000):
+        headers = {
+            name: " ".join(chance.choices(words, k=chance.randint(1, 6))) for name in ("Retry-After", "Date")
+        }
+        assert 0 <= retry_after_s(headers, now_s=100.5) <= 3600

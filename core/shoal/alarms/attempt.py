@@ -32,6 +32,10 @@ class NotDelivered(Exception):
     """Ends an attempt as `failed`. Its text becomes the outcome's `error`."""
 
 
+class TooLate(NotDelivered):
+    """A server that accepted the connection has not responded in time."""
+
+
 class Attempt:
     """Limits the time of a conversation with a server, and the bytes of all its responses.
 
@@ -66,6 +70,6 @@ class Attempt:
             connection.settimeout(self.left_s())
             received = connection.recv(min(size, self._left_bytes))
         except TimeoutError:  # the libraries would report a closed connection
-            raise NotDelivered(TOO_LATE) from None
+            raise TooLate(TOO_LATE) from None
         self._left_bytes -= len(received)
         return received

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from asyncio import sleep
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -17,6 +18,7 @@ from shoal.errors import Unavailable
 
 RETRY_FIRST_S: Final = 1.0
 RETRY_MOST_S: Final = 300.0
+SLOW_S: Final = 15.0
 
 _log = logging.getLogger("shoal.alarms")
 
@@ -102,7 +104,7 @@ class _TargetQueue:
 
     async def _pause(self, outcome: Outcome) -> None:
         if outcome.status == "failed":
-            await asyncio.sleep(max(self._pause_s, outcome.retry_after_s))
+            await sleep(max(self._pause_s, outcome.retry_after_s))
         else:  # the target is reachable, so a new notice need not wait
             with suppress(TimeoutError):
                 await asyncio.wait_for(self.woken.wait(), self._pause_s)
@@ -118,19 +120,31 @@ class _TargetQueue:
             return Outcome("failed", f"the notification cannot be stored: {error}")
         loss = None
         for notice in notices:
-            former = self._outcomes.get(notice.id)
-            if former and (former.status == "delivered" or self._waiting()[:1] != [notice]):
+            former, waiting = self._outcomes.get(notice.id), self._waiting()
+            if notice not in waiting or (former and (former.status == "delivered" or notice != waiting[0])):
                 continue
             reached = former.reached if former else frozenset()
-            outcome = await deliver(self.url, self._source.notification(notice), reached)
+            outcome = await self._deliver(notice, reached)
             if outcome.status == "failed":
                 return outcome
+            if outcome.status == "delivered":
+                self._pause_s = RETRY_FIRST_S
             self._outcomes[notice.id] = outcome._replace(reached=reached | outcome.reached)
             loss = self._remove_finished() or loss
         with suppress(Unavailable):  # the task that evaluates the alarm saves again, and reports the error
             await self._source.save()
         unfinished = (self._outcomes[each.id] for each in self._waiting() if each.id in self._outcomes)
         return next(unfinished, Outcome("delivered", loss))
+
+    async def _deliver(self, notice: Notice, reached: frozenset[str]) -> Outcome:
+        def report_delay() -> None:  # a mail server has minutes to respond, which must not look like success
+            self.error = self.error or "the server is slow to respond, and the attempt continues"
+
+        timer = asyncio.get_running_loop().call_later(SLOW_S, report_delay)
+        try:
+            return await deliver(self.url, self._source.notification(notice), reached)
+        finally:
+            timer.cancel()
 
     def _remove_finished(self) -> str | None:
         """Remove the oldest notices as far as they need no further attempt. Returns what was lost, if anything."""
@@ -146,7 +160,6 @@ class _TargetQueue:
                 _log.warning("%s refuses this notification, so it is skipped: %s", self.shown, text)
                 loss = f"the notification of {notice.time} was skipped: {outcome.error}"
             else:
-                self._pause_s = RETRY_FIRST_S
                 loss = loss or outcome.error
             del self._outcomes[notice.id]
             self._source.state.delivered(self._index, notice)

@@ -8,13 +8,22 @@ import socket
 import ssl
 import threading
 from concurrent.futures import Future
+from typing import Final
 
 from shoal.alarms import attempt
 from shoal.alarms.attempt import TOO_LATE, Attempt, NotDelivered, Outcome
 from shoal.alarms.targets import Mailbox, Topic, Webhook, lacks_secrets, parse_target
+from shoal.alarms.trust import verifying_context
 from shoal.alarms.views import Notification
 
 NOT_RESTORED = "a backup does not keep the secrets of a target: set the alarm again with the whole URL"
+
+_OWN_AUTHORITY: Final = "to trust your own authority, start shoald with SSL_CERT_FILE set to its certificate"
+# By OpenSSL's codes: not yet valid, expired, another name, another address.
+_CERTIFICATE_HINTS: Final = {
+    **dict.fromkeys((9, 10), "check the board's date"),
+    **dict.fromkeys((62, 64), "use the host name for which it was issued"),
+}
 
 
 async def send(url: str, notification: Notification) -> str | None:
@@ -52,16 +61,16 @@ def _send_blocking(url: str, notification: Notification, reached: frozenset[str]
         case Webhook():
             from shoal.alarms.webhook import post
 
-            asyncio.run(post(target, notification, limits, ssl.create_default_context()))
+            tls = verifying_context() if url.lower().startswith("https:") else None
+            return asyncio.run(post(target, notification, limits, tls))
         case Topic():
             from shoal.alarms.mqtt import publish
 
-            publish(target, notification, limits)
+            return publish(target, notification, limits)
         case Mailbox():
             from shoal.alarms.mail import send_mail
 
-            send_mail(target, notification, limits)
-    return Outcome("delivered", reached=reached)
+            return send_mail(target, notification, reached, limits)
 
 
 def _reason(error: Exception) -> str:
@@ -73,10 +82,15 @@ def _reason(error: Exception) -> str:
             reason = TOO_LATE
         case ssl.SSLCertVerificationError():
             reason = f"the server's certificate is not trusted: {error.verify_message}"
+            reason = f"{reason.rstrip('.')}; {_CERTIFICATE_HINTS.get(error.verify_code, _OWN_AUTHORITY)}"
         case ssl.SSLError():
             reason = "TLS failed: check the scheme and the port"
+        case socket.gaierror(errno=socket.EAI_AGAIN):
+            reason = "no name server responded: check the board's network"
         case socket.gaierror():
             reason = "the host name was not found"
+        case ConnectionResetError():
+            reason = "the server closed the connection: check the scheme and the port"
         case OSError(errno=int(number)):
             reason = os.strerror(number).lower()
         case _:

@@ -1,0 +1,108 @@
+"""The order and the pauses with which an outbox delivers, against a scripted target."""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+import pytest
+
+from shoal.alarms import outbox
+from shoal.alarms.attempt import Outcome
+from shoal.alarms.rules import AlarmRule, AwayCondition
+from shoal.alarms.state import AlarmState, Notice
+from shoal.alarms.views import Notification
+
+DELIVERED, FAILED, REFUSED = Outcome("delivered"), Outcome("failed", "down"), Outcome("refused", "400")
+
+
+class Scene:
+    """Gives the scripted outcomes in order, and then never responds. Pauses after failures take no time."""
+
+    def __init__(self):
+        self.state = AlarmState(AlarmRule(AwayCondition(), notify=("http://x.test",)), 0, [0])
+        self.outbox = outbox.Outbox(
+            outbox.Source("a", self.state, self.notification, lambda: None, self.save)
+        )
+        self.script, self.sent, self.reached, self.pauses = [], [], [], []
+        self.sleep = asyncio.sleep
+
+    def notification(self, notice):
+        fields = msgspec.structs.asdict(notice)
+        return Notification(**fields, store="main", alarm="a", description="", text=f"text of {notice.id}")
+
+    async def save(self):
+        await self.sleep(0)
+
+    async def pause(self, seconds):
+        self.pauses.append(seconds)
+
+    async def deliver(self, _url, notification, reached):
+        if not self.script:
+            await asyncio.Event().wait()
+        self.sent.append(notification.id)
+        self.reached.append(reached)
+        return self.script.pop(0)
+
+    async def play(self, ids, *outcomes):
+        """Record a notice for each letter, and return the letters that are sent."""
+        self.script, self.sent = [*outcomes], []
+        for each in ids:
+            self.state.record(Notice(each, "firing", each, "", f"time {each}"))
+        self.outbox.wake()
+        for _ in range(50):
+            await self.sleep(0)
+        return "".join(self.sent)
+
+    def waiting(self):
+        return "".join(notice.id for notice in self.state.waiting_for(0))
+
+
+@pytest.fixture
+async def scene(monkeypatch):
+    monkeypatch.setattr(outbox, "RETRY_FIRST_S", 50)
+    made = Scene()
+    monkeypatch.setattr(outbox, "deliver", made.deliver)
+    monkeypatch.setattr(outbox, "sleep", made.pause)
+    task = asyncio.create_task(made.outbox.run())
+    yield made
+    task.cancel()
+    await asyncio.wait([task])
+
+
+async def test_the_pause_grows_follows_retry_after_and_is_reset_by_any_delivery(scene):
+    limited = Outcome("failed", "429", retry_after_s=900)
+    assert await scene.play("ab", FAILED, FAILED, limited, FAILED, DELIVERED, FAILED, DELIVERED) == "aaaaabb"
+    assert scene.pauses == [50, 100, 900, 300, 50]
+    assert (scene.waiting(), scene.outbox.error) == ("", None)
+
+
+async def test_a_refused_notification_is_skipped_and_reported_once_a_later_one_is_accepted(scene, caplog):
+    assert await scene.play("a", REFUSED) == "a"
+    assert await scene.play("b", REFUSED, DELIVERED) == "ab"
+    assert scene.waiting() == ""
+    assert scene.outbox.error == "http://x.test: the notification of time a was skipped: 400"
+    assert "text of a" in caplog.text
+
+
+async def test_a_target_that_refuses_everything_loses_nothing_and_is_not_flooded(scene):
+    assert await scene.play("abc", *[REFUSED] * 9) == "abc"
+    assert await scene.play("", *[REFUSED] * 9) == "a"
+    assert (scene.waiting(), scene.outbox.error) == ("abc", "http://x.test: 400")
+    assert await scene.play("d", *[DELIVERED] * 9) == "abcd"
+    assert (scene.waiting(), scene.outbox.error) == ("", None)
+
+
+async def test_a_deferred_recipient_delays_nobody_else_and_causes_no_copies(scene):
+    partial = Outcome("partial", "450", reached=frozenset({"ada"}))
+    assert await scene.play("abc", partial, DELIVERED, partial) == "abc"
+    assert await scene.play("", Outcome("partial", "450")) == "a"
+    assert await scene.play("", FAILED, DELIVERED, DELIVERED) == "aac"
+    assert scene.reached == [set()] * 3 + [{"ada"}] * 4
+    assert scene.waiting() == ""
+
+
+async def test_an_attempt_that_takes_long_is_reported(scene, monkeypatch):
+    monkeypatch.setattr(outbox, "SLOW_S", 0)
+    await scene.play("a")
+    assert "slow to respond" in scene.outbox.error
