@@ -34,6 +34,8 @@ class LiveWriter:
         """How many bytes of a large block were written, while it is incomplete."""
         self._checksum: int | None = None
         """The CRC of that block, while it is dropped."""
+        self._is_reading = False
+        """Whether the client has emptied a full socket at the last occasion."""
 
     async def send(self, blocks: list[bytes]) -> int:
         """Write blocks and clear the list. Returns how many were written whole, when the socket accepts more.
@@ -50,7 +52,9 @@ class LiveWriter:
         if self._offset:
             self._checksum = zlib.crc32(blocks[sent])
         blocks.clear()
-        await self._connection.writable()
+        if self._connection.writing_paused:
+            await self._connection.writable()
+            self._is_reading = True
         return sent
 
     async def interject(self, text: bytes) -> None:
@@ -67,7 +71,7 @@ class LiveWriter:
 
     async def _hold(self, size: int) -> bool:
         """Wait briefly for the socket, if the budget has room for the blocks. Returns whether it accepts more."""
-        if self._budget.free > 0:
+        if self._budget.free > (0 if self._is_reading else self._budget.reserved):
             self._budget.free -= size
             try:
                 with suppress(TimeoutError):
@@ -75,7 +79,8 @@ class LiveWriter:
                         await self._connection.writable()
             finally:
                 self._budget.free += size
-        return not self._connection.writing_paused
+        self._is_reading = not self._connection.writing_paused
+        return self._is_reading
 
     async def _write_part(self, blocks: list[bytes], first: int) -> int:
         """Write several small blocks or a slice of a large one. Returns the index of the next block to write."""

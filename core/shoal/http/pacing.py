@@ -87,6 +87,8 @@ class LiveBudget:
     def __init__(self) -> None:
         self.free = _LIVE_BYTES
         """The bytes left for events that wait for their clients. See shoal.http.live_writer."""
+        self.reserved = _LIVE_BYTES // 2
+        """What only clients that are known to read may use, so that a crowd of stalled ones does not slow them down."""
         self.catching_up = asyncio.Semaphore(_CATCHING_UP)
         """Limits how many tails read old events at once, which leaves reader threads to other requests."""
 
@@ -114,5 +116,10 @@ class Paced(web.StreamResponse):
 async def write_parts(response: web.StreamResponse, body: bytes) -> None:
     """Write `body` in parts, each after the socket has accepted the one before."""
     view = memoryview(body)
-    for start in range(0, len(view), _PART_BYTES):
-        await response.write(view[start : start + _PART_BYTES])
+    try:
+        for start in range(0, len(view), _PART_BYTES):
+            await response.write(view[start : start + _PART_BYTES])
+    except ConnectionError as error:
+        # aiohttp's frames form a cycle with the error, which would keep the body until the next garbage collection.
+        error.__traceback__ = None
+        raise

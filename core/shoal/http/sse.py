@@ -186,6 +186,8 @@ class _Tail:
             else:
                 events, head = await anext(pages)
             positions, blocks = self._encoded(events)
+            if not blocks and head is None:
+                continue
             sent = await writer.send(blocks)
             if sent < len(positions):
                 self._after = positions[sent] - 1
