@@ -98,7 +98,6 @@ async def read(call: Call, query: StreamRead) -> web.StreamResponse:
     """Answer with a page as one document, with events as NDJSON, or with a live tail, as `Accept` says."""
     resumed = await sse.last_event_id(call)
     since, until = with_plus(query.since), with_plus(query.until)
-    await call.check_bounds({"since": since, "until": until})
     if call.media == negotiation.SSE:
         sse.check_live(query.direction, query.limit)
         preconditions.check_known(call.request, ())  # a live answer has no ETag
@@ -152,7 +151,6 @@ async def read_event(call: Call, query: ReadQuery) -> web.StreamResponse:
 async def version_at(call: Call, query: VersionAt) -> web.StreamResponse:
     """The version that the stream had at a given time."""
     at = with_plus(query.at) or ""
-    await call.check_bounds({"at": at})
     version = await call.store.streams.version_at(call.stream_id, at, consistency="local")
     return call.answer_read(answers.Versioned(version))
 
@@ -217,7 +215,6 @@ async def delete(call: Call, query: Deletion) -> web.StreamResponse:
 async def aggregate(call: Call, query: Folding) -> web.StreamResponse:
     """The stream folded into one state."""
     until = with_plus(query.until)
-    await call.check_bounds({"until": until})
     result = await call.store.aggregate(
         call.stream_id,
         finalize=query.finalize,
