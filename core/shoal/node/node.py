@@ -365,6 +365,10 @@ class Node:
             "uptime_s": round(time.monotonic() - self._started_at, 3),
         }
 
+    async def count_lags(self) -> None:
+        """Bring the lags of subscriptions in `stats` up to date."""
+        await asyncio.gather(*(store.subscriptions.count_lags() for store in self.stores.values()))
+
     def stats(self) -> dict[str, float]:
         """Counters and gauges for metrics."""
         reads = sum(readers.reads for readers in self._readers.values())
