@@ -12,6 +12,7 @@ from typing import Any, Final
 import click
 
 from shoal.errors import ShoalError
+from shoal.system.durable import allowing_shares
 from shoal_host.exits import CODES_HELP, INTERRUPTED, one_line, refuse, refuse_system, refuse_usage
 from shoal_host.options import expect_json, wants_json
 
@@ -53,6 +54,9 @@ COMMANDS: Final = {
     "verify": "verify:verify",
 }
 """Where each command is, below `shoal_host.commands`."""
+
+_WRITE_USERS_FILES: Final = frozenset({"ca", "flash", "image", "keys", "mp", "ota", "provision", "qemu"})
+"""The commands whose files may be on a network share. None of them runs a node or writes to a data directory."""
 
 SECTIONS: Final = {
     "Events": {
@@ -120,6 +124,14 @@ class Shoal(click.Group):
         module, _, name = COMMANDS[cmd_name].partition(":")
         command: click.Command = getattr(importlib.import_module(f"shoal_host.commands.{module}"), name)
         return command
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        name, command, rest = super().resolve_command(ctx, args)
+        if name in _WRITE_USERS_FILES:
+            ctx.with_resource(allowing_shares())
+        return name, command, rest
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
         for title, commands in SECTIONS.items():

@@ -1,4 +1,4 @@
-"""Write a file atomically and durably."""
+"""Writes a user's files atomically and durably, also on network shares and FAT."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ import errno
 import os
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from shoal.system.ownership import give_to_owner
-from shoal_host.exits import USAGE, Failure
+from shoal.system.durable import allowing_shares, sync_directory
+from shoal.system.ownership import give_to_owner, if_supported
+from shoal_host.exits import USAGE, Failure, one_line
+from shoal_host.output import note
 
 
 @contextmanager
@@ -30,12 +32,16 @@ def new_file(path: Path) -> Iterator[BinaryIO]:
             yield file
             file.flush()
             os.fsync(file.fileno())
-        part.replace(path)
-        _sync_directory(path.parent)
-    except OSError as error:
-        raise unwritable(path, error) from error
-    finally:
-        part.unlink(missing_ok=True)
+        part = part.replace(path)
+        with allowing_shares():
+            sync_directory(path.parent)
+    except BaseException as error:
+        # Even if it has its final name already: a file that stayed after a failure would block the next attempt.
+        with suppress(OSError):  # the first error says what is wrong with the disk
+            part.unlink()
+        if isinstance(error, OSError):
+            raise unwritable(path, error) from error
+        raise
 
 
 def unwritable(path: Path, error: OSError) -> Failure:
@@ -45,9 +51,12 @@ def unwritable(path: Path, error: OSError) -> Failure:
     return Failure(f"{path} cannot be written ({error.strerror}): write it to another disk")
 
 
-def _sync_directory(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+def make_private(path: Path, mode: int) -> None:
+    """Restrict a file or directory to its owner, and warn if the file system cannot do that. Raises OSError."""
+    with if_supported():
+        path.chmod(mode)
+    if path.stat().st_mode & 0o077:
+        note(
+            f"warning: {one_line(str(path))} may get private keys, but its file system does not restrict who can read "
+            "it. Keep that disk or share private."
+        )

@@ -2,13 +2,30 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from pathlib import Path
+from typing import Final
 
-from shoal.system.ownership import give_to_owner, make_directories
+from shoal.system.ownership import UNSUPPORTED, give_to_owner, make_directories
+
+_CANNOT_SYNC: Final = UNSUPPORTED | {errno.ENOENT, errno.EBADF, errno.ENOTTY}
+"""What network shares return when they cannot sync a directory. An I/O error or a full disk is never ignored."""
+_lenient: Final = ContextVar("lenient", default=False)
+
+
+@contextmanager
+def allowing_shares() -> Iterator[None]:
+    """Accept file systems that cannot sync a directory. This is for a user's files, and never for those of a node."""
+    token = _lenient.set(True)
+    try:
+        yield
+    finally:
+        _lenient.reset(token)
 
 
 @contextmanager
@@ -47,8 +64,12 @@ def move_durably(source: Path, target: Path) -> None:
 
 def sync_directory(path: Path) -> None:
     """Make the entries of a directory durable. Raises OSError."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        if not (_lenient.get() and error.errno in _CANNOT_SYNC):
+            raise

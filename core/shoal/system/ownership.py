@@ -6,10 +6,26 @@ able to read and replace the files.
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Final
+
+UNSUPPORTED: Final = frozenset({errno.EPERM, errno.EACCES, errno.EINVAL, errno.ENOTSUP, errno.ENOSYS})
+"""How FAT and network shares refuse a call that they do not support."""
+
+
+@contextmanager
+def if_supported() -> Iterator[None]:
+    """Ignore that a file system has no owners or permissions, or that a container's root may not change them."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in UNSUPPORTED:
+            raise
 
 
 def give_to_owner(descriptor: int, directory: Path) -> None:
@@ -23,9 +39,7 @@ def give_to_owner(descriptor: int, directory: Path) -> None:
     place = directory.stat()
     if place.st_uid == place.st_gid == 0:
         return
-    with suppress(
-        PermissionError
-    ):  # a file system without owners, or a container whose root may not give away
+    with if_supported():
         os.fchown(descriptor, place.st_uid, place.st_gid)
         if place.st_uid == 0:
             made = os.fstat(descriptor).st_mode

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
 from pathlib import Path
+
+from shoal.system.ownership import if_supported
 
 
 def give_to_caller(path: Path) -> None:
     """Under sudo, make the caller the owner of a new file or directory. Raises OSError."""
     user, group = os.environ.get("SUDO_UID", ""), os.environ.get("SUDO_GID", "")
     if os.geteuid() == 0 and user.isdecimal() and group.isdecimal():
-        with suppress(PermissionError):  # a file system without owners, such as FAT
+        with if_supported():
             os.chown(path, int(user), int(group), follow_symlinks=False)
 
 

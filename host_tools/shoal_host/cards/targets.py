@@ -14,6 +14,7 @@ from pathlib import Path
 from shoal_host.cards.disks import Disk, backing_files, find_disk
 from shoal_host.cards.sudo import give_to_caller
 from shoal_host.exits import USAGE, Failure
+from shoal_host.whole_file import make_private
 
 
 class OpenTarget:
@@ -66,7 +67,7 @@ def open_target(path: Path, disk: Disk | None, *, new_size: int | None = None) -
     try:
         if disk is None:
             _lock(path, descriptor)
-            os.fchmod(descriptor, 0o600)  # it may get private keys
+            make_private(path, 0o600)
             if is_new:
                 give_to_caller(path)
             if new_size is not None:

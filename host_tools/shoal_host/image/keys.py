@@ -30,6 +30,7 @@ from shoal_host.image.certificates import (
     rotate_authorities,
     rotate_release,
 )
+from shoal_host.whole_file import make_private
 
 KEYRING_FILE: Final = "etc/rauc/keyring.pem"
 CERTIFICATES_FILE: Final = "certificates.json"
@@ -115,7 +116,7 @@ def _new_keys(highest: Role) -> dict[Role, EllipticCurvePrivateKey]:
 
 
 def _create(directory: Path, *, development: bool) -> None:
-    directory.chmod(0o700)
+    make_private(directory, 0o700)
     keys = _new_keys("root")
     _save(directory, first_certificates(keys, development=development), keys)
 
