@@ -139,6 +139,7 @@ class Fleet:
     async def view(self, name: str, device: Device) -> RegisteredDevice:
         """What an administrator sees of a device. Raises Unavailable."""
         marks, contact = await load_marks(self._store(), name), self._contacts[name]
+        registered = await self.registry.load()
         return RegisteredDevice(
             name=name,
             target=device.target,
@@ -148,6 +149,6 @@ class Fleet:
             version=contact.version,
             last_seen=None if contact.seen_us is None else timestamp(contact.seen_us),
             address=contact.address,
-            last_error=contact.error,
+            last_error=registered.problem if name in registered.damaged else contact.error,
             logs=[DeviceLog(mark.log, mark.hwm) for mark in marks.value.logs],
         )

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
+from functools import partial
 
 import msgspec
 
@@ -14,14 +16,25 @@ from shoal.errors import EventDeleted, EventIdReused, StreamTombstoned
 from shoal.store.local import LocalStore
 from shoal.store.revised import Revision
 
+_log = logging.getLogger("shoal.devices")
+
 
 async def load_marks(store: LocalStore, device: str) -> Revision[Marks]:
     """The marks of a device. Raises Unavailable."""
-    return await store.documents.load(f"devices/marks/{device}", _decode)
+    return await store.documents.load(f"devices/marks/{device}", partial(_decode, device))
 
 
-def _decode(content: bytes | None, _secrets: bytes | None) -> Marks:
-    return msgspec.json.decode(content or b"[]", type=Marks)
+def _decode(device: str, content: bytes | None, _secrets: bytes | None) -> Marks:
+    try:
+        return msgspec.json.decode(content or b"[]", type=Marks)
+    except ValueError as error:  # as with a forgotten mark, the ids of its events prevent duplicates
+        _log.warning(
+            "the stored progress of device %r is damaged (%r). Its next batch restores it, and may be reported as "
+            "a gap. Run `shoal verify` to check for other damage",
+            device,
+            str(error),
+        )
+        return Marks()
 
 
 async def receive(store: LocalStore, source: Source, batch: Batch, ids: EventIds, now_ms: int) -> Mark:

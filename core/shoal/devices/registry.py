@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import re
 import secrets
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
-from typing import Annotated, Final
+from typing import Annotated, Final, NamedTuple, TypeVar
 
 import msgspec
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 from msgspec.structs import replace
 
 from shoal.devices import wire
@@ -22,6 +24,11 @@ SALT_BYTES: Final = 16
 _DOCUMENT: Final = "devices/registry"
 _NO_KEY: Final = bytes(32)
 _Pattern = Annotated[str, Meta(min_length=1, max_length=128)]
+_ENTRY: Final = re.compile(rb'"([A-Za-z0-9_.-]+)":')
+"""The beginning of an entry in a stored document. It cannot occur inside a value, where quotes are escaped."""
+
+T = TypeVar("T")
+_log = logging.getLogger("shoal.devices")
 
 
 class DeviceRegistration(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -56,6 +63,29 @@ class Device(msgspec.Struct, frozen=True, array_like=True):
     keys: Keys | None = None
 
 
+_decode_device: Final = msgspec.json.Decoder(Device).decode
+_decode_keys: Final[Callable[[bytes], Keys | None]] = msgspec.json.Decoder(Keys | None).decode
+
+
+class Registered(NamedTuple):
+    """The stored registry. Devices whose entry is `damaged` have no key. Unless it is `whole`, some may be missing."""
+
+    devices: Mapping[str, Device]
+    damaged: frozenset[str]
+    whole: bool
+
+    @property
+    def problem(self) -> str | None:
+        """What is damaged and how to repair it, or None."""
+        if self.whole:
+            return None
+        names = f" (entries of {', '.join(sorted(self.damaged))})" if self.damaged else ""
+        return (
+            f"the device registry is damaged{names}: run `shoal verify` to check for other damage, then register "
+            "the devices again with `shoal mp provision --all`"
+        )
+
+
 def signing_key(device: Device | None, signed: wire.Signed) -> bytes | None:
     """The key of the device that made a MAC, if any did."""
     if device is None or device.keys is None:
@@ -73,9 +103,13 @@ class Registry:
         self.on_change: Callable[[], None] = lambda: None
         """Called after each change that was made through this node."""
 
+    async def load(self) -> Registered:
+        """The devices, and what is damaged."""
+        return (await self._store().documents.load(_DOCUMENT, _decode)).value
+
     async def all(self) -> Mapping[str, Device]:
         """The devices by name."""
-        return (await self._store().documents.load(_DOCUMENT, _decode)).value
+        return (await self.load()).devices
 
     async def get(self, name: str) -> Device:
         """One device. Raises NotFound."""
@@ -107,7 +141,9 @@ class Registry:
         async with self._changing() as devices:
             device = _named(devices, name)
             if device.keys is None:
-                raise NotFound(f"backups have no keys: put this one back with `shoal mp provision {name}`")
+                raise NotFound(
+                    f"the board has no key for this device: put it back with `shoal mp provision {name}`"
+                )
             keys = Keys(device.keys.key, device.keys.salt or secrets.token_bytes(SALT_BYTES))
             devices[name] = replace(device, keys=keys)
         return keys
@@ -124,9 +160,9 @@ class Registry:
         async with self._lock:
             documents = self._store().documents
             before = await documents.load(_DOCUMENT, _decode)
-            devices = dict(before.value)
+            devices = dict(before.value.devices)
             yield devices
-            if devices != before.value:
+            if devices != before.value.devices or not before.value.whole:
                 await documents.save(before, *_encode(devices), urgent=urgent)
             self.on_change()
 
@@ -143,7 +179,43 @@ def _encode(devices: Mapping[str, Device]) -> tuple[bytes, bytes]:
     return msgspec.json.encode(public), msgspec.json.encode(keys)
 
 
-def _decode(public: bytes | None, secret: bytes | None) -> Mapping[str, Device]:
-    devices = msgspec.json.decode(public or b"{}", type=dict[str, Device])
-    keys = msgspec.json.decode(secret or b"{}", type=dict[str, Keys | None])
-    return {name: replace(device, keys=keys.get(name)) for name, device in devices.items()}
+def _decode(public: bytes | None, secret: bytes | None) -> Registered:
+    """Decode each entry separately, so that a damaged one affects no other device."""
+    devices, devices_whole = _entries(public, _decode_device)
+    keys, keys_whole = _entries(secret, _decode_keys)
+    found: dict[str, Device] = {}
+    damaged: set[str] = set()
+    for name in devices | keys:
+        device, key = devices.get(name, UNSET), keys.get(name, None if keys_whole else UNSET)
+        if device is UNSET or key is UNSET:
+            damaged.add(name)
+        # Without a key, a device whose permissions are unknown cannot write anything.
+        found[name] = Device("default", ()) if device is UNSET else replace(device, keys=key or None)
+    registered = Registered(found, frozenset(damaged), devices_whole and keys_whole and not damaged)
+    if registered.problem is not None:
+        _log.error("%s", registered.problem)
+    return registered
+
+
+def _entries(content: bytes | None, decode: Callable[[bytes], T]) -> tuple[dict[str, T | UnsetType], bool]:
+    """The entries of a JSON object, with UNSET for damaged ones, and whether the object itself is intact."""
+    try:
+        parts = msgspec.json.decode(content or b"{}", type=dict[str, msgspec.Raw])
+        raw, whole = {name: bytes(part) for name, part in parts.items()}, True
+    except (ValueError, RecursionError):
+        # Each value is followed by one byte, a comma or the closing brace.
+        _, *pieces = _ENTRY.split(content or b"")
+        raw, whole = (
+            {name.decode(): part[:-1] for name, part in zip(pieces[::2], pieces[1::2], strict=True)},
+            False,
+        )
+    entries: dict[str, T | UnsetType] = {}
+    for name, part in raw.items():
+        if not re.fullmatch(wire.NAME_PATTERN, name):
+            whole = False
+            continue
+        try:
+            entries[name] = decode(part)
+        except (ValueError, RecursionError):
+            entries[name] = UNSET
+    return entries, whole

@@ -50,6 +50,16 @@ def _decode_latest(content: bytes | None, _secrets: bytes | None) -> _Latest:
         return _Latest()
 
 
+def _decode_targets(content: bytes | None, _secrets: bytes | None) -> list[str]:
+    try:
+        return msgspec.json.decode(content or b"[]", type=list[str])
+    except ValueError as error:  # devices must still be able to send their events
+        _log.warning(
+            "the list of releases is damaged (%s): run `shoal verify`, and release them again", error
+        )
+        return []
+
+
 def checked_version(target: str, release: SignedRelease) -> int:
     """The version of a release whose manifest describes this target and these files. Raises InvalidRequest."""
     if (size := sum(map(len, release.files.values()))) > FILES_BYTES:
@@ -100,12 +110,12 @@ class Releases:
         new = _Latest(checked_version(target, release), release)
         async with self._lock:
             before = await self._latest(target)
+            if new != before.value and new.version <= (last := before.value.version):
+                raise AlreadyExists(
+                    f"version {last} was released for {target!r}: use a higher one", version=last
+                )
+            await self._add_target(target)
             if new != before.value:
-                if new.version <= (last := before.value.version):
-                    raise AlreadyExists(
-                        f"version {last} was released for {target!r}: use a higher one", version=last
-                    )
-                await self._add_target(target)
                 await self._store().documents.save(before, msgspec.json.encode(new))
         return new.version
 
@@ -131,9 +141,7 @@ class Releases:
             await self._store().documents.save(before, msgspec.json.encode([*offered, target]))
 
     async def _targets(self) -> Revision[list[str]]:
-        return await self._store().documents.load(
-            "devices/targets", lambda content, _: msgspec.json.decode(content or b"[]", type=list[str])
-        )
+        return await self._store().documents.load("devices/targets", _decode_targets)
 
     async def _latest(self, target: str) -> Revision[_Latest]:
         return await self._store().documents.load(f"devices/releases/{target}", _decode_latest)

@@ -15,7 +15,7 @@ from shoal.base.address import is_loopback
 from shoal.config import Config
 from shoal.devices import wire
 from shoal.devices.registry import Device, Registry, signing_key
-from shoal.errors import InvalidRequest, NotFound, ShuttingDown
+from shoal.errors import InvalidRequest, NotFound, ShuttingDown, Unavailable
 
 LOOK_S: Final = 1.0
 """How often a member of a cluster looks for devices that were registered through another one."""
@@ -50,8 +50,11 @@ class Responder:
         try:
             while True:
                 self._woken.clear()
-                await self._follow_registry()
-                pause_s = LOOK_S if self._config.mode == "cluster" else JOIN_S if self._devices else None
+                pause_s: float | None = LOOK_S
+                with suppress(Unavailable):  # usual until a cluster has a leader; the known devices stay
+                    await self._follow_registry()
+                    if self._config.mode != "cluster":
+                        pause_s = JOIN_S if self._devices else None
                 with suppress(TimeoutError):
                     async with asyncio.timeout(pause_s):
                         await self._woken.wait()

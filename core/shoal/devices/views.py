@@ -30,10 +30,11 @@ class RegisteredDevice(msgspec.Struct, frozen=True):
     logs: list[DeviceLog]
 
 
-class RegisteredDevices(msgspec.Struct, frozen=True):
-    """All microcontrollers, sorted by name."""
+class RegisteredDevices(msgspec.Struct, frozen=True, omit_defaults=True):
+    """All microcontrollers, sorted by name. If the stored registry is damaged, `problem` says how to repair it."""
 
     devices: list[RegisteredDevice]
+    problem: str | None = None
 
 
 class KeyRotation(msgspec.Struct, frozen=True):

@@ -50,8 +50,9 @@ async def show(call: Call, query: NoQuery) -> web.StreamResponse:
 async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
     """Answer with all devices."""
     fleet = await _current_fleet(call)
-    devices = await fleet.registry.all()
-    return call.answer(RegisteredDevices([await fleet.view(name, devices[name]) for name in sorted(devices)]))
+    registered = await fleet.registry.load()
+    views = [await fleet.view(name, registered.devices[name]) for name in sorted(registered.devices)]
+    return call.answer(RegisteredDevices(views, registered.problem))
 
 
 async def revoke(call: Call, query: NoQuery) -> web.StreamResponse:

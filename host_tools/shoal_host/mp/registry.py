@@ -11,20 +11,24 @@ from shoal.client.exchange import Outgoing
 from shoal.devices.views import KeyRotation, RegisteredDevice, RegisteredDevices
 from shoal.errors import AlreadyExists, InvalidRequest, NotFound
 from shoal_host.cluster_boards import with_boards
-from shoal_host.exits import CONFLICT, Failure
+from shoal_host.exits import CONFLICT, Failure, one_line
 from shoal_host.mp.releases import release_key
 from shoal_host.mp.settings import Settings, load_settings, retire_settings, save_settings, settings_path
 from shoal_host.options import Target
+from shoal_host.output import note
 
 
 def registered_devices(target: Target) -> list[RegisteredDevice]:
     """What the answering board knows about each device."""
     try:
-        return msgspec.json.decode(_request(target, "GET", ""), type=RegisteredDevices).devices
+        found = msgspec.json.decode(_request(target, "GET", ""), type=RegisteredDevices)
     except (NotFound, msgspec.DecodeError) as error:
         raise NotFound(
             f"{target.urls[0]} has no registry of devices: check --url, or update the board"
         ) from error
+    if found.problem is not None:
+        note(one_line(f"warning: {found.problem}"))
+    return found.devices
 
 
 def present_or_new_settings(target: Target, directory: Path, name: str) -> Settings:
