@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import click
 
@@ -42,3 +42,26 @@ class Amount(click.ParamType[int]):
         if not 1 <= amount <= MAX_VERSION:
             self.fail(f"{value!r} is too small or too large", param, ctx)
         return amount
+
+
+class Age(NamedTuple):
+    """An age or a time as a number, and a warning if it was typed in minutes that could be meant as months."""
+
+    value: int
+    warning: str | None
+
+
+class MinutesNoticed(click.ParamType[Age]):
+    """The type of an option that decides which events are removed, where `6m` for six months would be fatal."""
+
+    def __init__(self, inner: click.ParamType[int]) -> None:
+        self.name = inner.name
+        self._inner = inner
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Age:
+        number = self._inner.convert(value, param, ctx)
+        found = re.fullmatch(r"([0-9.]+) ?mB?(?: ago)?", " ".join(str(value).split()), re.IGNORECASE)
+        if found is None:
+            return Age(number, None)
+        days = 30 * float(found[1])
+        return Age(number, f"{found[0]} means {found[1]} minutes, not months. For months, write {days:g}d")

@@ -61,3 +61,14 @@ async def test_a_policy_that_means_nothing_is_refused(any_store, asked, pointer)
     with pytest.raises(InvalidRequest) as refused:
         await any_store.retention.set(**asked)
     assert refused.value.pointer.strip("/") == pointer
+
+
+async def test_a_policy_names_those_that_it_overrules_and_those_that_overrule_it(any_store):
+    await any_store.retention.set("meter", max_count=1_000_000)
+    await any_store.retention.set("*-log", max_age_ms=1_000)
+    await any_store.retention.set("$retention", max_count=1_000)
+    await any_store.retention.set("*", max_count=5)
+    plan = await any_store.retention.set("*", max_count=10)
+    assert (plan.overrules, plan.overruled_by) == (["*-log", "meter"], ["*-log"])
+    plan = await any_store.retention.get("meter")
+    assert (plan.overrules, plan.overruled_by) == ([], ["*"])

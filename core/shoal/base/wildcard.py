@@ -38,5 +38,29 @@ def wildcard_to_regex(pattern: str) -> str:
     return _literal(first) + found + ending
 
 
+def overlap(one: str, other: str, never_first: str = "") -> bool:
+    """Whether some text matches both patterns. Neither the patterns nor the text begin with `never_first`."""
+    if "*" in one and "*" in other:
+        # The stars of each pattern absorb whatever the other one needs between its two ends.
+        ones, others = one.split("*"), other.split("*")
+        ends = (*zip(ones[0], others[0], strict=False), *zip(ones[-1][::-1], others[-1][::-1], strict=False))
+        return all(a == b or "?" in (a, b) for a, b in ends)
+    fixed, pattern = (other, one) if "*" in one else (one, other)
+    # Bit i of `places[c]` says that the text can have c at index i, and of `reached` that i characters can be matched.
+    places = dict.fromkeys((*fixed, "?"), 0)
+    for index, character in enumerate(fixed):
+        places[character] |= 1 << index
+    reached = 1
+    for character in pattern:
+        if character == "*":
+            reached = -(reached & -reached)  # every bit from the lowest one upwards
+        elif character == "?":
+            reached <<= 1
+        else:
+            free = places["?"] & ~1 if character == never_first else places["?"]
+            reached = (reached & (places.get(character, 0) | free)) << 1
+    return bool(reached >> len(fixed) & 1)
+
+
 def _literal(run: str) -> str:
     return ".".join(re.escape(part) for part in run.split("?"))

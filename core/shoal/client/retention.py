@@ -11,12 +11,16 @@ from shoal.client import wire
 from shoal.client.retry import Effect
 from shoal.client.selections import BOUNDLESS
 from shoal.client.transport import HttpTransport, Request
-from shoal.model.policies import check_policy
+from shoal.model.policies import check_policy, with_conflicts
 from shoal.types import RetentionPlan, RetentionPolicy
 
 
 class _Policies(msgspec.Struct):
     policies: list[RetentionPolicy]
+
+
+class _Conflicts(msgspec.Struct):
+    overrules: list[str] | None = None
 
 
 class RemoteRetention:
@@ -40,10 +44,17 @@ class RemoteRetention:
         del fields["name"]
         body = wire.plain_body(fields)
         request = Request("PUT", _path(named), Effect.KEYED, body=body.raw, content_type=body.content_type)
-        return wire.decode((await self._transport.call(request)).body, RetentionPlan)
+        return await self._plan(request)
 
     async def get(self, name: str) -> RetentionPlan:
-        return wire.decode((await self._transport.call(Request("GET", _path(name)))).body, RetentionPlan)
+        return await self._plan(Request("GET", _path(name)))
+
+    async def _plan(self, request: Request) -> RetentionPlan:
+        body = (await self._transport.call(request)).body
+        plan = wire.decode(body, RetentionPlan)
+        if wire.decode(body, _Conflicts).overrules is None:  # a node of an earlier release
+            return with_conflicts(plan, await self.list())
+        return plan
 
     async def list(self) -> builtins.list[RetentionPolicy]:
         return wire.decode(

@@ -36,7 +36,7 @@ class PolicyList(msgspec.Struct, frozen=True):
 
 
 async def put(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Create or replace a policy. The answer says what it will remove."""
+    """Create or replace a policy. The response says what it will remove, and which policies it overrules."""
     sent = await call.decoded(SentPolicy, call.context.limits)
     return call.answer(await call.store.retention.set(name=call.ids["name"], **msgspec.structs.asdict(sent)))
 
@@ -81,6 +81,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         _PLAN,
         Body(SentPolicy),
         all_streams=True,
+        by_leader=True,  # it is the leader's clock that decides whether age counts
     ),
     Route(
         "GET",
@@ -92,6 +93,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         _PLAN,
         problems=(NotFound,),
         all_streams=True,
+        by_leader=True,
     ),
     Route(
         "DELETE",

@@ -48,6 +48,22 @@ class ClockState(NamedTuple):
     since_us: int = 0
 
 
+def waiting_reason(clock: ClockState) -> str | None:
+    """Why events are not removed by age now, and what to do about it. None if they are."""
+    if clock.steady_us is not None:
+        return None
+    if clock.reading.quality != "ntp":
+        return (
+            "removal by age is waiting because the board's clock is not synchronised. Synchronise it (chrony, "
+            "systemd-timesyncd), or limit the size as well (--max-bytes)"
+        )
+    hours, minutes = divmod(-(-clock.wait_ms // 60_000), 60)
+    return (
+        f"removal by age begins in {hours} h {minutes} min of running time, when the board's clock has been "
+        "synchronised for 24 hours without a jump"
+    )
+
+
 class SteadyTime:
     """Watches the clock. `observe` must be called regularly. `observed` is what the previous process knew."""
 

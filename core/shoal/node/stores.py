@@ -218,7 +218,7 @@ class Stores:
             leadership=self._leadership,
             parked=partial(self._parked, name),
             history=partial(self._history, created_index),
-            steady_us=lambda: self._clock_state().steady_us,
+            clock_state=self._clock_state,
         )
         self._readers[name], self._contexts[name] = readers, context
         self._open[name] = LocalStore(context)

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from typing import Final, Protocol
 
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import InvalidRequest, StreamNotFound, StreamTombstoned
+from shoal.model.event_time import capped_us
 from shoal.model.head import Head
-from shoal.model.moments import moment
+from shoal.model.machine import Row
+from shoal.model.moments import happened, moment
 from shoal.model.names import SYSTEM_PREFIX
+from shoal.model.steady_time import ClockState
 from shoal.store.by_time import ReadsByTime
 from shoal.store.checks import check_range
 from shoal.types import (
@@ -24,6 +27,9 @@ from shoal.types import (
 
 STREAMS_AT_ONCE: Final = 200
 """How many streams a call with a limit looks at, so that it is answered in time even if there is little to remove."""
+
+DOUBT_US: Final = 365 * 86_400_000_000
+"""How far a clock that is not yet steady is assumed to be behind at most."""
 
 
 class NotCovered(InvalidRequest):
@@ -149,15 +155,29 @@ def check_removal(
             check_range(name, value, least, MAX_VERSION)
 
 
+def first_young(rows: Iterable[Row], before_us: int, clock: ClockState) -> int | None:
+    """The version of the first event that happened at `before_us` or later, or None if there is none.
+
+    A time that is later than the event's arrival by a trusted clock counts as its arrival.
+    """
+    now_us, quality = clock.reading
+    trust: tuple[int | None, int]
+    if clock.steady_us is not None:
+        trust = now_us, clock.since_us
+    else:  # the sender may know the time better than the board, so only an absurd time is overridden
+        trust = None if quality == "unknown" else max(now_us, before_us) + DOUBT_US, MAX_VERSION
+    return next((row[1] for row in rows if capped_us(happened(row), row[11], *trust) >= before_us), None)
+
+
 def end_of_removal(
-    head: Head, before_version: int | None, first_young: int | None, keep_versions: int | None
+    head: Head, before_version: int | None, young: int | None, keep_versions: int | None
 ) -> int:
-    """The first version to keep. `first_young` is the version of the first event that is recent enough."""
+    """The first version to keep. `young` is the version of the first event that is recent enough, if there is one."""
     end = head.version
     if before_version is not None:
         end = min(end, before_version)
-    if first_young is not None:
-        end = min(end, first_young)
+    if young is not None:
+        end = min(end, young)
     if keep_versions is not None:
         end = min(end, head.version + 1 - keep_versions)
     return max(end, head.visible_from)

@@ -11,14 +11,16 @@ import builtins
 import logging
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from shoal.errors import InvalidRequest, NotFound, ShoalError, StreamNotFound, StreamTombstoned
 from shoal.model.commands import RemoveRetention, SetRetention
 from shoal.model.levels import CUTS
-from shoal.model.moments import EARLIEST_US
-from shoal.model.policies import check_policy, end_behind_snapshot
+from shoal.model.moments import EARLIEST_US, Exact
+from shoal.model.policies import check_policy, end_behind_snapshot, with_conflicts
+from shoal.model.steady_time import waiting_reason
 from shoal.store.context import StoreContext
+from shoal.store.holding import backlogs
 from shoal.store.ports import Surplus
 from shoal.store.streams import LocalStreams
 from shoal.types import RetentionPlan, RetentionPolicy, StreamInfo
@@ -36,7 +38,18 @@ Each removal causes some writes of its own.
 HELD_S: Final = 600.0
 """How long a stream is skipped after subscriptions have kept events in it."""
 
+NOTES_MAX: Final = 10
+"""For how many streams a plan explains why old events stay."""
+
 _log = logging.getLogger("shoal.store")
+
+
+class _Found(NamedTuple):
+    """What a policy removes of one stream. By age alone it would remove the events before version `young`."""
+
+    stream_id: str
+    surplus: Surplus
+    young: int
 
 
 class LocalRetention:
@@ -49,6 +62,8 @@ class LocalRetention:
         self._looking: asyncio.Task[None] | None = None
         self._took_s = 0.0
         self._held: dict[str, float] = {}
+        self._logged_wait: bool | None = None
+        """Whether the clock was synchronised when the log last said that age does not count. None if it counts."""
         self._timer = self._loop.call_later(INTERVAL_S, self._look)
 
     async def set(
@@ -90,12 +105,22 @@ class LocalRetention:
         await self._context.submit(RemoveRetention(self._context.name, name), name, 0)
 
     async def _plan(self, policy: RetentionPolicy) -> RetentionPlan:
-        streams = events = size = 0
-        async for _, found in self._surpluses(policy):
-            streams += 1
-            events += found.end - found.first
-            size += found.bytes
-        return RetentionPlan(
+        clock, before_us = self._context.clock_state(), self._before_us(policy)
+        streams = events = size = blocked = 0
+        reason = None if policy.max_age_ms is None else waiting_reason(clock)
+        notes = [] if reason is None else [reason]
+        async for found in self._surpluses(policy, before_us):
+            streams += found.surplus.end > found.surplus.first
+            events += found.surplus.end - found.surplus.first
+            size += found.surplus.bytes
+            with suppress(StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
+                if before_us is not None and (reason := await self._obstacle(found, before_us)):
+                    blocked += 1
+                    if blocked <= NOTES_MAX:
+                        notes.append(f"old events of {found.stream_id!r} stay because {reason}")
+        if blocked > NOTES_MAX:
+            notes.append(f"old events also stay in {blocked - NOTES_MAX:,} more streams")
+        plan = RetentionPlan(
             policy.name,
             policy.pattern,
             policy.max_age_ms,
@@ -104,16 +129,41 @@ class LocalRetention:
             streams=streams,
             events=events,
             bytes=size,
-            age_counts=self._context.steady_us() is not None,
+            age_counts=clock.steady_us is not None,
+            notes=notes,
         )
+        return with_conflicts(plan, self._context.memory.state.policies)
 
-    async def _surpluses(self, policy: RetentionPolicy) -> AsyncIterator[tuple[str, Surplus]]:
-        """The streams with events that the policy removes."""
+    async def _obstacle(self, found: _Found, before_us: int) -> str | None:
+        """What keeps events of a stream that are too old, if anything does."""
+        stream_id, (first, end, last, _), young = found
+        if (old_end := min(end, young)) > first:
+            unsettled = await backlogs(self._context, stream_id, first, old_end)
+            if names := sorted(repr(each.subscription) for each in unsettled if each.held < old_end):
+                return f"subscriptions have not processed them: {', '.join(names)}"
+        if end < young:
+            return "its latest snapshot does not cover them: save a newer one with `shoal snapshot save`"
+        if end < last:
+            until = Exact(before_us - 1)
+            later = await self._streams.read(stream_id, end + 1, 1, until=until, consistency="local")
+            if later and later[0].version < last:
+                event = await self._streams.read_event(stream_id, end, consistency="local")
+                return (
+                    f"they come after version {end}, which is dated {event.clock_time}. To remove it with "
+                    "them, use `shoal scavenge --before-version`"
+                )
+        return None
+
+    def _before_us(self, policy: RetentionPolicy) -> int | None:
+        """The time before which events are too old, or None if age does not count."""
+        now_us = self._context.steady_us()
+        if policy.max_age_ms is None or now_us is None:
+            return None
+        return max(EARLIEST_US + 1, now_us - policy.max_age_ms * 1_000)
+
+    async def _surpluses(self, policy: RetentionPolicy, before_us: int | None) -> AsyncIterator[_Found]:
+        """What the policy removes of each matching stream."""
         context, after = self._context, None
-        now_us = context.steady_us()
-        before_us = None
-        if policy.max_age_ms is not None and now_us is not None:
-            before_us = max(EARLIEST_US, now_us - policy.max_age_ms * 1_000)
         system = policy.pattern.startswith("$")
         while True:
             page = await self._streams.list_page(
@@ -124,24 +174,28 @@ class LocalRetention:
                     found = await self._surplus(policy, stream, before_us)
                 except (StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
                     continue
-                if found.end > found.first:
-                    yield stream.stream_id, found
+                yield found
             if page.next is None:
                 return
             after = page.next
 
-    async def _surplus(self, policy: RetentionPolicy, stream: StreamInfo, before_us: int | None) -> Surplus:
+    async def _surplus(self, policy: RetentionPolicy, stream: StreamInfo, before_us: int | None) -> _Found:
         """What the policy removes of one stream. Raises StreamNotFound, StreamTombstoned."""
         context, stream_id, last = self._context, stream.stream_id, stream.version
-        end = min(last, await self._streams.first_since(stream_id, before_us) or 0)
+        end = young = 0
+        if before_us is not None:
+            head = await self._streams.live_head(stream_id)
+            since = await self._streams.find_young(stream_id, head, before_us)
+            end = young = last if since is None else min(last, since)
         if policy.max_count is not None:
             end = max(end, last + 1 - policy.max_count)
         if end > 0 and end > (first := (await self._streams.live_head(stream_id)).visible_from):
             latest = await context.read_applied(context.queries.covering_snapshot, stream_id, last)
             end = end_behind_snapshot(latest, first, end, last)
-        return await context.read_applied(
+        surplus = await context.read_applied(
             context.queries.surplus, stream_id, None, None, policy.max_bytes, end
         )
+        return _Found(stream_id, surplus, young)
 
     # -- automatic removal -----------------------------------------------------------------------
 
@@ -151,8 +205,20 @@ class LocalRetention:
         if not (context.is_open and context.leadership.serves and context.memory.state.policies):
             self._timer = self._loop.call_later(INTERVAL_S, self._look)
             return
+        self._log_wait()
         self._looking = self._loop.create_task(self._remove_old())
         self._looking.add_done_callback(self._looked)
+
+    def _log_wait(self) -> None:
+        """Log why removal by age is waiting, whenever the reason changes."""
+        context = self._context
+        clock = context.clock_state()
+        reason = waiting_reason(clock)
+        if reason is None or all(policy.max_age_ms is None for policy in context.memory.state.policies):
+            self._logged_wait = None
+        elif (synchronised := clock.reading.quality == "ntp") != self._logged_wait:
+            self._logged_wait = synchronised
+            _log.log(logging.INFO if synchronised else logging.WARNING, "store %s: %s", context.name, reason)
 
     def _looked(self, task: asyncio.Task[None]) -> None:
         """Schedule the next evaluation, and log the error if this one failed."""
@@ -179,10 +245,10 @@ class LocalRetention:
         removed, now_s = 0, self._loop.time()
         self._held = {stream_id: until_s for stream_id, until_s in self._held.items() if until_s > now_s}
         for policy in self._context.memory.state.policies:
-            async for stream_id, found in self._surpluses(policy):
+            async for stream_id, found, _ in self._surpluses(policy, self._before_us(policy)):
                 events = found.end - found.first
                 is_much = events >= AT_ONCE or events * SHARE >= found.version + 1 - found.first
-                if not is_much or (stream_id in self._held and not force):
+                if not events or not is_much or (stream_id in self._held and not force):
                     continue
                 with suppress(StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
                     done = await self._streams.scavenge(

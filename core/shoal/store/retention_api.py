@@ -27,7 +27,7 @@ class Scavenging(Protocol):
 
         If several limits are given, the one that removes the fewest events applies. The last event always stays.
         `before` is compared with `Event.clock_time`: events are removed up to the first one that happened then or
-        later.
+        later. A time that is later than the event's arrival by a trusted clock counts as its arrival.
 
         Versions, positions and the head do not change, and reads begin with the first event that is left. Raises
         InvalidRequest if no snapshot covers the removed events, because the stream could not be aggregated any more;
@@ -75,8 +75,12 @@ class Retention(Protocol):
         The result says what that removes now. The removal begins within seconds. A policy with the same `name`
         (default: the pattern) is replaced. Raises InvalidRequest.
 
-        Age is counted from `Event.clock_time`. Age and number leave the events after a stream's latest snapshot, if
-        they are 10,000 at most, so that the stream can still be aggregated. The size applies regardless of snapshots.
+        All policies that match a stream apply, so the strictest one decides. Check `overrules` and `overruled_by` in
+        the result, which name the other policies that this concerns.
+
+        Age is counted from `Event.clock_time`, or from the event's arrival by a trusted clock if that is earlier. Age
+        and number leave the events after a stream's latest snapshot, if they are 10,000 at most, so that the stream can
+        still be aggregated. The size applies regardless of snapshots.
         """
 
     async def get(self, name: str) -> RetentionPlan:

@@ -8,12 +8,14 @@ from shoal.errors import InvalidRequest
 from shoal.model.commands import CutStream
 from shoal.model.head import Head
 from shoal.model.levels import CUTS
+from shoal.model.moments import Span, moment
 from shoal.model.names import check_stream_id
 from shoal.model.removed import together
 from shoal.store.holding import LOOKED_AT, backlogs, record_losses
-from shoal.store.ports import Removable
-from shoal.store.removals import RemovesMatching, check_removal, end_of_removal, require_cover
+from shoal.store.ports import Bounds, Removable
+from shoal.store.removals import RemovesMatching, check_removal, end_of_removal, first_young, require_cover
 from shoal.store.stream_reads import StreamReads
+from shoal.store.time_bounds import check_bounds
 from shoal.types import Moment, Scavenged
 
 NAMES_BYTES: Final = 256 * 1024
@@ -45,9 +47,10 @@ class LocalScavenging(StreamReads, RemovesMatching):
                 "`shoal cluster confirm`"
             )
         await context.read_barrier(None)
+        await check_bounds(self, {"before": before}, "local")
         head = await self.live_head(stream_id)
-        first_young = await self.first_since(stream_id, before)
-        end = end_of_removal(head, before_version, first_young, keep_versions)
+        young = None if before is None else await self.find_young(stream_id, head, moment(before, "before"))
+        end = end_of_removal(head, before_version, young, keep_versions)
         unsettled = (
             [] if end == head.visible_from else await backlogs(context, stream_id, head.visible_from, end)
         )
@@ -66,6 +69,20 @@ class LocalScavenging(StreamReads, RemovesMatching):
             size = await self._remove(stream_id, head.visible_from, stop)
         held_by = [] if force else sorted(each.subscription for each in unsettled if each.held < wanted)
         return Scavenged(stream_id, stop, stop - head.visible_from, size, end - stop, dry_run, held_by)
+
+    async def find_young(self, stream_id: str, head: Head, before_us: int) -> int | None:
+        """The version of the first event that is too young for a removal before that time, if there is one."""
+        context, count = self._context, 1
+        at: int | None = head.visible_from
+        while at is not None:
+            bounds = Bounds(0, context.memory.state.position, "forward", count, context.limits.page_bytes)
+            rows, at = await context.read_applied(
+                context.queries.stream_rows_within, stream_id, at, head.version, bounds, Span(before_us)
+            )
+            if (found := first_young(rows, before_us, context.clock_state())) is not None:
+                return found
+            count = min(2 * count, context.limits.page_events)  # nearly always the first one is young enough
+        return None
 
     async def _size(self, stream_id: str, head: Head, end: int) -> int:
         """The bytes of the events before version `end`. For many events it is an estimate that reads none of them."""

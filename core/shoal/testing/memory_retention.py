@@ -7,7 +7,7 @@ import builtins
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import NotFound
 from shoal.model.commands import RemoveRetention, SetRetention
-from shoal.model.policies import check_policy, end_behind_snapshot
+from shoal.model.policies import check_policy, end_behind_snapshot, with_conflicts
 from shoal.model.sizes import EVENT_ROOM, row_bytes
 from shoal.testing.memory_state import Memory
 from shoal.types import Limits, RetentionPlan, RetentionPolicy
@@ -64,4 +64,5 @@ class MemoryRetention:
             events += count - left
             size += sum(sizes[: count - left])
         fields = (policy.name, policy.pattern, policy.max_age_ms, policy.max_count, policy.max_bytes)
-        return RetentionPlan(*fields, streams=streams, events=events, bytes=size, age_counts=False)
+        plan = RetentionPlan(*fields, streams=streams, events=events, bytes=size, age_counts=False)
+        return with_conflicts(plan, self._memory.state.policies)

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Awaitable, Sequence
+from contextlib import suppress
 from functools import partial
 
 import click
 
+from shoal.errors import NotFound, StreamNotFound, StreamTombstoned
+from shoal.model.moments import EARLIEST_US
 from shoal.store.api import Store
-from shoal.types import MAX_VERSION, Scavenged, ScavengedStreams
+from shoal.types import MAX_VERSION, Scavenged, ScavengedStreams, timestamp
+from shoal_host.amounts import Age, MinutesNoticed
 from shoal_host.commands.selection import pattern_option
 from shoal_host.exits import ERROR, visible
 from shoal_host.options import NAME, Target, target_options, with_store
@@ -18,7 +22,7 @@ from shoal_host.reading_line import human_bytes
 from shoal_host.when import When
 
 _NAMED = 5
-"""Streams without a snapshot that a note names."""
+"""For how many streams the notes explain why events stay."""
 
 
 @click.command(
@@ -36,7 +40,7 @@ Examples:
 )
 @click.option(
     "--before",
-    type=When("since"),
+    type=MinutesNoticed(When("since")),
     metavar="TIME",
     help="Remove what happened before this time: 90d (ago), 2026-12-12, '2026-12-12 18:00'.",
 )
@@ -54,7 +58,7 @@ def scavenge(
     *,
     pattern: str | None,
     before_version: int | None,
-    before: int | None,
+    before: Age | None,
     keep_versions: int | None,
     no_snapshot: bool,
     force: bool,
@@ -89,13 +93,15 @@ def scavenge(
         )
         return call(
             before_version=before_version,
-            before=before,
+            before=None if before is None else before.value,
             keep_versions=keep_versions,
             require_snapshot=not no_snapshot,
             force=force,
             dry_run=only_look,
         )
 
+    if before is not None and before.warning is not None:
+        note(f"warning: {before.warning}")
     if not (dry_run or yes):
         if not sys.stdin.isatty():
             raise click.UsageError("removed events cannot be brought back: say --yes as well, or --dry-run")
@@ -108,6 +114,29 @@ def scavenge(
     else:
         click.echo(_result(done, dry_run=dry_run))
     _explain_rest(done)
+    if before is not None and before_version is None and keep_versions is None:
+        stopped = _streams(done)[:_NAMED]
+        for text in with_store(target, lambda store: _old_events_left(store, stopped, before.value)):
+            note(text)
+
+
+async def _old_events_left(store: Store, removed: Sequence[Scavenged], before_us: int) -> list[str]:
+    """A note for each stream in which a younger event ended the removal, although older ones follow it."""
+    notes, until = [], timestamp(max(before_us - 1, EARLIEST_US))
+    for each in removed:
+        if each.held_by:
+            continue
+        with suppress(
+            NotFound, StreamNotFound, StreamTombstoned
+        ):  # the stream was deleted or shortened meanwhile
+            later = await store.streams.read(each.stream_id, each.first_version + 1, 1, until=until)
+            if later:
+                young = await store.streams.read_event(each.stream_id, each.first_version)
+                notes.append(
+                    f"older events of {visible(each.stream_id)} stay because they come after version {young.version}, "
+                    f"which is dated {young.clock_time}. To remove it with them, use --before-version"
+                )
+    return notes
 
 
 def _streams(done: Scavenged | ScavengedStreams) -> Sequence[Scavenged]:
