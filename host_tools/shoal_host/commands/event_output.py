@@ -47,6 +47,7 @@ class EventOutput:
         self._as_json, self._as_csv, self._bom = as_json, as_csv, bom
         self._events: list[Event] = []
         self._table = EventTable()
+        self._found = False
 
     def __enter__(self) -> Self:
         return self
@@ -56,6 +57,7 @@ class EventOutput:
 
     def add(self, events: list[Event]) -> None:
         """Print or collect the events of one page."""
+        self._found |= bool(events)
         if self._as_json:
             self._events += events
         elif self._as_csv:
@@ -74,3 +76,5 @@ class EventOutput:
             self._table.write(print_verbatim)
         elif more is not None and (sys.stderr.isatty() or not self._count_given):
             note(more)
+        if not self._found and not self._as_json:
+            note("no event was found")

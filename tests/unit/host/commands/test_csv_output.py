@@ -125,3 +125,7 @@ def test_a_script_is_told_when_the_default_count_left_events_out(
     shoal("append", "bed", "measured", "-", stdin="1\n" * 101)
     assert " more: --" in shoal(*command).stderr
     assert shoal(*command, "--count", "5").stderr == ""
+
+
+def test_finding_nothing_is_reported(shoal: Shell) -> None:
+    assert shoal("query", "--csv").stderr == "no event was found\n"
