@@ -46,8 +46,9 @@ from shoal.types import (
 
 _WORDS: Final = {"any": ANY_VERSION, "no_stream": NO_STREAM, "stream_exists": STREAM_EXISTS}
 _NO_OPTIONS: Final[Mapping[str, Any]] = MappingProxyType({})
-BATCH: Final = DefaultCount(1_000)
+BATCH: Final = 1_000
 """The default number of events for reads by types or tags, as in the reference. None reads all."""
+_DEFAULT_BATCH: Final = DefaultCount(BATCH)
 
 
 Handler = Callable[[Delivered], Awaitable[None]]
@@ -126,7 +127,10 @@ class Gateway:
         await self.store(store_id).streams.delete(stream_id)
 
     async def read_by_event_types(
-        self, store_id: str, event_types: Sequence[str], batch_size: int | Mapping[str, Any] | None = BATCH
+        self,
+        store_id: str,
+        event_types: Sequence[str],
+        batch_size: int | Mapping[str, Any] | None = _DEFAULT_BATCH,
     ) -> list[Event]:
         """`streams.read_by_event_types`: the first events by position. Raises InvalidRequest if there are no types."""
         return await self.store(store_id).streams.read_by_event_types(event_types, batch_size)
@@ -136,7 +140,7 @@ class Gateway:
         store_id: str,
         tags: Sequence[str],
         match: Literal["any", "all"] = "any",
-        batch_size: int | None = BATCH,
+        batch_size: int | None = _DEFAULT_BATCH,
     ) -> list[Event]:
         """`streams.read_by_tags`: the first events by position."""
         return await self.store(store_id).streams.read_by_tags(tags, match, batch_size)
