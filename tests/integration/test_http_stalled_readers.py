@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import io
 import json
 import socket
 import tracemalloc
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
+from cluster_kit import reef, until
 from http_board import Board, running_board
 
-from shoal.http import live_writer, pacing
+from shoal.http import leader_proxy, live_writer, pacing
 from shoal.http.connections import Connection
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -59,6 +62,7 @@ def stalls(monkeypatch: pytest.MonkeyPatch) -> Stalls:
 def traced() -> Iterator[None]:
     yield
     tracemalloc.stop()
+    gc.enable()
 
 
 async def fill(board: Board, count: int, size: int) -> list[Any]:
@@ -173,3 +177,53 @@ async def test_events_wait_for_a_stalled_reader_only_briefly(
             whole, holding, after = [await free.get() for _ in range(3)]
     assert whole - holding > 2_000_000
     assert after == whole
+
+
+@pytest.mark.usefixtures("traced")
+async def test_a_pull_whose_client_leaves_frees_its_response_without_a_garbage_collection(
+    tmp_path: Path,
+) -> None:
+    async with running_board(tmp_path, SETTINGS | {"limits.event_bytes": 9_000_000}) as board:
+        await fill(board, 1, 8_000_000)
+        await subscribe(board, "work")
+        gc.disable()
+        tracemalloc.start()
+        async with board.session.post(
+            f"{board.url}/v1/subscriptions/work/pull", json={"count": 10_000}
+        ) as answer:
+            assert (answer.content_length or 0) > 8_000_000
+            answer.close()
+        await until(lambda: tracemalloc.get_traced_memory()[0] < 4_000_000)
+
+
+async def test_a_follower_keeps_only_so_many_stalled_responses(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(leader_proxy, "MOST_STALLED", 1)
+    monkeypatch.setattr(leader_proxy, "STALLED_AFTER_S", 0.05)
+    async with reef(tmp_path, monkeypatch) as cluster, AsyncExitStack() as stack:
+        leader = await cluster.grow(2)
+        for _ in range(8):
+            await fill(leader.board, 1, 100_000)
+        sockets = []
+        for name in ("one", "two"):
+            await subscribe(leader.board, name)
+            path = f"/v1/subscriptions/{name}/events"
+            sockets.append(await stack.enter_async_context(asked(cluster.up["n2"].board, path)))
+        await until(lambda: "does not read its response" in caplog.text)
+        counts = sorted([len(await events_of(sock, 8)) for sock in sockets])
+        assert counts[0] < counts[1] == 8
+
+
+async def test_a_follower_holds_only_so_many_large_requests_that_wait(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with reef(tmp_path, monkeypatch) as cluster:
+        leader = await cluster.grow(2, **{"limits.body_bytes": 150_000, "limits.event_bytes": 100_000})
+        await subscribe(leader.board, "work")
+        body = b'{"wait_ms":20000}' + b" " * 100_000
+        pull = partial(cluster.up["n2"].board.call, "POST", "/v1/subscriptions/work/pull", body)
+        pulls = asyncio.as_completed([pull(), pull()])
+        assert (await next(pulls)).code == "too-busy"
+        await leader.board.append("s", 1)
+        assert len((await next(pulls)).json["events"]) == 1

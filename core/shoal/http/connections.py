@@ -249,7 +249,8 @@ class Connection(web.RequestHandler):
     ) -> web.StreamResponse:
         """Answer with a problem document if a request is not valid HTTP, or if its handler has a defect."""
         if isinstance(exc, ConnectionError):
-            raise exc
+            # The traceback is part of a cycle, which would keep the unsent body until the next garbage collection.
+            raise exc.with_traceback(None)
         if request.writer.output_size > 0:
             raise ConnectionResetError("the answer is cut short")
         error: errors.ShoalError = errors.InvalidRequest(f"the request is not valid HTTP: {message}")

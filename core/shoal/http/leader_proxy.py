@@ -7,15 +7,19 @@ client's token, and sends along which streams it grants. A forwarded request is 
 from __future__ import annotations
 
 import asyncio
+import logging
+import socket
 import ssl
-from typing import Any, Final, Protocol
+from contextlib import suppress
+from typing import Any, Final, Protocol, cast
 from weakref import WeakSet
 
 import aiohttp
 from aiohttp import web
+from aiohttp.http import StreamWriter
 from yarl import URL
 
-from shoal.errors import NoLeader, OutcomeUnknown, ShuttingDown
+from shoal.errors import NoLeader, OutcomeUnknown, ShuttingDown, TooBusy
 from shoal.http import cancellation
 from shoal.http.auth import ACCESS, EVERYTHING, encode_access
 from shoal.http.connections import Connection
@@ -27,11 +31,17 @@ from shoal.http.routing import request_target
 CONNECT_S: Final = 3.0
 GRACE_S: Final = 0.5
 """How long to wait for the answer of a node that has just lost the leadership, perhaps because of this request."""
+STALLED_AFTER_S: Final = 1.0
+MOST_STALLED: Final = 16
+"""Each forwarded response that its client does not read holds up to a megabyte, mostly in the buffers of TLS."""
+_PIECE_BYTES: Final = 32 * 1024
 _TO_LEADER: Final = ("Content-Type", "Accept", "Last-Event-ID", HISTORY)
 _FROM_LEADER: Final = (
     *("Content-Type", "Content-Encoding", "Content-Length", "Link", "Location", "ETag", "Retry-After"),
     *("Cache-Control", "Vary", "X-Accel-Buffering", HISTORY, "Shoal-Position", "Shoal-Node", "Shoal-Role"),
 )
+
+_log = logging.getLogger(__name__)
 
 
 class Leader(Protocol):
@@ -93,12 +103,22 @@ class LeaderProxy:
     def __init__(self, leader: Leader) -> None:
         self._leader = leader
         self._sessions: dict[str, aiohttp.ClientSession] = {}
+        self._stalled = 0
+        self._body_bytes = 0
 
     async def forward(self, call: Call) -> web.StreamResponse:
-        """The leader's answer. Raises NoLeader if the request was not sent, and OutcomeUnknown if no answer arrived."""
+        """The leader's answer. Raises NoLeader or TooBusy if the request was not sent, OutcomeUnknown if none came."""
         node_id, address = self._leader.where()
         body = await call.body()
-        answer = await cancellation.run(call, self._exchange(call, body, node_id, address), None)
+        # A body stays in memory until the response, and a pull may wait for minutes.
+        counted = len(body) if len(body) > LARGE_BYTES else 0
+        if self._body_bytes + counted > call.context.limits.body_bytes:
+            raise TooBusy("too many large requests are being forwarded to the leader, send this one again")
+        self._body_bytes += counted
+        try:
+            answer = await cancellation.run(call, self._exchange(call, body, node_id, address), None)
+        finally:
+            self._body_bytes -= counted
         if answer is None:
             raise ShuttingDown(
                 "the node is shutting down; it is not known whether the leader carried out the request",
@@ -141,13 +161,55 @@ class LeaderProxy:
                 server_hostname="",
                 allow_redirects=False,
             ) as answer:
-                return await _copy_answer(call, answer)
+                return await self._copy_answer(call, answer)
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
             raise NoLeader(f"the leader cannot be reached at {address}: {error}") from error
         except (aiohttp.ClientError, TimeoutError) as error:
             if request.writer.output_size > 0:
                 raise ConnectionResetError("the leader's answer is cut short") from error
             raise OutcomeUnknown(f"the leader's answer is incomplete: {error!r}") from error
+
+    async def _copy_answer(self, call: Call, answer: aiohttp.ClientResponse) -> web.StreamResponse:
+        request = call.request
+        headers = {name: answer.headers[name] for name in _FROM_LEADER if name in answer.headers}
+        if call.head_only:
+            return call.in_parts(answer.content_type, status=answer.status, headers=headers)
+        if answer.status == 204 or (answer.content_length or LARGE_BYTES + 1) <= LARGE_BYTES:
+            headers.pop("Content-Length", None)  # aiohttp sets it
+            return web.Response(status=answer.status, body=await answer.read(), headers=headers)
+        connection = cast("Connection", request.protocol)
+        if answer.content_type == SSE:
+            connection.may_stall()
+            _limit_received(answer)
+        response = call.in_parts(answer.content_type, status=answer.status, headers=headers)
+        await response.prepare(request)
+        async for piece in answer.content.iter_chunked(_PIECE_BYTES):
+            await cast("StreamWriter", request.writer).write(piece, drain=False)
+            if connection.writing_paused:
+                await self._wait_for_client(call, connection)
+        await response.write_eof()
+        return response
+
+    async def _wait_for_client(self, call: Call, connection: Connection) -> None:
+        """Wait until the client reads. Disconnects it and raises ConnectionResetError if too many have stopped."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(STALLED_AFTER_S):
+                await connection.writable()
+                return
+        if self._stalled >= MOST_STALLED:
+            _log.warning(
+                "disconnected %s, which does not read its response: %d forwarded responses are stalled already",
+                call.client_address,
+                self._stalled,
+            )
+            if connection.transport is not None:
+                connection.transport.abort()
+            raise ConnectionResetError("too many clients have stopped reading")
+        self._stalled += 1
+        try:
+            await connection.writable()
+        finally:
+            self._stalled -= 1
 
     async def ask_member(self, node_id: str, path: str) -> bytes | None:
         """The body of any other member's answer to a GET request; None if it gives none, or an error."""
@@ -175,6 +237,7 @@ class LeaderProxy:
                 connector=_Connector(self._leader, node_id),
                 timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S),
                 auto_decompress=False,
+                read_bufsize=_PIECE_BYTES,
                 cookie_jar=aiohttp.DummyCookieJar(),
             )
         return session
@@ -185,19 +248,9 @@ class LeaderProxy:
             await session.close()
 
 
-async def _copy_answer(call: Call, answer: aiohttp.ClientResponse) -> web.StreamResponse:
-    request = call.request
-    headers = {name: answer.headers[name] for name in _FROM_LEADER if name in answer.headers}
-    if call.head_only:
-        return call.in_parts(answer.content_type, status=answer.status, headers=headers)
-    if answer.status == 204 or (answer.content_length or LARGE_BYTES + 1) <= LARGE_BYTES:
-        headers.pop("Content-Length", None)  # aiohttp sets it
-        return web.Response(status=answer.status, body=await answer.read(), headers=headers)
-    if isinstance(request.protocol, Connection) and answer.content_type == SSE:
-        request.protocol.may_stall()
-    response = call.in_parts(answer.content_type, status=answer.status, headers=headers)
-    await response.prepare(request)
-    async for piece in answer.content.iter_any():
-        await response.write(piece)
-    await response.write_eof()
-    return response
+def _limit_received(answer: aiohttp.ClientResponse) -> None:
+    """Take a live response from the leader in small amounts, because each layer of TLS keeps what arrives at once."""
+    transport: Any = None if answer.connection is None else answer.connection.transport
+    if transport is not None and not transport.is_closing():
+        transport.set_read_buffer_limits(_PIECE_BYTES)
+        transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, LARGE_BYTES)

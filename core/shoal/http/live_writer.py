@@ -20,6 +20,7 @@ from shoal.http.pacing import LARGE_BYTES, LiveBudget
 
 HOLD_S: Final = 1.0
 """How long events wait for a full socket. A slow client thus causes at most one repeated read in this time."""
+_JOINED_BYTES: Final = 32 * 1024
 
 
 class LiveWriter:
@@ -47,11 +48,13 @@ class LiveWriter:
             self.require_whole()
         self._checksum = None
         size, sent = sum(map(len, blocks)), 0
-        while sent < len(blocks) and (not self._connection.writing_paused or await self._hold(size)):
-            sent = await self._write_part(blocks, sent)
-        if self._offset:
-            self._checksum = zlib.crc32(blocks[sent])
-        blocks.clear()
+        try:
+            while sent < len(blocks) and (not self._connection.writing_paused or await self._hold(size)):
+                sent = await self._write_part(blocks, sent)
+            if self._offset:
+                self._checksum = zlib.crc32(blocks[sent])
+        finally:
+            blocks.clear()
         if self._connection.writing_paused:
             await self._connection.writable()
             self._is_reading = True
@@ -91,7 +94,7 @@ class LiveWriter:
             self._offset = end if end < size else 0
             return first if self._offset else first + 1
         end = first + 1
-        while end < len(blocks) and (size := size + len(blocks[end])) <= LARGE_BYTES:
+        while end < len(blocks) and (size := size + len(blocks[end])) <= _JOINED_BYTES:
             end += 1
         await self._write(b"".join(blocks[first:end]))
         return end

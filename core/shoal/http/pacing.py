@@ -116,10 +116,5 @@ class Paced(web.StreamResponse):
 async def write_parts(response: web.StreamResponse, body: bytes) -> None:
     """Write `body` in parts, each after the socket has accepted the one before."""
     view = memoryview(body)
-    try:
-        for start in range(0, len(view), _PART_BYTES):
-            await response.write(view[start : start + _PART_BYTES])
-    except ConnectionError as error:
-        # aiohttp's frames form a cycle with the error, which would keep the body until the next garbage collection.
-        error.__traceback__ = None
-        raise
+    for start in range(0, len(view), _PART_BYTES):
+        await response.write(view[start : start + _PART_BYTES])

@@ -76,6 +76,9 @@ ROUTES: Final[tuple[Route[Any], ...]] = tuple(
     )
 )
 
+_READING: Final = frozenset({ops.health, ops.metrics, ops.openapi, ops.verify})
+"""The handlers without a `ReadQuery` that change nothing and give work to a thread."""
+
 _log = logging.getLogger(__name__)
 
 
@@ -212,7 +215,7 @@ class Service:
 
 def _only_reads(route: Route[Any], query: msgspec.Struct) -> bool:
     """Whether a request changes nothing, so that it can be cancelled at any point. A write always runs to its end."""
-    return isinstance(query, ReadQuery) or route.handler is ops.verify
+    return isinstance(query, ReadQuery) or route.handler in _READING
 
 
 async def _require_history(call: Call, in_query: str | None) -> None:

@@ -84,7 +84,6 @@ class StoreContext:
         leadership: Leadership,
         parked: Callable[[], Mapping[str, int]],
         history: Callable[[], str],
-        steady_us: Callable[[], int | None] | None = None,
         clock_state: Callable[[], ClockState] = ClockState,
     ) -> None:
         self.name = name
@@ -102,8 +101,6 @@ class StoreContext:
         """Returns the id of the history that the store's positions belong to."""
         self.clock_state = clock_state
         """Reads the board's clock, and says how far it is trusted."""
-        self.steady_us = steady_us or (lambda: clock_state().steady_us)
-        """The current time if it is reliable enough to remove events by age (shoal.model.steady_time), else None."""
         self.folds = Turns(
             "aggregates", running=CONCURRENT_FOLDS, waiting=WAITING_FOLDS, timeout_ms=timeout_ms
         )
@@ -132,6 +129,10 @@ class StoreContext:
     def is_open(self) -> bool:
         """Whether the store can be used."""
         return not self._closed and self.name in self.sequencer.stores
+
+    def steady_us(self) -> int | None:
+        """The current time if it is reliable enough to remove events by age, else None."""
+        return self.clock_state().steady_us
 
     def _require_open(self) -> None:
         if self._closed:
