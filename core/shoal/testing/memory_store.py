@@ -20,7 +20,7 @@ from shoal.base.wildcard import compile_wildcard
 from shoal.errors import Ambiguous, NotFound, StreamNotFound, StreamTombstoned, Timeout
 from shoal.model.commands import CutStream, DeleteSnapshots, DeleteStream, SaveSnapshot, Write, append_command
 from shoal.model.head import Head
-from shoal.model.moments import ALWAYS, beginning_of, between, happened, span_of
+from shoal.model.moments import ALWAYS, beginning_of, between, happened, moment, span_of
 from shoal.model.payload import (
     check_stream_id,
     check_writable_stream_id,
@@ -39,9 +39,10 @@ from shoal.model.query import (
     types_filter,
 )
 from shoal.model.sizes import EVENT_ROOM, row_bytes
+from shoal.model.steady_time import ClockState
 from shoal.store.folding import Folder, Folding
 from shoal.store.pages import events_of, follow, following
-from shoal.store.removals import RemovesMatching, check_removal, end_of_removal, require_cover
+from shoal.store.removals import RemovesMatching, check_removal, end_of_removal, first_young, require_cover
 from shoal.store.time_bounds import check_bounds
 from shoal.testing.memory_retention import MemoryRetention
 from shoal.testing.memory_state import Memory, MemoryCorrections, selected
@@ -359,8 +360,12 @@ class MemoryStreams(RemovesMatching):
         check_stream_id(stream_id, self._limits)
         check_removal(before_version, before, keep_versions, limit)
         head = self._head(stream_id)
-        first_young = await self.first_since(stream_id, before)
-        end = end_of_removal(head, before_version, first_young, keep_versions)
+        young = None
+        if before is not None:
+            await check_bounds(self, {"before": before}, None)
+            own = (row for row in self._memory.readable() if row[0] == stream_id)
+            young = first_young(own, moment(before, "before"), ClockState(self._memory.clock.wall()))
+        end = end_of_removal(head, before_version, young, keep_versions)
         if require_snapshot and end > head.visible_from:
             require_cover(stream_id, self._memory.covering(stream_id, head.version), end)
         stop = end if limit is None else min(end, head.visible_from + limit)
