@@ -72,3 +72,11 @@ async def test_a_policy_names_those_that_it_overrules_and_those_that_overrule_it
     assert (plan.overrules, plan.overruled_by) == (["*-log", "meter"], ["*-log"])
     plan = await any_store.retention.get("meter")
     assert (plan.overrules, plan.overruled_by) == ([], ["*"])
+
+
+async def test_a_reading_dated_2099_does_not_block_removal_by_time(any_store):
+    times = ("2001-01-01T00:00:00Z", "2099-01-01T00:00:00Z", "2001-01-02T00:00:00Z", "2001-01-03T00:00:00Z")
+    await any_store.streams.append("s", NO_STREAM, [NewEvent("e", 0, occurred_at=each) for each in times])
+    for before, events in (("2002-01-01T00:00:00Z", 1), ("2060-01-01T00:00:00Z", 3)):
+        done = await any_store.streams.scavenge("s", before=before, require_snapshot=False, dry_run=True)
+        assert done.events == events

@@ -112,14 +112,6 @@ class RemovesMatching(ReadsByTime, Protocol):
                 return ScavengedStreams(done, uncovered, stream_id)
         return ScavengedStreams(done, uncovered, None)
 
-    async def first_since(self, stream_id: str, before: Moment | None) -> int | None:
-        """The version of the first event that happened at that time or later, or MAX_VERSION if there is none."""
-        if before is None:
-            return None
-        since = moment(before, "before")
-        found = await self.read(stream_id, None, 1, since=since, consistency="local")
-        return found[0].version if found else MAX_VERSION
-
     async def _matching(self, pattern: str, start: str | None) -> AsyncIterator[str]:
         """The ids of matching streams in ascending order, beginning with `start`."""
         system = pattern.startswith(SYSTEM_PREFIX)
