@@ -266,8 +266,8 @@ def test_parked_events_are_listed_and_replayed(tmp_path: Path) -> None:
     lines = shell("subscription", "parked", "sub").stdout.splitlines()
     assert lines[0] == "position\ttime\tevent\tattempts\treason\tdata"
     assert [line.split("\t")[2:] for line in lines[1:]] == [
-        ["b@0", "1", "too loud", "1"],
-        ["b@1", "1", "too loud", "2"],
+        ["b@0", "1", "too\\nloud", "1"],
+        ["b@1", "1", "too\\nloud", "2"],
     ]
     assert shell("subscription", "parked", "sub", "--count", "1").stderr == "there are more: --after 1\n"
     assert shell("subscription", "parked", "sub").stderr == ""
