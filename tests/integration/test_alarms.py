@@ -17,7 +17,7 @@ from node_kit import opened
 from tcp_server import tcp_server
 from token_kit import add, bearer
 
-from shoal.alarms import probes, store_alarms
+from shoal.alarms import event_probes, fields, store_alarms
 from shoal.errors import Timeout
 from shoal.storage.backup_file import BackupFile
 from shoal.types import NO_STREAM, NewEvent
@@ -46,6 +46,9 @@ async def test_a_value_fires_once_for_each_stream_and_is_over_once(board, hook):
         "description": "Fires when celsius in any stream is above 30.",
         "firing": [],
         "delivery_error": None,
+        "warning": "has seen no value: no event matches yet",
+        "more": None,
+        "full_condition": None,
     }
     await measure(board, "oven", 30, "warm", {"$sum": 31})
     assert await hook.next() == "[firing] hot: celsius in oven is 31, above 30"
@@ -94,7 +97,7 @@ async def test_each_stream_is_silent_on_its_own_except_for_the_summaries_of_a_bo
 
 
 async def test_a_pattern_fires_if_it_matches_nothing_or_too_much(board, hook, monkeypatch):
-    monkeypatch.setattr(probes, "MAX_SUBJECTS", 2)
+    monkeypatch.setattr(event_probes, "MAX_SUBJECTS", 2)
     await set_alarm(board, "none", {"kind": "silent", "stream": "x*"}, hook.url, for_ms=1)
     assert await hook.next() == "[firing] none: x* has had no event for 1 millisecond"
     await set_alarm(board, "all", {"kind": "silent", "stream": "*"}, hook.url, for_ms=600_000)
@@ -135,7 +138,7 @@ async def test_restarts_neither_lose_nor_repeat_notifications(tmp_path, hook):
         await measure(board, "kiln", 901, 20)
         assert await hook.next() == "[over] hot: celsius in kiln is 20"
         assert await shown(board, "quiet", "firing") == silent
-        assert (await board.call("POST", "/v1/verify")).json["snapshots"] == 1
+        assert (await board.call("POST", "/v1/verify")).json["snapshots"] == 2
     assert len({attempt["id"] for attempt in hook.attempts}) == 4
 
 
@@ -153,7 +156,7 @@ async def test_a_spike_that_was_not_judged_before_a_restart_is_reported_after_it
 
 
 @pytest.mark.parametrize(
-    ("error", "logged"), [(Timeout("slow"), "cannot be judged"), (KeyError(), "'alarms' failed")]
+    ("error", "logged"), [(Timeout("slow"), "cannot be evaluated"), (KeyError(), "'alarms' failed")]
 )
 async def test_judging_goes_on_after_an_error(board, hook, monkeypatch, caplog, error, logged):
     def fail(*_):
@@ -161,7 +164,7 @@ async def test_judging_goes_on_after_an_error(board, hook, monkeypatch, caplog, 
 
     await set_alarm(board, "hot", HOT, hook.url)
     with monkeypatch.context() as broken:
-        broken.setattr(probes, "number_at", fail)
+        broken.setattr(fields, "value_at", fail)
         await measure(board, "oven", 31)
         await until(lambda: logged in caplog.text)
     assert await hook.next() == "[firing] hot: celsius in oven is 31, above 30"
@@ -267,8 +270,15 @@ async def test_the_command_line_sets_lists_tests_and_removes(board, hook):
         return result.output
 
     made = await alarm(f"set slow lag --subscription mail --above 1000 --for 10m --notify {hook.url}")
-    assert made == "slow: Fires when subscription mail is more than 1,000 events behind for 10 minutes.\n"
-    assert "slow\tok\t" in await alarm("list")
+    assert "slow: Fires when subscription mail is more than 1,000 events behind for 10 minutes.\n" in made
+    assert "warning: slow: there is no subscription mail" in made
+    assert "slow\twarning: there is no subscription mail\t" in await alarm("list")
+    await board.append("cellar", {"event_type": "read", "data": {"state": "OFF"}})
+    assert 'state in any stream is "ON".' in await alarm("set leak value --field state --equals ON")
+    assert "leak\tok\t" in await alarm("list")
+    assert "gets no read event" in await alarm("set quiet silent --stream cellar --type read --for 1h")
+    assert '"equals":"ON"' in (await alarm("list --json")).replace(" ", "")
+    assert "at most 256" in await alarm("set x value --field a --equals " + "x" * 257, 2)
     assert "/***\tsent" in await alarm("test slow")
     assert await hook.next() == "[test] slow: this is a test"
     hook.status = 404

@@ -72,7 +72,7 @@ def test_an_alarm_is_made_fires_above_every_view_and_is_removed(page, visit, sto
     check_view(page, "new-alarm")
     press(page, "Save")
     alarm = card(page, "too-hot")
-    expect(alarm).to_contain_text("quiet")
+    expect(alarm).to_contain_text("Has seen no value")
     store.streams.append("bed-2", ANY_VERSION, [NewEvent("measured", {"celsius": 34.5})])
     expect(page.locator("#status")).to_contain_text(re.compile(r"Alarm too-hot: .*34\.5"))
     expect(alarm).to_contain_text("was not delivered")
@@ -85,6 +85,22 @@ def test_an_alarm_is_made_fires_above_every_view_and_is_removed(page, visit, sto
     expect(alarm).to_contain_text("celsius in bed-* is above 32")
     confirm(alarm, "Remove", "notifies nobody")
     expect(page.locator("#status")).to_be_empty()
+
+
+def test_an_alarm_on_a_text_counts_the_streams_beyond_its_limit(page, visit, store) -> None:
+    visit("alarms")
+    press(page, "New alarm")
+    fill(page, {"Name": "leak", "Field": "state", "Or equals the text": "ON"})
+    press(page, "Save")
+    alarm = card(page, "leak")
+    press(alarm, "Edit")
+    expect(page.get_by_label("Or equals the text")).to_have_value("ON")
+    press(page, "Save")
+    for number in range(102):
+        store.streams.append(f"pipe-{number}", ANY_VERSION, [NewEvent("measured", {"state": "ON"})])
+    expect(alarm).to_contain_text("and 2 more: pipe-101, pipe-100")
+    expect(page.locator("#status")).to_contain_text("is ON, and 101 more")
+    check_view(page, "crowded-alarm")
 
 
 def test_the_form_makes_every_other_kind_of_alarm(page, visit, board, store_name) -> None:

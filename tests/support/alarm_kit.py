@@ -6,15 +6,24 @@ import asyncio
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from cluster_kit import PATIENCE_S
-from http_board import Board
+from http_board import Board, configured
+from node_kit import opened
 
 from shoal.alarms import outbox, probes
+from shoal.alarms.rules import AlarmRule
+from shoal.alarms.running import RunningAlarm
+from shoal.alarms.store_alarms import StoreAlarms
+from shoal.storage.means import Means
+from shoal.testing.clock import FakeClock
+from shoal.types import ANY_VERSION, NewEvent
 
 SECRET = "s3cret"
 HOT = {"kind": "value", "field": "celsius", "above": 30}
@@ -88,3 +97,63 @@ async def accept_from_now_on(board: Board, name: str, hook: Hook) -> None:
     await shown(board, name, "delivery_error")
     hook.status = 200
     await shown(board, name, "delivery_error", empty=True)
+
+
+class Stepped:
+    """The alarms of a node with a fake clock. They are evaluated only by `after`, and it stands for their boards."""
+
+    def __init__(self, node: Any, clock: FakeClock) -> None:
+        self.store, self.clock = node.store("main"), clock
+        self.members = {"n1": True, "n2": True}
+        self.alarms = StoreAlarms(self.store, self, clock, pytest.fail)
+
+    def answering(self) -> dict[str, bool]:
+        return self.members
+
+    async def disk_percent(self, node_id: str) -> float | None:
+        return 95 if self.members[node_id] else None
+
+    async def set(self, condition: Any, for_s: float = 0, name: str = "a") -> Any:
+        """Set an alarm whose notifications stay in its outbox, and return its view after the first check."""
+        rule = {
+            "condition": condition,
+            "for_ms": round(for_s * 1000),
+            "notify": [f"http://127.0.0.1/{SECRET}"],
+        }
+        await self.alarms.set(name, msgspec.convert(rule, AlarmRule))
+        await self.alarms.get(name)._evaluate()
+        return self.alarms.get(name).view()
+
+    async def add(self, stream: str, value: Any, ago_s: float | None = None, kind: str = "read") -> None:
+        at = None if ago_s is None else self.clock.wall().epoch_us - round(ago_s * 1e6)
+        await self.store.streams.append(
+            stream, ANY_VERSION, [NewEvent(kind, {"celsius": value}, occurred_at=at)]
+        )
+
+    async def after(self, seconds: float = 0) -> list[str]:
+        """Evaluate all alarms now and after some time, and return the notifications that this has queued."""
+        found = []
+        for pause_s in (0, seconds):
+            self.clock.advance(pause_s * 1000)
+            for alarm in self.alarms._alarms.values():
+                await alarm._evaluate()
+                for notice in alarm.state.waiting_for(0):
+                    found.append(f"{notice.state}: {notice.message}")
+                    alarm.state.delivered(0, notice)
+        await self.alarms._save_changes()
+        return found
+
+
+@asynccontextmanager
+async def stepped(directory: Path, clock: FakeClock) -> AsyncIterator[Stepped]:
+    async def idle(_: RunningAlarm) -> None:
+        pass
+
+    async with opened(configured(directory), Means(clock=clock)) as node:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(RunningAlarm, "run", idle)
+            patch.setattr(RunningAlarm, "until_checked", idle)
+            made = Stepped(node, clock)
+            await made.alarms.start()
+            yield made
+            await made.alarms.close()

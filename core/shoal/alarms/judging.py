@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 MAX_FIRING: Final = 100
-"""How many subjects of one alarm fire at a time. Further ones fire when others are over."""
+"""How many subjects of one alarm fire at a time. Further ones are reported together, and fire when others are over."""
 MAX_SUBJECTS: Final = 10_000
 CALM_MS: Final = (0, 60_000, 300_000, 1_800_000)
 """How long a condition must be false before the alarm is over, after it fired for the first, second, ... time.
@@ -16,12 +16,20 @@ A single incident is thus over at once, while a value that hovers around the thr
 """
 FORGET_MS: Final = 3_600_000
 """When a condition has been false for this long, the count of firings begins again."""
+SETTLE_MS: Final = 2_000
+"""The age of an event counts only after this time, because the next part of a backlog may be about to arrive."""
+OVERFLOW_PAUSES_MS: Final = (0, 1_000, 5_000, 15_000, 60_000, 300_000)
+"""The pause before the first, second, ... notification about subjects beyond the limit."""
+NAMED_SUBJECTS: Final = 5
+NAME_CHARACTERS: Final = 80
 
 
 class Observation(NamedTuple):
     """Whether the condition holds for a subject: a stream, a board or a subscription.
 
     `version` is that of a silent stream. By it, the next leader can tell whether the stream is still silent.
+    If the observation comes from an event, `age_ms` is the age of the event at `at_ms`, and `held_ms` is how long the
+    condition had held when the event happened.
     """
 
     subject: str
@@ -29,6 +37,8 @@ class Observation(NamedTuple):
     message: str
     at_ms: int
     version: int | None = None
+    held_ms: int | None = None
+    age_ms: int = 0
 
 
 @dataclass(slots=True)
@@ -39,56 +49,157 @@ class _Subject:
     firings: int = 0
 
 
-class Judge:
-    """Judges the subjects of one alarm. `firing` are those that fired before a restart, or under another leader."""
+class Overflow:
+    """The subjects that would fire if there were room. `announced` is the number in the last notification."""
 
-    def __init__(self, for_ms: int, firing: Iterable[str]) -> None:
+    def __init__(self, announced: int) -> None:
+        self.subjects: dict[str, None] = {}
+        """In the order in which they were added."""
+        self.announced = announced
+        self._new: dict[str, None] = {}
+        self._restored = announced
+        self._notices = self._noticed_ms = 0
+
+    def add(self, subject: str) -> None:
+        """Take a subject. It is announced even if it has left again by then."""
+        if subject not in self.subjects:
+            self.subjects[subject] = None
+            if len(self._new) < MAX_SUBJECTS:
+                self._new[subject] = None
+
+    def announce(self, now_ms: int) -> str | None:
+        """The message of a notification, if one is due."""
+        if len(self._new) <= self._restored:  # the former leader has announced them
+            self._new.clear()
+        self._restored = 0
+        if not self._new and (self.subjects or not self.announced):
+            return None
+        if now_ms - self._noticed_ms >= FORGET_MS:
+            self._notices = 0
+        if now_ms - self._noticed_ms < OVERFLOW_PAUSES_MS[: self._notices + 1][-1]:
+            return None
+        subjects, self._new = self.subjects | self._new, {}
+        self.announced, self._notices, self._noticed_ms = len(subjects), self._notices + 1, now_ms
+        return and_more([*subjects]) if subjects else "all that fire are reported one by one again"
+
+
+class Judge:
+    """Evaluates the subjects of one alarm.
+
+    The other arguments say what was stored before a restart, or by another leader: the subjects that fire, since when
+    others have been waiting, and how many were beyond the limit.
+    """
+
+    def __init__(
+        self,
+        for_ms: int,
+        firing: Iterable[str],
+        waiting_since_ms: Mapping[str, int] | None = None,
+        overflow: int = 0,
+    ) -> None:
         self._for_ms = for_ms
         self._firing = set(firing)
         self._subjects = {
             name: _Subject(Observation(name, holds=True, message="", at_ms=0), 0, 1) for name in self._firing
         }
+        self._restored = dict(waiting_since_ms or {})
         self._changes: list[Observation] = []
+        self.overflow = Overflow(overflow)
 
     @property
     def holding(self) -> list[str]:
         """The subjects for which the condition held when they were last observed."""
         return [name for name, subject in self._subjects.items() if subject.latest.holds]
 
+    @property
+    def full(self) -> bool:
+        """Whether further subjects are ignored."""
+        return len(self._subjects) >= MAX_SUBJECTS
+
+    @property
+    def waiting_since_ms(self) -> dict[str, int]:
+        """The subjects for which the condition holds but that do not fire yet, and since when it has held."""
+        observed = {name: self._subjects[name].since_ms for name in self.holding if name not in self._firing}
+        return self._restored | observed
+
     def observe(self, seen: Observation) -> None:
         """Take an observation. It stays valid until the next one of its subject."""
+        since_ms = self._restored.pop(seen.subject, seen.at_ms)
         subject = self._subjects.get(seen.subject)
         if subject is None:
-            if not seen.holds or len(self._subjects) >= MAX_SUBJECTS:
+            if not seen.holds or self.full:
                 return
-            subject = self._subjects[seen.subject] = _Subject(seen, seen.at_ms)
+            subject = self._subjects[seen.subject] = _Subject(seen, since_ms)
         if seen.holds != subject.latest.holds:
-            self._fire_if_due(subject, seen.at_ms)  # a spike may begin and end between two calls of `changes`
+            # A spike may begin and end between two calls of `changes`.
+            held_ms = seen.at_ms - subject.since_ms if seen.held_ms is None else seen.held_ms
+            self._fire_if_due(subject, held_ms)
+            self.overflow.subjects.pop(seen.subject, None)
             subject.since_ms = seen.at_ms
         subject.latest = seen
-        self._fire_if_due(subject, seen.at_ms)
-        if not (seen.holds or subject.firings):
+        if seen.holds:
+            subject.since_ms = min(subject.since_ms, seen.at_ms - (seen.held_ms or 0))
+            if (
+                not self._for_ms
+            ):  # otherwise the next events, which may be here already, can still show a break
+                self._fire_if_due(subject, 0)
+        elif not subject.firings:
             del self._subjects[seen.subject]
+
+    def move_wait(self, name: str, held_ms: int) -> None:
+        """Correct how long the condition had held at the latest observation, because of an earlier event."""
+        self._restored.pop(name, None)
+        subject = self._subjects.get(name)
+        if subject is not None and subject.latest.holds:
+            subject.latest = subject.latest._replace(held_ms=held_ms)
+            subject.since_ms = subject.latest.at_ms - held_ms
+
+    def backdate(self, name: str, since_ms: int, first_check_ms: int) -> None:
+        """Let a wait begin earlier, unless it has had a break since the first check."""
+        subject = self._subjects.get(name)
+        if subject is not None and subject.latest.holds and subject.since_ms <= first_check_ms:
+            subject.since_ms = min(subject.since_ms, since_ms)
 
     def changes(self, now_ms: int) -> list[Observation]:
         """What has changed since the last call, in order. An observation that holds fired; any other is over."""
+        # A stored wait ends if its subject is not observed for some time, such as a member that has left.
+        self._restored = {
+            name: since for name, since in self._restored.items() if now_ms - since < self._for_ms + FORGET_MS
+        }
         for name, subject in list(self._subjects.items()):
-            lasted_ms = now_ms - subject.since_ms
-            if subject.latest.holds:
-                self._fire_if_due(subject, now_ms)
+            latest, lasted_ms = subject.latest, now_ms - subject.since_ms
+            if latest.holds:
+                if (unchanged_ms := now_ms - latest.at_ms) >= SETTLE_MS:
+                    lasted_ms = max(lasted_ms, (latest.held_ms or 0) + latest.age_ms + unchanged_ms)
+                self._fire_if_due(subject, lasted_ms)
             elif name in self._firing:
                 if lasted_ms >= CALM_MS[: subject.firings][-1]:
                     self._firing.remove(name)
-                    self._changes.append(subject.latest)
+                    self._changes.append(latest)
             elif lasted_ms >= FORGET_MS:
                 del self._subjects[name]
         changes, self._changes = self._changes, []
         return changes
 
-    def _fire_if_due(self, subject: _Subject, now_ms: int) -> None:
+    def _fire_if_due(self, subject: _Subject, held_ms: int) -> None:
         latest = subject.latest
-        is_due = latest.holds and now_ms - subject.since_ms >= self._for_ms
-        if is_due and latest.subject not in self._firing and len(self._firing) < MAX_FIRING:
-            self._firing.add(latest.subject)
-            subject.firings += 1
-            self._changes.append(latest)
+        if not latest.holds or held_ms < self._for_ms or latest.subject in self._firing:
+            return
+        if len(self._firing) >= MAX_FIRING:
+            self.overflow.add(latest.subject)
+            return
+        self.overflow.subjects.pop(latest.subject, None)
+        self._firing.add(latest.subject)
+        subject.firings += 1
+        self._changes.append(latest)
+
+
+def and_more(subjects: list[str]) -> str:
+    """How many subjects are beyond the limit. The last ones are named, so that a crowd does not hide a newcomer."""
+    names = ", ".join(map(short, reversed(subjects[-NAMED_SUBJECTS:])))
+    return f"and {len(subjects):,} more: {names}{', ...' if len(subjects) > NAMED_SUBJECTS else ''}"
+
+
+def short(name: str) -> str:
+    """A name for a message. Messages are stored, so their length is limited."""
+    return name if len(name) <= NAME_CHARACTERS else f"{name[:NAME_CHARACTERS]}..."

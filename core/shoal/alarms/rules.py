@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import isfinite
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import Meta
@@ -12,11 +12,12 @@ from msgspec import Meta
 from shoal.alarms.targets import hide_secrets, lacks_secrets, parse_target
 from shoal.errors import InvalidRequest
 from shoal.model.names import check_event_type, check_stream_id, check_text
-from shoal.model.series import field_path
+from shoal.model.series import field_path, number_in
 from shoal.types import MAX_VERSION, Limits
 
 MAX_TYPES: Final = 16
 MAX_TARGETS: Final = 8
+TEXT_CHARACTERS: Final = 256
 URL_CHARACTERS: Final = 2048
 _UNITS: Final = {"day": 86_400_000, "hour": 3_600_000, "minute": 60_000, "second": 1_000, "millisecond": 1}
 
@@ -28,19 +29,41 @@ class _Condition(
 
 
 class SilentCondition(_Condition, frozen=True, tag="silent"):
-    """A stream gets no event. `stream` is an id or a pattern; each stream that matches is judged on its own."""
+    """A stream gets no event, or none of `types`. `stream` is an id or a pattern; each match counts on its own."""
 
     stream: str
+    types: Annotated[tuple[str, ...], Meta(max_length=MAX_TYPES)] = ()
 
 
 class ValueCondition(_Condition, frozen=True, tag="value"):
-    """The latest number at `field` in the events of a stream is greater than `above`, or less than `below`."""
+    """The latest value at `field` in a stream is greater than `above`, less than `below`, or the text `equals`."""
 
     field: str
     stream: str | None = None
     types: Annotated[tuple[str, ...], Meta(max_length=MAX_TYPES)] = ()
     above: float | None = None
     below: float | None = None
+    equals: Annotated[str, Meta(max_length=TEXT_CHARACTERS)] | None = None
+
+    def compare(self, value: Any) -> tuple[bool, str] | None:
+        """Whether a value meets the condition, and the value in words. None if it cannot be compared."""
+        number = number_in(value)
+        if self.equals is not None:
+            if not isinstance(value, str | int | float):
+                return None
+            text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
+            # Two texts are compared as they are, since the code "007" is not "7".
+            same_number = (
+                not isinstance(value, str) and number is not None and number == number_in(self.equals)
+            )
+            return text == self.equals or same_number, text
+        if number is None:
+            return None
+        if self.above is not None and number > self.above:
+            return True, f"{number:.15g}, above {self.above:.15g}"
+        if self.below is not None and number < self.below:
+            return True, f"{number:.15g}, below {self.below:.15g}"
+        return False, f"{number:.15g}"
 
 
 class DiskCondition(_Condition, frozen=True, tag="disk"):
@@ -78,11 +101,22 @@ class AlarmRule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ] = ()
 
 
+def at_level_2(condition: AlarmCondition) -> AlarmCondition:
+    """A condition without the fields that nodes and clients of feature level 2 refuse."""
+    match condition:
+        case SilentCondition():
+            return msgspec.structs.replace(condition, types=())
+        case ValueCondition():
+            return msgspec.structs.replace(condition, equals=None)
+        case _:
+            return condition
+
+
 def check_rule(rule: AlarmRule, former_targets: Sequence[str], limits: Limits) -> AlarmRule:
     """The rule, with hidden targets replaced by the former ones that they stand for. Raises InvalidRequest."""
     match rule.condition:
-        case SilentCondition(stream):
-            check_stream_id(stream, limits, "/condition/stream")
+        case SilentCondition(stream, types):
+            _check_selection(stream, types, limits)
             if not rule.for_ms:
                 raise InvalidRequest("say for how long a stream may be silent: for_ms", pointer="/for_ms")
         case ValueCondition() as condition:
@@ -107,15 +141,25 @@ def _meant_by(hidden: str, count: int, former_targets: Sequence[str]) -> list[st
     return meant
 
 
+def _check_selection(stream: str | None, types: Sequence[str], limits: Limits) -> None:
+    if stream is not None:
+        check_stream_id(stream, limits, "/condition/stream")
+    for event_type in types:
+        check_event_type(event_type, limits, "/condition/types")
+
+
 def _check_value(condition: ValueCondition, limits: Limits) -> None:
     field_path(condition.field, "/condition/field")
-    if condition.stream is not None:
-        check_stream_id(condition.stream, limits, "/condition/stream")
-    for event_type in condition.types:
-        check_event_type(event_type, limits, "/condition/types")
+    _check_selection(condition.stream, condition.types, limits)
     bounds = [bound for bound in (condition.below, condition.above) if bound is not None]
+    if condition.equals is not None:
+        if bounds:
+            raise InvalidRequest("equals cannot be combined with above or below", pointer="/condition/equals")
+        return
     if not bounds or not all(map(isfinite, bounds)):
-        raise InvalidRequest("give a number as above, as below, or both", pointer="/condition")
+        raise InvalidRequest(
+            "give a number as above, as below, or both, or a text as equals", pointer="/condition"
+        )
     if bounds[0] > bounds[-1]:
         raise InvalidRequest(
             "below is greater than above, so every value would fire: swap them", pointer="/condition/below"
@@ -125,11 +169,12 @@ def _check_value(condition: ValueCondition, limits: Limits) -> None:
 def describe(rule: AlarmRule) -> str:
     """The rule as one sentence."""
     match rule.condition:
-        case SilentCondition(stream):
-            what = f"{stream} gets no event"
-        case ValueCondition(field, stream, types, above, below):
+        case SilentCondition(stream, types):
+            what = f"{stream} gets no {' or '.join(types)} event" if types else f"{stream} gets no event"
+        case ValueCondition(field, stream, types, above, below, equals):
             sides = (("above", above), ("below", below))
             bounds = " or ".join(f"{side} {bound:.15g}" for side, bound in sides if bound is not None)
+            bounds = bounds if equals is None else f'"{equals}"'
             of_type = f" of {' or '.join(types)} events" if types else ""
             what = f"{field}{of_type} in {stream or 'any stream'} is {bounds}"
         case DiskCondition(percent):

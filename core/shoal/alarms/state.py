@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Final, Literal
 
 import msgspec
@@ -35,10 +34,12 @@ class Incident(msgspec.Struct, frozen=True):
     version: int | None
 
 
-class AlarmState(msgspec.Struct):
+class AlarmState(msgspec.Struct, omit_defaults=True):
     """One alarm. Events up to `position` have been judged.
 
     `waiting` says for each target of the rule how many notices at the end of `outbox` it has not got yet.
+    `pending` has the subjects that wait for `for_ms`, and when they began to, in microseconds since 1970. `overflow` is
+    the number of subjects beyond the limit that was announced last. These two are stored from feature level 3 on.
     """
 
     rule: AlarmRule
@@ -46,6 +47,8 @@ class AlarmState(msgspec.Struct):
     waiting: list[int]
     outbox: list[Notice] = []
     firing: dict[str, Incident] = {}
+    pending: dict[str, int] = {}
+    overflow: int = 0
 
     def record(self, notice: Notice, version: int | None = None) -> None:
         """Record that a subject fires or is over, and queue the notice for every target."""
@@ -53,6 +56,10 @@ class AlarmState(msgspec.Struct):
             self.firing[notice.subject] = Incident(notice.time, notice.message, version)
         else:
             del self.firing[notice.subject]
+        self.queue(notice)
+
+    def queue(self, notice: Notice) -> None:
+        """Queue a notice for every target."""
         self.outbox.append(notice)
         self.waiting = [min(count + 1, MAX_WAITING) for count in self.waiting]
         self._trim()
@@ -73,27 +80,25 @@ class AlarmState(msgspec.Struct):
         # A target is still the same if its password is corrected, or is given again after a restore.
         replaced = {hide_secrets(url): count for url, count in before.items() if url not in rule.notify}
         waiting = [before.get(url, replaced.get(hide_secrets(url), 0)) for url in rule.notify]
-        return AlarmState(rule, self.position, waiting, [*self.outbox], {**self.firing})
+        return AlarmState(
+            rule, self.position, waiting, [*self.outbox], {**self.firing}, {**self.pending}, self.overflow
+        )
 
     def _trim(self) -> None:
         del self.outbox[: len(self.outbox) - max(self.waiting, default=0)]
 
 
-def encode(alarms: Mapping[str, AlarmState]) -> tuple[bytes, bytes]:
-    """The alarms with their secrets hidden, and the whole URLs of their targets."""
-    public = {
-        name: replace(alarm, rule=replace(alarm.rule, notify=tuple(map(hide_secrets, alarm.rule.notify))))
-        for name, alarm in alarms.items()
-    }
-    urls = {name: alarm.rule.notify for name, alarm in alarms.items()}
-    return msgspec.json.encode(public), msgspec.json.encode(urls)
+def encode(alarm: AlarmState, *, level_2: bool) -> tuple[bytes, bytes]:
+    """An alarm with its secrets hidden, and the whole URLs of its targets."""
+    public = replace(alarm, rule=replace(alarm.rule, notify=tuple(map(hide_secrets, alarm.rule.notify))))
+    if level_2:
+        public = replace(public, pending={}, overflow=0)
+    return msgspec.json.encode(public), msgspec.json.encode(alarm.rule.notify)
 
 
-def decode(content: bytes | None, secrets: bytes | None) -> dict[str, AlarmState]:
+def decode(content: bytes, secrets: bytes | None) -> AlarmState:
     """The reverse of `encode`. Without `secrets`, as after a restore, the targets stay in their hidden form."""
-    if content is None:
-        return {}
-    alarms = msgspec.json.decode(content, type=dict[str, AlarmState])
-    for name, urls in msgspec.json.decode(secrets or b"{}", type=dict[str, tuple[str, ...]]).items():
-        alarms[name].rule = replace(alarms[name].rule, notify=urls)
-    return alarms
+    alarm = msgspec.json.decode(content, type=AlarmState)
+    if secrets is not None:
+        alarm.rule = replace(alarm.rule, notify=msgspec.json.decode(secrets, type=tuple[str, ...]))
+    return alarm

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from shoal.alarms.rules import AlarmRule, check_rule
+from msgspec.structs import replace
+
+from shoal.alarms.fields import FieldCache
+from shoal.alarms.rules import AlarmRule, ValueCondition, at_level_2, check_rule
 from shoal.alarms.state import AlarmState, decode, encode
 from shoal.alarms.views import Alarm, AlarmList
 from shoal.base.clock import Clock
 from shoal.errors import InvalidRequest, NotFound
+from shoal.model.levels import SEPARATE_ALARMS
 from shoal.store.local import LocalStore
+from shoal.store.private import Item, PrivateCollection
 
 if TYPE_CHECKING:
     from shoal.alarms.probes import Boards
@@ -27,23 +33,26 @@ class StoreAlarms:
         self, store: LocalStore, boards: Boards, clock: Clock, on_failure: Callable[[BaseException], None]
     ) -> None:
         self._store = store
-        self._document = store.private_document("alarms")
+        self._collection = PrivateCollection(store.private_document, "alarms", SEPARATE_ALARMS)
+        self._fields = FieldCache()
         self._boards = boards
         self._clock = clock
         self._on_failure = on_failure
         self._alarms: dict[str, RunningAlarm] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._saving = asyncio.Lock()
-        self._unsaved = self._closed = False
+        self._unsaved: dict[str, None] = {}
+        self._closed = False
 
     @property
     def current(self) -> bool:
         """Whether the term lasts and the store exists."""
-        return self._document.writable
+        return self._collection.writable
 
     async def start(self) -> None:
         """Load the alarms, and begin to judge them. Raises Unavailable."""
-        for name, state in decode(*await self._document.load()).items():
+        states = {name: decode(*item) for name, item in (await self._collection.load()).items()}
+        for name, state in states.items():
             self._start(name, state)
 
     async def close(self) -> None:
@@ -54,8 +63,12 @@ class StoreAlarms:
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)  # `_ended` reports errors
 
     def list(self) -> AlarmList:
-        """All alarms."""
-        return AlarmList([self._alarms[name].view() for name in sorted(self._alarms)])
+        """All alarms, in a form that clients of feature level 2 can read."""
+        views = [self._alarms[name].view() for name in sorted(self._alarms)]
+        for index, view in enumerate(views):
+            if (reduced := at_level_2(view.condition)) != view.condition:
+                views[index] = replace(view, condition=reduced, full_condition=view.condition)
+        return AlarmList(views)
 
     def get(self, name: str) -> RunningAlarm:
         """Raises NotFound."""
@@ -69,6 +82,13 @@ class StoreAlarms:
         async with self._saving:
             former = self._alarms.get(name)
             rule = check_rule(rule, () if former is None else former.state.rule.notify, self._store.limits)
+            if at_level_2(rule.condition) != rule.condition and not self._collection.separate:
+                field = "equals" if isinstance(rule.condition, ValueCondition) else "types"
+                raise InvalidRequest(
+                    f"an alarm with {field} needs feature level {SEPARATE_ALARMS}: confirm it with "
+                    "`shoal cluster confirm`",
+                    pointer=f"/condition/{field}",
+                )
             if former is None:
                 if len(self._alarms) >= MAX_ALARMS:
                     raise InvalidRequest(
@@ -77,7 +97,9 @@ class StoreAlarms:
                 await self._replace(name, AlarmState(rule, self._store.head, [0] * len(rule.notify)))
             elif rule != former.state.rule:
                 await self._replace(name, former.state_with(rule))
-            return self._alarms[name].view()
+            alarm = self._alarms[name]
+        await alarm.until_checked()
+        return alarm.view()
 
     async def remove(self, name: str) -> None:
         """Remove an alarm with its undelivered notifications. Raises NotFound, Unavailable."""
@@ -87,12 +109,7 @@ class StoreAlarms:
 
     async def _replace(self, name: str, state: AlarmState | None) -> None:
         """Save an alarm, or its removal. Only then does the change take effect."""
-        states = self._states()
-        if state is None:
-            del states[name]
-        else:
-            states[name] = state
-        await self._write(states)
+        await self._write({name: state})
         self._alarms.pop(name, None)
         if name in self._tasks:
             self._tasks.pop(name).cancel()
@@ -100,10 +117,19 @@ class StoreAlarms:
             self._start(name, state)
 
     def _start(self, name: str, state: AlarmState) -> None:
-        from shoal.alarms.running import RunningAlarm, Surroundings  # not loaded on a board without alarms
+        # These are not loaded on a board without alarms.
+        from shoal.alarms.probes import Sources
+        from shoal.alarms.running import RunningAlarm, Surroundings
 
-        surroundings = Surroundings(self._store, self._boards, self._clock, self._changed, self._save_changes)
+        surroundings = Surroundings(
+            Sources(self._store, self._boards, self._clock, self._fields),
+            partial(self._unsaved.setdefault, name),
+            self._save_changes,
+            lambda: self._collection.separate,
+        )
         alarm = self._alarms[name] = RunningAlarm(name, state, surroundings)
+        conditions = (each.state.rule.condition for each in self._alarms.values())
+        self._fields.watch(each.field for each in conditions if isinstance(each, ValueCondition))
         if not self._closed:
             self._tasks[name] = asyncio.create_task(alarm.run())
             self._tasks[name].add_done_callback(self._ended)
@@ -113,22 +139,24 @@ class StoreAlarms:
         if not task.cancelled() and (error := task.exception()) is not None and self.current:
             self._on_failure(error)
 
-    def _states(self) -> dict[str, AlarmState]:
-        return {name: alarm.state for name, alarm in self._alarms.items()}
-
-    def _changed(self) -> None:
-        self._unsaved = True
-
     async def _save_changes(self) -> None:
         """Make the store equal to what is in memory, after a change or after a write whose outcome is unknown."""
         async with self._saving:
-            if self._unsaved:
-                await self._write(self._states())
+            alarms = self._alarms
+            await self._write(
+                {name: alarms[name].state if name in alarms else None for name in self._unsaved}
+            )
 
-    async def _write(self, states: dict[str, AlarmState]) -> None:
-        self._unsaved = False
+    async def _write(self, states: Mapping[str, AlarmState | None]) -> None:
+        level_2 = not self._collection.separate
+        items = {
+            name: None if state is None else Item(*encode(state, level_2=level_2))
+            for name, state in states.items()
+        }
+        for name in states:
+            self._unsaved.pop(name, None)
         try:
-            await self._document.save(*encode(states))
+            await self._collection.save(items)
         except BaseException:
-            self._unsaved = True  # it is not known what the store has now
+            self._unsaved.update(dict.fromkeys(states))  # it is not known what the store has now
             raise

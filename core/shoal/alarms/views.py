@@ -16,8 +16,20 @@ class Firing(msgspec.Struct, frozen=True):
     message: str
 
 
+class More(msgspec.Struct, frozen=True):
+    """How many subjects fire beyond those that are listed. `message` reads `and 3 more: ...`, and names the latest."""
+
+    count: int
+    message: str
+
+
 class Alarm(msgspec.Struct, frozen=True):
-    """An alarm. Secrets in `notify` are shown as `***`. `delivery_error` says why targets cannot be notified."""
+    """An alarm. Secrets in `notify` are shown as `***`. `delivery_error` says why targets cannot be notified.
+
+    `warning` says why the alarm may fail to fire, for example because it has seen no value. In a list, a condition
+    with `equals`, or a silent one with `types`, is in `full_condition`, and `condition` lacks that field, which older
+    clients would refuse.
+    """
 
     name: str
     condition: AlarmCondition
@@ -26,6 +38,9 @@ class Alarm(msgspec.Struct, frozen=True):
     description: str
     firing: list[Firing]
     delivery_error: str | None
+    warning: str | None = None
+    more: More | None = None
+    full_condition: AlarmCondition | None = None
 
 
 class AlarmList(msgspec.Struct, frozen=True):

@@ -27,7 +27,15 @@ class RemoteAlarms:
 
     async def list(self) -> AlarmList:
         """All alarms, and what they fire for."""
-        return wire.decode((await self._transport.call(Request("GET", "/alarms"))).body, AlarmList)
+        found = wire.decode((await self._transport.call(Request("GET", "/alarms"))).body, AlarmList)
+        return AlarmList(
+            [
+                msgspec.structs.replace(
+                    each, condition=each.full_condition or each.condition, full_condition=None
+                )
+                for each in found.alarms
+            ]
+        )
 
     async def test(self, name: str) -> AlarmTest:
         """Send a test notification to each target."""

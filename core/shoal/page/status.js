@@ -80,9 +80,16 @@ async function clockWarning() {
 
 async function alarmWarnings() {
   const firing = (await request("GET", inStore("alarms"))).alarms.filter((alarm) => alarm.firing.length);
-  const shown = firing
-    .slice(0, SHOWN_ALARMS)
-    .map((alarm) => warning(link("alarms", {}, "Alarm ", text(alarm.name)), ": ", text(alarm.firing[0].message, 200)));
+  const shown = firing.slice(0, SHOWN_ALARMS).map((alarm) => {
+    const others = alarm.firing.length - 1 + (alarm.more?.count ?? 0);
+    const first = text(alarm.firing[0].message, 200);
+    return warning(
+      link("alarms", {}, "Alarm ", text(alarm.name)),
+      ": ",
+      first,
+      others > 0 && `, and ${others.toLocaleString("en")} more`,
+    );
+  });
   return [
     shown,
     firing.length > SHOWN_ALARMS && warning(link("alarms", {}, count(firing.length - SHOWN_ALARMS, "more alarm"))),

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 import click
 import msgspec
 
-from shoal.alarms.rules import MAX_TARGETS, MAX_TYPES, URL_CHARACTERS, AlarmRule
+from shoal.alarms.rules import MAX_TARGETS, MAX_TYPES, TEXT_CHARACTERS, URL_CHARACTERS, AlarmRule
 from shoal_host.amounts import DURATIONS_MS, Amount
 from shoal_host.commands.selection import type_option
 from shoal_host.exits import ERROR, one_line
@@ -17,14 +17,15 @@ from shoal_host.options import NAME, Target, target_options, with_store
 from shoal_host.output import note, print_json, print_table
 
 if TYPE_CHECKING:
+    from shoal.alarms.views import Alarm
     from shoal.client.alarms import RemoteAlarms
     from shoal.client.remote import RemoteStore
 
 T = TypeVar("T")
 
 _OPTIONS: Final[dict[str, tuple[set[str], set[str]]]] = {
-    "silent": ({"stream", "for"}, set()),
-    "value": ({"field"}, {"stream", "type", "above", "below", "for"}),
+    "silent": ({"stream", "for"}, {"type"}),
+    "value": ({"field"}, {"stream", "type", "above", "below", "equals", "for"}),
     "disk": ({"above"}, {"for"}),
     "lag": ({"subscription", "above"}, {"for"}),
     "away": (set(), {"for"}),
@@ -43,6 +44,7 @@ def alarm() -> None:
 Examples:
   shoal alarm set quiet silent --stream 'board-*' --for 10m
   shoal alarm set hot value --field celsius --above 30
+  shoal alarm set leak value --field state --equals ON
   shoal alarm set full disk --above 90 --notify https://example.org/hook
   shoal alarm set slow lag --subscription mail --above 1000 --for 5m
   shoal alarm set down away --for 1m --notify mqtt://broker.example/alarms
@@ -52,10 +54,11 @@ Examples:
 @click.argument("kind", metavar="KIND", type=click.Choice(list(_OPTIONS)))
 @click.option("--stream", type=NAME, help="A stream, or a pattern with * and ?.")
 @type_option
-@click.option("--field", type=NAME, help="Where an event's data has the number: a.b or /a/b.")
+@click.option("--field", type=NAME, help="Where an event's data has the value: a.b or /a/b.")
 @click.option("--subscription", type=NAME, help="Name of the subscription.")
 @click.option("--above", type=float, help="Fire above this value, percentage or number of events.")
 @click.option("--below", type=float, help="Fire below this value.")
+@click.option("--equals", metavar="TEXT", help="Fire when the value is this text; case matters.")
 @click.option(
     "--for",
     type=Amount("duration", DURATIONS_MS, "10m"),
@@ -76,9 +79,9 @@ def set_(
 ) -> None:
     """Create or replace the alarm NAME.
 
-    KIND says when it fires. `silent`: a --stream gets no event. `value`: a --field of events is --above or --below a
-    number. `disk`: a board's disk is --above so many percent full. `lag`: a --subscription is --above so many events
-    behind. `away`: a board of the cluster does not answer.
+    KIND says when it fires. `silent`: a --stream gets no event, or none of a --type. `value`: a --field of events is
+    --above or --below a number, or --equals a text. `disk`: a board's disk is --above so many percent full. `lag`: a
+    --subscription is --above so many events behind. `away`: a board of the cluster does not answer.
 
     A URL to notify is `http(s)://HOST/PATH`, `mqtt(s)://USER:PASSWORD@HOST/TOPIC`, or
     `smtp(s)://USER:PASSWORD@HOST:PORT?from=ADDRESS&to=ADDRESS`.
@@ -90,6 +93,8 @@ def set_(
         print_json(made)
         return
     click.echo(one_line(f"{name}: {made.description}"))
+    if made.warning is not None:
+        note(one_line(f"warning: {name}: {made.warning}"))
     if not notify:
         note("nobody is notified: add --notify URL, or look at `shoal alarm list`")
 
@@ -102,6 +107,8 @@ def _rule(kind: str, given: dict[str, Any], notify: tuple[str, ...]) -> AlarmRul
         raise click.UsageError(f"an alarm of kind {kind} takes no --{' and no --'.join(sorted(surplus))}")
     if not all(isfinite(given.get(bound, 0)) for bound in ("above", "below")):
         raise click.UsageError("--above and --below take finite numbers")
+    if len(given.get("equals", "")) > TEXT_CHARACTERS:
+        raise click.UsageError(f"--equals takes at most {TEXT_CHARACTERS} characters")
     if types := given.pop("type", ()):
         if len(types) > MAX_TYPES:
             raise click.UsageError(f"give --type at most {MAX_TYPES} times")
@@ -135,12 +142,21 @@ def list_(target: Target, *, as_json: bool) -> None:
     rows = [
         (each.name, state, each.description, " ".join(each.notify))
         for each in found.alarms
-        for state in [f"firing: {firing.message}" for firing in each.firing] or ["ok"]
+        for state in _states(each)
     ]
     print_table(("name", "state", "rule", "notifies"), rows)
     for each in found.alarms:
         if each.delivery_error is not None:
             note(one_line(f"{each.name} cannot notify {each.delivery_error}"))
+
+
+def _states(shown: Alarm) -> list[str]:
+    states = [f"firing: {firing.message}" for firing in shown.firing]
+    if shown.more is not None:
+        states.append(f"firing: {shown.more.message}")
+    if shown.warning is not None:
+        states.append(f"warning: {shown.warning}")
+    return states or ["ok"]
 
 
 @alarm.command(

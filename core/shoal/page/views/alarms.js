@@ -25,20 +25,22 @@ const SHOWN_SUBJECTS = 10;
 
 const limit = (label, name, more) => field(label, name, { type: "number", step: "any", ...more });
 const streamField = (required) => field("Stream", "stream", { required, placeholder: "kitchen or bed-*" });
+const typesField = () => field("Event types", "types", { placeholder: "any" });
 
 const KINDS = {
   value: {
-    label: "A value is too high or too low",
+    label: "A value is too high, too low or a text",
     minutes: 0,
     fields: () => [
       streamField(false),
-      field("Event types", "types", { placeholder: "any" }),
+      typesField(),
       field("Field", "field", { required: true, placeholder: "celsius" }),
       limit("Above", "above"),
       limit("Below", "below"),
+      field("Or equals the text", "equals", { placeholder: "ON" }),
     ],
   },
-  silent: { label: "A stream is silent", minutes: 10, fields: () => [streamField(true)] },
+  silent: { label: "A stream is silent", minutes: 10, fields: () => [streamField(true), typesField()] },
   disk: {
     label: "A disk is nearly full",
     minutes: 0,
@@ -79,10 +81,12 @@ export function alarmsView(_parameters, signal) {
   ];
 }
 
-function alarmCard({ name, description, notify, firing, delivery_error }, controls) {
+function alarmCard(alarm, controls) {
+  const { name, description, notify, firing, more, delivery_error } = alarm;
+  const state = firing.length ? "firing" : alarm.warning ? "check it" : "quiet";
   return card(
     null,
-    row(h("h2", {}, text(name)), badge(!firing.length, firing.length ? "firing" : "quiet")),
+    row(h("h2", {}, text(name)), badge(state === "quiet", state)),
     facts({
       Rule: text(description, 400),
       Notifies: notify.length ? notify.map((target) => h("div", {}, text(target, 200))) : "only on this page",
@@ -92,6 +96,8 @@ function alarmCard({ name, description, notify, firing, delivery_error }, contro
         .slice(0, SHOWN_SUBJECTS)
         .map(({ message, since }) => warning(text(message, 300), h("br"), "Since ", time(since))),
       firing.length > SHOWN_SUBJECTS && hint(`It fires in ${count(firing.length - SHOWN_SUBJECTS, "more case")}.`),
+      more && warning(text(more.message, 500)),
+      alarm.warning && warning(text(alarm.warning[0].toUpperCase() + alarm.warning.slice(1), 400)),
       delivery_error && warning("A notification was not delivered: ", text(delivery_error, 300)),
     ),
     controls,
@@ -147,7 +153,7 @@ function askForAlarm(refresh, former) {
   }
   choose(former?.condition.kind ?? "value");
   if (former) {
-    const values = { ...former.condition, minutes: former.for_ms / 60_000 };
+    const values = { ...(former.full_condition ?? former.condition), minutes: former.for_ms / 60_000 };
     for (const input of details.querySelectorAll("input")) input.value = values[input.name] ?? "";
   }
   const kinds = Object.entries(KINDS).map(([kind, { label }]) => [kind, label]);

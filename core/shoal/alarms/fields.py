@@ -1,0 +1,51 @@
+"""Decodes each event once for all value alarms of a store, and keeps only the fields that they compare."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Iterable
+from typing import Any, Final
+
+from shoal.alarms.rules import TEXT_CHARACTERS
+from shoal.model.series import FieldPath, field_path, value_at
+from shoal.types import Event, decode_payload
+
+CACHE_BYTES: Final = 2_000_000
+_ENTRY_BYTES: Final = 200
+_VALUE_BYTES: Final = 50
+
+Value = str | float | bool | tuple[()] | None
+"""A field's value, small enough to keep. The empty tuple stands for objects, arrays and binary data."""
+
+
+class FieldCache:
+    """Hold `reading` for as long as a page of events is in memory, so that all alarms together hold only one."""
+
+    def __init__(self) -> None:
+        self.reading = asyncio.Lock()
+        self._paths: dict[str, FieldPath] = {}
+        self._values: OrderedDict[int, dict[str, Value]] = OrderedDict()
+
+    def watch(self, fields: Iterable[str]) -> None:
+        """Say which fields the alarms compare."""
+        self._paths = {field: field_path(field, "field") for field in fields}
+        self._values.clear()
+
+    def value(self, event: Event, field: str) -> Value:
+        """The value of a watched field, or None if the event has none."""
+        values = self._values.get(event.position)
+        if values is None:
+            data = decode_payload(event.data_raw, event.content_type)  # `event.data` would keep all of it
+            found = ((name, value_at(data, path)) for name, path in self._paths.items())
+            values = {name: _small(value) for name, value in found if value is not None}
+            self._values[event.position] = values
+            if len(self._values) * (_ENTRY_BYTES + _VALUE_BYTES * len(self._paths)) > CACHE_BYTES:
+                self._values.popitem(last=False)
+        return values.get(field)
+
+
+def _small(value: Any) -> Value:
+    if isinstance(value, str):
+        return value[: TEXT_CHARACTERS + 1]  # still longer than any text that it is compared with
+    return value if isinstance(value, int | float) else ()

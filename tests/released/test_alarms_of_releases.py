@@ -1,0 +1,103 @@
+"""Alarms pass whole between the last release of feature level 2 and today's code, and then move to level 3."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from contextlib import asynccontextmanager
+
+import aiohttp
+import pytest
+from alarm_kit import HOT, hurry, measure, set_alarm, shown, webhook
+from http_board import Board, running_board
+from released_build import NoHistory, build, environ_of
+from released_cluster import cluster, exchange
+from shoald_process import Shoald
+
+LEAK = {"kind": "value", "field": "state", "equals": "ON"}
+QUIET = {"kind": "silent", "stream": "oven", "types": ["read"]}
+
+
+@pytest.fixture(scope="session")
+def level_2():
+    try:
+        return build("b6116b1")
+    except NoHistory as reason:
+        pytest.skip(str(reason))
+
+
+@asynccontextmanager
+async def released_board(data_dir, release):
+    process = Shoald(data_dir, environ={**environ_of(release), "SHOAL_STORAGE_RESERVE_BYTES": "0"})
+    try:
+        await process.start()
+        async with aiohttp.ClientSession() as session:
+            yield Board(process.url, session)
+        assert await process.stop() == 0
+    finally:
+        await process.close()
+
+
+async def firing(board):
+    return {each["name"]: each["firing"] for each in (await board.call("GET", "/v1/alarms")).json["alarms"]}
+
+
+async def test_alarms_survive_an_update_a_rollback_and_the_confirmation(level_2, tmp_path, monkeypatch):
+    hurry(monkeypatch)
+    data_dir = tmp_path / "board"
+    async with webhook() as hook:
+        hook.status = 503
+        async with released_board(data_dir, level_2) as board:
+            await measure(board, "oven", 31)
+            await set_alarm(board, "hot", HOT, hook.url)
+            await shown(board, "hot", "delivery_error")
+        async with running_board(data_dir) as board:
+            for condition in (LEAK, QUIET):
+                refused = await board.call("PUT", "/v1/alarms/new", {"condition": condition, "for_ms": 1})
+                assert "shoal cluster confirm" in refused.json["detail"]
+            await set_alarm(board, "full", {"kind": "disk", "above": 0})
+            before = await firing(board)
+            assert [len(each) for each in before.values()] == [1, 1]
+        async with released_board(data_dir, level_2) as board:
+            assert await firing(board) == before
+        async with running_board(data_dir) as board:
+            assert (await board.call("POST", "/v1/cluster/confirm", {"level": 3})).status == 200
+            assert (await set_alarm(board, "leak", LEAK))["condition"] == LEAK
+        hook.status = 200
+        async with running_board(data_dir) as board:
+            assert await firing(board) == before | {"leak": []}
+            assert await hook.next() == "[firing] hot: celsius in oven is 31, above 30"
+        assert len({attempt["id"] for attempt in hook.attempts}) == 1
+
+
+async def test_the_released_client_lists_alarms_with_new_fields(level_2, tmp_path):
+    async with running_board(tmp_path) as board:
+        await set_alarm(board, "leak", LEAK)
+        await set_alarm(board, "quiet", QUIET, for_ms=60_000)
+        program = "from shoal_host.group import main; main()"
+        client = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-c", program, "alarm", "list", "--url", board.url),
+            env=environ_of(level_2),
+            stdout=asyncio.subprocess.PIPE,
+        )
+        listed = (await client.communicate())[0].decode()
+    assert 'state in any stream is "ON"' in listed
+    assert "oven gets no read event" in listed
+
+
+@pytest.mark.soak
+async def test_the_release_leads_with_the_alarms_that_todays_code_has_saved(level_2, tmp_path):
+    async with cluster(tmp_path, level_2) as members, webhook() as hook, aiohttp.ClientSession() as session:
+        await exchange(members[:1], None, members)
+        await members[0].lead()
+        board = Board(members[0].url, session)
+        await set_alarm(board, "slow", {"kind": "disk", "above": 0}, for_ms=5_000)
+        await set_alarm(board, "hot", HOT, hook.url)
+        await measure(board, "oven", 31)
+        assert await hook.next() == "[firing] hot: celsius in oven is 31, above 30"
+        await members[1].lead()
+        await measure(board, "oven", 20)
+        while (text := await hook.next()).startswith("[firing]"):  # its delivery may not have been saved
+            pass
+        assert text == "[over] hot: celsius in oven is 20"
+        assert sorted(await firing(board)) == ["hot", "slow"]
