@@ -9,11 +9,14 @@ from typing import Any, Final, Literal
 import click
 
 from shoal.errors import InvalidRequest
-from shoal.model.moments import moment
+from shoal.model.moments import moment, occurred
 from shoal_host.exits import one_line
 
-Edge = Literal["since", "until"]
-"""Which end of a span a time is: a day begins it with its first moment, and ends it with its last."""
+Edge = Literal["since", "until", "at"]
+"""Which end of a span a time is, or `at` for the time of an event.
+
+A day begins a span with its first moment, and ends it with its last.
+"""
 
 _UNITS: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 _AGO: Final = re.compile(
@@ -24,11 +27,17 @@ _LOCAL: Final = re.compile(
     r"(?:(?:^|[ t])(?P<time>[0-9]{2}:[0-9]{2}(:[0-9]{2}(\.[0-9]+)?)?))?",
     re.ASCII,
 )
-_MOMENT: Final = re.compile(r"-?[0-9]{12,}|.*[0-9]:.*(z|[+-][0-9]{2}:[0-9]{2})", re.ASCII)
+_NUMBER: Final = re.compile(r"0|-?[1-9][0-9]{8,18}", re.ASCII)
+"""Shorter numbers are more likely a year or a date without dashes than microseconds."""
+_MOMENT: Final = re.compile(r"(.*[0-9]:[0-9:.]*) ?(?:z|utc|gmt|([+-][0-9]{2}):?([0-9]{2}))", re.ASCII)
 _EXAMPLES: Final = (
     "write yesterday, 'yesterday 18:00', 18:00, 2h, '90m ago', 2026-12-12, '2026-12-12 18:00' (in this machine's time "
     "zone) or 2026-12-12T18:00:00+01:00"
 )
+
+
+class _Unclear(ValueError):
+    """A local time that came twice or never."""
 
 
 def read_time(text: str, edge: Edge, now: datetime, zone: tzinfo | None = None) -> int:
@@ -37,15 +46,22 @@ def read_time(text: str, edge: Edge, now: datetime, zone: tzinfo | None = None) 
     Raises ValueError, which shows right ones.
     """
     said = " ".join(text.lower().split())
+    if _NUMBER.fullmatch(said):
+        try:
+            return occurred(said, "the time")
+        except InvalidRequest as error:
+            raise ValueError(error.detail) from error
     try:
         if said == "now":
             return moment(now, edge)
-        if _MOMENT.fullmatch(said):
-            return moment(said.replace(" ", "t"), edge)
+        if zoned := _MOMENT.fullmatch(said):
+            return moment(f"{zoned[1].replace(' ', 't')}{zoned[2] or '+00'}:{zoned[3] or '00'}", edge)
         if ago := _AGO.fullmatch(said):
             return moment(now.astimezone(UTC) - timedelta(**{_UNITS[ago[2][0]]: int(ago[1])}), edge)
         if said and (local := _LOCAL.fullmatch(said)):
             return _of_local(local["day"], local["time"], edge, now.astimezone(zone).date(), zone)
+    except _Unclear:
+        raise
     except (ValueError, OverflowError, InvalidRequest):
         pass  # it only looked like one
     raise ValueError(f"{one_line(repr(text))} is not a time: {_EXAMPLES}")
@@ -57,9 +73,14 @@ def _of_local(day: str | None, clock: str | None, edge: Edge, today: date, zone:
         on = today - timedelta(days=1)
     else:
         on = today if day in {None, "today"} else date.fromisoformat(str(day))
-    at = (time.min if edge == "since" else time.max) if clock is None else time.fromisoformat(clock)
+    at = (time.max if edge == "until" else time.min) if clock is None else time.fromisoformat(clock)
     both = [_placed(datetime.combine(on, at.replace(fold=fold)), zone) for fold in (0, 1)]
-    return moment(min(both) if edge == "since" else max(both), edge)
+    if edge == "at" and clock is not None and both[0] != both[1]:
+        raise _Unclear(
+            f"{on} {clock} came twice or never, since clocks were changed: write it with its offset, as in "
+            f"{min(both).astimezone(zone).isoformat()}"
+        )
+    return moment(max(both) if edge == "until" else min(both), edge)
 
 
 def _placed(local: datetime, zone: tzinfo | None) -> datetime:
@@ -78,6 +99,8 @@ class When(click.ParamType[int]):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         if isinstance(value, int):
             return value
+        if self._edge != "at" and _NUMBER.fullmatch(value):
+            return int(value)  # the node checks its unit, since only it knows whether it has events of 1970
         try:
             return read_time(value, self._edge, datetime.now(UTC))
         except ValueError as error:

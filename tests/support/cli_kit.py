@@ -11,9 +11,10 @@ import click
 import msgspec
 from click.testing import CliRunner, Result
 
+from shoal.errors import StreamNotFound, WrongExpectedVersion
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
-from shoal.types import JSON, Appended, NewEvent
+from shoal.types import JSON, MAX_VERSION, NO_STREAM, Appended, NewEvent
 from shoal_host.group import main
 from shoal_host.options import Environment, Target
 
@@ -54,15 +55,26 @@ class Recorder:
         return None
 
     async def append(
-        self, stream_id: str, expected: int, events: Sequence[NewEvent], *, reuse_ids: int | None = None
+        self,
+        stream_id: str,
+        expected: int,
+        events: Sequence[NewEvent],
+        *,
+        reuse_ids: int | None = None,
+        skip_known: bool = False,
     ) -> Appended:
-        del reuse_ids
+        del reuse_ids, skip_known
+        if expected == MAX_VERSION:
+            raise WrongExpectedVersion(stream_id, expected, NO_STREAM)
         if self.failure is not None and len(self.appends) >= self.good:
             raise self.failure
         self.written += events
         self.appends.append((stream_id, expected, [plain(event) for event in events]))
         stored = sum(len(events) for _, _, events in self.appends)
         return Appended(stream_id, stored - len(events), stored - 1, stored, duplicate=False)
+
+    async def read_page(self, stream_id: str, *_where: int, **_span: str) -> Any:
+        raise StreamNotFound(stream_id)
 
 
 def run(*arguments: str, store: Recorder | None = None, stdin: str | bytes | None = None) -> Result:

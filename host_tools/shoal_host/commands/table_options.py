@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import functools
-import re
 from collections.abc import Callable
-from datetime import UTC, datetime, tzinfo
+from datetime import datetime, tzinfo
 from typing import Any
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import click
 
-from shoal_host.event_files.cells import time_reader
-from shoal_host.event_files.tables import TableForm
+from shoal_host.event_files.table_form import TableForm
+from shoal_host.event_files.times import checked_format
 from shoal_host.exits import one_line
 from shoal_host.options import NAME
 
@@ -36,16 +35,10 @@ class Zone(click.ParamType[tzinfo]):
 
 
 def _time_format(_ctx: click.Context, _param: click.Parameter, form: str | None) -> str | None:
-    """A format that reads what it writes."""
-    if form is not None:
-        some_time = datetime(2026, 3, 1, 8, 15, tzinfo=UTC)
-        try:
-            datetime.strptime(some_time.strftime(form), form)  # noqa: DTZ007 - nothing but the format is of interest
-        except (ValueError, re.error) as error:
-            raise click.BadParameter(
-                f"{one_line(form)!r} cannot be read back: {one_line(str(error))}"
-            ) from error
-    return form
+    try:
+        return None if form is None else checked_format(form)
+    except ValueError as error:
+        raise click.BadParameter(one_line(f"{form!r} {error}")) from error
 
 
 _OPTIONS = (
@@ -54,18 +47,22 @@ _OPTIONS = (
     ),
     click.option(
         "--time-column",
+        "time_columns",
         type=NAME,
+        multiple=True,
         metavar="COLUMN",
-        help="Column that says when it happened: the event's time, and in UTC `occurred_at` in its metadata.",
+        help="Column that says when it happened: the event's time, and in UTC `occurred_at` in its metadata. "
+        "Repeat it if date and time have a column each.",
     ),
     click.option(
         "--time-format",
         metavar="FORMAT",
         callback=_time_format,
-        help="How times are written if not as 2026-03-01T08:15:00Z, e.g. '%d.%m.%Y %H:%M' (see `man strftime`).",
+        help="How times are written if not as 2026-03-01T08:15:00Z, e.g. '%d.%m.%Y %H:%M' (see `man strftime`). "
+        "For Unix times, their unit: seconds, milliseconds, microseconds or nanoseconds.",
     ),
     click.option(
-        "--time-zone", type=Zone(), help="Zone of times without an offset: Europe/Berlin, UTC, +01:00."
+        "--time-zone", type=Zone(), help="Zone of times that name none: Europe/Berlin, UTC, +01:00."
     ),
     click.option(
         "--number-column",
@@ -89,14 +86,14 @@ def table_options(command: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(command)
     def with_table(
         type_column: str | None,
-        time_column: str | None,
+        time_columns: tuple[str, ...],
         time_format: str | None,
         time_zone: tzinfo | None,
         number_columns: tuple[str, ...],
         decimal: str | None,
         **rest: Any,
     ) -> Any:
-        if time_column is None and (time_format or time_zone):
+        if not time_columns and (time_format or time_zone):
             raise click.UsageError("name the column with the times, as in --time-column measured_at")
         if decimal and not number_columns:
             raise click.UsageError(
@@ -104,12 +101,13 @@ def table_options(command: Callable[..., Any]) -> Callable[..., Any]:
             )
         table = TableForm(
             type_column=type_column,
-            time_column=time_column,
+            time_columns=time_columns,
             number_columns=number_columns,
-            read_time=time_reader(time_format, time_zone),
+            time_format=time_format,
+            time_zone=time_zone,
             decimal=decimal,
         )
-        return command(table=table if type_column or time_column or number_columns else None, **rest)
+        return command(table=table if type_column or time_columns or number_columns else None, **rest)
 
     options: Callable[..., Any] = with_table
     for option in reversed(_OPTIONS):

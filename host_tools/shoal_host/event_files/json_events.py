@@ -58,11 +58,14 @@ def event_of(common: NewEvent) -> MakeEvent:
     return make
 
 
-def read_json_events(lines: Lines, make: MakeEvent, *, arrays: bool) -> Iterator[Record]:
+def read_json_events(
+    lines: Lines, make: MakeEvent, *, arrays: bool, of_file: bool = False
+) -> Iterator[Record]:
     """The events of JSON lines, or of one array that holds them all. Raises InvalidRequest.
 
     With `arrays` a file that begins with `[` is such an array. Without, a line that is a whole array is one value, and
-    only an array that goes on after its first line holds several.
+    only an array that goes on after its first line holds several. A last line that is cut short is left out `of_file`;
+    from a pipe it is refused, since the program that wrote it has failed.
     """
     if lines.beginning(0 if arrays else LINE_BYTES).lstrip().startswith(b"[") and (
         arrays or not _is_json(lines.beginning())
@@ -70,15 +73,39 @@ def read_json_events(lines: Lines, make: MakeEvent, *, arrays: bool) -> Iterator
         for number, raw in _elements(lines.pieces(), lines.number + 1):
             yield Record(number, make(raw, f"line {number}"))
         return
-    for line in lines:
-        if line.strip():
-            try:
-                event = make(line, f"line {lines.number}")
-            except InvalidRequest as error:
-                if _TABLE.fullmatch(line):
-                    error.add_note("a table needs --format csv")
-                raise
-            yield Record(lines.number, event)
+    yield from _line_events(lines, make, of_file=of_file)
+
+
+def _line_events(lines: Lines, make: MakeEvent, *, of_file: bool) -> Iterator[Record]:
+    began = False
+    for line in filter(bytes.strip, lines):
+        try:
+            event = make(line, f"line {lines.number}")
+        except InvalidRequest as error:
+            if (lines.follows_zeros and not _is_json(line)) or (
+                of_file and began and not lines.has_end and _is_cut(line)
+            ):
+                lines.warn(f"left out line {lines.number}, which is incomplete")
+                continue
+            if _TABLE.fullmatch(line):
+                error.add_note("a table needs --format csv")
+            raise
+        if (lines.follows_zeros or not lines.has_end) and line.strip()[-1:].isdigit():
+            lines.warn_of_missing_part()  # only a number is still JSON when a part of it is missing
+        began = True
+        yield Record(lines.number, event)
+
+
+def _is_cut(line: bytes) -> bool:
+    """Whether the line is the beginning of a JSON value."""
+    text = line.decode(errors="ignore")  # it may end within a character
+    for rest in ("", "0"):  # or within a number
+        try:
+            msgspec.json.decode(text + rest)
+        except (msgspec.DecodeError, RecursionError) as error:
+            if "truncated" in str(error):
+                return True
+    return False
 
 
 def _is_json(raw: bytes) -> bool:

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import re
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import BinaryIO, Final, Self
 
 from shoal.errors import InvalidRequest
 from shoal.system.text_files import beginning_of_text
+from shoal_host.event_files.cells import shown
 
 LINE_BYTES: Final = 64 * 1024 * 1024
 """More than any event may have; whatever is longer is not held in memory to find its end."""
 _READ_BYTES: Final = 256 * 1024
+_ZEROS: Final = re.compile(rb"\0+")
 
 
 class Lines:
@@ -19,10 +23,19 @@ class Lines:
 
     What is read at once is held, and at most one line beside it. Raises InvalidRequest for what is no text, and for a
     line that is longer than `LINE_BYTES`.
+
+    A power cut leaves zero bytes in place of what was being written. They are left out, together with the beginning of
+    their line, and `warn` is told. In a `growing` file, a last line without an end is held back.
     """
 
-    def __init__(self, source: BinaryIO) -> None:
+    def __init__(self, source: BinaryIO, warn: Callable[[str], None], *, growing: bool = False) -> None:
         self.number = 0
+        self.warn = warn
+        self.growing = growing
+        self.has_end = True  # whether the last line given had a line end
+        self.follows_zeros = False  # whether it stood behind zero bytes, and so may lack its beginning
+        self._last_has_end = True
+        self._ended = False
         self._read = getattr(source, "read1", source.read)
         self._ready: deque[bytes] = deque()
         self._rest = bytearray()
@@ -42,7 +55,37 @@ class Lines:
         if not self._ready:
             raise StopIteration
         self.number += 1
-        return self._ready.popleft()
+        cut, zeros, line = self._ready.popleft().rpartition(b"\0")
+        self.has_end = bool(self._ready) or self._last_has_end
+        self.follows_zeros = bool(zeros)
+        if zeros:
+            text = cut.replace(b"\0", b"").decode(errors="replace").strip()
+            also = f", and the incomplete {shown(text)} before them" if text else ""
+            self.warn(f"left out zero bytes in line {self.number}, as a power cut leaves them{also}")
+        if self.growing and not self.has_end and line.strip():
+            self.warn(f"held back line {self.number} until it has a line end")
+            return b""
+        return line
+
+    def ahead(self, count: int) -> Iterator[list[bytes]]:
+        """The next lines, which stay to be read: those that are here, then again with more, up to `count`."""
+        while True:
+            yield [line.rpartition(b"\0")[2] for line in islice(self._ready, count)]
+            if self._ended or len(self._ready) >= count or len(self._rest) > LINE_BYTES:
+                return
+            self._fill()
+
+    def warn_of_missing_part(self) -> None:
+        """Warn that the last line given is stored although its beginning or its end may be missing."""
+        if not self.has_end:
+            self.warn(
+                f"line {self.number} has no line end and may be half written; it is stored as it is, and --growing "
+                "would hold it back"
+            )
+        elif self.follows_zeros:
+            self.warn(
+                f"stored what follows the zero bytes in line {self.number}: check that it is a whole row"
+            )
 
     def has_more(self) -> bool:
         """Whether a line with anything in it is here already. What is read in `pieces` counts as here."""
@@ -77,14 +120,18 @@ class Lines:
 
     def _fill(self) -> bool:
         """Read what is there, or wait for it; False at the end of the source."""
-        chunk = self._read(_READ_BYTES)
+        chunk = b"" if self._ended else self._read(_READ_BYTES)
         if not self._began:
             chunk = self._begin(chunk)
         elif not chunk:
+            self._ended = True
             if self._rest:
                 self._ready.append(bytes(self._rest))
                 self._rest.clear()
+                self._last_has_end = False
             return False
+        if b"\0" in chunk:
+            chunk = _ZEROS.sub(b"\0", chunk)  # a file that was allocated in advance may end in very many
         chunk = self._with_one_line_end(chunk)
         first, *others = chunk.split(b"\n")
         self._rest += first
@@ -99,6 +146,8 @@ class Lines:
         while len(chunk) < 3 and chunk[:1] > b"\x7f" and (more := self._read(_READ_BYTES)):
             chunk += more  # a byte-order mark may come in parts
         self._began = True
+        if chunk.startswith(b"\0" * 4):
+            return chunk  # no encoding of text begins like this
         try:
             return beginning_of_text(chunk)
         except ValueError as error:

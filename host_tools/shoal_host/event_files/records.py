@@ -8,7 +8,11 @@ from shoal.types import NewEvent
 
 
 class Record(NamedTuple):
-    """An event, and the number of the line on which it begins."""
+    """An event, and the number of the line on which it begins.
+
+    A record with `is_units` is not stored. Earlier releases stored it, so the ids of later events depend on it.
+    """
 
     line: int
     event: NewEvent
+    is_units: bool = False

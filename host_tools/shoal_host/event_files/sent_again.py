@@ -18,13 +18,14 @@ def with_lasting_ids(records: Iterable[Record], stream_id: str) -> Iterator[Reco
 
     Each id is made of the event and of the id before it, beginning with the stream. So a file that was cut off, mended
     further down or extended keeps the ids of all that it began with, equal events have different ids, and two files
-    share ids only as far as they begin alike.
+    share ids only as far as they begin alike. Rows with times are stored under the ids of `RowIds`,
+    and need these only to be recognised if an earlier release imported them.
     """
     last = uuid5(_NAMESPACE, stream_id)
-    for line, event in records:
+    for line, event, is_units in records:
         time = () if event.occurred_at is None else (event.occurred_at,)
         content = (event.event_type, msgspec.Raw(event.data), event.metadata, event.tags, *time)
         last = uuid5(last, msgspec.json.encode(content).decode())
         if event.event_id is None:
             event = msgspec.structs.replace(event, event_id=str(last))  # noqa: PLW2901
-        yield Record(line, event)
+        yield Record(line, event, is_units)

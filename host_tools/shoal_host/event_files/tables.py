@@ -8,188 +8,293 @@ from __future__ import annotations
 
 import csv
 import re
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from datetime import datetime, timedelta
+from itertools import islice
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
-from shoal.base.wildcard import compile_wildcard
 from shoal.errors import InvalidRequest
+from shoal.model.moments import EARLIEST_US, LATEST_US
 from shoal.system.text_files import not_utf8
-from shoal.types import JSON, NewEvent
-from shoal_host.event_files.cells import ReadCell, number_reader
+from shoal.types import JSON, NewEvent, timestamp
+from shoal_host.event_files.cells import number_reader, shown
+from shoal_host.event_files.layout import Layout, cleaned, find_layout, fitted, places
 from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.records import Record
-from shoal_host.exits import one_line
+from shoal_host.event_files.repeated_hour import TimedRow, resolved
+from shoal_host.event_files.table_form import TableForm
+from shoal_host.event_files.times import EPOCH, time_reader
 
 CELL_CHARS: Final = 16 * 1024 * 1024
 """A text in quotes that is longer has probably lost its last quote."""
 OCCURRED_AT: Final = "occurred_at"
-"""The name in an event's metadata under which the time column's moments stand, beside being the event's own time:
-boards at feature level 1 know no such."""
+"""The name in an event's metadata under which the time of its row stands, beside being the event's own time."""
 
-_SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs"}
-_MARK: Final = "\ufeff"
-"""The byte-order mark of a file that was added to another one."""
-_SEPARATOR_LINE: Final = re.compile(rb"\s*sep=(.)\s*")
-"""A first line in which Excel finds the separator."""
+_CLOCK: Final = re.compile(r"\d\d?:\d\d[^/]*")
+_DATE: Final = re.compile(r"\d{1,4}[-./ ]\w{1,3}[-./ ]\d{1,4}")
+_CLOCK_NAME: Final = re.compile(r"(time|(uhr)?zeit|heure|hora|ora|tijd)(?![a-z])", re.IGNORECASE)
+_DATE_NAME: Final = re.compile(r"(date|day|datum|fecha|data)(?![a-z])", re.IGNORECASE)
 _encode = msgspec.json.encode
+_Value = TypeVar("_Value")
 
 
-class TableForm(NamedTuple):
-    """How to read a table: its separator, unless the column names show it, and which columns hold more than text."""
+class _Row(NamedTuple):
+    """The cells of a row, the line in which it begins, and the refusal for it if it is not UTF-8."""
 
-    separator: str | None = None
-    type_column: str | None = None
-    time_column: str | None = None
-    number_columns: Sequence[str] = ()  # with `*` and `?`
-    read_time: ReadCell = str
-    decimal: str | None = None
+    line: int
+    cells: list[str]
+    undecodable: str | None
 
 
-def read_table_events(lines: Lines, form: TableForm, common: NewEvent) -> Iterator[Record]:
-    """An event for each row, with what `common` has beside its data. Raises InvalidRequest, which names the line."""
-    separator = form.separator or _separator(lines)
-    rows = _rows(lines, separator)
-    header = next(rows, None)
-    if header is not None:
-        read_number = number_reader(form.decimal, with_commas_between=separator == ",")
-        table = _Table(*header, form, read_number, common)
-        for line, cells in rows:
-            yield Record(line, table.event(line, cells))
+class _BadCell(InvalidRequest):
+    """A cell is not what its column should hold. The fact `column` counts from 1."""
 
 
-def _separator(lines: Lines) -> str:
-    """What separates the column names. Raises InvalidRequest where it could be one thing or another."""
-    names = lines.beginning()
-    said = _SEPARATOR_LINE.fullmatch(names)
-    if said is not None:
-        next(lines)
-        return said[1].decode("latin-1")
-    bare = re.sub(rb'"[^"]*"?', b"", names).decode("latin-1")
-    found = [separator for separator in _SEPARATORS if separator in bare]
-    if len(found) > 1:
-        both = " and ".join(_SEPARATORS[separator] for separator in found)
-        raise InvalidRequest(
-            f"line {lines.number + 1} has {both} between the column names: put names that contain one in quotes"
-        )
-    return found[0] if found else ","
+def read_table_events(
+    lines: Lines, form: TableForm, common: NewEvent, no_readings: Counter[str]
+) -> Iterator[Record]:
+    """An event for each row, with what `common` has beside its data. Raises InvalidRequest, which names the line.
 
-
-def _rows(lines: Lines, separator: str) -> Iterator[tuple[int, list[str]]]:
-    """The cells of each row that has any text, and the line in which it begins."""
+    `no_readings` counts, by column, the words in place of a number that became null.
+    """
     csv.field_size_limit(CELL_CHARS)
-    reader = csv.reader(_decoded(lines), delimiter=separator, skipinitialspace=True, strict=True)
+    layout = find_layout(lines, form)
+    titles = list(islice(lines, layout.title_lines))
+    if any(title.strip(b',;" \t') for title in titles):
+        which = "line 1" if lines.number == 1 else f"lines 1 to {lines.number}"
+        lines.warn(f"left out {which} above the column names")
+    rows = _rows(lines, layout.separator)
+    header = next(rows, None)
+    if header is None:
+        return
+    table = _Table(header, layout, form, common, no_readings)
+    if len(table.times) > len(form.time_columns):
+        lines.warn(f"times are read from the columns {table.named(table.times)} together")
+    headings = [header.cells]
+    for units in islice(rows, layout.unit_rows):
+        lines.warn(f"left out line {units.line}, a row of units: {shown(layout.separator.join(units.cells))}")
+        headings.append(units.cells)
+        if not (form.time_columns or form.number_columns or units.undecodable):
+            yield Record(units.line, table.event(units)[0], is_units=True)
+    events = _events(_complete(rows, lines, table, headings), lines, table)
+    if not form.time_columns:
+        yield from (Record(line, event) for line, event, _ in events)
+        return
+    for row in resolved(events, lines):
+        time = timestamp(row.since_epoch // timedelta(microseconds=1))
+        metadata = _with_time(common.metadata, time)
+        yield Record(row.line, msgspec.structs.replace(row.event, metadata=metadata, occurred_at=time))
+
+
+def _rows(lines: Lines, separator: str) -> Iterator[_Row]:
+    """Each row that has any text. Raises InvalidRequest."""
+    undecodable: list[str] = []
+    texts = _decoded(lines, undecodable)
+    reader = csv.reader(texts, delimiter=separator, skipinitialspace=True, strict=True)
     while True:
         line = lines.number + 1
+        undecodable.clear()
         try:
             row = next(reader, None)
         except csv.Error as error:
+            is_last = "end of data" in str(error) and (lines.growing or not lines.has_end)
+            if (is_last and lines.growing) or (line == lines.number and (is_last or lines.follows_zeros)):
+                lines.warn(f"left out the incomplete row that begins in line {line}")
+                continue
             raise InvalidRequest(
                 f"the row that begins in line {line} is not CSV ({error}): a cell that begins with a quote must end "
                 "with one, and quotes in it are written twice"
             ) from error
         if row is None:
             return
-        cells = [cell.strip().removeprefix(_MARK) for cell in row]
-        if any(cells):
-            yield line, cells
+        if any(cells := cleaned(row)):
+            yield _Row(line, cells, next(iter(undecodable), None))
 
 
-def _decoded(lines: Lines) -> Iterator[str]:
+def _decoded(lines: Lines, undecodable: list[str]) -> Iterator[str]:
     for line in lines:
+        if lines.follows_zeros and line.count(b'"') % 2:  # its open quote would take in the following rows
+            lines.warn(f"left out the rest of line {lines.number}, which is incomplete")
+            yield "\n"
+            continue
         try:
-            yield line.decode() + "\n"
+            text = line.decode()
         except UnicodeDecodeError as error:
-            raise InvalidRequest(f"line {lines.number} is not UTF-8; {not_utf8(error)}") from error
+            undecodable.append(f"line {lines.number} is not UTF-8; {not_utf8(error)}")
+            text = line.decode(errors="replace")
+        yield text + "\n"
+
+
+def _complete(rows: Iterator[_Row], lines: Lines, table: _Table, headings: list[list[str]]) -> Iterator[_Row]:
+    """The rows of data. One with too few cells is left out if it is the last, and is otherwise refused."""
+    short = None
+    for row in rows:
+        if short is not None and not lines.follows_zeros:
+            yield short
+        elif short is not None:
+            lines.warn(f"left out line {short.line}, which has too few cells")
+        short = None
+        if row.cells in headings and (table.times or lines.follows_zeros):
+            lines.warn(f"left out line {row.line}, which repeats the column names or units")
+        elif len(fitted(row.cells, table.names)) < len(table.names):
+            if lines.follows_zeros:
+                lines.warn(f"left out the rest of line {row.line}, which has too few cells")
+            else:
+                short = row
+        else:
+            yield row
+    if short is not None:
+        lines.warn(
+            f"left out line {short.line}, the last row, which has only {len(short.cells)} of {len(table.names)} cells"
+        )
+
+
+def _events(rows: Iterator[_Row], lines: Lines, table: _Table) -> Iterator[TimedRow]:
+    """The events of the rows, without those that cannot be read because their beginning or end is missing."""
+    began = False
+    for row in rows:
+        try:
+            event, when = table.event(row)
+        except _BadCell as error:
+            first_is_cut = lines.follows_zeros and error.facts["column"] == 1
+            last_is_cut = not lines.has_end and error.facts["column"] == len(row.cells)
+            if not (began and (first_is_cut or last_is_cut)):
+                raise
+            lines.warn(f"left out a row that seems to be half written: {error.detail}")
+            continue
+        began = True
+        lines.warn_of_missing_part()
+        yield TimedRow(row.line, event, when)
 
 
 class _Table:
     """The columns of a table, and what makes an event of a row."""
 
     def __init__(
-        self, line: int, names: list[str], form: TableForm, read_number: ReadCell, common: NewEvent
+        self, header: _Row, layout: Layout, form: TableForm, common: NewEvent, no_readings: Counter[str]
     ) -> None:
-        self._line = line
-        self._names = names
+        if header.undecodable:
+            raise InvalidRequest(header.undecodable)
+        self._line, self.names = header.line, header.cells
         self._common = common
-        self._type = self._place(form.type_column)
-        self._time = self._place(form.time_column)
-        if self._time is not None and OCCURRED_AT in _members(common.metadata):
+        self._no_readings = no_readings
+        self._type = None if form.type_column is None else self._places(form.type_column)[0]
+        self.times = self._time_places(form, layout.first_row)
+        if self.times and OCCURRED_AT in _members(common.metadata):
             raise InvalidRequest(
-                f"the metadata have {OCCURRED_AT}, which the column {form.time_column!r} gives"
+                f"the metadata have {OCCURRED_AT}, which the column {self.named(self.times)} gives"
             )
-        self._read_time = form.read_time
-        self._read_number = read_number
-        self._numbers = {at for pattern in form.number_columns for at in self._places(pattern)}
-        self._keys = [_encode(name) + b":" for name in names]
-        twice = next((name for name in names if name and names.count(name) > 1), None)
+        self._read_time = time_reader(form.time_format, form.time_zone, self.named(self.times))
+        self._read_number = number_reader(form.decimal, with_commas_between=layout.separator == ",")
+        self._numbers = {
+            at for pattern in form.number_columns for at in self._places(pattern, wildcards=True)
+        }
+        self._data = [at for at in range(len(self.names)) if at != self._type and at not in self.times]
+        # A field is spelled as the caller named its column, so that files with another letter case give equal events.
+        spelled = {self._places(name)[0]: name for name in form.literal_names}
+        self._fields = [spelled.get(at, name) for at, name in enumerate(self.names)]
+        self._keys = [_encode(name) + b":" for name in self._fields]
+        twice = next((name for name, count in Counter(self.names).items() if name and count > 1), None)
         if twice is not None:
-            raise InvalidRequest(f"line {line} has the column name {_shown(twice)} twice: give each its own")
-
-    def event(self, line: int, cells: list[str]) -> NewEvent:
-        """The event of a row. Raises InvalidRequest."""
-        if len(cells) != len(self._names):
             raise InvalidRequest(
-                f"line {line} has {len(cells)} cells, but line {self._line} has {len(self._names)} column names: put "
-                "cells that contain the separator in quotes, and remove what stands above the names"
+                f"line {self._line} has the column name {shown(twice)} twice: give each its own"
             )
-        if cells == self._names:
+
+    def event(self, row: _Row) -> tuple[NewEvent, datetime]:
+        """The event of a row, and beside it its time, or 1970 without a time column. Raises InvalidRequest."""
+        line, cells = row.line, fitted(row.cells, self.names)
+        if row.undecodable:
+            raise _BadCell(
+                row.undecodable, column=next((at for at, cell in enumerate(cells, 1) if "\ufffd" in cell), 0)
+            )
+        if len(cells) != len(self.names):
+            raise InvalidRequest(
+                f"line {line} has {len(cells)} cells, but line {self._line} has {len(self.names)} column names: put "
+                "cells that contain the separator in quotes, and complete or remove rows that are cut short"
+            )
+        if cells == self.names:
             raise InvalidRequest(
                 f"line {line} has the column names again: remove it, or send what follows as a file of its own"
             )
-        members = [
-            self._member(line, at, cell)
-            for at, cell in enumerate(cells)
-            if at not in {self._type, self._time}
-        ]
-        event_type, metadata, time = self._common.event_type, self._common.metadata, None
-        if self._type is not None:
-            event_type = cells[self._type]
-        if self._time is not None:
-            time = self._read(line, self._time, cells[self._time], self._read_time)
-            metadata = _with_time(metadata, time)
-        return msgspec.structs.replace(
+        when = self._read(line, self.times, cells, self._time) if self.times else EPOCH
+        members = [self._member(line, at, cells) for at in self._data]
+        event = msgspec.structs.replace(
             self._common,
-            event_type=event_type,
+            event_type=self._common.event_type if self._type is None else cells[self._type],
             data=b"{" + b",".join(filter(None, members)) + b"}",
-            metadata=metadata,
             data_content_type=JSON,
-            occurred_at=time,
         )
+        return event, when
 
-    def _member(self, line: int, at: int, cell: str) -> bytes:
+    def named(self, columns: list[int]) -> str:
+        """The names of these columns, for a message."""
+        return " and ".join(shown(self.names[at]) for at in columns)
+
+    def _time(self, text: str) -> datetime:
+        when = self._read_time(text)
+        if not EARLIEST_US <= (when - EPOCH) // timedelta(microseconds=1) <= LATEST_US:
+            raise ValueError("is not a time in the years 1 to 9999: correct it")
+        return when
+
+    def _member(self, line: int, at: int, cells: list[str]) -> bytes:
         """What stands for a cell in the event's JSON; nothing for an empty one without a name."""
-        if not self._names[at]:
+        cell = cells[at]
+        if not self.names[at]:
             if not cell:
                 return b""
             raise InvalidRequest(
-                f"line {line} has {_shown(cell)} in column {at + 1}, which has no name in line {self._line}"
+                f"line {line} has {shown(cell)} in column {at + 1}, which has no name in line {self._line}"
             )
-        if at in self._numbers:
-            return self._keys[at] + self._read(line, at, cell, self._read_number).encode()
-        return self._keys[at] + _encode(cell)
+        if at not in self._numbers:
+            return self._keys[at] + _encode(cell)
+        number = self._read(line, [at], cells, self._read_number)
+        if number is None and cell:
+            self._no_readings[self._fields[at]] += 1
+        return self._keys[at] + (number or "null").encode()
 
-    def _read(self, line: int, at: int, cell: str, read: ReadCell) -> str:
+    def _read(self, line: int, columns: list[int], cells: list[str], read: Callable[[str], _Value]) -> _Value:
+        text = " ".join([cells[at] for at in columns])
         try:
-            return read(cell)
+            return read(text)
         except ValueError as error:
-            raise InvalidRequest(
-                f"line {line}, column {_shown(self._names[at])}: {_shown(cell)} {error}"
+            raise _BadCell(
+                f"line {line}, column {self.named(columns)}: {shown(text)} {error}",
+                column=1 if 0 in columns else max(columns) + 1,
             ) from error
 
-    def _place(self, name: str | None) -> int | None:
-        return None if name is None else self._places(name, exactly=True)[0]
+    def _time_places(self, form: TableForm, first_row: list[str]) -> list[int]:
+        """The columns of the time. If one was named that has only a date or a time of day, the other is added."""
+        named = list(dict.fromkeys(self._places(name)[0] for name in form.time_columns))
+        cells = dict(enumerate(first_row[: len(self.names)]))
+        clocks = [at for at, cell in cells.items() if _CLOCK.fullmatch(cell) and not _DATE.search(cell)]
+        dates = [at for at, cell in cells.items() if _DATE.fullmatch(cell)]
+        time_format = form.time_format or "%Y %H"
+        hour = re.search(r"%[HIX]", time_format)
+        if not named or hour is None:
+            return named
+        if len(named) == 1:
+            dates = [at for at in dates if at in named or _DATE_NAME.match(self.names[at])]
+            clocks = [at for at in clocks if at in named or _CLOCK_NAME.match(self.names[at])]
+        else:
+            dates, clocks = ([at for at in found if at in named] for found in (dates, clocks))
+        if len(dates) != 1 or len(clocks) != 1 or not set(named) <= {*dates, *clocks}:
+            return named
+        return clocks + dates if hour.start() == 0 else dates + clocks
 
-    def _places(self, pattern: str, *, exactly: bool = False) -> list[int]:
+    def _places(self, pattern: str, *, wildcards: bool = False) -> list[int]:
         """Where the columns of that name are; at least one, or InvalidRequest says which there are."""
-        matches = pattern.__eq__ if exactly else compile_wildcard(pattern)
-        found = [at for at, name in enumerate(self._names) if name and matches(name)]
+        found = places(pattern, self.names, wildcards=wildcards)
         if not found:
-            there = ", ".join(map(_shown, self._names))
+            there = ", ".join(map(shown, self.names))
             raise InvalidRequest(
-                f"line {self._line} has no column {_shown(pattern)}, but {there:.500}: name one of them, and remove "
-                "what stands above the column names"
+                f"line {self._line} has no column {shown(pattern)}, but {there:.500}: name one of them"
+            )
+        if not wildcards and len({self.names[at] for at in found}) > 1:
+            raise InvalidRequest(
+                f"line {self._line} has the columns {self.named(found)}: write {shown(pattern)} as one of them"
             )
         return found
 
@@ -205,7 +310,3 @@ def _with_time(metadata: Mapping[str, Any] | msgspec.Raw | None, time: str) -> m
     """The metadata, which are JSON as it was written if there are any, and the time beside them."""
     others = bytes(metadata).strip()[1:-1].strip() if isinstance(metadata, msgspec.Raw) else b""
     return msgspec.Raw(b"{" + others + b"," * bool(others) + _encode({OCCURRED_AT: time})[1:])
-
-
-def _shown(text: str) -> str:
-    return one_line(repr(text if len(text) <= 80 else text[:77] + "..."))

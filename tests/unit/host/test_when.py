@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from zoneinfo import ZoneInfo
 
 import pytest
+from cli_kit import Shell
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -54,6 +55,36 @@ def test_a_day_ago_is_24_hours_whatever_clocks_did_meanwhile() -> None:
     assert shown("1d", now=datetime(2026, 10, 25, 12, 0, tzinfo=BERLIN)) == "2026-10-24 13:00:00+02:00"
 
 
+@pytest.mark.parametrize("zone", ["+0000", " +0000", " UTC", "Z"])
+def test_a_zone_may_be_written_as_programs_print_it(zone: str) -> None:
+    assert shown(f"2026-12-12 17:00:00{zone}") == "2026-12-12 18:00:00+01:00"
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ("1797094800", "looks like seconds"),
+        ("1797094800000", "looks like milliseconds"),
+        ("1797094800000000000", "looks like nanoseconds"),
+        ("2026-10-25 02:30", "came twice or never"),
+        ("2026-03-29 02:30", "came twice or never"),
+    ],
+)
+def test_an_unclear_time_of_an_event_is_refused(text: str, said: str) -> None:
+    with pytest.raises(ValueError, match=said):
+        read_time(text, "at", NOW, BERLIN)
+
+
+def test_bounds_in_another_unit_are_refused_unless_the_store_has_events_of_1970() -> None:
+    shoal = Shell()
+    shoal("append", "s", "t", "1")
+    assert "looks like seconds" in shoal("read", "s", "--since", "1797094800", code=2).stderr
+    assert "looks like milliseconds" in shoal("query", "--until", "1797094800000", code=2).stderr
+    assert len(shoal.json("read", "s", "--since", "0")["events"]) == 1
+    shoal("append", "s", "t", "2", "--occurred-at", "1970-01-02T00:00:00Z")
+    assert [event["data"] for event in shoal.json("read", "s", "--until", "1797094800000")["events"]] == [2]
+
+
 NO_TIMES = ["", " ", "tomorrow", "2h later", "2026-13-01", "2026-02-30", "25:00", "12.12.2026", "5", "1y"]
 NO_TIMES += ["9" * 30, "2026-12-12T", "999999999w", "2026-12-12T17:00:00X"]
 
@@ -69,7 +100,7 @@ def test_anything_else_is_a_time_or_a_value_error(text: str) -> None:
     try:
         read_time(text, "until", NOW, BERLIN)
     except ValueError as error:
-        assert "is not a time" in str(error)
+        assert "is not a time" in str(error) or "microseconds since 1970" in str(error)
 
 
 def test_without_a_zone_it_is_this_machines_of_that_day(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -158,7 +158,7 @@ def test_it_does_not_matter_how_a_file_is_cut_into_reads(text: str, size: int) -
             return self.read(size)
 
     def read(source: io.BytesIO) -> list[object]:
-        return list(read_json_events(Lines(source), event_of(NewEvent("t", None)), arrays=True))
+        return list(read_json_events(Lines(source, pytest.fail), event_of(NewEvent("t", None)), arrays=True))
 
     raw = codecs.BOM_UTF8 + text.encode()
     assert read(Slow(raw)) == read(io.BytesIO(raw))
@@ -179,5 +179,5 @@ class Endless:
 def test_a_file_without_line_ends_does_not_fill_the_memory(arrays: bool) -> None:
     source = Endless()
     with pytest.raises(InvalidRequest, match="line 1"):
-        list(read_json_events(Lines(source), event_of(NewEvent("t", None)), arrays=arrays))
+        list(read_json_events(Lines(source, pytest.fail), event_of(NewEvent("t", None)), arrays=arrays))
     assert source.given < 3 * LINE_BYTES

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from shoal.errors import InvalidRequest
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore, MemoryStreams
 from shoal_host.group import main
@@ -127,34 +126,6 @@ def test_one_event_is_stored_anew_on_purpose(shoal: Shell) -> None:
     for arguments, code in ((append, 0), (["delete", "s"], 0), (append, 3), ([*append, "--reuse-ids"], 0)):
         assert CliRunner().invoke(main, arguments, obj=environment).exit_code == code
     assert shoal.stored() == [1]
-
-
-def test_a_table_keeps_its_times_where_the_board_takes_them_and_is_stored_once(
-    shoal: Shell, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Boards at feature level 1 know no such times, and what they have stored is there without."""
-    append = MemoryStreams.append
-
-    async def at_first_level(
-        self: MemoryStreams, stream: str, expected: int, events: Any, **given: Any
-    ) -> Any:
-        if any(event.occurred_at is not None for event in events):
-            raise InvalidRequest("confirm the level", pointer="occurred_at")
-        return await append(self, stream, expected, events, **given)
-
-    options = ("--format", "csv", "--time-column", "at", "--batch", "2")
-    shoal.file.write_text("n,at\n" + "".join(f"{n},2015-05-0{n}T00:00:00Z\n" for n in range(1, 4)))
-    with monkeypatch.context() as patched:
-        patched.setattr(MemoryStreams, "append", at_first_level)
-        assert shoal(*options)["already_there"] == 0
-    with shoal.file.open("a") as more:
-        more.write("4,2015-05-04T00:00:00Z\n")
-    again = shoal(*options)
-    assert (again["events"], again["already_there"]) == (4, 3)
-    assert shoal(*options)["already_there"] == 4
-    events = asyncio.run(shoal.store.streams.read("s"))
-    assert [event.metadata["occurred_at"][:10] for event in events] == [f"2015-05-0{n}" for n in range(1, 5)]
-    assert [event.clock_time[:10] for event in events] == ["2027-01-01"] * 3 + ["2015-05-04"]
 
 
 def test_events_that_differ_only_in_their_time_have_ids_of_their_own(shoal: Shell) -> None:

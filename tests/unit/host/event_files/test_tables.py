@@ -117,8 +117,8 @@ TIMES = ("--time-column", "n")
 @pytest.mark.parametrize(
     ("raw", "options", "said"),
     [
-        ("a,n\n1,2\n3\n", (), "line 3 has 1 cells, but line 1 has 2 column names"),
-        ("Report\n\na,n\n1,2\n", (), "line 3 has 2 cells, but line 1 has 1 column names"),
+        ("a,n\n1,2\n3\n4,5\n", (), "line 3 has 1 cells, but line 1 has 2 column names"),
+        ("a,n\nx,y,z\nu,v,w\n", (), "line 2 has 3 cells, but line 1 has 2 column names"),
         ("a,n\n1,2\n\ufeffa,n\n3,4\n", (), "line 3 has the column names again"),
         ("a,n,a\n1,2,3\n", (), "line 1 has the column name 'a' twice"),
         ("a,,n\n1,,2\n1,x,2\n", (), "line 3 has 'x' in column 2, which has no name in line 1"),
@@ -139,8 +139,7 @@ TIMES = ("--time-column", "n")
             "line 2, column 'n': '21,5' is not a number such as 1234.5: correct it, say --decimal c",
         ),
         ("a;n\n1;1.234,5\n", (*NUMBERS, "--decimal", "comma"), "'1.234,5' is not a number such as 1234,5"),
-        ("a,n\n1,n/a\n", NUMBERS, "'n/a' is not a number"),
-        ("a,n\n1,NaN\n", NUMBERS, "'NaN' is not a number"),
+        ("a,n\nx,high\n", NUMBERS, "'high' is not a number"),
         ("a,n\n1,007\n", NUMBERS, "'007' is not a number"),
         ("a;n\n1;1.500\n", NUMBERS, "'1.500' may have a decimal point or thousands: say --decimal point or"),
         ('a,n\n1,"1,500"\n', NUMBERS, "'1,500' is not a number such as 1234.5: correct it or leave"),
@@ -158,7 +157,7 @@ TIMES = ("--time-column", "n")
         (
             "a,n\n1,2026-10-25 02:30\n",
             (*TIMES, "--time-zone", "Europe/Berlin"),
-            "came twice or never, since clocks were changed in Europe/Berlin",
+            "came twice in Europe/Berlin, where clocks went back",
         ),
     ],
 )

@@ -1,0 +1,119 @@
+"""Decides by the order of rows which pass of the hour is meant that repeats when clocks go back."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from datetime import datetime, timedelta
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from shoal.errors import InvalidRequest
+from shoal.types import NewEvent
+from shoal_host.event_files.lines import Lines
+from shoal_host.event_files.times import EPOCH
+
+HELD_ROWS: Final = 1_000_000
+"""The rows of the repeated hour wait in memory for the row after it."""
+
+
+class TimedRow(NamedTuple):
+    """An event, the line on which its row begins, and its time with a zone."""
+
+    line: int
+    event: NewEvent
+    when: datetime
+
+    @property
+    def since_epoch(self) -> timedelta:
+        """A value to compare times by, since datetimes of one zone are compared by what clocks show."""
+        return self.when - EPOCH
+
+    @property
+    def shift(self) -> timedelta:
+        """How much later the same local time came again; zero if it came once."""
+        return self.when.replace(fold=1) - EPOCH - self.since_epoch
+
+
+class _Before(NamedTuple):
+    """The last time before the repeated hour, how many rows had it, and the step that led to it."""
+
+    since_epoch: timedelta
+    rows: int = 1
+    step: timedelta = timedelta()
+
+
+def resolved(rows: Iterable[TimedRow], lines: Lines) -> Iterator[TimedRow]:
+    """The rows, each in its pass of a repeated hour. Raises InvalidRequest if their order does not decide that."""
+    held: list[TimedRow] = []
+    before: _Before | None = None
+    for row in rows:
+        at, shift = row.since_epoch, row.shift
+        if held and (not shift or abs(at - held[0].since_epoch) > shift):
+            yield from _passes(held, before, at) or _refuse(held)
+            held = []
+        if shift:
+            held.append(row)
+            if len(held) > HELD_ROWS:
+                _refuse(held)
+            continue
+        if before is None:
+            before = _Before(at)
+        elif at == before.since_epoch:
+            before = before._replace(rows=before.rows + 1)
+        else:
+            before = _Before(at, step=at - before.since_epoch)
+        yield row
+    if held:
+        decided = _passes(held, before, None)
+        if decided is None and lines.growing:
+            lines.warn(f"held back line {held[0].line} and those after it until the repeated hour is over")
+        else:
+            yield from decided or _refuse(held)
+
+
+def _passes(held: list[TimedRow], before: _Before | None, after: timedelta | None) -> list[TimedRow] | None:
+    """The rows in the only passes that put them in order, oldest or newest first; None if there are no such."""
+    times = [row.since_epoch for row in held]
+    turns = {
+        rising: [at for at, (a, b) in enumerate(pairwise(times), 1) if (b < a if rising else b > a)]
+        for rising in (True, False)
+    }
+    directions = {rising for rising, found in turns.items() if len(found) <= 1}
+    if before is not None:
+        directions &= {before.since_epoch < times[0]}
+        if before.step:
+            directions &= {before.step > timedelta()}
+    if after is not None:
+        directions &= {after > times[0]}
+    if len(directions) != 1:
+        return None
+    rising = directions.pop()
+    if turns[rising]:
+        turn = turns[rising][0]
+    elif _is_hourly(held, before, after):
+        turn = len(held) // 2
+    else:
+        return None
+    return [
+        row._replace(when=row.when.replace(fold=int((at >= turn) == rising))) for at, row in enumerate(held)
+    ]
+
+
+def _is_hourly(held: list[TimedRow], before: _Before | None, after: timedelta | None) -> bool:
+    """Whether the rows are those of a logger that writes once an hour, and so wrote one time twice."""
+    at, shift = held[0].since_epoch, held[0].shift
+    neighbours = [each for each in (before and before.since_epoch, after) if each is not None]
+    return (
+        len(held) == 2 * (before.rows if before else 1)
+        and held[-1].since_epoch == at
+        and all(min(abs(each - at), abs(each - at - shift)) > shift * 0.9 for each in neighbours)
+    )
+
+
+def _refuse(held: list[TimedRow]) -> list[TimedRow]:
+    line, _, when = held[0]
+    raise InvalidRequest(
+        f"line {line}: {when:%Y-%m-%d %H:%M:%S} came twice in {when.tzinfo}, where clocks went back, and the order "
+        "of the rows does not show which is meant: send the rows of both hours in the order in which they were "
+        f"recorded, or write the times of that hour with their offset, as in {when.isoformat()}"
+    )

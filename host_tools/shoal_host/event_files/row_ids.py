@@ -1,0 +1,103 @@
+"""Ids for the rows of a table with times, which are equal in all files that have the row."""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+from collections.abc import Sequence
+from hashlib import blake2b
+from typing import Final
+from uuid import UUID
+
+import msgspec
+
+from shoal.errors import StreamNotFound
+from shoal.model.moments import Span, moment
+from shoal.model.payload import content_digest
+from shoal.store.api import Streams
+from shoal.types import JSON, Event, NewEvent, timestamp
+
+_CHAINED: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-5[0-9a-f-]{21}")
+"""UUIDs of version 5, like the ids that depend on the rows before (shoal_host.event_files.sent_again)."""
+_PAGE: Final = 1000
+_TABLES: Final = """
+CREATE TABLE counts (digest BLOB PRIMARY KEY, rows INTEGER) WITHOUT ROWID;
+CREATE TABLE chained (digest BLOB, version INTEGER, id TEXT, PRIMARY KEY (digest, version)) WITHOUT ROWID;
+"""
+
+
+class RowIds:
+    """Makes the id of a row from its stream, its time, its content, and the number of equal rows before it.
+
+    Earlier releases gave rows chained ids. A row that the stream has under such an id gets that one, so the stream is
+    read once in the span of time that the rows cover. Equal rows may be anywhere in a file, so they are counted in a
+    temporary database, which SQLite moves to the disk when it grows.
+    """
+
+    def __init__(self, stream_id: str) -> None:
+        self._stream_id = stream_id
+        self._key = blake2b(stream_id.encode()).digest()
+        self._read: Span | None = None
+        self._has_chained = False
+        self._is_new = False
+        self._db = sqlite3.connect("")
+        self._db.executescript(_TABLES)
+
+    def close(self) -> None:
+        """Remove the temporary database."""
+        self._db.close()
+
+    async def identified(self, streams: Streams, events: Sequence[NewEvent]) -> list[NewEvent]:
+        """The events of the next rows, with their ids."""
+        times = [moment(event.occurred_at, "occurred_at") for event in events]
+        await self._cover(streams, Span(min(times), max(times)))
+        return [
+            msgspec.structs.replace(event, event_id=self._id(event, time_us))
+            for event, time_us in zip(events, times, strict=True)
+        ]
+
+    def _id(self, event: NewEvent, time_us: int) -> str:
+        metadata = msgspec.json.encode(event.metadata)
+        digest = content_digest(
+            event.event_type, event.data, None, metadata, None, event.tags, time_us, exact=True
+        )
+        counted = "INSERT INTO counts VALUES (?, 1) ON CONFLICT DO UPDATE SET rows = rows + 1"
+        self._db.execute(counted, (digest,))
+        (before,) = self._db.execute("SELECT rows - 1 FROM counts WHERE digest = ?", (digest,)).fetchone()
+        if self._has_chained:
+            nth = "SELECT id FROM chained WHERE digest = ? ORDER BY version LIMIT 1 OFFSET ?"
+            if stored := self._db.execute(nth, (digest, before)).fetchone():
+                return str(stored[0])
+        raw = bytearray(blake2b(digest + b"%d" % before, digest_size=16, key=self._key).digest())
+        raw[6], raw[8] = raw[6] & 0x0F | 0x80, raw[8] & 0x3F | 0x80  # a UUID of version 8, as in RFC 9562
+        return str(UUID(bytes=bytes(raw)))
+
+    async def _cover(self, streams: Streams, span: Span) -> None:
+        """Note the chained ids in those parts of `span` that were not read yet."""
+        read = self._read or Span(span.since_us, span.since_us - 1)
+        self._read = Span(min(span.since_us, read.since_us), max(span.until_us, read.until_us))
+        for since_us, until_us in ((span.since_us, read.since_us - 1), (read.until_us + 1, span.until_us)):
+            start: int | None = 0
+            while since_us <= until_us and start is not None and not self._is_new:
+                try:
+                    page = await streams.read_page(
+                        self._stream_id, start, _PAGE, since=timestamp(since_us), until=timestamp(until_us)
+                    )
+                except StreamNotFound:
+                    self._is_new = True
+                    return
+                for event in filter(_is_chained, page.events):
+                    self._note(event)
+                start = page.next
+
+    def _note(self, event: Event) -> None:
+        content = (event.data_raw, None, event.metadata_raw, event.metadata_type, event.tags, event.clock_us)
+        digest = content_digest(event.event_type, *content, exact=True)
+        self._db.execute(
+            "INSERT OR IGNORE INTO chained VALUES (?, ?, ?)", (digest, event.version, event.event_id)
+        )
+        self._has_chained = True
+
+
+def _is_chained(event: Event) -> bool:
+    return bool(_CHAINED.fullmatch(event.event_id)) and event.data_content_type == JSON

@@ -1,0 +1,221 @@
+"""Reads the times in a table's cells. A stored time cannot be changed, so whatever is unclear is refused."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
+from decimal import Decimal
+from typing import Final
+
+from shoal_host.event_files.cells import MINUS
+
+ReadTime = Callable[[str], datetime]
+"""From a cell's text to its time, with a zone. Raises ValueError, which says what is wrong with the text."""
+
+EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+UNIX_UNITS: Final = {"seconds": 1, "milliseconds": 10**3, "microseconds": 10**6, "nanoseconds": 10**9}
+"""The formats for Unix times, and how many of each make a second."""
+
+_UNIX_SECONDS: Final = range(10**8, 10**10)
+"""From 1973 to 2286. A number fits with one unit at most, so a wrong unit is noticed."""
+_UNIX_TIME: Final = re.compile(r"[0-9]{1,20}([.,][0-9]{1,9})?")
+_ISO_TIME: Final = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d.*", re.ASCII)
+_END_OF_DAY: Final = re.compile(r"(?<=[ T])24(?=:00(:00)?(?![:.\d]))")
+_SHORTHANDS: Final = {"%F": "%Y-%m-%d", "%T": "%H:%M:%S", "%R": "%H:%M", "%D": "%m/%d/%y", "%e": "%d"}
+"""What `man strftime` describes and Python does not read."""
+
+_UNIVERSAL: Final = {"Z", "UT", "UTC", "GMT"}
+_HOURS: Final[dict[str, tuple[float, ...]]] = {
+    "WET": (0,),
+    "WEST": (1,),
+    "CET": (1,),
+    "CEST": (2,),
+    "MEZ": (1,),
+    "MESZ": (2,),
+    "EET": (2,),
+    "EEST": (3,),
+    "MSK": (3,),
+    "SAST": (2,),
+    "HKT": (8,),
+    "JST": (9,),
+    "KST": (9,),
+    "AWST": (8,),
+    "ACST": (9.5,),
+    "ACDT": (10.5,),
+    "AEST": (10,),
+    "AEDT": (11,),
+    "NZST": (12,),
+    "NZDT": (13,),
+    "EST": (-5,),
+    "EDT": (-4,),
+    "MST": (-7,),
+    "MDT": (-6,),
+    "PDT": (-7,),
+    "AKST": (-9,),
+    "AKDT": (-8,),
+    "HST": (-10,),
+    "CST": (-6, -5, 8),
+    "CDT": (-5, -4),
+    "PST": (-8, 8),
+    "AST": (-4, 3),
+    "BST": (1, 6),
+    "IST": (1, 2, 5.5),
+}
+"""The offsets that abbreviations stand for. Any other is understood if the zone that the caller names uses it."""
+_OFFSET: Final = r"(?P<sign>[+-])(?P<hours>2[0-3]|[01]?\d)(?::?(?P<minutes>[0-5]\d))?(?![\d:])"
+_ZONE: Final = re.compile(
+    rf"\s*\(?(?:(?:UTC|GMT)? ?{_OFFSET}(?: \(?[A-Z]{{3,5}}\b)?|(?<![A-Z])(?P<name>[A-Z]{{1,5}})\b)\)?",
+    re.ASCII | re.IGNORECASE,
+)
+_ZONE_IN_NAME: Final = re.compile(rf"(?<![A-Za-z])(?:UTC|GMT)(?: ?{_OFFSET}|(?![A-Za-z]| ?[+-]))")
+_ZONE_IN_FORMAT: Final = re.compile(
+    rf"(%[^zZ])|\s*\(?(?:%[zZ]|[+-]\d\d:?\d\d|(?:{'|'.join([*_UNIVERSAL, *_HOURS])})(?![A-Za-z]))\)?"
+)
+
+
+def checked_format(form: str) -> str:
+    """A format as `time_reader` takes it. Raises ValueError for one that would lose a part of the time."""
+    if form in {"%s", "%s.%f"}:
+        return "seconds"
+    if form in UNIX_UNITS:
+        return form
+    if "%" not in form:
+        raise ValueError(f"is neither a format such as '%d.%m.%Y %H:%M' nor one of {', '.join(UNIX_UNITS)}")
+    form = re.sub(r"%-?(.)", lambda found: _SHORTHANDS.get(f"%{found[1]}", f"%{found[1]}"), form)
+    # The zone is taken from the cell wherever it stands, since strptime reads a zone's name and then ignores it.
+    form = _ZONE_IN_FORMAT.sub(lambda found: found[1] or "", form)
+    evening = datetime(2026, 11, 23, 20, 15, 45, tzinfo=UTC)
+    try:
+        read = datetime.strptime(evening.strftime(form), form).replace(tzinfo=UTC)
+    except (ValueError, re.error) as error:
+        raise ValueError(f"cannot be read back: {error}") from error
+    if read.date() != evening.date():
+        lost = "the year" if (read.month, read.day) == (evening.month, evening.day) else "the date"
+        raise ValueError(
+            f"leaves out {lost}: it needs year, month and day (%Y, %m, %d). If the date has a column of its own, "
+            "name both, as in --time-column Date --time-column Time, and give the format of both"
+        )
+    if read.hour == evening.hour - 12 or ("%I" not in form and re.search(r"%p|(?<!%)[AaPp][Mm]\b", form)):
+        raise ValueError("loses PM: write %I with %p for a 12-hour clock, or %H alone for a 24-hour clock")
+    if (read.minute and not read.hour) or (read.second and not read.minute):
+        raise ValueError("leaves out the hour or the minute: write them as %H and %M")
+    return form
+
+
+def time_reader(form: str | None, zone: tzinfo | None, column: str) -> ReadTime:
+    """Reads times in ISO 8601 or in a `checked_format`. `zone` is for those that do not name their own.
+
+    A zone in the name of the `column` counts too. A local time that came twice is returned as the first of the two.
+    """
+    of_column = _ZONE_IN_NAME.search(column)
+
+    def read(text: str) -> datetime:
+        if form in UNIX_UNITS and _UNIX_TIME.fullmatch(text):
+            return _unix_time(text, form)
+        when, named = _time_and_zone(text.replace(MINUS, "-"), None if form in UNIX_UNITS else form)
+        if when.tzinfo is not None:
+            return when
+        if named is not None:
+            return when.replace(tzinfo=_zone_of_cell(named, when, zone))
+        if of_column is not None:
+            return when.replace(tzinfo=_agreed(of_column[0].strip(), [_offset(of_column)], when, zone))
+        if zone is None:
+            raise ValueError("has no offset from UTC: name the zone, as in --time-zone Europe/Berlin")
+        first, second = _offsets(when, zone)
+        if first < second:
+            raise ValueError(
+                f"never came in {zone}, where clocks skipped that hour: if the logger's clock is never changed, name "
+                f"its offset, as in --time-zone={when.replace(tzinfo=zone):%z}"
+            )
+        return when.replace(tzinfo=zone)
+
+    return read
+
+
+def _unix_time(text: str, unit: str) -> datetime:
+    number = Decimal(text.replace(",", "."))
+    fitting = _fitting_unit(text)
+    if fitting != unit:
+        remedy = f"say --time-format {fitting}" if fitting else "it may count from the logger's start"
+        raise ValueError(f"is not a time between 1973 and 2286 in {unit} since 1970: {remedy}")
+    return EPOCH + timedelta(microseconds=int(number * 10**6 / UNIX_UNITS[unit]))
+
+
+def _fitting_unit(text: str) -> str | None:
+    if not _UNIX_TIME.fullmatch(text):
+        return None
+    whole = int(re.split(r"[.,]", text)[0])
+    return next((unit for unit, parts in UNIX_UNITS.items() if whole // parts in _UNIX_SECONDS), None)
+
+
+def _time_and_zone(text: str, form: str | None) -> tuple[datetime, re.Match[str] | None]:
+    """The time, and the words for a zone that had to be taken out of the text to read it."""
+    if (when := _parsed(text, form)) is not None:
+        return when, None
+    for named in reversed(list(_ZONE.finditer(text[:100]))):
+        when = _parsed(text[: named.start()] + text[named.end() :], form)
+        if when is not None and when.tzinfo is None:
+            return when, named
+    if unit := _fitting_unit(text):
+        raise ValueError(f"may be a Unix time: name its unit, as in --time-format {unit}")
+    if re.fullmatch(r"\d\d?:\d\d[\d:.]*( ?[AaPp][Mm])?|\d{1,4}[-./]\d\d?[-./]\d{1,4}", text):
+        raise ValueError(
+            "is not a time with its date: if these have a column each, name both, as in --time-column Date "
+            "--time-column Time; for whole days, say how they are written, as in --time-format '%Y-%m-%d'"
+        )
+    raise ValueError(
+        "is not a time such as 2026-03-01T08:15:00+01:00: say how times are written, "
+        "as in --time-format '%d.%m.%Y %H:%M', or correct it"
+    )
+
+
+def _parsed(text: str, form: str | None) -> datetime | None:
+    """The time in the given format, or in that of ISO 8601, which nobody can misread."""
+    text, days = _END_OF_DAY.subn("00", text, count=1)
+    if form is not None:
+        with suppress(ValueError, OverflowError):
+            return datetime.strptime(text, form) + timedelta(days)  # noqa: DTZ007 - the caller adds the zone
+    if _ISO_TIME.fullmatch(text):
+        with suppress(ValueError, OverflowError):
+            return datetime.fromisoformat(text) + timedelta(days)
+    return None
+
+
+def _zone_of_cell(named: re.Match[str], when: datetime, zone: tzinfo | None) -> tzinfo:
+    name = (named["name"] or "").upper()
+    if not name or name in _UNIVERSAL:
+        return timezone(_offset(named))
+    if name in {"AM", "PM"}:
+        raise ValueError(f"has {name}, which the format lacks: use %I and %p, as in '%m/%d/%Y %I:%M:%S %p'")
+    if zone is not None:
+        folds = (when.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
+        if offsets := {local.utcoffset() or timedelta() for local in folds if local.tzname() == name}:
+            return timezone(offsets.pop()) if len(offsets) == 1 else zone
+    return _agreed(name, [timedelta(hours=hours) for hours in _HOURS.get(name, ())], when, zone)
+
+
+def _agreed(name: str, meanings: list[timedelta], when: datetime, zone: tzinfo | None) -> tzinfo:
+    """The one offset that a zone's name can mean, and that `zone` has at that time."""
+    if zone is not None and meanings:
+        meanings = [offset for offset in meanings if offset in _offsets(when, zone)]
+        if not meanings:
+            raise ValueError(
+                f"is in {name}, which contradicts --time-zone {zone} on that day: correct the option or leave it out"
+            )
+    if len(meanings) != 1:
+        raise ValueError(
+            f"is in {name}, which is ambiguous or unknown: name a zone that uses it, as in --time-zone America/Chicago"
+        )
+    return timezone(meanings[0])
+
+
+def _offset(named: re.Match[str]) -> timedelta:
+    offset = timedelta(hours=int(named["hours"] or 0), minutes=int(named["minutes"] or 0))
+    return -offset if named["sign"] == "-" else offset
+
+
+def _offsets(when: datetime, zone: tzinfo) -> tuple[timedelta, timedelta]:
+    """The zone's offsets before and after a change of clocks at this local time; at other times they are equal."""
+    return zone.utcoffset(when) or timedelta(), zone.utcoffset(when.replace(fold=1)) or timedelta()

@@ -1,0 +1,78 @@
+"""Tables that a release imported are recognised, and their times are never dropped for an earlier feature level."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from asyncio.subprocess import PIPE, STDOUT
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+from released_build import environ_of
+from released_data import unpack
+from shoald_process import Shoald
+
+import shoal
+from shoal.model.levels import LATEST_LEVEL
+from shoal_host.cluster_boards import boards_of
+from shoal_host.group import main
+from shoal_host.options import Target
+
+SMALL = {"SHOAL_STORAGE_RESERVE_BYTES": "0", "SHOAL_STORAGE_SEGMENT_BYTES": "262144"}
+TYPED = ("--time-column", "time", "--number-column", "n")
+
+pytestmark = pytest.mark.parametrize("commit", ["b6116b1"], scope="session")
+
+
+async def send(node: Shoald, file: Path, text: str, *options: str, by: Path | None = None) -> str:
+    """Import a table into the stream that has the file's name, with a release's command line or with today's."""
+    await asyncio.to_thread(file.write_text, text)
+    arguments = ("append", file.stem, "t", "--file", str(file), "--url", node.url, *options)
+    if by is None:
+        return (await asyncio.to_thread(CliRunner().invoke, main, arguments, catch_exceptions=False)).output
+    command = (str(Path(sys.executable).with_name("shoal")), *arguments)
+    process = await asyncio.create_subprocess_exec(*command, env=environ_of(by), stdout=PIPE, stderr=STDOUT)
+    return (await process.communicate())[0].decode()
+
+
+def days(*numbers: int) -> str:
+    return "time,n\n" + "".join(f"2026-01-{day:02}T06:00:00Z,{day}\n" for day in numbers)
+
+
+async def test_what_a_release_imported_is_not_stored_again(release: Path, tmp_path: Path) -> None:
+    node = Shoald(tmp_path / "board", environ=environ_of(release) | SMALL)
+    rain, text = tmp_path / "rain.csv", tmp_path / "text.csv"
+    try:
+        await node.start()
+        await send(node, rain, days(1, 2, 2, 3, 4), *TYPED, by=release)
+        assert "(already there)" in await send(node, rain, days(1, 2, 2, 3, 4), *TYPED)
+        assert "5 of 7 already" in await send(node, rain, days(1, 2, 2, 3, 4, 4, 5), *TYPED, "--batch", "3")
+        assert "4 of 5 already" in await send(node, rain, days(6, 5, 4, 4, 3), *TYPED)
+        async with shoal.connect(node.url) as store:
+            assert [event.data["n"] for event in await store.streams.read("rain")] == [1, 2, 2, 3, 4, 4, 5, 6]
+            await store.streams.scavenge("rain", before_version=3, require_snapshot=False)
+        assert "(already there)" in await send(node, rain, days(1, 2, 2, 3, 4, 4, 5, 6), *TYPED)
+
+        await send(node, text, "place,n\n,°C\nshed,4\n", by=release)
+        assert "1 of 2 already" in await send(node, text, "place,n\n,°C\nshed,4\nbarn,5\n")
+    finally:
+        await node.close()
+
+
+@pytest.mark.soak
+async def test_times_are_not_dropped_at_the_first_level(release: Path, tmp_path: Path) -> None:
+    await asyncio.to_thread(unpack, "d7668b9", "board", tmp_path / "board")
+    node = Shoald(tmp_path / "board", environ=environ_of(None) | SMALL)
+    rain = tmp_path / "rain.csv"
+    try:
+        await node.start()
+        assert "shoal cluster confirm" in await send(node, rain, days(1, 2, 3), *TYPED)
+        assert "at version 1" in await send(node, rain, days(1, 2), *TYPED, by=release)
+        async with boards_of(Target((node.url,), None, "main")) as boards:
+            await boards.confirm(LATEST_LEVEL)
+        said = await send(node, rain, days(1, 2, 3), *TYPED)
+        assert "2 of 3 already there" in said
+        assert "2 rows were imported before feature level 2 was confirmed" in said
+    finally:
+        await node.close()
