@@ -127,10 +127,14 @@ async def test_slow_reads_leave_threads_to_plain_ones_and_large_pages_wait_and_s
         slow = [asyncio.ensure_future(reader.run(endless_statement)) for _ in range(HEAVY_READS + 10)]
         large = asyncio.ensure_future(store.streams.read_page("large"))
         await asyncio.sleep(0)
-        assert await store.streams.list_streams() == ["large", "small"]
-        assert not (await asyncio.wait([large, *slow], timeout=0.1, return_when=asyncio.FIRST_COMPLETED))[0]
-        for each in slow:
-            each.cancel()
+        try:
+            assert await store.streams.list_streams() == ["large", "small"]
+            done, _ = await asyncio.wait([large, *slow], timeout=0.1, return_when=asyncio.FIRST_COMPLETED)
+            assert not done
+        finally:
+            for each in slow:
+                each.cancel()
+            await asyncio.wait(slow)
         assert len((await large).events) == 30
 
 

@@ -23,7 +23,7 @@ from shoal.http.connections import Connection
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 SETTINGS = {"storage.segment_bytes": 16 * 1024 * 1024, "http.heartbeat_ms": 20}
-STREAM, ALL, PUSH = "/v1/streams/s", "/v1/events", "/v1/subscriptions/work/events"
+STREAM, ALL, PUSH = "/v1/streams/s", "/v1/events", "/v1/subscriptions/jobs/events"
 
 
 class Stalls:
@@ -116,26 +116,28 @@ async def test_dropped_events_arrive_whole_and_in_order(
 ) -> None:
     async with running_board(tmp_path, SETTINGS) as board:
         data = await fill(board, count, size)
-        await subscribe(board, "work")
+        await subscribe(board, "jobs")
         async with asked(board, f"{path}?prefetch=1000" if path == PUSH else path) as sock:
             await stalls.reach(1)
             events = await events_of(sock, count)
             assert [event["data"] for event in events] == data
             if path == PUSH:
                 leases = [event["lease"] for event in events]
-                acked = await board.call("POST", "/v1/subscriptions/work/ack", {"leases": leases})
+                acked = await board.call("POST", "/v1/subscriptions/jobs/ack", {"leases": leases})
                 assert acked.json == {"checkpoint": count}
 
 
 @pytest.mark.usefixtures("traced")
 async def test_stalled_readers_hold_no_events_and_delay_nobody(tmp_path: Path, stalls: Stalls) -> None:
-    async with running_board(tmp_path, SETTINGS) as board, AsyncExitStack() as stack:
+    async with running_board(tmp_path, SETTINGS) as board:
         data = await fill(board, 2, 2_000_000)
+    # After a restart the events are in SQLite only, so each reader gets its own copy.
+    async with running_board(tmp_path, SETTINGS) as board, AsyncExitStack() as stack:
         for number in range(4):
-            await subscribe(board, f"work{number}")
+            await subscribe(board, f"jobs{number}")
         tracemalloc.start()
         for number in range(4):
-            for path in (STREAM, ALL, f"/v1/subscriptions/work{number}/events"):
+            for path in (STREAM, ALL, f"/v1/subscriptions/jobs{number}/events"):
                 await stack.enter_async_context(asked(board, path))
         await stalls.reach(12)
         assert tracemalloc.get_traced_memory()[0] < 4_000_000
@@ -150,7 +152,7 @@ async def test_an_event_that_is_deleted_while_half_sent_ends_the_connection(
     """Its beginning must not be continued with another event."""
     async with running_board(tmp_path, SETTINGS) as board:
         await fill(board, 1, 2_000_000)
-        await subscribe(board, "work")
+        await subscribe(board, "jobs")
         async with asked(board, path) as sock:
             await stalls.reach(1)
             assert (await board.call("DELETE", STREAM)).status == 204
@@ -185,11 +187,11 @@ async def test_a_pull_whose_client_leaves_frees_its_response_without_a_garbage_c
 ) -> None:
     async with running_board(tmp_path, SETTINGS | {"limits.event_bytes": 9_000_000}) as board:
         await fill(board, 1, 8_000_000)
-        await subscribe(board, "work")
+        await subscribe(board, "jobs")
         gc.disable()
         tracemalloc.start()
         async with board.session.post(
-            f"{board.url}/v1/subscriptions/work/pull", json={"count": 10_000}
+            f"{board.url}/v1/subscriptions/jobs/pull", json={"count": 10_000}
         ) as answer:
             assert (answer.content_length or 0) > 8_000_000
             answer.close()
@@ -220,9 +222,9 @@ async def test_a_follower_holds_only_so_many_large_requests_that_wait(
 ) -> None:
     async with reef(tmp_path, monkeypatch) as cluster:
         leader = await cluster.grow(2, **{"limits.body_bytes": 150_000, "limits.event_bytes": 100_000})
-        await subscribe(leader.board, "work")
+        await subscribe(leader.board, "jobs")
         body = b'{"wait_ms":20000}' + b" " * 100_000
-        pull = partial(cluster.up["n2"].board.call, "POST", "/v1/subscriptions/work/pull", body)
+        pull = partial(cluster.up["n2"].board.call, "POST", "/v1/subscriptions/jobs/pull", body)
         pulls = asyncio.as_completed([pull(), pull()])
         assert (await next(pulls)).code == "too-busy"
         await leader.board.append("s", 1)

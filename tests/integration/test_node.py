@@ -313,8 +313,8 @@ async def test_a_tail_of_one_stream_that_begins_now_gives_only_what_comes(tmp_pa
         pages = []
         read_page = store.streams._read_page
 
-        async def counted(stream_id, start, count, *, backward):
-            page = await read_page(stream_id, start, count, backward=backward)
+        async def counted(stream_id, start, count, page_bytes, *, backward):
+            page = await read_page(stream_id, start, count, page_bytes, backward=backward)
             pages.append(len(page.events))
             return page
 
