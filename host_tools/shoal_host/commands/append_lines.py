@@ -233,6 +233,12 @@ class LineAppends:
         at = re.match(r"/events/(\d+)", error.pointer)
         error.detail = f"{_lines(self._sending[int(at[1])] if at else self._sending)}: {error.detail}"
         error.args = (error.detail,)
+        if self._row_ids is not None and error.pointer.endswith(
+            "/occurred_at"
+        ):  # unknown to the first release
+            error.add_note(
+                "the times of rows need feature level 2: update every node, then run `shoal cluster confirm`"
+            )
         if isinstance(error, BodyTooLarge) and not at:
             error.add_note("--batch sends fewer at once")
 

@@ -76,7 +76,10 @@ _ZONE_IN_FORMAT: Final = re.compile(
 
 
 def checked_format(form: str) -> str:
-    """A format as `time_reader` takes it. Raises ValueError for one that would lose a part of the time."""
+    """A format as `time_reader` takes it. Raises ValueError for one that would lose a part of the time.
+
+    If it has a zone anywhere, the result ends in `%z` instead.
+    """
     if form in {"%s", "%s.%f"}:
         return "seconds"
     if form in UNIX_UNITS:
@@ -85,7 +88,7 @@ def checked_format(form: str) -> str:
         raise ValueError(f"is neither a format such as '%d.%m.%Y %H:%M' nor one of {', '.join(UNIX_UNITS)}")
     form = re.sub(r"%-?(.)", lambda found: _SHORTHANDS.get(f"%{found[1]}", f"%{found[1]}"), form)
     # The zone is taken from the cell wherever it stands, since strptime reads a zone's name and then ignores it.
-    form = _ZONE_IN_FORMAT.sub(lambda found: found[1] or "", form)
+    whole, form = form, _ZONE_IN_FORMAT.sub(lambda found: found[1] or "", form)
     evening = datetime(2026, 11, 23, 20, 15, 45, tzinfo=UTC)
     try:
         read = datetime.strptime(evening.strftime(form), form).replace(tzinfo=UTC)
@@ -101,7 +104,7 @@ def checked_format(form: str) -> str:
         raise ValueError("loses PM: write %I with %p for a 12-hour clock, or %H alone for a 24-hour clock")
     if (read.minute and not read.hour) or (read.second and not read.minute):
         raise ValueError("leaves out the hour or the minute: write them as %H and %M")
-    return form
+    return form if form == whole else form + "%z"
 
 
 def time_reader(form: str | None, zone: tzinfo | None, column: str) -> ReadTime:
@@ -152,10 +155,13 @@ def _fitting_unit(text: str) -> str | None:
 
 def _time_and_zone(text: str, form: str | None) -> tuple[datetime, re.Match[str] | None]:
     """The time, and the words for a zone that had to be taken out of the text to read it."""
-    if (when := _parsed(text, form)) is not None:
+    bare = form and form.removesuffix("%z")
+    if (when := _parsed(text, bare)) is not None:
         return when, None
     for named in reversed(list(_ZONE.finditer(text[:100]))):
-        when = _parsed(text[: named.start()] + text[named.end() :], form)
+        if bare == form and named[0].startswith("-"):
+            continue  # unless the format has a zone, 10:00-11:00 may as well be a span of time
+        when = _parsed(text[: named.start()] + text[named.end() :], bare)
         if when is not None and when.tzinfo is None:
             return when, named
     if unit := _fitting_unit(text):

@@ -115,6 +115,7 @@ def test_words_for_no_reading_become_null_and_are_counted(send: Importer, option
         ("10.07.2026 10:00:00Z", ("--time-format", "%d.%m.%Y %H:%M:%SZ", *BERLIN), "10:00"),
         ("10.07.2026 10:00 GMT", ("--time-format", "%d.%m.%Y %H:%M GMT", *BERLIN), "10:00"),
         ("10.07.2026 10:00 \u22120130", ("--time-format", "%d.%m.%Y %H:%M %z", *BERLIN), "11:30"),
+        ("10.07.2026 10:00-01:00", ("--time-format", "%d.%m.%Y %H:%M%z"), "11:00"),
         ("2026-07-10 10:00 GMT+2", (), "08:00"),
         ("2026-07-10 10:00:00 +0200 CEST", (), "08:00"),
         ("Fri Jul 10 10:00:00 CEST 2026", ("--time-format", "%a %b %e %T %Z %Y"), "08:00"),
@@ -139,6 +140,7 @@ def test_a_time_is_stored_as_it_was_meant(send: Importer, cell: str, options: An
         ("2026-07-10 01:00", ("--time-format", "%Y-%m-%d %I:%M"), "loses PM"),
         ("2026-07-10 01:00 PM", ("--time-format", "%Y-%m-%d %H:%M %p"), "loses PM"),
         ("2026-07-10 01:00 PM", BERLIN, "has PM, which the format lacks"),
+        ("10.07.2026 10:00-11:00", ("--time-format", "%d.%m.%Y %H:%M", *BERLIN), "is not a time"),
         ("2026-07-10 10:00 IST", (), "ambiguous or unknown"),
         ("2026-07-10 10:00 CET", BERLIN, "contradicts --time-zone Europe/Berlin"),
         ("2026-03-29 02:30", BERLIN, "never came in Europe/Berlin"),
@@ -278,6 +280,16 @@ def test_overlapping_downloads_store_each_row_once(
     )
     assert "2 of 3 already there" in send(days(3, 3, 3), *TYPED, "--expected-version", "6")
     assert sorted(row["celsius"] for row in send.data()) == [2, 3, 3, 3, 4, 5, 5, 6]
+
+
+def test_times_are_not_dropped_for_a_node_that_knows_none(
+    send: Importer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def of_first_release(*_arguments: Any, **_given: Any) -> Any:
+        raise InvalidRequest("unknown field", pointer="/events/0/occurred_at")
+
+    monkeypatch.setattr(MemoryStreams, "append", of_first_release)
+    assert "update every node, then run `shoal cluster confirm`" in send(CLEAN, *TYPED, code=2)
 
 
 def test_the_id_of_a_row_never_changes(send: Importer) -> None:
