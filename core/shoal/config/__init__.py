@@ -173,7 +173,11 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     ),
     Key("timeout_ms", _MS, "how long a request may wait for the store", alias="timeout"),
     Key("writer_pool_size", _POOL, "writer partitions of a store; a stream always uses the same one"),
-    Key("reader_pool_size", _POOL, "reads of a store that run at the same time"),
+    Key(
+        "reader_pool_size",
+        _POOL,
+        "reads of a store that run at the same time; a third of them, and at least three, may be slow or large",
+    ),
     Key(
         "telemetry_handlers",
         _HANDLERS,
