@@ -65,3 +65,5 @@ def streams(
     )
     if page.next is not None:
         note(f"there are more: --after {visible(page.next)}")
+    elif not page.streams:
+        note("no stream was found")
