@@ -112,6 +112,7 @@ async def readyz(call: Call, query: Readiness) -> web.StreamResponse:
 async def metrics(call: Call, query: NoQuery) -> web.StreamResponse:
     """Answer with metrics for Prometheus. A token for some streams gets only those about the node itself."""
     context = call.context
+    await context.node.count_lags()
     render = partial(
         context.metrics.render,
         context.stats(),  # read on the event loop, so that the values belong together
