@@ -274,3 +274,26 @@ async def test_an_event_is_decoded_once_for_all_alarms(node, monkeypatch):
     await node.add("oven", 40)
     assert await node.after() == [FIRING] * 5
     assert len(decoded) == 1
+
+
+async def test_a_rare_type_is_found_behind_many_other_events(node, monkeypatch):
+    monkeypatch.setattr(event_probes, "REPLAYED_EVENTS", 500)
+    await node.add("oven", None, kind="battery")
+    node.clock.advance(HOUR * 1_000)
+    await node.add("oven", 40)
+    await node.store.streams.append("oven", ANY_VERSION, [NewEvent("battery", 3) for _ in range(600)])
+    node.clock.advance(3_000_000)
+    assert (await node.set(QUIET | {"types": ["read"]}, for_s=HOUR)).warning is None
+    assert await node.after(599) == []
+    assert await node.after(1) == ["firing: oven has had no read event for 1 hour"]
+
+
+async def test_a_sensor_whose_clock_was_reset_is_not_ignored_in_silence(node):
+    await node.add("oven", 20)
+    await node.set(HOT)
+    warnings = []
+    for ago_s in (YEAR, YEAR, None):
+        await node.add("oven", 25, ago_s)
+        await node.after(600)
+        warnings.append(node.alarms.get("a").view().warning)
+    assert [warning and warning.endswith("check their clock") for warning in warnings] == [None, True, None]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 from alarm_kit import HOT, accept_from_now_on, hurry, measure, set_alarm, shown, webhook
 from cluster_kit import reef
@@ -37,6 +39,21 @@ async def test_a_new_leader_neither_loses_nor_repeats_notifications(tmp_path, mo
         assert len({attempt["id"] for attempt in late.attempts}) == 2
         await cluster.start("n1")
         assert await hook.next() == "[over] down: n1 answers again"
+
+
+@pytest.mark.soak
+async def test_a_new_leader_continues_a_wait(tmp_path, monkeypatch):
+    hurry(monkeypatch)
+    async with reef(tmp_path, monkeypatch) as cluster:
+        await cluster.grow(4)
+        board = cluster.up["n3"].board
+        await set_alarm(board, "down", {"kind": "away"}, for_ms=5_000)
+        await set_alarm(board, "sooner", {"kind": "away"}, for_ms=4_000)
+        await cluster.stop("n4")
+        await shown(board, "sooner", "firing")
+        await cluster.restore_leader("n2")
+        async with asyncio.timeout(4):
+            assert [each["subject"] for each in await shown(board, "down", "firing")] == ["n4"]
 
 
 @pytest.mark.soak

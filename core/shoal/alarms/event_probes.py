@@ -30,6 +30,8 @@ REPLAYED_EVENTS: Final = 10_000
 """How many events a probe goes back at most: in the store for what was not evaluated yet, and in one stream."""
 PAUSE_FACTOR: Final = 20
 """An alarm about silence pauses this many times as long as it took to check its streams."""
+LATE_WARNING_MS: Final = 600_000
+"""A stream that gets only outdated readings for this long probably has a clock that was reset."""
 RESTART_REPORTS: Final = frozenset(
     f"device.{name}"
     for name in (
@@ -62,33 +64,62 @@ class _EventProbe(Probe[C]):
             )
             return now._replace(epoch_us=max([now.epoch_us, *(event.epoch_us for event in page.events)]))
 
-    async def _recall(self, stream_id: str, before: int, take: Callable[[Event], int | None]) -> None:
-        """Give `take` the matching events of a stream before a position, going back.
+    async def _recall(
+        self, stream_id: str, start: int | None, take: Callable[[Event], int | None], known: int = NO_STREAM
+    ) -> None:
+        """Give `take` the matching events of a stream, going back from the version `start`, or from its end.
 
-        It returns the time before which events cannot change its result, or None if no further event can.
+        It returns the time before which events cannot change its result, or None if no further event can. Versions up
+        to `known` are left out.
         """
-        selection = replace(self._selection, stream_pattern=stream_id)
-        at: int | None = before
-        count, left = min(FIRST_PAGE, self._page), REPLAYED_EVENTS
-        while at is not None and left > 0:
+        types, since, position = self._selection.types, None, None
+        count, read = min(FIRST_PAGE, self._page), 0
+        while read < REPLAYED_EVENTS:
             async with self._fields.reading:
-                page = await self._store.streams.read_events(
-                    selection, at, count, "backward", consistency="local"
-                )
-                for event in page.events:
+                if (
+                    types and read >= PAGE
+                ):  # the type is rare in this stream, so its own index is the better one
+                    selection = replace(self._selection, stream_pattern=stream_id, since=since)
+                    events, position = await self._read_by_type(selection, position)
+                    done = position is None
+                else:
+                    events, start = await self._read_stream(stream_id, start, count, since)
+                    done, position = start is None, events[-1].position if events else position
+                for event in events:
                     if event.stream_id != stream_id:  # an id may contain wildcards
+                        continue
+                    if event.version <= known:
+                        return
+                    if types and event.event_type not in types:
                         continue
                     since_us = take(event)
                     if since_us is None or event.epoch_us <= since_us:  # nothing happens after it arrives
                         return
-                    if since_us > EARLIEST_US:
-                        selection = replace(
-                            selection, since=timestamp(max(EARLIEST_US, since_us - PROMPT_US))
-                        )
-                at, left = following(page, "backward"), left - len(page.events)
-                del page
-            count = min(4 * count, self._page)
+                    if since_us > EARLIEST_US + PROMPT_US:
+                        since = timestamp(since_us - PROMPT_US)
+                count, read, events = min(4 * count, self._page), read + len(events), []
+            if done:
+                return
             await asyncio.sleep(0)  # a read from memory does not let other tasks run
+
+    async def _read_stream(
+        self, stream_id: str, start: int | None, count: int, since: str | None
+    ) -> tuple[list[Event], int | None]:
+        try:
+            page = await self._store.streams.read_page(
+                stream_id, start, count, "backward", since=since, consistency="local"
+            )
+        except (StreamNotFound, StreamTombstoned):  # the next check reports that it was deleted
+            return [], None
+        return page.events, page.next
+
+    async def _read_by_type(
+        self, selection: EventFilter, before: int | None
+    ) -> tuple[list[Event], int | None]:
+        page = await self._store.streams.read_events(
+            selection, before, self._page, "backward", consistency="local"
+        )
+        return page.events, following(page, "backward")
 
 
 @dataclass(slots=True)
@@ -170,14 +201,12 @@ class SilenceProbe(_EventProbe[SilentCondition]):
 
         def take(event: Event) -> int | None:
             nonlocal newest, newest_us
-            if event.version <= silence.version:
-                return None
             counts = self._condition.types or event.event_type not in RESTART_REPORTS
             if counts and (newest is None or time_of(event, now) > newest_us):
                 newest, newest_us = event, time_of(event, now)
             return newest_us
 
-        await self._recall(stream_id, self._store.head + 1, take)
+        await self._recall(stream_id, version, take, silence.version)
         if newest is None:
             if stream_id not in self._silences:
                 silence.age_ms = await self._stream_age_ms(stream_id)
@@ -236,6 +265,8 @@ class ValueProbe(_EventProbe[ValueCondition]):
         self._timelines: dict[str, Timeline] = {}
         self._has_events = self._has_values = False
         self._unreadable: dict[str, Value] = {}
+        self._late_ms: dict[str, tuple[int, int]] = {}
+        """When the first and the last outdated reading arrived, for streams that have had no other since."""
         self._recalled = False
         self._deletes: int | None = None
 
@@ -253,10 +284,11 @@ class ValueProbe(_EventProbe[ValueCondition]):
             await asyncio.sleep(0)  # a read from memory does not let other tasks run
         self._started = True
         if (deletes := self._store.deletes) != self._deletes:
-            for stream_id in {*self.judge.holding, *self._unreadable}:
+            for stream_id in {*self.judge.holding, *self._unreadable, *self._late_ms}:
                 if not await self._store.streams.exists(stream_id, consistency="local"):
                     self._tell(stream_id, "was deleted", holds=False)
                     self._unreadable.pop(stream_id, None)
+                    self._late_ms.pop(stream_id, None)
             if self._deletes is not None:  # a stream may have been created again; the others are recalled
                 self._timelines.clear()
             self._deletes = deletes
@@ -290,16 +322,18 @@ class ValueProbe(_EventProbe[ValueCondition]):
                 "", pattern, None, PAGE, system=self._selection.system, consistency="local"
             )
         for stream_id in dict.fromkeys(streams):
-            await self._recall_timeline(stream_id, self.position + 1)
+            await self._recall_timeline(stream_id, None)
 
-    async def _recall_timeline(self, stream_id: str, before: int) -> None:
-        """Rebuild a timeline from stored events. Only its latest reading is evaluated: earlier spikes are past."""
+    async def _recall_timeline(self, stream_id: str, start: int | None) -> None:
+        """Rebuild a timeline from the events up to `position`. Only its latest reading is evaluated."""
         timeline, now = Timeline(), await self._now()
         latest: Event | None = None
         without_value = 0
 
         def take(event: Event) -> int | None:
             nonlocal latest, without_value
+            if event.position > self.position:
+                return EARLIEST_US
             reading = self._reading(event, self._value(event), time_of(event, now))
             if reading is None:
                 without_value += 1
@@ -312,7 +346,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
             long_enough = timeline.held_ms(timeline.latest.time_us) >= self._for_ms
             return timeline.since_us if long_enough else timeline.cleared_us
 
-        await self._recall(stream_id, before, take)
+        await self._recall(stream_id, start, take)
         self._keep(stream_id, timeline)
         if latest is not None and timeline.latest is not None:
             if timeline.cleared_us > EARLIEST_US:
@@ -328,15 +362,20 @@ class ValueProbe(_EventProbe[ValueCondition]):
             return
         if stream_id not in self._timelines:
             if event.version and (reading.time_us < event.epoch_us or self._for_ms):
-                await self._recall_timeline(stream_id, event.position)
+                await self._recall_timeline(stream_id, event.version - 1)
             else:
                 self._keep(stream_id, Timeline())
         timeline = self._timelines[stream_id]
         timeline.follow_clock(reading.time_us, now.epoch_us)
         held_ms, since_us = timeline.held_ms(reading.time_us), timeline.since_us
         if timeline.add(reading):
+            self._late_ms.pop(stream_id, None)
             self._observe(stream_id, reading, held_ms, age_ms(event, now, just_arrived=self._started))
-        elif timeline.since_us != since_us and timeline.latest is not None:
+            return
+        if stream_id in self._late_ms or len(self._late_ms) < MAX_FIRING:
+            now_ms = self._now_ms()
+            self._late_ms[stream_id] = self._late_ms.get(stream_id, (now_ms, now_ms))[0], now_ms
+        if timeline.since_us != since_us and timeline.latest is not None:
             self.judge.move_wait(stream_id, timeline.held_ms(timeline.latest.time_us))
 
     def _keep(self, stream_id: str, timeline: Timeline) -> None:
@@ -378,6 +417,9 @@ class ValueProbe(_EventProbe[ValueCondition]):
             return (
                 f"has {'' if self._has_values else 'seen '}no value: {name} in {short(stream_id)} {problem}"
             )
+        for stream_id, (first_ms, last_ms) in self._late_ms.items():
+            if last_ms - first_ms >= LATE_WARNING_MS:
+                return f"ignores readings in {short(stream_id)} that are dated before its latest: check their clock"
         if self._has_values:
             return None
         if self._has_events:
