@@ -20,7 +20,7 @@ from shoal.model.cbor import decode_cbor
 from shoal.security.tokens import TokenFile
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_node import MemoryNode
-from shoal.types import CaughtUp, EventFilter, Limits
+from shoal.types import Limits
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -142,13 +142,11 @@ async def test_a_tail_that_the_store_breaks_off_is_logged(
     """Its head is sent already, so that the answer itself cannot say it."""
     node = MemoryNode(FakeClock())
 
-    async def broken(
-        selection: EventFilter, after: int | None = None, stream_id: str | None = None
-    ) -> AsyncIterator[Any]:
-        yield CaughtUp(0)
+    async def broken(*_: Any, **__: Any) -> AsyncIterator[Any]:
+        yield [], 0
         raise error
 
-    monkeypatch.setattr(node.store("main").streams, "tail", broken)
+    monkeypatch.setattr(node.store("main").streams, "tail_pages", broken)
     async with memory_board(tmp_path, node) as board:
         with (
             caplog.at_level(logging.WARNING, "shoal.http.service"),
@@ -164,11 +162,11 @@ async def test_the_tail_of_a_dropped_store_ends_without_a_fuss(
 ) -> None:
     node = MemoryNode(FakeClock())
 
-    async def dropped(*_: Any) -> AsyncIterator[Any]:
-        yield CaughtUp(0)
+    async def dropped(*_: Any, **__: Any) -> AsyncIterator[Any]:
+        yield [], 0
         raise NotFound("store 'main' does not exist", store="main")
 
-    monkeypatch.setattr(node.store("main").streams, "tail", dropped)
+    monkeypatch.setattr(node.store("main").streams, "tail_pages", dropped)
     async with memory_board(tmp_path, node) as board:
         with caplog.at_level(logging.WARNING, "shoal.http.service"):
             await _tail(board)
@@ -180,13 +178,11 @@ async def test_a_tail_that_the_store_refuses_at_once_gets_a_status(
 ) -> None:
     node = MemoryNode(FakeClock())
 
-    async def refused(
-        selection: EventFilter, after: int | None = None, stream_id: str | None = None
-    ) -> AsyncIterator[Any]:
+    async def refused(*_: Any, **__: Any) -> AsyncIterator[Any]:
         raise Timeout("the card is busy")
         yield
 
-    monkeypatch.setattr(node.store("main").streams, "tail", refused)
+    monkeypatch.setattr(node.store("main").streams, "tail_pages", refused)
     monkeypatch.setattr(sse, "_FIRST_S", 5)
     async with memory_board(tmp_path, node) as board:
         reply = await _tail(board)
