@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 from collections.abc import Mapping
 from typing import Any, Final
@@ -10,7 +11,7 @@ import click
 import msgspec
 
 from shoal import errors
-from shoal.base.text import escape_controls, escape_json_controls
+from shoal.base.text import escape_controls, escape_json_controls, escape_lines
 
 ERROR: Final = 1
 USAGE: Final = 2
@@ -124,8 +125,9 @@ def refuse_usage(error: click.ClickException, *, as_json: bool) -> int:
     if as_json:
         _print_document("usage-error", error.format_message(), {"outcome": "not-applied"})
     else:
-        error.message = "\n".join(map(escape_controls, error.message.split("\n")))  # it may quote a file
-        error.show()
+        shown = io.StringIO()
+        error.show(shown)
+        click.echo(escape_lines(shown.getvalue()), nl=False, err=True)  # the message may quote a file
     return error.exit_code
 
 

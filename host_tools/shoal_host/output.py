@@ -16,7 +16,7 @@ from typing import Any
 
 import click
 
-from shoal.base.text import escape_controls
+from shoal.base.text import escape_controls, escape_lines
 from shoal.errors import ShoalError
 from shoal.model.event_json import printed_payload
 from shoal.types import CBOR, JSON, Appended, Event
@@ -62,12 +62,7 @@ def print_event(event: Event) -> None:
 
 def print_verbatim(text: str) -> None:
     """Print text without adding a line end. A file or pipe gets every character, and a terminal gets escapes."""
-    click.echo(_for_terminal(text.replace("\r\n", "\n")) if sys.stdout.isatty() else text.encode(), nl=False)
-
-
-def _for_terminal(text: str) -> str:
-    """The lines of a text, without the characters that a terminal would obey."""
-    return "\n".join(escape_controls(line.expandtabs()) for line in text.split("\n"))
+    click.echo(escape_lines(text.replace("\r\n", "\n")) if sys.stdout.isatty() else text.encode(), nl=False)
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
@@ -105,13 +100,13 @@ def note_board(lost: ShoalError | None) -> None:
 def note(text: str) -> None:
     """A remark for people, beside what a program would read. One that cannot be printed ends nothing."""
     with suppress(OSError):
-        click.echo(_for_terminal(text), err=True)
+        click.echo(escape_lines(text), err=True)
 
 
 def say(text: str) -> None:
     """A line for people from a command that keeps something running, which goes on if it cannot be printed."""
     with suppress(OSError):
-        click.echo(_for_terminal(text))
+        click.echo(escape_lines(text))
 
 
 def own_name() -> str:

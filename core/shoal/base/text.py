@@ -16,6 +16,11 @@ def escape_controls(text: str) -> str:
     return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
 
 
+def escape_lines(text: str) -> str:
+    """As `escape_controls`, but line breaks stay and tabs become spaces."""
+    return "\n".join(escape_controls(line.expandtabs()) for line in text.split("\n"))
+
+
 def escape_json_controls(document: bytes) -> bytes:
     """The same JSON value on one line, without characters that a terminal would obey."""
     # Stored JSON is included as it was written. A line end in it can only be white space between two tokens.

@@ -48,7 +48,7 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
     3: (
         "An append with skip_known stores only the events whose ids are new to the stream.",
         "A value alarm can compare with a text, and a silent alarm can be limited to event types.",
-        "Each alarm is saved separately, and its waiting period survives restarts and changes of the leader.",
+        "Each alarm is saved separately, and the waiting periods of disk, lag and away alarms survive restarts.",
     ),
 }
 """What is new with each level, for the operator who confirms it."""
