@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
+import click
+
+from shoal.base.text import escape_lines
 from shoal.firmware.status import ServiceStatus
 from shoal_host.device_client import DeviceClient
 from shoal_host.exits import one_line
-from shoal_host.output import note, print_json, print_verbatim
+from shoal_host.output import note, print_json
 
 
 def describe_service(service: ServiceStatus | None) -> str:
@@ -28,7 +31,7 @@ async def print_log(client: DeviceClient, service: str, *, follow: bool, as_json
         if not as_json:
             if log.skipped:
                 note("some output may be missing here: the board keeps only the end of a log")
-            print_verbatim(log.text)
+            click.echo(escape_lines(log.text), nl=False)
         elif log.text or not follow:
             print_json(log)
         if not follow:

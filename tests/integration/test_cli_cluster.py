@@ -16,6 +16,7 @@ from http_board import configured, running_board
 
 from shoal.errors import NoLeader, NotFound, OutcomeUnknown, Unavailable
 from shoal.http import Connections, Service
+from shoal.model.levels import LATEST_LEVEL
 from shoal.security.certificates import make_ca
 from shoal.security.identity import issue
 from shoal.security.tokens import TokenFile
@@ -268,11 +269,13 @@ async def test_a_feature_level_is_confirmed_by_a_person_who_was_told_what_change
             assert "can then no longer open the data" in refused.stderr
             assert "scripts write --yes" in refused.stderr
         assert one.level.confirmed == 1
-        assert "the data is at feature level 2 now" in (await shoal(*confirm, stdin="y\n")).stdout
-        assert one.level.confirmed == 2
+        assert (
+            f"the data is at feature level {LATEST_LEVEL} now" in (await shoal(*confirm, stdin="y\n")).stdout
+        )
+        assert one.level.confirmed == LATEST_LEVEL
         one.level.confirmed = 1
         document = json.loads((await shoal(*confirm, "--yes", "--json")).stdout)
-        assert document == {"confirmed": 2, "latest": 2, "changes": [], "waits_for": []}
+        assert document == {"confirmed": LATEST_LEVEL, "latest": LATEST_LEVEL, "changes": [], "waits_for": []}
 
 
 async def test_doctor_names_the_step_that_fails(tmp_path: Path) -> None:

@@ -366,7 +366,12 @@ async def test_a_follower_tells_how_far_each_board_is(cluster: Reef) -> None:
 async def test_a_new_cluster_begins_at_the_latest_feature_level(cluster: Reef) -> None:
     leader = await cluster.grow()
     level = await leader.board.call("GET", "/v1/cluster/level")
-    assert level.json == {"confirmed": 2, "latest": 2, "changes": [], "waits_for": []}
+    assert level.json == {
+        "confirmed": levels.LATEST_LEVEL,
+        "latest": levels.LATEST_LEVEL,
+        "changes": [],
+        "waits_for": [],
+    }
 
 
 async def test_a_feature_level_is_confirmed_when_every_member_understands_it(

@@ -71,7 +71,8 @@ async def until_known(members: Iterable[Member], token: str, *, known: bool = Tr
         while not await asyncio.to_thread(agree):  # noqa: ASYNC110 - files tell nobody
             await asyncio.sleep(0.01)
         for member in members:
-            while await lets_in(member, token) is not known:  # noqa: ASYNC110 - it looks again soon
+            # A node that has not read its first token yet lets everybody in, also with that token.
+            while await lets_in(member, token) is not known or await lets_in(member, None):  # noqa: ASYNC110 - it polls
                 await asyncio.sleep(0.05)
 
 

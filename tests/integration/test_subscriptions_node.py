@@ -174,7 +174,7 @@ async def test_an_event_deleted_while_it_waits_is_not_delivered(node, subscripti
 async def test_a_rare_type_is_found_without_a_look_at_the_others(node, subscriptions):
     await append(node, 3_000, kind="common")
     await append(node, 1, kind="rare")
-    await node.store("main").streams.read_all()
+    await node.store("main").streams.read_all(count=1)
     looked: list[int] = []
     read = source_module._matching
 

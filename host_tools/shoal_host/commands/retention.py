@@ -146,7 +146,10 @@ Example:
 )
 @target_options
 def list_(target: Target, *, as_json: bool) -> None:
-    """List the policies of the store, and say which overrule others and why removal by age is waiting."""
+    """List the policies of the store.
+
+    Also says which policies overrule others, and why removal by age is waiting.
+    """
     found: list[RetentionPolicy] = with_store(target, lambda store: store.retention.list())
     if as_json:
         print_json({"policies": found})

@@ -284,7 +284,7 @@ async def test_names_that_a_url_cannot_carry_are_refused(clients, name):
         lambda s: s.nack("sub", ["l"], delay_ms="1"),
         lambda s: s.nack("sub", ["l"], reason="\ud800"),
         lambda s: s.replay_parked("sub", "all"),
-        lambda s: s.parked("sub", count=None),
+        lambda s: s.parked("sub", count="5"),
     ],
 )
 async def test_what_cannot_be_sent_is_refused(clients, call):

@@ -278,7 +278,7 @@ def test_parked_events_are_listed_and_replayed(tmp_path: Path) -> None:
     replayed = shell("subscription", "replay", "sub", "--count", "1")
     assert replayed.stdout == "1 parked event of sub is delivered again\n"
     listed = shell("subscription", "parked", "sub")
-    assert "too loud (delivered again)" in listed.stdout
+    assert "too\\nloud (delivered again)" in listed.stdout
     (event,) = shell.events("subscribe", "sub", "--count", "1")
     assert (event["version"], event["attempt"]) == (0, 2)
     assert shell.json("subscription", "replay", "sub", "--position", "1") == {"replayed": 0}
