@@ -74,7 +74,9 @@ def nothing_blocks_the_loop() -> Iterator[BlockBuster]:
             "shoal/observe/metrics.py", {"bytes_written"}
         )
         # `shoal.connect` is called, not awaited, and refuses a file that has no certificates at once.
-        blockbuster.functions["io.BufferedReader.read"].can_block_in("shoal/client/exchange.py", {"trusting"})
+        blockbuster.functions["io.BufferedReader.read"].can_block_in(
+            "shoal/client/http_request.py", {"trusting"}
+        )
         # coverage counts lines in the midst of ours, under a lock of its own.
         for name in ("threading.Lock.acquire", "threading.Lock.acquire_lock"):
             blockbuster.functions[name].can_block_in("coverage/collector.py", {"lock_data"})

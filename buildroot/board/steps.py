@@ -15,7 +15,6 @@ import shoal
 from shoal.firmware.layout import SLOTS, Slot
 from shoal.firmware.release import Release
 from shoal_device.slots.tryboot import autoboot_file
-from shoal_host.exits import Failure
 from shoal_host.image.base_system import compile_script
 from shoal_host.image.build import new_release
 from shoal_host.image.card_image import assemble, make_fat
@@ -24,6 +23,7 @@ from shoal_host.image.generated import boot_script
 from shoal_host.image.keys import KEYRING_FILE, development_keys, read_certificates
 from shoal_host.image.sources import card_layout, recipe
 from shoal_host.image.system_files import add_directory, add_file, add_system_files
+from shoal_host.terminal.exits import Failure
 
 QEMU: Final = "qemu-virt-arm64"
 # The names differ from those of the cards with U-Boot, so that RAUC refuses updates that were made for these.

@@ -3,6 +3,6 @@
 from __future__ import annotations
 
 from shoal.base.tagged import Overwrite, Sum
-from shoal.model.aggregates import aggregate, finalize, foldl, foldr
+from shoal.model.reads.aggregates import aggregate, finalize, foldl, foldr
 
 __all__ = ["Overwrite", "Sum", "aggregate", "finalize", "foldl", "foldr"]

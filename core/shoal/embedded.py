@@ -14,8 +14,8 @@ import msgspec
 from shoal.config import Config, StoreConfig
 from shoal.errors import ConfigError
 from shoal.node.node import Means, Node
-from shoal.store.context import ASK_AGAIN_S
 from shoal.store.local import LocalStore
+from shoal.store.pipeline.context import ASK_AGAIN_S
 
 
 class _Opening(AbstractAsyncContextManager[LocalStore]):

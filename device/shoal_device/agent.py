@@ -22,7 +22,7 @@ from shoal.base.ids import EventIds, unpack
 from shoal.base.text import escape_controls
 from shoal.errors import ConfigError, ShoalError
 from shoal.server.signals import prepare_signals
-from shoal.system.printed import LogFiles, open_standard_files, print_line
+from shoal.system.safe_output import LogFiles, open_standard_files, print_line
 from shoal.system.utf8_mode import use_utf8
 from shoal_device.monitor import Monitor, Settings, Surroundings
 from shoal_device.readings import PsutilBoard

@@ -1,4 +1,7 @@
-"""Answers the routes of `shoal.http.device`. Access has been checked before a request arrives here."""
+"""Answers the routes of `shoal.http.routes.devices.board_agent`.
+
+Access has been checked before a request arrives here.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +20,10 @@ from shoal.errors import DiskFull, InvalidRequest, NotFound, ShoalError, Storage
 from shoal.firmware.device import CHUNK_BYTES, SERVICE_PATTERN, DeviceStatus, Install, LogText, Upload
 from shoal.firmware.status import SystemStatus
 from shoal.firmware.update import UpdateStatus
-from shoal.http import params, problems
-from shoal.http.bodies import BodyReader, decode
-from shoal.http.device import PREFIX, ROUTES
-from shoal.http.routing import Router, request_target
+from shoal.http.protocol import params, problems
+from shoal.http.protocol.bodies import BodyReader, decode
+from shoal.http.protocol.routing import Router, request_target
+from shoal.http.routes.devices.board_agent import PREFIX, ROUTES
 from shoal.system.durable import write_durably
 from shoal.types import JSON, Limits
 from shoal_device import apps

@@ -25,8 +25,8 @@ from shoal.errors import (
     Unauthorized,
 )
 from shoal.types import ANY_VERSION, NewEvent
+from shoal_device.occurred_at import OwnTimes
 from shoal_device.outbox import Outbox
-from shoal_device.own_times import OwnTimes
 from shoal_device.readings import MEASURED, STARTED, Board, measured
 
 HOPELESS = (InvalidRequest, Unauthorized, Forbidden, NotFound, StreamTombstoned, EventIdReused)

@@ -14,9 +14,9 @@ from shoal import config
 from shoal.base.address import join_address, split_address
 from shoal.errors import ConfigError, Forbidden, Unauthorized
 from shoal.firmware.status import REPAIR_PORT, SystemStatus
-from shoal.http import problems
-from shoal.http.auth import Authenticator
-from shoal.http.connections import Connections, Handler
+from shoal.http.protocol import problems
+from shoal.http.protocol.auth import Authenticator
+from shoal.http.protocol.connections import Connections, Handler
 from shoal.http.tls import load_certificate
 from shoal.security.tokens import TokenFile
 from shoal.system.listening import take_address

@@ -8,10 +8,10 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from shoal_host.bench.bench import Bench, Sizes
 from shoal_host.bench.catalogue import SCENARIOS
-from shoal_host.bench.memory import build_large
+from shoal_host.bench.harness.bench import Bench, Sizes
 from shoal_host.bench.report import one_line
+from shoal_host.bench.scenarios.memory import build_large
 
 TINY = Sizes(
     phase_s=0.05,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shoal.errors import InvalidRequest, NotFound
-from shoal.model import policies
+from shoal.model.machine import retention_policies
 from shoal.types import NO_STREAM, NewEvent, RetentionPolicy
 
 
@@ -29,7 +29,7 @@ async def test_a_count_stops_at_a_recent_snapshot_and_bytes_do_not(any_store):
 
 
 async def test_a_snapshot_that_is_far_behind_keeps_no_events(any_store, monkeypatch):
-    monkeypatch.setattr(policies, "KEPT_AFTER_SNAPSHOT", 6)
+    monkeypatch.setattr(retention_policies, "KEPT_AFTER_SNAPSHOT", 6)
     await any_store.streams.append("s", NO_STREAM, [NewEvent("e", n) for n in range(10)])
     await any_store.snapshots.save("s", 2, {})
     assert (await any_store.retention.set("s", max_count=4)).events == 6

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from shoal.store import holding, scavenging
+from shoal.store.streams import retention_holds, scavenging
 from shoal.types import NO_STREAM, NewEvent
 
 TEN = [NewEvent("odd" if n % 2 else "even", {"n": n}, tags=[f"n{n}"]) for n in range(10)]
@@ -76,7 +76,7 @@ async def test_who_has_settled_everything_holds_nothing(store):
 
 
 async def test_of_many_events_each_query_looks_at_some(store, monkeypatch):
-    for module in (holding, scavenging):
+    for module in (retention_holds, scavenging):
         monkeypatch.setattr(module, "LOOKED_AT", 4)
     await store.streams.append("s", NO_STREAM, TEN)
     await store.subscriptions.create("tags", {"all": ["n2", "n99"]}, "none")

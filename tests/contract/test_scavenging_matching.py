@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from shoal.http import scavenging as http_scavenging
-from shoal.store import removals
+from shoal.http.routes.store import scavenging as http_scavenging
+from shoal.store.streams import removals
 from shoal.types import NO_STREAM, NewEvent
 
 HOUR_US = 3_600_000_000

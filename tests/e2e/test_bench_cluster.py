@@ -7,8 +7,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from shoal_host.bench.bench import QUICK, Bench, Large
-from shoal_host.bench.cluster import embedded, outages, rivals
+from shoal_host.bench.harness.bench import QUICK, Bench, Large
+from shoal_host.bench.scenarios.cluster import comparison, embedded, outages
 
 SMALL = msgspec.structs.replace(QUICK, phase_s=0.1, probe_s=0.02, kills=1, pauses=1)
 
@@ -53,10 +53,10 @@ async def test_a_member_in_this_process_leads_and_follows(
 async def test_loads_take_turns_and_a_rival_that_is_missing_is_said(
     bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    missing = [msgspec.structs.replace(rival, binary=lambda: None) for rival in rivals.RIVALS]
-    monkeypatch.setattr(rivals, "RIVALS", tuple(missing))
-    monkeypatch.setattr(rivals, "PHASES", 1)
-    rows = {row.name: row for row in await rivals.appends(bench)}
+    missing = [msgspec.structs.replace(rival, binary=lambda: None) for rival in comparison.RIVALS]
+    monkeypatch.setattr(comparison, "RIVALS", tuple(missing))
+    monkeypatch.setattr(comparison, "PHASES", 1)
+    rows = {row.name: row for row in await comparison.appends(bench)}
     assert [row.problem is None for row in rows.values()] == [True, True, False, False]
     for name in ("cluster-http", "cluster-connect"):
         value = rows[name].value

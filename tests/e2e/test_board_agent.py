@@ -24,7 +24,7 @@ from shoal.security.tokens import TokenFile
 from shoal_device.init.processes import Processes, Service
 from shoal_device.logs import append_log
 from shoal_device.paths import STORE_USER
-from shoal_host.device_client import connect_device
+from shoal_host.admin.device_client import connect_device
 
 
 class Board:

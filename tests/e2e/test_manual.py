@@ -24,7 +24,7 @@ import pytest
 from micropython_kit import needs_micropython
 from shoald_process import Shoald, clean_environ, free_port
 
-from shoal_host.local_cluster import free_ports
+from shoal_host.local.cluster_layout import free_ports
 
 ROOT = Path(__file__).parents[2]
 DEFAULT_URL = "http://127.0.0.1:4589"

@@ -24,7 +24,7 @@ from shoald_process import clean_environ
 from up_process import PATIENCE_S, family, gone, line_of, number, up
 
 from shoal.security.tokens import TokenFile
-from shoal_host.local_cluster import free_ports
+from shoal_host.local.cluster_layout import free_ports
 
 GOES_ON_S = 2.0
 

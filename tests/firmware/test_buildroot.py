@@ -14,11 +14,11 @@ from buildroot_lint import mistakes, variables
 from shoal.firmware.blocks import CardFile
 from shoal.firmware.layout import SLOTS
 from shoal_device.slots.tryboot import TrybootSelector
-from shoal_host.exits import Failure
 from shoal_host.image.card_image import read_extent, read_manifest, sha256_of
 from shoal_host.image.keys import create_keys, read_certificates
 from shoal_host.image.programs import run
 from shoal_host.image.sources import card_layout
+from shoal_host.terminal.exits import Failure
 
 ROOT = Path(__file__).parents[2]
 TREE = ROOT / "buildroot"

@@ -15,7 +15,6 @@ from firmware_kit import RELEASE
 
 from shoal.firmware.blocks import CardFile
 from shoal.firmware.bundle import read_bundle
-from shoal_host.exits import CONFLICT, DAMAGED, DENIED, USAGE, Failure
 from shoal_host.group import main
 from shoal_host.image.bundles import check_signature
 from shoal_host.image.certificates import CHAIN_LENGTH, ROLES
@@ -28,6 +27,7 @@ from shoal_host.image.keys import (
     rotate_keys,
 )
 from shoal_host.image.programs import run
+from shoal_host.terminal.exits import CONFLICT, DAMAGED, DENIED, USAGE, Failure
 
 KEYS, IMAGE, BUNDLE = Path("keys"), Path("1.img"), Path("1.raucb")
 

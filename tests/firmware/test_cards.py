@@ -20,7 +20,7 @@ from manual import DOCS
 from shoal.firmware.blocks import CardFile, erase, read_record
 from shoal.firmware.provisioning import Credentials, Provisioning
 from shoal_device.init.settings import configure_store, move_credentials
-from shoal_host.local_cluster import free_ports
+from shoal_host.local.cluster_layout import free_ports
 
 SHOAL = Path(sys.executable).with_name("shoal")
 

@@ -28,7 +28,7 @@ from shoal.errors import Unavailable
 from shoal.security.tokens import TokenFile
 from shoal_host.image.deltas import remember_version
 from shoal_host.image.keys import create_keys
-from shoal_host.local_cluster import Place, free_ports, issue_identities
+from shoal_host.local.cluster_layout import Place, free_ports, issue_identities
 
 
 class Fleet:

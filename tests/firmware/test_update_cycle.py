@@ -23,7 +23,7 @@ from shoal.firmware.blocks import CardFile
 from shoal.firmware.device import InstallBundle
 from shoal.firmware.layout import MIB
 from shoal.firmware.update import UpdateStatus
-from shoal_host.device_client import connect_device
+from shoal_host.admin.device_client import connect_device
 from shoal_host.image.base_system import SITE_PACKAGES
 from shoal_host.image.card_image import sha256_of
 from shoal_host.image.deltas import make_delta

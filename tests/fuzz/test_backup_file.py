@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.errors import InvalidRequest, ShoalError
-from shoal.storage.backup_file import MAGIC, BackupFile, BackupHead, BackupWriter, Foot, decode_since
-from shoal.storage.transfer import StoreAt
+from shoal.storage.transfer.backup_file import MAGIC, BackupFile, BackupHead, BackupWriter, Foot, decode_since
+from shoal.storage.transfer.chunk_format import StoreAt
 
 LEAD = MAGIC + (1).to_bytes(4, "little")
 

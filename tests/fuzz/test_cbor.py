@@ -9,7 +9,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from shoal.errors import InvalidRequest
-from shoal.model.cbor import decode_cbor
+from shoal.model.encoding.cbor import decode_cbor
 from shoal.types import Limits
 
 LIMITS = Limits(depth=8)

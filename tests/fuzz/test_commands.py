@@ -11,7 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.errors import InvalidRequest
-from shoal.model.commands import (
+from shoal.model.delivery.lease_tokens import Lease, read_lease
+from shoal.model.machine.commands import (
     Append,
     AppendAndSave,
     AppendAnew,
@@ -44,9 +45,8 @@ from shoal.model.commands import (
     decode,
     encode,
 )
-from shoal.model.corrections import Correction
-from shoal.model.lease import Lease, read_lease
-from shoal.model.removed import Removed
+from shoal.model.machine.removed_positions import Removed
+from shoal.model.time.corrections import Correction
 from shoal.security.tokens import ROLES, Token
 from shoal.types import Condition, Query, QueryItem, RetentionPolicy, SubscriptionOptions, SubscriptionType
 

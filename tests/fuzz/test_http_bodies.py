@@ -18,7 +18,7 @@ from yarl import URL
 
 from shoal.config import Config
 from shoal.http import Connections, Service
-from shoal.http.served_subscriptions import ServedSubscriptions
+from shoal.http.protocol.served_subscriptions import ServedSubscriptions
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_node import MemoryNode
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from shoal.base.ids import EventIds
 from shoal.errors import InvalidRequest
-from shoal.model.payload import check_json, content_digest, encode_value, prepare_all
+from shoal.model.machine.payload import check_json, content_digest, encode_value, prepare_all
 from shoal.types import Limits, NewEvent, decode_payload
 
 LIMITS = Limits(depth=4)

@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 from shoal.cluster.catch_up import AskCopy, CopyChunk, CopyEnded, CopyTaken
 from shoal.cluster.codec import AnyMessage, decode_message, encode_message
 from shoal.cluster.token_sync import TokensAt, TokensTold
-from shoal.model.shared_tokens import SharedTokens
+from shoal.model.machine.shared_tokens import SharedTokens
 from shoal.peers.frames import FrameError
 from shoal.raft.messages import Append, AskVote, Entry
 from shoal.security.tokens import Token
-from shoal.store.forwarding import Forward, Refused
+from shoal.store.pipeline.forwarding import Forward, Refused
 
 MESSAGES = [
     Append(3, 4, 2, [Entry(5, 3, 1, b"data"), Entry(6, 3, 2, b"")], 4, 7, 1_000, 4),

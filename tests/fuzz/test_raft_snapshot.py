@@ -12,8 +12,8 @@ from seeds import in_soak
 from transfer_kit import RECEIVER, Board, chunks, feed, fill
 
 from shoal.errors import TransferRefused
-from shoal.model.commands import CreateStore
-from shoal.storage.transfer import (
+from shoal.model.machine.commands import CreateStore
+from shoal.storage.transfer.chunk_format import (
     ChunkReader,
     ChunkWriter,
     End,

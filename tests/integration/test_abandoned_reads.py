@@ -15,10 +15,10 @@ from node_kit import commit, opened, small
 
 from shoal.errors import Timeout, TooBusy
 from shoal.node import verification
-from shoal.storage import queries
-from shoal.storage.readers import HEAVY_READS
-from shoal.store.streams import LocalStreams
-from shoal.store.turns import Turns
+from shoal.storage.engine.readers import HEAVY_READS
+from shoal.storage.queries import queries
+from shoal.store.common.scan_limiter import Turns
+from shoal.store.streams.streams import LocalStreams
 from shoal.types import ANY_VERSION, NewEvent
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")

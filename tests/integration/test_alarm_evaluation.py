@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from alarm_kit import HOT, stepped
 
-from shoal.alarms import event_probes, fields, judging, store_alarms
+from shoal.alarms import evaluation, event_probes, fields, store_alarms
 from shoal.errors import InvalidRequest
 from shoal.testing.clock import START_US, FakeClock
 from shoal.types import ANY_VERSION, NewEvent
@@ -244,7 +244,7 @@ async def test_an_alarm_that_sees_nothing_says_why(node):
 
 
 async def test_a_crowd_of_streams_hides_no_other(tmp_path, monkeypatch):
-    monkeypatch.setattr(judging, "MAX_FIRING", 2)
+    monkeypatch.setattr(evaluation, "MAX_FIRING", 2)
     clock = FakeClock()
     async with stepped(tmp_path, clock) as node:
         await node.set(HOT)

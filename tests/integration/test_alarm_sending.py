@@ -24,13 +24,13 @@ from http_board import running_board
 from paho.mqtt.client import CallbackAPIVersion, Client
 from tcp_server import tcp_server
 
-from shoal.alarms import attempt
-from shoal.alarms.mail import greeting_name
-from shoal.alarms.sending import deliver, send
+from shoal.alarms.notify import attempt
+from shoal.alarms.notify.mail import greeting_name
+from shoal.alarms.notify.sending import deliver, send
+from shoal.alarms.notify.webhook import retry_after_s
 from shoal.alarms.views import Notification
-from shoal.alarms.webhook import retry_after_s
 from shoal.security.certificates import make_ca, make_key, make_request, sign
-from shoal_host.local_cluster import free_ports
+from shoal_host.local.cluster_layout import free_ports
 
 NOTE = Notification(
     "id-1", "firing", "oven", "31 °C", "2027-01-01T00:00:00.000000Z", "main", "hot", "Fires.", "hot: 31 °C"

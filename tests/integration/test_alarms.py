@@ -19,7 +19,7 @@ from token_kit import add, bearer
 
 from shoal.alarms import event_probes, fields, store_alarms
 from shoal.errors import Timeout
-from shoal.storage.backup_file import BackupFile
+from shoal.storage.transfer.backup_file import BackupFile
 from shoal.types import NO_STREAM, NewEvent
 from shoal_host.group import main
 
@@ -258,7 +258,7 @@ async def test_nothing_is_written_without_alarms_or_while_a_value_hovers(board, 
 
 @pytest.mark.soak
 async def test_the_server_loads_no_code_for_judging_or_sending():
-    unwanted = {"smtplib", "paho", "shoal.alarms.running"}
+    unwanted = {"smtplib", "paho", "shoal.alarms.running_alarm"}
     program = f"import sys, shoal.server.shoald; sys.exit(bool({unwanted} & set(sys.modules)))"
     assert await (await asyncio.create_subprocess_exec(sys.executable, "-c", program)).wait() == 0
 

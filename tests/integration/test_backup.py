@@ -5,7 +5,7 @@ from __future__ import annotations
 from backup_kit import back_up, fill, restored
 from node_kit import events, everything, opened, small, submit
 
-from shoal.model.commands import Settle
+from shoal.model.machine.commands import Settle
 from shoal.types import ANY_VERSION
 
 

@@ -18,9 +18,9 @@ from http_board import running_board
 from node_kit import opened, small
 from scripted_board import ScriptedBoard, problem
 
-from shoal.storage.importer import Importer
-from shoal_host.exits import Failure
-from shoal_host.whole_file import new_file
+from shoal.storage.transfer.importer import Importer
+from shoal_host.terminal.atomic_file import new_file
+from shoal_host.terminal.exits import Failure
 
 
 async def shoal(*arguments: str | Path) -> tuple[int, str]:

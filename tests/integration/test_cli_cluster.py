@@ -16,13 +16,13 @@ from http_board import configured, running_board
 
 from shoal.errors import NoLeader, NotFound, OutcomeUnknown, Unavailable
 from shoal.http import Connections, Service
-from shoal.model.levels import LATEST_LEVEL
+from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.security.certificates import make_ca
 from shoal.security.identity import issue
 from shoal.security.tokens import TokenFile
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_node import MemoryFeatureLevel, MemoryNode
-from shoal_host import cluster_boards
+from shoal_host.admin import cluster_client
 from shoal_host.group import main
 
 
@@ -202,7 +202,7 @@ async def test_of_several_boards_the_next_is_asked(tmp_path: Path) -> None:
 async def test_what_is_not_possible_yet_is_tried_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cluster_boards, "AGAIN_S", 0)
+    monkeypatch.setattr(cluster_client, "AGAIN_S", 0)
     one = Told("n1")
     async with served(tmp_path, one) as (url,):
         one.refusals = [Unavailable("another change is under way"), NoLeader("nobody")]
@@ -217,7 +217,7 @@ async def test_a_change_whose_answer_is_lost_is_looked_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A leader that was told to go may be gone before its word has come back."""
-    monkeypatch.setattr(cluster_boards, "AGAIN_S", 0)
+    monkeypatch.setattr(cluster_client, "AGAIN_S", 0)
     one = Told("n1")
     async with served(tmp_path, one) as (url,):
         one.has("n1", "n2", url=url)
@@ -334,7 +334,7 @@ async def test_doctor_on_a_board_tries_its_keys_at_the_doors_of_the_others(
         rows = json.loads((await shoal(*asked, code=code)).stdout)["steps"]
         return {row["step"]: row["result"] for row in rows} | {"do": " ".join(row["do"] for row in rows)}
 
-    monkeypatch.setattr("shoal_host.commands.doctor.LISTEN_MORE_S", 0)
+    monkeypatch.setattr("shoal_host.commands.cluster.doctor.LISTEN_MORE_S", 0)
     write(cluster.directory / "tls" / "n1")
     found = await steps(0)
     doors = [f"TLS to {name} at {cluster.peer_address(name)}" for name in ("n1", "n2")]
@@ -423,7 +423,7 @@ async def test_an_adoption_that_broke_off_goes_on_also_where_the_cluster_has_gon
     cluster: Reef, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """And a snapshot that the cluster has made of the same events since is kept."""
-    monkeypatch.setattr("shoal_host.commands.cluster.ADOPTED_WAIT_S", 0.1)
+    monkeypatch.setattr("shoal_host.commands.cluster.cluster.ADOPTED_WAIT_S", 0.1)
     alone = tmp_path / "alone"
     events = [{"event_type": "t", "data": n, "event_id": f"e-{n}"} for n in range(3)]
     async with running_board(alone) as board:
@@ -451,7 +451,7 @@ async def test_an_adoption_that_broke_off_goes_on_also_where_the_cluster_has_gon
 async def test_what_a_removed_board_has_more_is_adopted_and_a_member_that_is_down_keeps_its_own(
     cluster: Reef, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("shoal_host.commands.cluster.ADOPTED_WAIT_S", 0.1)
+    monkeypatch.setattr("shoal_host.commands.cluster.cluster.ADOPTED_WAIT_S", 0.1)
     leader = await cluster.grow(3)
     await leader.board.append("s", 1)
     for node_id in cluster.up:

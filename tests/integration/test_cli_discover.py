@@ -112,7 +112,7 @@ def test_without_a_secret_boards_that_use_mdns_are_heard(
         methods.append(settings.discovery.methods)
         return [], []
 
-    monkeypatch.setattr("shoal_host.commands.discover.listen", listen)
+    monkeypatch.setattr("shoal_host.commands.cluster.discover.listen", listen)
     result = run("discover", *arguments)
     assert (result.exit_code, "--secret-file FILE" in result.stderr) == (code, code == 0)
     assert methods == ([("mdns",)] if code == 0 else [])

@@ -11,7 +11,7 @@ from cluster_kit import Reef, reef, until
 from shoal.cluster import cluster_node, members
 from shoal.peers import addresses
 from shoal.peers.wrong_port import http_port_advice
-from shoal_host.local_cluster import free_ports
+from shoal_host.local.cluster_layout import free_ports
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from alarm_kit import HOT, accept_from_now_on, hurry, measure, set_alarm, shown,
 from cluster_kit import reef
 
 from shoal.errors import NoLeader
-from shoal.model.commands import SaveSnapshot
+from shoal.model.machine.commands import SaveSnapshot
 
 
 async def test_a_new_leader_neither_loses_nor_repeats_notifications(tmp_path, monkeypatch):

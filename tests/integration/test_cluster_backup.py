@@ -14,8 +14,8 @@ from shoal.config import Config
 from shoal.node.restore import restore
 from shoal.raft.log import Member
 from shoal.security.certificates import make_ca
-from shoal.storage.backup_file import BackupFile, encode_since
-from shoal.storage.means import Means
+from shoal.storage.dependencies import Means
+from shoal.storage.transfer.backup_file import BackupFile, encode_since
 
 
 @pytest.fixture

@@ -17,15 +17,15 @@ from shoal.cluster import cluster_node
 from shoal.cluster import members as cluster_members
 from shoal.cluster.monitor import ClusterMonitor
 from shoal.errors import ConfigError, NoLeader, ShoalError, StorageError
-from shoal.model import levels
-from shoal.model.commands import CreateStore
+from shoal.model.machine import feature_levels
+from shoal.model.machine.commands import CreateStore
 from shoal.node import feature_level, leadership, node
 from shoal.peers.hello import OLD_RELEASE
 from shoal.raft import membership
 from shoal.raft.log import Configuration
 from shoal.raft.log import Member as LogMember
 from shoal.server.shoald import Shoald
-from shoal.storage.schema import SCHEMAS
+from shoal.storage.tables.schema import SCHEMAS
 
 
 @pytest.fixture
@@ -367,8 +367,8 @@ async def test_a_new_cluster_begins_at_the_latest_feature_level(cluster: Reef) -
     leader = await cluster.grow()
     level = await leader.board.call("GET", "/v1/cluster/level")
     assert level.json == {
-        "confirmed": levels.LATEST_LEVEL,
-        "latest": levels.LATEST_LEVEL,
+        "confirmed": feature_levels.LATEST_LEVEL,
+        "latest": feature_levels.LATEST_LEVEL,
         "changes": [],
         "waits_for": [],
     }
@@ -379,11 +379,11 @@ async def test_a_feature_level_is_confirmed_when_every_member_understands_it(
 ) -> None:
     leader = await cluster.grow()
     members = leader.node.members
-    now, later = levels.LATEST_LEVEL, levels.LATEST_LEVEL + 1
+    now, later = feature_levels.LATEST_LEVEL, feature_levels.LATEST_LEVEL + 1
     monkeypatch.setattr(feature_level, "LATEST_LEVEL", later)
-    monkeypatch.setattr(levels, "LATEST_LEVEL", later)
+    monkeypatch.setattr(feature_levels, "LATEST_LEVEL", later)
     monkeypatch.setitem(SCHEMAS, later, SCHEMAS[now])
-    monkeypatch.setitem(levels.CHANGES, later, ("Everything is new.",))
+    monkeypatch.setitem(feature_levels.CHANGES, later, ("Everything is new.",))
     asked = await cluster.up["n2"].board.call("GET", "/v1/cluster/level")
     assert asked.json["changes"] == ["Everything is new."]
     assert asked.json["waits_for"] == [
@@ -417,6 +417,6 @@ async def test_a_feature_level_is_confirmed_when_every_member_understands_it(
     assert "install shoal" in old.json["detail"]
     await until(lambda: cluster.up["n2"].node.members.configuration.feature_level == later)
     await cluster.stop("n2")
-    monkeypatch.setattr(levels, "LATEST_LEVEL", now)
+    monkeypatch.setattr(feature_levels, "LATEST_LEVEL", now)
     with pytest.raises(StorageError, match=f"understands levels up to {now}"):
         await cluster.start("n2")

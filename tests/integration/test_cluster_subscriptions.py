@@ -14,7 +14,7 @@ from msgspec import structs
 from seeds import quick_first
 from token_kit import add, bearer
 
-from shoal.http import cancellation
+from shoal.http.protocol import cancellation
 
 ONE = "/v1/subscriptions/s"
 ALL = {"type": "all"}

@@ -17,15 +17,15 @@ from cluster_kit import Member, reef, until
 from http_board import Board, configured
 
 from shoal.base.clock import Quality, SystemClock, WallReading
-from shoal.model.shared_time import KnownTime
+from shoal.model.time.shared_time import KnownTime
 from shoal.node.node import Means
-from shoal.server.kept_time import TIME_FILE, keep_time, read_time
+from shoal.server.saved_time import TIME_FILE, keep_time, read_time
 from shoal.server.shoald import Shoald
 from shoal.testing.clock import FakeClock
 from shoal.types import timestamp
-from shoal_host.commands import cluster_time
+from shoal_host.admin.time_corrections import TimeSpan, read_shift, shown_shift
+from shoal_host.commands.cluster import cluster_time
 from shoal_host.group import main
-from shoal_host.time_corrections import TimeSpan, read_shift, shown_shift
 
 NEAR_US = 5_000_000
 """What a busy machine may take."""

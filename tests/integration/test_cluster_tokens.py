@@ -16,15 +16,15 @@ from token_kit import add, bearer, revoke
 
 from shoal.config import Config
 from shoal.errors import ConfigError
-from shoal.model.shared_tokens import SharedTokens
+from shoal.model.machine.shared_tokens import SharedTokens
 from shoal.node import feature_level
 from shoal.node.node import Node
 from shoal.node.restore import restore
 from shoal.security.token_record import RECORD_FILE, TokenRecord, load_record
 from shoal.security.tokens import TOKENS_FILE, TokenFile, find
 from shoal.server.shoald import require_tokens
-from shoal.storage.backup_file import BackupFile
-from shoal.storage.means import Means
+from shoal.storage.dependencies import Means
+from shoal.storage.transfer.backup_file import BackupFile
 from shoal_host.group import main
 
 INFO = "/v1/info"

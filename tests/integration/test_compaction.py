@@ -16,12 +16,14 @@ from node_kit import commit, events, everything, image, opened, settle, small
 
 from shoal.config import Config, StoreConfig
 from shoal.node.node import Node
-from shoal.storage import copying, recovery, writer
-from shoal.storage.copying import Copy, CopyStopped
-from shoal.storage.database import LEAST_PAGES
-from shoal.storage.engine import Engine
-from shoal.storage.install import INSTALL, remove_replaced
-from shoal.storage.workers import run_job
+from shoal.storage import recovery
+from shoal.storage.disk.workers import run_job
+from shoal.storage.engine import writer
+from shoal.storage.engine.engine import Engine
+from shoal.storage.tables.database import LEAST_PAGES
+from shoal.storage.transfer import live_copy
+from shoal.storage.transfer.install import INSTALL, remove_replaced
+from shoal.storage.transfer.live_copy import Copy, CopyStopped
 from shoal.types import ANY_VERSION
 
 PAD = 900
@@ -184,11 +186,11 @@ async def test_a_copy_that_cannot_be_made_leaves_all_as_it_was(
 ) -> None:
     caplog.set_level("INFO")
     config = with_own_directory(tmp_path)
-    monkeypatch.setattr(copying, "STEPS", 100)
+    monkeypatch.setattr(live_copy, "STEPS", 100)
     if why == "the disk has no room":
-        monkeypatch.setattr(copying, "MARGIN_BYTES", 1 << 60)
+        monkeypatch.setattr(live_copy, "MARGIN_BYTES", 1 << 60)
     elif why == "too much is appended":
-        monkeypatch.setattr(copying, "ROUNDS", 0)
+        monkeypatch.setattr(live_copy, "ROUNDS", 0)
     async with filled(config) as node:
         if why == "appends need the room":
             node._room._needed_bytes = 1 << 60
@@ -285,7 +287,7 @@ async def test_a_disk_that_fails_at_the_very_end_leaves_the_files_in_use(
         remove_replaced(*arguments)
         raise OSError(errno.EIO, "it cannot be synced")
 
-    monkeypatch.setattr(copying, "remove_replaced", remove_and_fail)
+    monkeypatch.setattr(live_copy, "remove_replaced", remove_and_fail)
     async with filled(config) as node:
         await node.store("main").streams.delete("gone", hard=True)
         async with asyncio.timeout(30):
@@ -307,7 +309,7 @@ async def test_a_disk_that_fills_up_while_a_copy_catches_up_ends_only_the_copy(
     def fill_up(_copy: Copy, _copied: Engine) -> None:
         raise apsw.FullError("database or disk is full")
 
-    monkeypatch.setattr(copying, "LAST_ENTRIES", last_entries)
+    monkeypatch.setattr(live_copy, "LAST_ENTRIES", last_entries)
     monkeypatch.setattr(Copy, "_apply_again", fill_up)
     async with filled(config) as node:
         await node.store("main").streams.delete("gone", hard=True)

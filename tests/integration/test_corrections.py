@@ -11,11 +11,11 @@ from backup_kit import back_up, restored
 from http_board import Board, configured
 from node_kit import events, opened, small
 
-from shoal.model.corrections import CORRECTIONS_MAX, Correction
+from shoal.model.time.corrections import CORRECTIONS_MAX, Correction
 from shoal.node import feature_level
 from shoal.node.node import Means
 from shoal.server.shoald import Shoald
-from shoal.storage.clock_blocks import BLOCK
+from shoal.storage.tables.time_index import BLOCK
 from shoal.testing.clock import START_US, FakeClock
 from shoal.testing.memory_store import MemoryStore
 from shoal.types import ANY_VERSION, NewEvent
@@ -32,7 +32,7 @@ async def days(board: Board, path: str = "/v1/events", **asked: str) -> list[flo
 
 
 def _days(text: str) -> float:
-    from shoal.model.moments import moment
+    from shoal.model.time.timestamps import moment
 
     return (moment(text, "") - START_US) / DAY_US
 

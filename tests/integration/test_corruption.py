@@ -9,9 +9,10 @@ import pytest
 from node_kit import SEGMENT, commit, events, everything, inline_means, opened, segments, small, submit
 
 from shoal.errors import DatabaseCorrupt, JournalCorrupt, StorageError
-from shoal.model.commands import CreateSubscription, Definition, Parked, Settle
+from shoal.model.machine.commands import CreateSubscription, Definition, Parked, Settle
 from shoal.node.node import Node
-from shoal.storage import engine, recovery
+from shoal.storage import recovery
+from shoal.storage.engine import engine
 from shoal.storage.verify import verify
 from shoal.types import ANY_VERSION, NO_STREAM, SubscriptionOptions
 
@@ -333,7 +334,7 @@ async def test_a_tombstoned_streams_rows_may_be_half_removed(tmp_path, monkeypat
         await store.streams.append("gone", NO_STREAM, events(30))
         await store.streams.append("kept", NO_STREAM, events(3))
         await store.streams.delete("gone", hard=True)
-        monkeypatch.setattr("shoal.storage.store_db.RECLAIM_ROWS", 10)
+        monkeypatch.setattr("shoal.storage.engine.store_db.RECLAIM_ROWS", 10)
         await commit(node)
         assert (await node.verify()).problems == []
     assert verify(tmp_path).problems == []

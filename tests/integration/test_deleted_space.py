@@ -11,8 +11,8 @@ from node_kit import SEGMENT, FailingFiles, commit, events, hold_reserve, image,
 
 from shoal.errors import DiskFull
 from shoal.node.node import Means, Node
-from shoal.storage import writer
-from shoal.storage.database import Database
+from shoal.storage.engine import writer
+from shoal.storage.tables.database import Database
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION
 

@@ -15,7 +15,7 @@ import pytest_asyncio
 from http_board import Board, configured, running_board
 from sender_kit import CLOCK, KEY, NOW_MS, Sender, batch, mac, payload
 
-from shoal.devices import marks, registry, releases
+from shoal.devices import log_progress, registry, releases
 from shoal.node.node import Means
 from shoal.server.shoald import Shoald
 from shoal.testing.clock import START_US, FakeClock
@@ -113,13 +113,13 @@ async def test_two_boards_with_one_name_are_reported_once_an_hour(pump, clock):
     for count in (1, 2):
         await pump.send(*[1] * count)
         await twin.send(*[2] * count)
-    clock.advance(marks.CONFLICT_PAUSE_MS)
+    clock.advance(log_progress.CONFLICT_PAUSE_MS)
     await pump.send(1, 1, 1)
     assert await pump.stored() == [1, 2, "device.conflict", 1, 2, "device.conflict", 1]
 
 
 async def test_a_log_whose_mark_was_forgotten_is_not_stored_again(pump, monkeypatch):
-    monkeypatch.setattr(marks, "LOGS_MAX", 1)
+    monkeypatch.setattr(log_progress, "LOGS_MAX", 1)
     await pump.send(1)
     await Sender(pump.board, pump.name).send(10)
     assert (await pump.ask()).hwm == 0

@@ -8,11 +8,11 @@ import pytest
 from http_board import Board, configured
 from sender_kit import Sender
 
-from shoal.devices import registry, responder
+from shoal.devices import discovery_responder, registry
 from shoal.devices.registry import Device, Keys, Registry
 from shoal.errors import NoLeader
-from shoal.model.commands import AppendAndSave, SaveSnapshot
-from shoal.model.names import PRIVATE_PREFIX
+from shoal.model.encoding.names import PRIVATE_PREFIX
+from shoal.model.machine.commands import AppendAndSave, SaveSnapshot
 from shoal.server.shoald import Shoald
 
 
@@ -88,7 +88,7 @@ def test_no_damaged_byte_takes_more_than_two_neighbours_down():
 
 
 async def test_discovery_waits_for_a_leader_without_failing(tmp_path, monkeypatch):
-    monkeypatch.setattr(responder, "LOOK_S", 0)
+    monkeypatch.setattr(discovery_responder, "LOOK_S", 0)
     asked = asyncio.Queue()
 
     def store():
@@ -96,7 +96,7 @@ async def test_discovery_waits_for_a_leader_without_failing(tmp_path, monkeypatc
         raise NoLeader("not yet")
 
     running = asyncio.create_task(
-        responder.Responder(Registry(store), configured(tmp_path), ["http://127.0.0.1:1"]).run()
+        discovery_responder.Responder(Registry(store), configured(tmp_path), ["http://127.0.0.1:1"]).run()
     )
     async with asyncio.timeout(5):
         await asked.get()

@@ -25,7 +25,7 @@ from node_kit import (
 from shoal.errors import DiskFull, InvalidRequest, ShoalError, ShuttingDown, StreamNotFound, Timeout
 from shoal.node import feature_level
 from shoal.node.node import Means, Node
-from shoal.storage.engine import Engine
+from shoal.storage.engine.engine import Engine
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NO_STREAM
 
@@ -271,7 +271,9 @@ async def test_nothing_is_appended_while_the_reserve_cannot_be_held(tmp_path, ca
         files.free = None
         node._room._on_reserve(await hold_reserve(node))
         assert await store.streams.append("s", NO_STREAM, events(1)) == 0
-    assert [record.levelname for record in caplog.records if record.name == "shoal.storage.room"] == [
+    assert [
+        record.levelname for record in caplog.records if record.name == "shoal.storage.disk.free_space"
+    ] == [
         "WARNING",
         "INFO",
     ]

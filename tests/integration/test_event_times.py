@@ -15,7 +15,7 @@ from shoal.node.node import Means, Node
 from shoal.server.shoald import Shoald
 from shoal.testing.clock import START_US, FakeClock
 from shoal.types import ANY_VERSION, Event
-from shoal_host.commands.doctor import event_times
+from shoal_host.commands.cluster.doctor import event_times
 
 DAY_US = 86_400_000_000
 

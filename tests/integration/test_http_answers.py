@@ -15,8 +15,9 @@ import pytest
 from http_board import Board, Reply, configured, running_board
 
 from shoal.errors import NotFound, ShoalError, StorageError, Timeout
-from shoal.http import Connections, Service, sse
-from shoal.model.cbor import decode_cbor
+from shoal.http import Connections, Service
+from shoal.http.routes.store import sse
+from shoal.model.encoding.cbor import decode_cbor
 from shoal.security.tokens import TokenFile
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_node import MemoryNode

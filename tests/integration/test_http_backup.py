@@ -20,8 +20,8 @@ from shoal.node.backups import Backups
 from shoal.node.node import Means, Node
 from shoal.security.tokens import TokenFile
 from shoal.server.shoald import DRAIN_S
-from shoal.storage.backup_file import BackupFile, encode_since
-from shoal.storage.workers import run_job
+from shoal.storage.disk.workers import run_job
+from shoal.storage.transfer.backup_file import BackupFile, encode_since
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION
 

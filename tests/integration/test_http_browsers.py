@@ -9,7 +9,7 @@ from http_board import Board, configured, running_board
 from token_kit import add, bearer
 
 from shoal.errors import ConfigError
-from shoal.http.routing import Route
+from shoal.http.protocol.routing import Route
 from shoal.http.service import ROUTES
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")

@@ -15,8 +15,8 @@ from http_board import Board, Reply, running_board
 
 from shoal import NO_STREAM, NewEvent, connect
 from shoal.errors import Forbidden
-from shoal.http import subscriptions
-from shoal.http.auth import Access
+from shoal.http.protocol.auth import Access
+from shoal.http.routes.store import subscriptions
 from shoal.http.service import ROUTES
 from shoal.security.tokens import Role, TokenFile
 from shoal.types import CaughtUp, EventFilter, Query, QueryItem

@@ -9,7 +9,7 @@ import pytest
 import uvloop
 from aiohttp import web
 
-from shoal.http.connections import Connections
+from shoal.http.protocol.connections import Connections
 
 
 class Emptied(Connections):

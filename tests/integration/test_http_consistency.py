@@ -13,8 +13,8 @@ import pytest
 from http_board import Board, configured, running_board
 
 from shoal.errors import NoLeader
-from shoal.http.connections import Connections
-from shoal.http.params import ReadQuery
+from shoal.http.protocol.connections import Connections
+from shoal.http.protocol.params import ReadQuery
 from shoal.http.service import ROUTES, Service
 from shoal.security.tokens import TokenFile
 from shoal.testing.clock import FakeClock

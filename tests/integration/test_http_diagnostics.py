@@ -16,7 +16,7 @@ from http_board import Board, running_board
 from shoald_process import Shoald
 from token_kit import add, bearer
 
-from shoal.http.diagnostics import Diagnostics
+from shoal.http.routes.admin.diagnostics import Diagnostics
 from shoal.observe import wear
 from shoal.security.identity import issue
 from shoal.security.tokens import TokenFile

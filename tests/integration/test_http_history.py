@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 from served_subscriptions import Served, subscription_board
 
-from shoal.http.context import HISTORY
+from shoal.http.protocol.context import HISTORY
 from shoal.http.service import ROUTES
 
 OF_STORE = [route for route in ROUTES if route.of_store]

@@ -11,7 +11,7 @@ import pytest
 from aiohttp import web
 from http_board import Board, running_board
 
-from shoal.http.connections import Connection, Connections
+from shoal.http.protocol.connections import Connection, Connections
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

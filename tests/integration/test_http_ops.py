@@ -19,7 +19,7 @@ from shoal.http import Connections, Service
 from shoal.security.tokens import TokenFile
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_node import MemoryNode
-from shoal_host.local_cluster import free_ports, issue_identities
+from shoal_host.local.cluster_layout import free_ports, issue_identities
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

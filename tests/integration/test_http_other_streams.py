@@ -21,13 +21,13 @@ from node_kit import commit
 from seeds import FIRST_SEED
 
 from shoal import ANY_VERSION, NewEvent
-from shoal.http.routing import Route
-from shoal.http.scavenging import HIDDEN
+from shoal.http.protocol.routing import Route
+from shoal.http.routes.store.scavenging import HIDDEN
 from shoal.http.service import ROUTES
 from shoal.security.tokens import TokenFile
 from shoal.server.shoald import Shoald
-from shoal.storage import candidates, queries, related_db
-from shoal.storage.means import Means
+from shoal.storage.dependencies import Means
+from shoal.storage.queries import queries, related, series_candidates
 from shoal.testing.clock import FakeClock
 
 pytestmark = pytest.mark.asyncio
@@ -268,10 +268,10 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Limits of work that a few events reach, since a page that ends at one could reveal what was counted."""
     monkeypatch.setattr(queries, "SCAN_ROWS", 40)
     monkeypatch.setattr(queries, "SCOPED_POSITIONS", 60)
-    monkeypatch.setattr(related_db, "SCAN_POSITIONS", 64)
-    monkeypatch.setattr(related_db, "SCAN_BYTES", 600)
+    monkeypatch.setattr(related, "SCAN_POSITIONS", 64)
+    monkeypatch.setattr(related, "SCAN_BYTES", 600)
     for name, value in {"EXACT_ROWS": 12, "SURVEY_ROWS": 3, "SAMPLE_ROWS": 3}.items():
-        monkeypatch.setattr(candidates, name, value)
+        monkeypatch.setattr(series_candidates, name, value)
 
 
 @pytest.mark.usefixtures("small_limits")
@@ -322,7 +322,7 @@ async def test_a_series_is_exact_if_only_other_streams_have_many_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, exact_rows: int
 ) -> None:
     """With the smaller limit, the token's streams have too many events of all types to be read by their own index."""
-    monkeypatch.setattr(candidates, "EXACT_ROWS", exact_rows)
+    monkeypatch.setattr(series_candidates, "EXACT_ROWS", exact_rows)
     count = sum(name in OWN and one.event_type == "a" for name, one in history(0, 0))
     async with node(tmp_path / "node", SEVERAL, 0, 0) as client:
         series = await client.get("/v1/series?type=a&field=n&points=1")

@@ -19,10 +19,10 @@ from seeds import quick_first
 
 import shoal
 from shoal.errors import TooBusy
-from shoal.http.bodies import LARGE_BYTES, BodyReader
-from shoal.http.connections import Connection, Connections
-from shoal.http.pacing import LARGE_BYTES as LARGE_ANSWER
-from shoal.http.pacing import ByteBudget, Paced
+from shoal.http.protocol.bodies import LARGE_BYTES, BodyReader
+from shoal.http.protocol.connections import Connection, Connections
+from shoal.http.protocol.pacing import LARGE_BYTES as LARGE_ANSWER
+from shoal.http.protocol.pacing import ByteBudget, Paced
 from shoal.types import Limits
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")

@@ -18,14 +18,14 @@ from http_board import Reply
 from token_kit import add, bearer, revoke
 
 from shoal.cluster import token_sync
-from shoal.http import auth
-from shoal.http.auth import ACCESS, encode_access
-from shoal.http.context import HISTORY
 from shoal.http.leader_proxy import CONNECT_S
-from shoal.http.pacing import LARGE_BYTES
+from shoal.http.protocol import auth
+from shoal.http.protocol.auth import ACCESS, encode_access
+from shoal.http.protocol.context import HISTORY
+from shoal.http.protocol.pacing import LARGE_BYTES
 from shoal.raft.member_keys import is_retired
 from shoal.security.identity import TlsIdentity, issue, load_identity
-from shoal_host.local_cluster import free_ports
+from shoal_host.local.cluster_layout import free_ports
 
 ONE = "/v1/subscriptions/s"
 ALL = {"type": "all"}

@@ -10,8 +10,8 @@ import pytest_asyncio
 from http_board import Board
 from served_subscriptions import Served, subscription_board
 
-from shoal.http.context import HISTORY
-from shoal.http.preconditions import MATCH, NONE_MATCH
+from shoal.http.protocol.context import HISTORY
+from shoal.http.protocol.preconditions import MATCH, NONE_MATCH
 from shoal.http.service import ROUTES
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")

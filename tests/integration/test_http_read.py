@@ -10,7 +10,7 @@ from urllib.parse import quote
 import pytest
 from http_board import Board
 
-from shoal.store.context import StoreContext
+from shoal.store.pipeline.context import StoreContext
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

@@ -18,8 +18,9 @@ import pytest
 from cluster_kit import reef, until
 from http_board import Board, running_board
 
-from shoal.http import leader_proxy, live_writer, pacing
-from shoal.http.connections import Connection
+from shoal.http import leader_proxy
+from shoal.http.protocol import live_writer, pacing
+from shoal.http.protocol.connections import Connection
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 SETTINGS = {"storage.segment_bytes": 16 * 1024 * 1024, "http.heartbeat_ms": 20}

@@ -14,7 +14,7 @@ import pytest_asyncio
 from served_subscriptions import STATS, Served, delivered, stored, subscription_board
 
 from shoal.errors import AlreadyExists, InvalidRequest, LeaseExpired, NotFound, ShoalError
-from shoal.http.subscriptions import ROUTES
+from shoal.http.routes.store.subscriptions import ROUTES
 
 SHOWN = {
     "name": "s",

@@ -13,7 +13,7 @@ from served_subscriptions import Served, stored, subscription_board
 from token_kit import add, bearer
 
 from shoal.errors import NotFound
-from shoal.http.subscriptions import ROUTES
+from shoal.http.routes.store.subscriptions import ROUTES
 
 USES: list[tuple[str, str, Any, str]] = [
     ("GET", "", None, "read"),

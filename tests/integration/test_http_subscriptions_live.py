@@ -18,7 +18,8 @@ from served_subscriptions import Served, delivered, subscription_board
 from token_kit import add, bearer, revoke
 
 from shoal.errors import AlreadyExists, LeaseExpired, NoLeader, NotFound, ShuttingDown, StorageError
-from shoal.http import auth, sse
+from shoal.http.protocol import auth
+from shoal.http.routes.store import sse
 
 SSE = {"Accept": "text/event-stream"}
 ONE = "/v1/subscriptions/s"

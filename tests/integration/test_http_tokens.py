@@ -14,8 +14,9 @@ from http_board import Board, Reply, configured, running_board
 from token_kit import add, bearer, revoke
 
 from shoal.errors import Unauthorized
-from shoal.http import Service, auth
-from shoal.http.auth import EVERYTHING, Authenticator
+from shoal.http import Service
+from shoal.http.protocol import auth
+from shoal.http.protocol.auth import EVERYTHING, Authenticator
 from shoal.security.tokens import ROLES, Role, Token, TokenFile, make_token
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_node import MemoryNode

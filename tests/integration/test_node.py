@@ -24,7 +24,7 @@ from shoal.errors import (
     ShuttingDown,
     WrongExpectedVersion,
 )
-from shoal.model.commands import CreateStore, DropStore
+from shoal.model.machine.commands import CreateStore, DropStore
 from shoal.node.node import Node
 from shoal.types import ANY_VERSION, NO_STREAM, CaughtUp, EventFilter, NewEvent, StreamWrite
 
@@ -210,8 +210,8 @@ async def test_no_segment_goes_while_a_reader_keeps_the_commit_from_being_durabl
 
 
 async def test_rows_of_streams_deleted_for_ever_are_removed_by_and_by(tmp_path, monkeypatch):
-    monkeypatch.setattr("shoal.storage.store_db.RECLAIM_ROWS", 30)
-    monkeypatch.setattr("shoal.storage.writer.STEP_PAUSE_S", 0.001)
+    monkeypatch.setattr("shoal.storage.engine.store_db.RECLAIM_ROWS", 30)
+    monkeypatch.setattr("shoal.storage.engine.writer.STEP_PAUSE_S", 0.001)
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
         await store.streams.append("gone", NO_STREAM, events(100, tags=["t"]))
@@ -231,7 +231,7 @@ async def test_rows_of_streams_deleted_for_ever_are_removed_by_and_by(tmp_path, 
 
 async def test_a_node_closed_right_after_a_hard_delete_stays_closed(tmp_path, monkeypatch):
     """The timer that goes on removing rows must not start a thread on closed files."""
-    monkeypatch.setattr("shoal.storage.writer.STEP_PAUSE_S", 0.01)
+    monkeypatch.setattr("shoal.storage.engine.writer.STEP_PAUSE_S", 0.01)
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
         await store.streams.append("gone", NO_STREAM, events(10))

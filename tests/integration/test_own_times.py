@@ -10,10 +10,10 @@ from node_kit import events, everything, image, opened, small
 from subscribed_node import until
 
 from shoal.errors import EventIdReused, InvalidRequest
-from shoal.model.corrections import Correction
+from shoal.model.time.corrections import Correction
 from shoal.node import feature_level
 from shoal.node.node import Means, Node
-from shoal.storage.clock_blocks import BLOCK
+from shoal.storage.tables.time_index import BLOCK
 from shoal.testing.clock import START_US, FakeClock
 from shoal.types import ANY_VERSION, NewEvent
 

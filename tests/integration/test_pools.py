@@ -13,7 +13,7 @@ from shoal.base.tagged import Sum
 from shoal.config import StoreConfig
 from shoal.errors import InternalError, StorageError, Timeout, TooBusy
 from shoal.node.node import Means
-from shoal.storage import queries
+from shoal.storage.queries import queries
 from shoal.testing.clock import FakeClock
 from shoal.types import (
     ANY_VERSION,

@@ -22,11 +22,11 @@ from power_cut_jobs import IMAGES_AFTER, Job, Outcome, log_shape, replay, run
 from power_cut_mutants import MUTANTS
 from seeds import FIRST_SEED, in_soak
 
-from shoal.model.commands import SubscriptionCommand
+from shoal.model.machine.commands import SubscriptionCommand
 from shoal.raft.log import Kind
-from shoal.storage.files import Files, RealFiles
-from shoal.storage.journal import Journal, open_journal
-from shoal.storage.segment import HEADER_BYTES, Identity, record_bytes
+from shoal.storage.disk.files import Files, RealFiles
+from shoal.storage.journal.journal import Journal, open_journal
+from shoal.storage.journal.segment import HEADER_BYTES, Identity, record_bytes
 from shoal.testing import PowerCutDisk, build_image
 
 IMAGES = int(os.environ.get("SHOAL_POWER_CUT_IMAGES", "80"))

@@ -16,9 +16,9 @@ from power_cut_install import FED, Installed, judge, open_target, record, verifi
 from seeds import FIRST_SEED, quick_first
 
 from shoal.raft.log import HardState
-from shoal.storage import importer, install
-from shoal.storage.building import Building
-from shoal.storage.journal import Journal
+from shoal.storage.journal.journal import Journal
+from shoal.storage.transfer import importer, install
+from shoal.storage.transfer.incoming_generation import Building
 from shoal.testing import Image, PowerCutDisk, WriteLog, build_image, images
 from shoal.testing.power_cut import scratch_root
 from shoal.testing.write_log import Mark

@@ -7,7 +7,7 @@ from http_board import configured
 from node_kit import opened
 
 from shoal.errors import OutcomeUnknown
-from shoal.store.private import Item, PrivateCollection, PrivateDocument
+from shoal.store.documents import Item, PrivateCollection, PrivateDocument
 
 ITEMS = {name: Item(b'{"name":"%s"}' % name.encode(), b'["secret"]') for name in "abc"}
 

@@ -10,14 +10,14 @@ from cluster_kit import Member, Reef, reef, until
 
 from shoal.errors import StateDiverged
 from shoal.storage.recovery import mark_suspect
-from shoal.store import proposing
+from shoal.store.pipeline import proposal
 
 LOCAL = "/v1/streams/s?consistency=local"
 
 
 @pytest.fixture
 async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Reef]:
-    monkeypatch.setattr(proposing, "DIGEST_ENTRIES", 4)
+    monkeypatch.setattr(proposal, "DIGEST_ENTRIES", 4)
     async with reef(tmp_path, monkeypatch) as made:
         yield made
 

@@ -14,7 +14,7 @@ from node_kit import commit, events, everything, image, inline_means, opened, ru
 from seeds import in_soak
 
 from shoal.errors import ConditionFailed, ShoalError
-from shoal.model.commands import (
+from shoal.model.machine.commands import (
     ChangeSubscription,
     CreateSubscription,
     Definition,

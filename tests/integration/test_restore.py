@@ -20,8 +20,8 @@ from shoal.config import Config, StoreConfig
 from shoal.errors import ConfigError, DiskFull, StorageError
 from shoal.node.node import Means, Node
 from shoal.node.restore import restore
-from shoal.storage.backup_file import BackupFile
-from shoal.storage.generation import CURRENT, FIRST_GENERATION, RESTORING
+from shoal.storage.disk.generation import CURRENT, FIRST_GENERATION, RESTORING
+from shoal.storage.transfer.backup_file import BackupFile
 from shoal.storage.verify import verify
 from shoal.testing import PowerCutDisk, build_image, images
 from shoal.testing.power_cut import scratch_root

@@ -13,9 +13,9 @@ from http_board import configured, running_board
 
 import shoal
 from shoal.errors import OtherHistory
-from shoal.storage.backup_file import BackupFile
+from shoal.storage.transfer.backup_file import BackupFile
 from shoal.types import ANY_VERSION, CaughtUp, Condition, EventFilter, NewEvent, Query, QueryItem, StreamWrite
-from shoal_host.local_cluster import free_ports
+from shoal_host.local.cluster_layout import free_ports
 
 ALL = EventFilter()
 CONDITION = Condition(Query((QueryItem(("other",)),)), 3)

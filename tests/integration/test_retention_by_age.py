@@ -12,8 +12,8 @@ from node_kit import commit, events, image, opened, small
 
 from shoal.node.clock_watch import CLOCK_FILE
 from shoal.node.node import Means
-from shoal.storage import clock_blocks
-from shoal.storage.workers import run_job
+from shoal.storage.disk.workers import run_job
+from shoal.storage.tables import time_index
 from shoal.testing.clock import START_US, FakeClock
 from shoal.types import ANY_VERSION, NewEvent
 
@@ -96,7 +96,7 @@ async def test_a_clock_that_was_behind_does_not_age_events_whose_sender_knew_the
 async def test_young_events_are_found_behind_many_blocks_of_mixed_times(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(clock_blocks, "SCAN_POSITIONS", 10)
+    monkeypatch.setattr(time_index, "SCAN_POSITIONS", 10)
     async with opened(small(tmp_path)) as node:
         streams = node.store("main").streams
         await streams.append("s", ANY_VERSION, dated(*[-100] * 35, *[-1] * 5))

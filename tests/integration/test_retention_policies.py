@@ -11,8 +11,8 @@ import pytest
 from node_kit import events, opened, small
 
 from shoal.errors import DiskFull
-from shoal.model.corrections import Correction
-from shoal.model.steady_time import STEADY_MS
+from shoal.model.time.corrections import Correction
+from shoal.model.time.steady_time import STEADY_MS
 from shoal.node.node import Means, Node
 from shoal.store import retention
 from shoal.testing.clock import FakeClock

@@ -17,8 +17,8 @@ from shoald_process import clean_environ, free_port
 
 from shoal.server.service_manager import STATUS_S, ServiceManager
 from shoal.server.signals import Daemon
-from shoal.storage.disk_probe import read_past_cache
-from shoal.system.printed import LogFiles
+from shoal.storage.disk.disk_probe import read_past_cache
+from shoal.system.safe_output import LogFiles
 
 
 class Manager:

@@ -9,7 +9,7 @@ import pytest
 from http_board import running_board
 from node_kit import commit, opened, small
 
-from shoal.store import lag
+from shoal.store.subscriptions import lag
 from shoal.types import ANY_VERSION, NewEvent
 
 SELECTORS = {

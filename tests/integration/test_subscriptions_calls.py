@@ -11,11 +11,11 @@ from node_kit import events, opened, small
 from subscribed_node import LONG_MS, append, leases, places, until
 
 from shoal.errors import AlreadyExists, DiskFull, LeaseExpired, NoLeader, NotFound, ShuttingDown, Timeout
-from shoal.model.commands import Settle
+from shoal.model.machine.commands import Settle
 from shoal.node.leadership import RaftLeadership
 from shoal.node.node import Means
-from shoal.store import leasing
-from shoal.store import pump as pump_module
+from shoal.store.subscriptions import batches
+from shoal.store.subscriptions import dispatcher as pump_module
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION
 
@@ -142,7 +142,7 @@ async def test_a_skip_that_timed_out_frees_its_stream_only_if_it_is_decided(
 
 
 async def test_a_reset_in_the_middle_of_a_replay_loses_none_of_it(node, subscriptions, monkeypatch):
-    monkeypatch.setattr(leasing, "REPLAY_ROWS", 5)
+    monkeypatch.setattr(batches, "REPLAY_ROWS", 5)
     await parked_events(node, subscriptions, 20)
     await subscriptions.replay_parked("sub")
     await subscriptions.pull("sub", 5)
@@ -152,7 +152,7 @@ async def test_a_reset_in_the_middle_of_a_replay_loses_none_of_it(node, subscrip
 
 
 async def test_what_is_replayed_while_a_page_of_replays_is_read_comes_too(node, subscriptions, monkeypatch):
-    monkeypatch.setattr(leasing, "REPLAY_ROWS", 5)
+    monkeypatch.setattr(batches, "REPLAY_ROWS", 5)
     await parked_events(node, subscriptions, 20)
     await subscriptions.replay_parked("sub", 15)
     first = await subscriptions.pull("sub", 5)
@@ -193,7 +193,7 @@ async def test_a_pull_that_is_cancelled_while_it_reads_replays_loses_none(node, 
 
 
 async def test_what_comes_again_comes_in_batches_that_fit_memory(node, subscriptions, monkeypatch):
-    monkeypatch.setattr(leasing, "AHEAD_BYTES", 10_000)
+    monkeypatch.setattr(batches, "AHEAD_BYTES", 10_000)
     await append(node, 8, size=3_000)
     await subscriptions.create("all", None, "sub", ordered=True)
     while await subscriptions.pull("sub", 8):
@@ -214,7 +214,7 @@ async def test_what_comes_again_comes_in_batches_that_fit_memory(node, subscript
 async def test_what_comes_again_and_was_deleted_meanwhile_is_settled_though_it_is_cut(
     node, subscriptions, monkeypatch
 ):
-    monkeypatch.setattr(leasing, "AHEAD_BYTES", 10_000)
+    monkeypatch.setattr(batches, "AHEAD_BYTES", 10_000)
     await append(node, 2, stream="gone")
     await append(node, 8, size=6_000)
     await append(node, 2, stream="gone")

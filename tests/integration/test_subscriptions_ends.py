@@ -10,8 +10,8 @@ from node_kit import commit, opened, small
 from subscribed_node import LONG_MS, append, leases, places
 
 from shoal.errors import ShuttingDown
-from shoal.model import event_states
-from shoal.store import subscriptions as subscriptions_module
+from shoal.model.delivery import event_states
+from shoal.store.subscriptions import subscriptions as subscriptions_module
 from shoal.types import ANY_VERSION, NewEvent
 
 NEVER_MS = 3_600_000

@@ -15,7 +15,7 @@ from subscribed_node import LONG_MS, append, leases, places, until
 from shoal.errors import LeaseExpired, NotFound, ShuttingDown
 from shoal.node import feature_level
 from shoal.node.node import Means
-from shoal.store import source as source_module
+from shoal.store.subscriptions import source as source_module
 from shoal.testing.clock import FakeClock
 
 

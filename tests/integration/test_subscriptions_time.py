@@ -39,7 +39,7 @@ def later(subscriptions: Any, clock: Any, more_ms: int) -> None:
 
 async def test_the_turn_of_a_frozen_push_passes_to_the_standby(node, subscriptions, clock, caplog):
     """Its connection takes bytes, but it settles nothing."""
-    caplog.set_level(logging.INFO, "shoal.store.notices")
+    caplog.set_level(logging.INFO, "shoal.store.subscriptions.delivery_log")
     await append(node)
     await subscriptions.create("all", None, "sub", ack_timeout_ms=20_000, consumer_timeout_ms=10_000)
     async with aclosing(subscriptions.push("sub", "frozen")) as frozen:
@@ -60,7 +60,11 @@ async def test_the_turn_of_a_frozen_push_passes_to_the_standby(node, subscriptio
         with pytest.raises(LeaseExpired):
             await subscriptions.ack_leases("sub", leases(batch))
         assert await subscriptions.pull("sub", 10, 0, "frozen") == []
-    told = [record.getMessage() for record in caplog.records if record.name == "shoal.store.notices"]
+    told = [
+        record.getMessage()
+        for record in caplog.records
+        if record.name == "shoal.store.subscriptions.delivery_log"
+    ]
     assert (
         len(
             [text for text in told if "'frozen' has not acked s@0" in text and "raise ack_timeout_ms" in text]

@@ -22,7 +22,7 @@ from shoald_process import free_port
 from shoal import ANY_VERSION, NewEvent, __version__
 from shoal.firmware.update import Firmware, UpdateFailure
 from shoal_device.updates.record import UpdateRecord
-from shoal_host.local_cluster import Place
+from shoal_host.local.cluster_layout import Place
 
 
 def test_parked_events_are_replayed_and_skipped_after_a_confirmation(

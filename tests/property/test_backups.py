@@ -18,7 +18,7 @@ from power_cut_workload import Workload
 
 from shoal.config import Config
 from shoal.node.node import Node
-from shoal.storage.backup_file import BackupFile
+from shoal.storage.transfer.backup_file import BackupFile
 from shoal.testing.power_cut import scratch_root
 
 STEPS = ["work", "work", "work", "back up", "back up", "make or drop", "restart"]

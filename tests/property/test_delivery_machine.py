@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import invariant, precondition, rule
 from seeds import in_soak
 
-from shoal.model import settlement as settlement_module
-from shoal.model.commands import ChangeSubscription
-from shoal.model.delivery import AHEAD_ITEMS, Delivery
-from shoal.model.settlement import SETTLED_AHEAD
-from shoal.model.window import LEASED, SETTLING
+from shoal.model.delivery import settlement as settlement_module
+from shoal.model.delivery.delivery import AHEAD_ITEMS, Delivery
+from shoal.model.delivery.settlement import SETTLED_AHEAD
+from shoal.model.delivery.window import LEASED, SETTLING
+from shoal.model.machine.commands import ChangeSubscription
 from shoal.types import SubscriptionOptions
 
 

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.base.clock import BUILD_EPOCH_US, Quality, WallReading
-from shoal.model.event_time import JUMP_US, LIFE_US, SLACK_US, EventTime, Known, judge
+from shoal.model.time.event_time import JUMP_US, LIFE_US, SLACK_US, EventTime, Known, judge
 
 readings = st.builds(
     WallReading,

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.base.tagged import Sum
-from shoal.model.payload import check_json, content_digest, decode_cbor, encode_value
+from shoal.model.machine.payload import check_json, content_digest, decode_cbor, encode_value
 from shoal.types import CBOR, Limits, decode_payload
 
 LIMITS = Limits()

@@ -17,10 +17,10 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from node_kit import commit, opened, small
 
-from shoal.model.corrections import Correction
-from shoal.model.series import Fields, SeriesQuery, field_path, number_at
-from shoal.store.pages import following
-from shoal.store.ports import Relation, Scope
+from shoal.model.reads.series import Fields, SeriesQuery, field_path, number_at
+from shoal.model.time.corrections import Correction
+from shoal.store.common.pages import following
+from shoal.store.common.ports import Relation, Scope
 from shoal.testing.power_cut import scratch_root
 from shoal.types import CBOR, Event, NewEvent, timestamp
 

@@ -11,11 +11,11 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from shoal.base.wildcard import compile_wildcard
-from shoal.model.definitions import make_definition
-from shoal.model.machine import Row
-from shoal.model.query import compile_filter
-from shoal.model.selectors import Selector, compile_selector
-from shoal.model.stored_ids import decode_tags
+from shoal.model.delivery.definitions import make_definition
+from shoal.model.delivery.selectors import Selector, compile_selector
+from shoal.model.machine.machine import Row
+from shoal.model.machine.stored_ids import decode_tags
+from shoal.model.reads.query import compile_filter
 from shoal.types import CBOR, Limits
 
 LIMITS = Limits()

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.model import shared_tokens
-from shoal.model.commands import ChangeTokens
-from shoal.model.shared_tokens import SharedTokens, change, decode_shared, encode_shared, merge
+from shoal.model.machine import shared_tokens
+from shoal.model.machine.commands import ChangeTokens
+from shoal.model.machine.shared_tokens import SharedTokens, change, decode_shared, encode_shared, merge
 from shoal.security.token_record import TokenRecord
 from shoal.security.tokens import Token, make_token
 

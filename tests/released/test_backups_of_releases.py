@@ -17,10 +17,10 @@ from released_workload import Writer, readings
 from shoald_process import Shoald
 
 from shoal.config import Config
-from shoal.model.levels import LATEST_LEVEL
+from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.node.restore import restore
-from shoal.storage.backup_file import BackupFile, encode_since
-from shoal.storage.means import Means
+from shoal.storage.dependencies import Means
+from shoal.storage.transfer.backup_file import BackupFile, encode_since
 from shoal.storage.verify import verify
 
 PATIENCE_S = 30.0

@@ -15,9 +15,9 @@ from released_workload import Writer, readings
 from shoald_process import Shoald
 
 from shoal.errors import Unavailable
-from shoal.model.levels import LATEST_LEVEL
-from shoal_host.cluster_boards import boards_of
-from shoal_host.options import Target
+from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal_host.admin.cluster_client import boards_of
+from shoal_host.arguments.options import Target
 
 PATIENCE_S = 30.0
 

@@ -14,10 +14,10 @@ from released_data import unpack
 from shoald_process import Shoald
 
 import shoal
-from shoal.model.levels import LATEST_LEVEL
-from shoal_host.cluster_boards import boards_of
+from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal_host.admin.cluster_client import boards_of
+from shoal_host.arguments.options import Target
 from shoal_host.group import main
-from shoal_host.options import Target
 
 SMALL = {"SHOAL_STORAGE_RESERVE_BYTES": "0", "SHOAL_STORAGE_SEGMENT_BYTES": "262144"}
 TYPED = ("--time-column", "time", "--number-column", "n")

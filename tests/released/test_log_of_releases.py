@@ -15,8 +15,8 @@ from released_build import environ_of
 from released_log import command_kinds, decide_again
 from shoald_process import Shoald
 
-from shoal.model.commands import Command
-from shoal.store.state_digest import digest_of
+from shoal.model.machine.commands import Command
+from shoal.store.pipeline.state_digest import digest_of
 
 
 @pytest.fixture

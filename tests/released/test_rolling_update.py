@@ -19,8 +19,8 @@ import shoal
 from shoal.client import RemoteStore
 from shoal.testing.history import History
 from shoal.testing.history_checks import check
-from shoal_host.bench.cluster.ours import writer
-from shoal_host.bench.cluster.watching import silence
+from shoal_host.bench.scenarios.cluster.outage_clients import silence
+from shoal_host.bench.scenarios.cluster.shoal_nodes import writer
 from shoal_host.lab.final import read_final
 from shoal_host.lab.recorder import Did, Recorder
 from shoal_host.lab.workload import Workload, drain_all

@@ -10,9 +10,9 @@ from shoald_process import Shoald
 
 import shoal
 from shoal.errors import InvalidRequest
-from shoal.model.levels import LATEST_LEVEL
-from shoal_host.cluster_boards import boards_of
-from shoal_host.options import Target
+from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal_host.admin.cluster_client import boards_of
+from shoal_host.arguments.options import Target
 
 SMALL = {"SHOAL_STORAGE_RESERVE_BYTES": "0", "SHOAL_STORAGE_SEGMENT_BYTES": "262144"}
 

@@ -16,7 +16,7 @@ import yaml
 import shoal
 from shoal.base.address import split_address
 from shoal.config import Config, load, unknown_variables
-from shoal.http.ops import ROUTES
+from shoal.http.routes.admin.operations import ROUTES
 from shoal.security.identity import CA_FILE, CERTIFICATE_FILE, KEY_FILE
 from shoal.security.tokens import TOKENS_FILE
 from shoal.server.shoald import DRAIN_S

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from blockbuster import BlockingError
 
-from shoal.storage.files import RealFiles
+from shoal.storage.disk.files import RealFiles
 
 
 def write_and_sync(path: Path) -> bytes:

@@ -17,11 +17,12 @@ from cluster_kit import PATIENCE_S
 from http_board import Board, configured
 from node_kit import opened
 
-from shoal.alarms import outbox, probes
+from shoal.alarms import probes
+from shoal.alarms.notify import outbox
 from shoal.alarms.rules import AlarmRule
-from shoal.alarms.running import RunningAlarm
+from shoal.alarms.running_alarm import RunningAlarm
 from shoal.alarms.store_alarms import StoreAlarms
-from shoal.storage.means import Means
+from shoal.storage.dependencies import Means
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NewEvent
 

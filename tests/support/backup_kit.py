@@ -10,11 +10,11 @@ from pathlib import Path
 from node_kit import events, small, submit
 
 from shoal.config import Config
-from shoal.model.commands import CreateSubscription, Definition, Parked, Settle
+from shoal.model.machine.commands import CreateSubscription, Definition, Parked, Settle
 from shoal.node.backups import Backups
 from shoal.node.node import Means, Node
 from shoal.node.restore import restore
-from shoal.storage.backup_file import BackupFile, encode_since
+from shoal.storage.transfer.backup_file import BackupFile, encode_since
 from shoal.storage.verify import verify
 from shoal.types import ANY_VERSION, SubscriptionOptions
 

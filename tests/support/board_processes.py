@@ -12,7 +12,7 @@ from urllib.request import Request, urlopen
 
 from shoald_process import clean_environ
 
-from shoal_host.local_cluster import Place, free_ports, issue_identities, shoald_options
+from shoal_host.local.cluster_layout import Place, free_ports, issue_identities, shoald_options
 
 
 class Board:

@@ -32,7 +32,7 @@ from shoal_device.monitor import Settings
 from shoal_device.readings import COUNTERS, MEASURED, Reading, Space, measured
 from shoal_device.retention import KEPT_BYTES, MARK
 from shoal_device.summaries import LOOK_S, Summaries, minutes_stream
-from shoal_host.bench.wear import FakeTimeLoop
+from shoal_host.bench.scenarios.wear import FakeTimeLoop
 
 HOUR_S: Final = 3_600
 AT_ONCE: Final = 900

@@ -15,8 +15,8 @@ from shoal.errors import StreamNotFound, WrongExpectedVersion
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
 from shoal.types import JSON, MAX_VERSION, NO_STREAM, Appended, NewEvent
+from shoal_host.arguments.options import Environment, Target
 from shoal_host.group import main
-from shoal_host.options import Environment, Target
 
 
 def plain(event: NewEvent) -> NewEvent:

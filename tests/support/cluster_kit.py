@@ -24,7 +24,7 @@ from shoal.security import key_watch
 from shoal.security.certificates import Authority, make_ca
 from shoal.security.identity import issue
 from shoal.server.shoald import Shoald
-from shoal_host.local_cluster import free_ports
+from shoal_host.local.cluster_layout import free_ports
 
 CLUSTER = "reef"
 PATIENCE_S = 20

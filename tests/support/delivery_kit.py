@@ -4,10 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
-from shoal.model.commands import Definition, ReplayParked, ResetSubscription, Settle, SubscriptionCommand
-from shoal.model.delivery import Delivery
-from shoal.model.settlement import Settlement
-from shoal.model.subscriptions import (
+from shoal.model.delivery.delivery import Delivery
+from shoal.model.delivery.settlement import Settlement
+from shoal.model.machine.commands import (
+    Definition,
+    ReplayParked,
+    ResetSubscription,
+    Settle,
+    SubscriptionCommand,
+)
+from shoal.model.machine.subscriptions import (
     SubscriptionAnswer,
     SubscriptionChanged,
     SubscriptionState,

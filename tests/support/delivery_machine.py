@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 from shoal.errors import AlreadyExists, InvalidRequest, LeaseExpired
-from shoal.model import settlement as settlement_module
-from shoal.model.delivery import Delivery
-from shoal.model.lease import Lease
-from shoal.model.settlement import SETTLED_AHEAD
+from shoal.model.delivery import settlement as settlement_module
+from shoal.model.delivery.delivery import Delivery
+from shoal.model.delivery.lease_tokens import Lease
+from shoal.model.delivery.settlement import SETTLED_AHEAD
 
 CONSUMERS = ["ann", "bob", "cyd"]
 STREAMS = "abc"

@@ -12,8 +12,8 @@ import click
 
 from shoal import errors
 from shoal.config import CONFIGURATION, Key
-from shoal.http.problems import STATUS
-from shoal.model.levels import CHANGES
+from shoal.http.protocol.problems import STATUS
+from shoal.model.machine.feature_levels import CHANGES
 from shoal.observe.metrics import METRICS
 from shoal_host.group import COMMANDS, main
 from shoal_host.image.generated import manual_table

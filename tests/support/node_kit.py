@@ -15,9 +15,9 @@ from typing import Any
 from shoal.config import Config, StorageConfig, StoreConfig
 from shoal.node.node import Means, Node
 from shoal.raft.log import Kind
-from shoal.storage.files import Files, RealFiles
-from shoal.storage.journal import Journal, NewRecord, open_journal
-from shoal.storage.segment import Identity
+from shoal.storage.disk.files import Files, RealFiles
+from shoal.storage.journal.journal import Journal, NewRecord, open_journal
+from shoal.storage.journal.segment import Identity
 from shoal.testing.clock import FakeClock
 from shoal.testing.inline_worker import InlineWorker
 from shoal.types import NewEvent

@@ -23,14 +23,14 @@ from node_sim_mutants import applied
 
 from shoal.config import Config
 from shoal.errors import DiskFull, ShoalError
-from shoal.model.deletion import Deletion
-from shoal.model.machine import StoreState
+from shoal.model.machine.deleted_ids import Deletion
+from shoal.model.machine.machine import StoreState
 from shoal.node.node import Node
 from shoal.raft.log import Member
 from shoal.raft.messages import Entry
-from shoal.storage.deletions_db import DELETION_COLUMNS
-from shoal.storage.segment import Identity
-from shoal.store.ports import Proposed
+from shoal.storage.journal.segment import Identity
+from shoal.storage.tables.deletions_db import DELETION_COLUMNS
+from shoal.store.common.ports import Proposed
 from shoal.testing.history import History, Placed
 from shoal.testing.history_checks import check
 from shoal.testing.power_cut import scratch_root

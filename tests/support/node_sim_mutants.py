@@ -12,8 +12,8 @@ from shoal.consensus.driver import RaftDriver
 from shoal.errors import ShoalError
 from shoal.raft import replication
 from shoal.raft.messages import Ready
-from shoal.store.forwarding import Forwarding
-from shoal.store.sequencer import Sequencer
+from shoal.store.pipeline.forwarding import Forwarding
+from shoal.store.pipeline.sequencer import Sequencer
 from shoal.testing.power_cut import RecordingFiles
 
 

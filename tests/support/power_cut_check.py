@@ -13,13 +13,13 @@ from power_cut_subscriptions import Subscribed, differences, read_subscribed
 from power_cut_workload import Answered, Asked
 
 from shoal.config import Config, StoreConfig
-from shoal.storage.chain import GENESIS, link
-from shoal.storage.deletions_db import deletion_of, deletion_table, has_deletions
-from shoal.storage.engine import Settings
-from shoal.storage.files import RealFiles
-from shoal.storage.generation import places_of
+from shoal.storage.disk.files import RealFiles
+from shoal.storage.disk.generation import places_of
+from shoal.storage.engine.engine import Settings
+from shoal.storage.journal.segment import Identity
 from shoal.storage.recovery import Opened, open_storage
-from shoal.storage.segment import Identity
+from shoal.storage.tables.deletions_db import deletion_of, deletion_table, has_deletions
+from shoal.storage.tables.hash_chain import GENESIS, link
 from shoal.types import Event
 
 MAIN, LATE = "main", "late"

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from transfer_kit import RECEIVER, Board, append, chunks, copy, feed, fill, proposal
 
-from shoal.model.commands import CreateStore
+from shoal.model.machine.commands import CreateStore
 from shoal.raft.log import HardState
 from shoal.storage.verify import verify
 from shoal.testing import Image, PowerCutDisk, WriteLog

@@ -35,11 +35,12 @@ from power_cut_workload import Answered, Asked, Workload
 
 from shoal.config import Config, StorageConfig
 from shoal.node.node import Means, Node
-from shoal.storage import compaction, database
-from shoal.storage.database import Database
-from shoal.storage.files import Files
-from shoal.storage.generation import FIRST_GENERATION
+from shoal.storage.disk.files import Files
+from shoal.storage.disk.generation import FIRST_GENERATION
 from shoal.storage.recovery import Opened
+from shoal.storage.tables import database
+from shoal.storage.tables.database import Database
+from shoal.storage.transfer import compaction
 from shoal.testing import Image, PowerCutDisk, WriteLog, build_image, images, scratch_root
 from shoal.testing.clock import FakeClock
 from shoal.testing.inline_worker import InlineWorker

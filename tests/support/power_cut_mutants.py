@@ -9,12 +9,12 @@ from typing import Any, cast
 
 import pytest
 
-from shoal.storage.copying import Copy
-from shoal.storage.database import Database
-from shoal.storage.engine import Engine, Report, remove_database
-from shoal.storage.files import Files
-from shoal.storage.install import leave_word
-from shoal.storage.subscriptions_db import SubscriptionsDb
+from shoal.storage.disk.files import Files
+from shoal.storage.engine.engine import Engine, Report, remove_database
+from shoal.storage.tables.database import Database
+from shoal.storage.tables.subscriptions_db import SubscriptionsDb
+from shoal.storage.transfer.install import leave_word
+from shoal.storage.transfer.live_copy import Copy
 
 Wrap = Callable[[Files], Files]
 

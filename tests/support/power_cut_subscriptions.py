@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 import apsw
 from msgspec import structs
 
-from shoal.model.commands import (
+from shoal.model.machine.commands import (
     ChangeSubscription,
     Command,
     CreateSubscription,
@@ -24,8 +24,8 @@ from shoal.model.commands import (
     ResetSubscription,
     Settle,
 )
-from shoal.model.subscriptions import SubscriptionState
-from shoal.storage.subscriptions_db import PARKED_COLUMNS, SUBSCRIPTION_COLUMNS, state_of
+from shoal.model.machine.subscriptions import SubscriptionState
+from shoal.storage.tables.subscriptions_db import PARKED_COLUMNS, SUBSCRIPTION_COLUMNS, state_of
 from shoal.types import MAX_VERSION, Beginning, SubscriptionOptions
 
 NAMES: Final = ("mail", "audit")

@@ -26,8 +26,8 @@ from shoal.errors import (
     WrongExpectedVersion,
 )
 from shoal.store.api import Store
-from shoal.store.context import StoreContext
 from shoal.store.local import LocalStore
+from shoal.store.pipeline.context import StoreContext
 from shoal.types import (
     ANY_VERSION,
     NO_STREAM,

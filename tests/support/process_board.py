@@ -34,7 +34,7 @@ from shoal_device.updates.engine import SignedBundle
 from shoal_device.updates.fake_engine import FakeEngine
 from shoal_device.updates.service import UpdateService
 from shoal_host.image.sources import SOURCES
-from shoal_host.local_cluster import Place, shoald_options
+from shoal_host.local.cluster_layout import Place, shoald_options
 
 
 class ProcessBoard:

@@ -12,7 +12,7 @@ import aiohttp
 from released_build import environ_of
 from shoald_process import Shoald
 
-from shoal_host.local_cluster import free_ports, issue_identities
+from shoal_host.local.cluster_layout import free_ports, issue_identities
 
 BOARDS = 3
 ANSWER_S = 2.0

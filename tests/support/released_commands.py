@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from shoal.model.commands import (
+from shoal.model.encoding.names import PRIVATE_PREFIX
+from shoal.model.machine.commands import (
     Append,
     AppendAndSave,
     AppendAnew,
@@ -33,9 +34,8 @@ from shoal.model.commands import (
     TimedWrite,
     Write,
 )
-from shoal.model.corrections import Correction
-from shoal.model.names import PRIVATE_PREFIX
-from shoal.model.removed import Removed
+from shoal.model.machine.removed_positions import Removed
+from shoal.model.time.corrections import Correction
 from shoal.types import (
     ANY_VERSION,
     NO_STREAM,

@@ -14,18 +14,18 @@ import msgspec
 from released_commands import entries
 
 from shoal.errors import ShoalError
-from shoal.model.commands import Origin, Proposal, StateDigest, decode, encode
-from shoal.model.levels import LATEST_LEVEL
-from shoal.model.subscriptions import SubscriptionAnswer
+from shoal.model.machine.commands import Origin, Proposal, StateDigest, decode, encode
+from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal.model.machine.subscriptions import SubscriptionAnswer
 from shoal.raft.entries import encode_configuration
 from shoal.raft.log import Configuration, Kind, Member
 from shoal.raft.messages import Entry
-from shoal.storage.files import RealFiles
-from shoal.storage.journal import Journal, open_journal
-from shoal.storage.segment import Identity
-from shoal.store.deciding import Decider, committed_entry
-from shoal.store.ports import ApplyEntry, Proposed, ReadSet
-from shoal.store.state_digest import FORM, digest_of
+from shoal.storage.disk.files import RealFiles
+from shoal.storage.journal.journal import Journal, open_journal
+from shoal.storage.journal.segment import Identity
+from shoal.store.common.ports import ApplyEntry, Proposed, ReadSet
+from shoal.store.pipeline.decider import Decider, committed_entry
+from shoal.store.pipeline.state_digest import FORM, digest_of
 from shoal.types import AppendedMany
 
 OWN = Identity("released", "recorder", b"released".ljust(16))

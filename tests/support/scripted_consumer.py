@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
-from shoal.store.consumer import PullingConsumer
+from shoal.store.consumer.consumer import PullingConsumer
 from shoal.types import Delivered, Subscription, SubscriptionOptions
 
 

@@ -8,15 +8,15 @@ from typing import Any
 
 from msgspec import structs
 
-from shoal.model.commands import Append, ProposedEvent, Write, decode
-from shoal.model.event_time import EventTime
-from shoal.model.head import Head
-from shoal.model.machine import RowsAppended, StoreState, StreamDeleted
-from shoal.model.stored_ids import StoredId
-from shoal.store.forwarding import Forwarding
-from shoal.store.memory import StoreMemory
-from shoal.store.ports import Proposed, ReadSet, Search
-from shoal.store.sequencer import Sequencer
+from shoal.model.machine.commands import Append, ProposedEvent, Write, decode
+from shoal.model.machine.head import Head
+from shoal.model.machine.machine import RowsAppended, StoreState, StreamDeleted
+from shoal.model.machine.stored_ids import StoredId
+from shoal.model.time.event_time import EventTime
+from shoal.store.common.ports import Proposed, ReadSet, Search
+from shoal.store.pipeline.forwarding import Forwarding
+from shoal.store.pipeline.sequencer import Sequencer
+from shoal.store.state.memory import StoreMemory
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION
 

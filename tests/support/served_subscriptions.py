@@ -15,7 +15,7 @@ from http_board import Board, configured
 
 from shoal.errors import NotFound, ShoalError
 from shoal.http import Connections, Service
-from shoal.http.served_subscriptions import ServedSubscriptions
+from shoal.http.protocol.served_subscriptions import ServedSubscriptions
 from shoal.security.tokens import TokenFile
 from shoal.store.api import SubscriptionCheck
 from shoal.testing.clock import FakeClock

@@ -14,7 +14,7 @@ from typing import Any
 
 import aiohttp
 
-from shoal_host.local_cluster import free_ports
+from shoal_host.local.cluster_layout import free_ports
 
 READY_S = 30.0
 STOP_S = 30.0

@@ -6,12 +6,12 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from shoal.model.commands import Definition, Parked
-from shoal.model.head import Head
-from shoal.model.machine import RowsAppended, StoreState, StreamDeleted
-from shoal.model.subscriptions import SubscriptionChanged, SubscriptionDeleted, SubscriptionState
-from shoal.storage.store_db import StoreDb
-from shoal.storage.verify_store import StoreVerifier, Verification
+from shoal.model.machine.commands import Definition, Parked
+from shoal.model.machine.head import Head
+from shoal.model.machine.machine import RowsAppended, StoreState, StreamDeleted
+from shoal.model.machine.subscriptions import SubscriptionChanged, SubscriptionDeleted, SubscriptionState
+from shoal.storage.engine.store_db import StoreDb
+from shoal.storage.tables.verify_store import StoreVerifier, Verification
 from shoal.types import SubscriptionOptions
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 from node_kit import IDENTITY, SEGMENT
 
-from shoal.model.commands import (
+from shoal.model.machine.commands import (
     Append,
     CreateStore,
     CreateSubscription,
@@ -24,14 +24,14 @@ from shoal.model.commands import (
     encode,
 )
 from shoal.raft.log import Configuration, HardState, Kind, Member, level_at
-from shoal.storage.engine import Settings
-from shoal.storage.exporter import Exporter
-from shoal.storage.files import Files, RealFiles
-from shoal.storage.generation import Places
-from shoal.storage.importer import Importer
+from shoal.storage.disk.files import Files, RealFiles
+from shoal.storage.disk.generation import Places
+from shoal.storage.engine.engine import Settings
+from shoal.storage.journal.segment import Identity
 from shoal.storage.recovery import open_storage
-from shoal.storage.segment import Identity
-from shoal.storage.transfer import other_tables, rows_of
+from shoal.storage.transfer.chunk_format import other_tables, rows_of
+from shoal.storage.transfer.exporter import Exporter
+from shoal.storage.transfer.importer import Importer
 from shoal.types import ANY_VERSION, SubscriptionOptions
 
 RECEIVER = Identity(IDENTITY.cluster_id, "receiver", b"r" * 16)

@@ -10,18 +10,18 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from shoal.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, SETTLE_MS, Judge, Observation, short
 from shoal.alarms.fields import Value
-from shoal.alarms.judging import MAX_FIRING, MAX_SUBJECTS, SETTLE_MS, Judge, Observation, short
 from shoal.alarms.probes import C, Probe, Sources
 from shoal.alarms.rules import SilentCondition, ValueCondition, duration
 from shoal.alarms.state import AlarmState
 from shoal.alarms.timeline import PROMPT_US, Reading, Timeline, age_ms, time_of
 from shoal.base.clock import WallReading
 from shoal.errors import StreamNotFound, StreamTombstoned
-from shoal.model.moments import EARLIEST_US
-from shoal.model.names import SYSTEM_PREFIX
-from shoal.model.series import number_in
-from shoal.store.pages import following
+from shoal.model.encoding.names import SYSTEM_PREFIX
+from shoal.model.reads.series import number_in
+from shoal.model.time.timestamps import EARLIEST_US
+from shoal.store.common.pages import following
 from shoal.types import NO_STREAM, Direction, Event, EventFilter, timestamp
 
 PAGE: Final = 200

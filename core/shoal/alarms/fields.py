@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from shoal.alarms.rules import TEXT_CHARACTERS
-from shoal.model.series import FieldPath, field_path, value_at
+from shoal.model.reads.series import FieldPath, field_path, value_at
 from shoal.types import Event, decode_payload
 
 CACHE_BYTES: Final = 2_000_000

@@ -7,8 +7,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
+from shoal.alarms.evaluation import Judge, Observation, short
 from shoal.alarms.fields import FieldCache
-from shoal.alarms.judging import Judge, Observation, short
 from shoal.alarms.rules import AwayCondition, DiskCondition, LagCondition
 from shoal.alarms.state import AlarmState
 from shoal.base.clock import Clock

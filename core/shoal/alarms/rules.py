@@ -9,10 +9,10 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta
 
-from shoal.alarms.targets import hide_secrets, lacks_secrets, parse_target
+from shoal.alarms.notify.targets import hide_secrets, lacks_secrets, parse_target
 from shoal.errors import InvalidRequest
-from shoal.model.names import check_event_type, check_stream_id, check_text
-from shoal.model.series import field_path, number_in
+from shoal.model.encoding.names import check_event_type, check_stream_id, check_text
+from shoal.model.reads.series import field_path, number_in
 from shoal.types import MAX_VERSION, Limits
 
 MAX_TYPES: Final = 16

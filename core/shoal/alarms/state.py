@@ -7,8 +7,8 @@ from typing import Final, Literal
 import msgspec
 from msgspec.structs import replace
 
+from shoal.alarms.notify.targets import hide_secrets
 from shoal.alarms.rules import AlarmRule
-from shoal.alarms.targets import hide_secrets
 
 MAX_WAITING: Final = 200
 """How many notifications of one alarm wait. Beyond that, the oldest are dropped."""

@@ -15,13 +15,13 @@ from shoal.alarms.state import AlarmState, decode, encode
 from shoal.alarms.views import Alarm, AlarmList
 from shoal.base.clock import Clock
 from shoal.errors import InvalidRequest, NotFound
-from shoal.model.levels import SEPARATE_ALARMS
+from shoal.model.machine.feature_levels import SEPARATE_ALARMS
+from shoal.store.documents import Item, PrivateCollection
 from shoal.store.local import LocalStore
-from shoal.store.private import Item, PrivateCollection
 
 if TYPE_CHECKING:
     from shoal.alarms.probes import Boards
-    from shoal.alarms.running import RunningAlarm
+    from shoal.alarms.running_alarm import RunningAlarm
 
 MAX_ALARMS: Final = 50
 
@@ -119,7 +119,7 @@ class StoreAlarms:
     def _start(self, name: str, state: AlarmState) -> None:
         # These are not loaded on a board without alarms.
         from shoal.alarms.probes import Sources
-        from shoal.alarms.running import RunningAlarm, Surroundings
+        from shoal.alarms.running_alarm import RunningAlarm, Surroundings
 
         surroundings = Surroundings(
             Sources(self._store, self._boards, self._clock, self._fields),

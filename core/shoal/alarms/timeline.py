@@ -6,8 +6,8 @@ from bisect import insort
 from typing import Final, NamedTuple
 
 from shoal.base.clock import WallReading
-from shoal.model.event_time import APART_US, LAST_US, capped_us
-from shoal.model.moments import EARLIEST_US
+from shoal.model.time.event_time import APART_US, LAST_US, capped_us
+from shoal.model.time.timestamps import EARLIEST_US
 from shoal.types import Event
 
 PROMPT_US: Final = 1_000

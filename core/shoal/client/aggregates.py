@@ -11,10 +11,10 @@ from shoal.client import wire
 from shoal.client.selections import BOUNDLESS, stream_path, whole
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest
-from shoal.model.moments import as_sent, moment
-from shoal.model.payload import check_stream_id
+from shoal.model.machine.payload import check_stream_id
+from shoal.model.time.timestamps import as_sent, moment
 from shoal.store.api import Store
-from shoal.store.folding import Folder, Folding
+from shoal.store.streams.aggregation import Folder, Folding
 from shoal.types import AggregateResult, Consistency, decode_payload
 
 

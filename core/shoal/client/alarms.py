@@ -6,7 +6,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from shoal.alarms.attempt import TIMEOUT_S
+from shoal.alarms.notify.attempt import TIMEOUT_S
 from shoal.alarms.rules import AlarmRule
 from shoal.alarms.views import Alarm, AlarmList, AlarmTest
 from shoal.client import wire

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from shoal.base.address import is_loopback
-from shoal.client.boards import Board, BoardPool
+from shoal.client.node_selection import Board, BoardPool
 from shoal.errors import NotFound, ShoalError
 
 REFRESH_MS = 30_000

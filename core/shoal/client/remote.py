@@ -14,7 +14,7 @@ from shoal.base.clock import Clock, SystemClock
 from shoal.base.ids import EventIds
 from shoal.client import aggregates, wire
 from shoal.client.environment import token_of, urls_of
-from shoal.client.exchange import HttpExchange, trusting
+from shoal.client.http_request import HttpExchange, trusting
 from shoal.client.members import is_base
 from shoal.client.retention import RemoteRetention
 from shoal.client.retry import RetryPolicy
@@ -25,8 +25,8 @@ from shoal.client.transport import HttpTransport, Options, Request, nobody_liste
 from shoal.errors import ConfigError, ShoalError
 from shoal.security.tokens import check_sendable
 from shoal.store.api import Snapshots, Streams, Subscriptions
-from shoal.store.folding import Folding
 from shoal.store.retention_api import Retention
+from shoal.store.streams.aggregation import Folding
 from shoal.types import AggregateResult, Consistency, Moment
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from shoal.client import wire
 from shoal.client.retry import Effect
 from shoal.client.selections import BOUNDLESS
 from shoal.client.transport import HttpTransport, Request
-from shoal.model.policies import check_policy, with_conflicts
+from shoal.model.machine.retention_policies import check_policy, with_conflicts
 from shoal.types import RetentionPlan, RetentionPolicy
 
 

@@ -10,8 +10,8 @@ from shoal.client import wire
 from shoal.client.retry import Effect
 from shoal.client.selections import BOUNDLESS, stream_path
 from shoal.client.transport import HttpTransport, Request
-from shoal.model.moments import as_sent, moment
-from shoal.model.names import check_stream_id
+from shoal.model.encoding.names import check_stream_id
+from shoal.model.time.timestamps import as_sent, moment
 from shoal.types import Moment, Scavenged, ScavengedStreams
 
 _SCAVENGED: Final = 100_000

@@ -6,7 +6,7 @@ from typing import Any
 from urllib.parse import quote
 
 from shoal.errors import InvalidRequest
-from shoal.model.moments import as_sent, moment
+from shoal.model.time.timestamps import as_sent, moment
 from shoal.types import EventFilter, Limits, Moment, Query, QueryItem
 
 BOUNDLESS = Limits(

@@ -8,13 +8,13 @@ from contextlib import suppress
 from typing import Any
 
 from shoal.client import wire
-from shoal.client.exchange import Reply
+from shoal.client.http_request import Reply
 from shoal.client.retry import Effect
 from shoal.client.selections import BOUNDLESS, stream_path, whole
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest, NotFound
 from shoal.model import event_json
-from shoal.model.payload import check_stream_id, encode_metadata, encode_value
+from shoal.model.machine.payload import check_stream_id, encode_metadata, encode_value
 from shoal.types import Consistency, Snapshot
 
 

@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 from shoal.base.ids import EventIds, unpack
 from shoal.client import wire
-from shoal.client.exchange import Reply
+from shoal.client.http_request import Reply
 from shoal.client.retry import Effect
 from shoal.client.scavenging import RemoteScavenging
 from shoal.client.selections import (
@@ -32,12 +32,19 @@ from shoal.errors import (
     StreamTombstoned,
 )
 from shoal.model import event_json
-from shoal.model.commands import ProposedEvent, Write
-from shoal.model.payload import check_stream_id, check_writable_stream_id, prepare_all
-from shoal.model.query import batch, check_condition, check_filter, check_query, tags_filter, types_filter
+from shoal.model.machine.commands import ProposedEvent, Write
+from shoal.model.machine.payload import check_stream_id, check_writable_stream_id, prepare_all
+from shoal.model.reads.query import (
+    batch,
+    check_condition,
+    check_filter,
+    check_query,
+    tags_filter,
+    types_filter,
+)
 from shoal.store.by_time import ReadsByTime
-from shoal.store.checks import check_each, check_flag
-from shoal.store.pages import follow, following
+from shoal.store.common.checks import check_each, check_flag
+from shoal.store.common.pages import follow, following
 from shoal.types import (
     ANY_VERSION,
     DEFAULT_COUNT,

@@ -9,18 +9,18 @@ from typing import Any
 from urllib.parse import quote
 
 from shoal.client import wire
-from shoal.client.exchange import Reply
+from shoal.client.http_request import Reply
 from shoal.client.retry import Effect
 from shoal.client.selections import BOUNDLESS, whole
 from shoal.client.transport import HttpTransport, Options, Request
 from shoal.errors import AlreadyExists, Forbidden, InvalidRequest, NotFound, ShoalError
-from shoal.model.commands import Definition
-from shoal.model.definitions import join_options, make_definition, make_options, round_numbers
-from shoal.model.names import check_stream_id
+from shoal.model.delivery.definitions import join_options, make_definition, make_options, round_numbers
+from shoal.model.encoding.names import check_stream_id
+from shoal.model.machine.commands import Definition
 from shoal.store.api import Consumer
-from shoal.store.checks import check_events
-from shoal.store.consumer import PullingConsumer, own_name
-from shoal.store.pages import follow
+from shoal.store.common.checks import check_events
+from shoal.store.common.pages import follow
+from shoal.store.consumer.consumer import PullingConsumer, own_name
 from shoal.types import (
     DEFAULT_COUNT,
     Beginning,
@@ -50,7 +50,7 @@ class _Endurance:
         self._failures = 0
 
     async def endure(self, error: ShoalError | None) -> None:
-        """See shoal.store.consumer.Endure."""
+        """See shoal.store.consumer.consumer.Endure."""
         if error is None:
             if self._failures:
                 self._failures = 0

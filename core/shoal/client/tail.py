@@ -7,14 +7,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from msgspec import structs
 
 from shoal.client import wire
-from shoal.client.boards import Board
+from shoal.client.node_selection import Board
 from shoal.client.selections import filter_params, fits_parameters, stream_path, time_params
 from shoal.client.sse import Message, Parser
 from shoal.client.transport import HttpTransport
 from shoal.errors import ShoalError, Unreachable
 from shoal.model import event_json
-from shoal.model.moments import beginning_of
-from shoal.model.query import Matches, compile_filter
+from shoal.model.reads.query import Matches, compile_filter
+from shoal.model.time.timestamps import beginning_of
 from shoal.types import CaughtUp, Event, EventFilter
 
 

@@ -10,12 +10,12 @@ from typing import NamedTuple
 import msgspec
 
 from shoal.base.clock import Clock
-from shoal.client.boards import Board, BoardPool
-from shoal.client.exchange import HISTORY, HttpExchange, Outgoing, Reply, Sending
+from shoal.client.attempts import Tries
+from shoal.client.http_request import HISTORY, HttpExchange, Outgoing, Reply, Sending
+from shoal.client.liveness import LivenessCheck
 from shoal.client.members import MemberDiscovery, all_tls
+from shoal.client.node_selection import Board, BoardPool
 from shoal.client.retry import Effect, RetryPolicy
-from shoal.client.tries import Tries
-from shoal.client.watch import LivenessCheck
 from shoal.errors import OtherHistory, ShoalError, ShuttingDown, Timeout, Unreachable
 from shoal.types import JSON, Consistency
 

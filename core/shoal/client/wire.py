@@ -17,10 +17,10 @@ from msgspec import Raw
 from shoal.base.ids import unpack
 from shoal.client.selections import BOUNDLESS
 from shoal.errors import InternalError, InvalidRequest
-from shoal.model.commands import ProposedEvent, Write
 from shoal.model.event_json import ReadEvent, ReadSnapshot, microseconds
-from shoal.model.moments import YEAR_US
-from shoal.model.payload import encode_value, exact_value
+from shoal.model.machine.commands import ProposedEvent, Write
+from shoal.model.machine.payload import encode_value, exact_value
+from shoal.model.time.timestamps import YEAR_US
 from shoal.types import (
     CBOR,
     JSON,

@@ -13,7 +13,7 @@ from shoal.peers.frames import FrameError
 from shoal.peers.hello import PeerSeen
 from shoal.peers.transport import PeerTransport
 from shoal.raft.log import Member
-from shoal.storage.workers import run_job
+from shoal.storage.disk.workers import run_job
 
 
 class Beginning:

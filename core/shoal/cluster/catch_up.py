@@ -3,7 +3,7 @@
 The receiver asks for a copy and says what it already has. The sender sends chunks, at most `AHEAD_CHUNKS` before they
 are acknowledged and at most `RATE_BYTES_S`, so that other traffic is not disturbed. A lost chunk ends the transfer. The
 receiver then asks again and continues where it was, also after a restart. When the copy is complete the receiving node
-closes, the copy replaces its databases (`shoal.storage.install`), and the node opens again.
+closes, the copy replaces its databases (`shoal.storage.transfer.install`), and the node opens again.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ import msgspec
 
 from shoal.errors import DiskFull, ShoalError, TransferRefused
 from shoal.node.node import Node
-from shoal.storage.exporter import Exporter
-from shoal.storage.importer import Importer
-from shoal.storage.manifest_only import ManifestOnly, for_a_witness
-from shoal.storage.workers import Worker, run_job
+from shoal.storage.disk.workers import Worker, run_job
+from shoal.storage.transfer.exporter import Exporter
+from shoal.storage.transfer.importer import Importer
+from shoal.storage.transfer.witness_importer import ManifestOnly, for_a_witness
 
 AHEAD_CHUNKS: Final = 16
 RATE_BYTES_S: Final = 16 * 1024 * 1024

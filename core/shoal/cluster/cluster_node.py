@@ -23,16 +23,16 @@ from shoal.cluster.bootstrap import Candidate
 from shoal.cluster.bootstrap_driver import Beginning
 from shoal.cluster.catch_up import CatchUp, CopyWord
 from shoal.cluster.codec import decode_message, encode_message
-from shoal.cluster.duplicates import Twins
+from shoal.cluster.duplicate_identities import Twins
 from shoal.cluster.members import Membership
 from shoal.cluster.monitor import ClusterMonitor
-from shoal.cluster.recognition import Recognition
+from shoal.cluster.stale_members import Recognition
 from shoal.cluster.token_sync import TokenSync, TokenWord
 from shoal.cluster.views import cluster_view
 from shoal.config import Config
 from shoal.enrolment.signer import Enroller, can_enrol
 from shoal.errors import ConfigError, NoLeader, Unavailable
-from shoal.model.levels import LATEST_LEVEL
+from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.node.node import Means, Node
 from shoal.peers.addresses import Place, own_place
 from shoal.peers.frames import FrameError
@@ -42,7 +42,7 @@ from shoal.raft.log import Member
 from shoal.raft.member_keys import holds_key
 from shoal.security.identity import TlsIdentity, identity_files, load_identity
 from shoal.security.key_watch import KeyWatch
-from shoal.store.forwarding import Forward, Refused
+from shoal.store.pipeline.forwarding import Forward, Refused
 
 TICK_S: Final = 1.0
 INTERFACES_S: Final = 3.0
@@ -435,7 +435,7 @@ class ClusterNode:
         if error is not None:
             self.node.fail(error)
 
-    # -- shoal.http.context.ServedCluster --------------------------------------------------------
+    # -- shoal.http.protocol.context.ServedCluster --------------------------------------------------------
 
     def obstacle(self) -> Unavailable | None:
         """Why this node cannot serve requests; None if it can."""

@@ -15,7 +15,7 @@ from shoal.cluster.catch_up import CopyWord
 from shoal.cluster.token_sync import TokenWord
 from shoal.peers.frames import FrameError
 from shoal.raft.messages import Message
-from shoal.store.forwarding import Forward, Refused
+from shoal.store.pipeline.forwarding import Forward, Refused
 
 AnyMessage = Message | Forward | Refused | CopyWord | TokenWord
 

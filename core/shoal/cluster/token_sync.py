@@ -17,8 +17,8 @@ from typing import Any, Final
 import msgspec
 
 from shoal.errors import ShoalError, Timeout, TooBusy
-from shoal.model.commands import ChangeTokens
-from shoal.model.shared_tokens import SHARED_SINCE, SharedTokens, fitting, merge
+from shoal.model.machine.commands import ChangeTokens
+from shoal.model.machine.shared_tokens import SHARED_SINCE, SharedTokens, fitting, merge
 from shoal.node.node import Node
 from shoal.security.token_record import TokenRecord, load_record, save_record
 from shoal.security.tokens import Shared, Token, TokenFile

@@ -31,7 +31,7 @@ from shoal.raft.log import Configuration, Member
 from shoal.raft.messages import Entry, Message, Ready, Role
 from shoal.raft.node import RaftNode
 from shoal.raft.state import NEVER_MS, Own, RandomSource
-from shoal.store.ports import Proposed, Superseded
+from shoal.store.common.ports import Proposed, Superseded
 
 TURNS_FOR_MORE = 3
 """After a commit the driver waits so many turns of the event loop for new entries, which announce the commit too."""
@@ -42,7 +42,7 @@ RETRY_FULL_S = 1.0
 
 
 class RaftDriver:
-    """Proposes entries, replicates them, and passes committed ones on. See shoal.store.ports.Consensus.
+    """Proposes entries, replicates them, and passes committed ones on. See shoal.store.common.ports.Consensus.
 
     `take` gets the committed entries in order, except for this node's own commands: their `done` gets a `Proposed`.
     `changed` is called when role, leader or configuration may have changed, `failed` when the log can no longer be
@@ -90,7 +90,7 @@ class RaftDriver:
         self.no_room = False
         """Whether the disk has no room for the entries that the leader sent."""
 
-    # -- shoal.store.ports.Consensus -------------------------------------------------------------
+    # -- shoal.store.common.ports.Consensus -------------------------------------------------------------
 
     @property
     def role(self) -> str:
@@ -125,7 +125,7 @@ class RaftDriver:
     def propose(
         self, payload: bytes, done: Callable[[Proposed | BaseException], None], *, use_reserve: bool = False
     ) -> None:
-        """See shoal.store.ports.Consensus."""
+        """See shoal.store.common.ports.Consensus."""
         if self._log.fits(len(payload)):
             self._propose(payload, done)
             return

@@ -13,7 +13,7 @@ from shoal.raft import membership
 from shoal.raft.errors import ChangeRefused
 from shoal.raft.log import Configuration
 from shoal.raft.member_keys import after_change
-from shoal.store.ports import Superseded
+from shoal.store.common.ports import Superseded
 
 CHANGE_S: Final = 10.0
 """How long to wait for a change to be committed. After that its outcome is unknown."""

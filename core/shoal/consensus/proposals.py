@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from shoal.raft.log import Kind
 from shoal.raft.messages import Entry
-from shoal.store.ports import Proposed, Superseded
+from shoal.store.common.ports import Proposed, Superseded
 
 
 class Proposals:

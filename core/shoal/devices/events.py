@@ -10,11 +10,11 @@ import msgspec
 
 from shoal.base.wildcard import compile_wildcard
 from shoal.devices import wire
-from shoal.devices.marks import Notice
+from shoal.devices.log_progress import Notice
 from shoal.errors import InvalidRequest
-from shoal.model import payload as checks
-from shoal.model.commands import TimedEvent, TimedWrite
-from shoal.model.event_time import FIRST_US, JUMP_US, LAST_US
+from shoal.model.machine import payload as checks
+from shoal.model.machine.commands import TimedEvent, TimedWrite
+from shoal.model.time.event_time import FIRST_US, JUMP_US, LAST_US
 from shoal.types import ANY_VERSION, CBOR, Event, Limits
 
 _encode: Final = msgspec.json.encode

@@ -13,13 +13,13 @@ from shoal.base.ids import EventIds
 from shoal.config import DEFAULT_STORE
 from shoal.devices import wire
 from shoal.devices.events import Source
-from shoal.devices.marks import Mark, contradicts
+from shoal.devices.log_progress import Mark, contradicts
 from shoal.devices.receiving import load_marks, receive
 from shoal.devices.registry import Device, Registry, signing_key
 from shoal.devices.releases import Releases
 from shoal.devices.views import DeviceLog, RegisteredDevice
 from shoal.errors import ShoalError, TooBusy, Unauthorized
-from shoal.model.shared_time import is_plausible
+from shoal.model.time.shared_time import is_plausible
 from shoal.store.local import LocalStore
 from shoal.types import timestamp
 

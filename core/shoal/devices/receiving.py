@@ -10,11 +10,11 @@ import msgspec
 
 from shoal.base.ids import EventIds
 from shoal.devices.events import Draft, Drafter, Source, writes_of
-from shoal.devices.marks import Mark, Marks, Progress, advance
+from shoal.devices.log_progress import Mark, Marks, Progress, advance
 from shoal.devices.wire import Batch
 from shoal.errors import EventDeleted, EventIdReused, StreamTombstoned
 from shoal.store.local import LocalStore
-from shoal.store.revised import Revision
+from shoal.store.revised_documents import Revision
 
 _log = logging.getLogger("shoal.devices")
 

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from shoal.http.connections import Connections
+from shoal.http.protocol.connections import Connections
 
 if TYPE_CHECKING:
     from shoal.http.service import Service

@@ -20,13 +20,13 @@ from aiohttp.http import StreamWriter
 from yarl import URL
 
 from shoal.errors import NoLeader, OutcomeUnknown, ShuttingDown, TooBusy
-from shoal.http import cancellation
-from shoal.http.auth import ACCESS, EVERYTHING, encode_access
-from shoal.http.connections import Connection
-from shoal.http.context import CLIENT, HISTORY, Call
-from shoal.http.negotiation import SSE
-from shoal.http.pacing import LARGE_BYTES
-from shoal.http.routing import request_target
+from shoal.http.protocol import cancellation
+from shoal.http.protocol.auth import ACCESS, EVERYTHING, encode_access
+from shoal.http.protocol.connections import Connection
+from shoal.http.protocol.context import CLIENT, HISTORY, Call
+from shoal.http.protocol.negotiation import SSE
+from shoal.http.protocol.pacing import LARGE_BYTES
+from shoal.http.protocol.routing import request_target
 
 CONNECT_S: Final = 3.0
 GRACE_S: Final = 0.5

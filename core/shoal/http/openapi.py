@@ -13,11 +13,11 @@ import shoal
 from shoal import errors
 from shoal.devices.wire import LOG_PATTERN, NAME_PATTERN
 from shoal.firmware.device import CHUNK_BYTES, RANGE_PATTERN, SERVICE_PATTERN, SHA256_PATTERN
-from shoal.http.context import DEFAULT_PAGE, HISTORY
-from shoal.http.params import WITHOUT_DEFAULT
-from shoal.http.preconditions import MATCH, NONE_MATCH, READS
-from shoal.http.problems import PROBLEM_TYPE, STATUS, Problem
-from shoal.http.routing import Answer, Route
+from shoal.http.protocol.context import DEFAULT_PAGE, HISTORY
+from shoal.http.protocol.params import WITHOUT_DEFAULT
+from shoal.http.protocol.preconditions import MATCH, NONE_MATCH, READS
+from shoal.http.protocol.problems import PROBLEM_TYPE, STATUS, Problem
+from shoal.http.protocol.routing import Answer, Route
 from shoal.types import JSON, Limits
 
 _REF: Final = "#/components/schemas/{name}"

@@ -11,8 +11,8 @@ from typing import Final
 from aiohttp import web
 
 from shoal.errors import NotFound
-from shoal.http.context import Context
-from shoal.http.problems import MethodNotAllowed
+from shoal.http.protocol.context import Context
+from shoal.http.protocol.problems import MethodNotAllowed
 
 FILES: Final = Path(__file__).parents[1] / "page"
 PAGE_PATH: Final = re.compile(r"/|/page/(views/)?[a-z-]{1,40}\.(js|css|svg)")

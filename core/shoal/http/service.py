@@ -14,42 +14,32 @@ from aiohttp import web
 from shoal.base.address import is_loopback, split_address
 from shoal.config import Config, valid_store_name
 from shoal.errors import ConfigError, InvalidRequest, ShoalError
-from shoal.http import (
-    alarms,
+from shoal.http import openapi
+from shoal.http.page import PAGE_PATH, page_file
+from shoal.http.protocol import negotiation, params, preconditions, problems
+from shoal.http.protocol.auth import ACCESS, EVERYTHING, Authenticator, Tokens, decode_access
+from shoal.http.protocol.connections import Connection
+from shoal.http.protocol.context import HISTORY, Call, Context, ServedCluster, ServedNode, ServedStore
+from shoal.http.protocol.pacing import Paced
+from shoal.http.protocol.params import ReadQuery
+from shoal.http.protocol.routing import SLASH_HINT, Route, Router, request_target
+from shoal.http.routes.admin import alarms, backup, cluster, cluster_time, diagnostics, operations
+from shoal.http.routes.devices import board_agent, microcontrollers, mip
+from shoal.http.routes.store import (
     append,
-    backup,
-    cluster,
-    cluster_time,
-    corrections,
-    device,
-    diagnostics,
     events,
-    microcontrollers,
-    mip,
-    negotiation,
-    openapi,
-    ops,
-    params,
-    preconditions,
-    problems,
     retention,
-    scans,
     scavenging,
+    series_and_related,
     snapshots,
     stores,
     streams,
     subscriptions,
+    time_corrections,
 )
-from shoal.http.auth import ACCESS, EVERYTHING, Authenticator, Tokens, decode_access
-from shoal.http.connections import Connection
-from shoal.http.context import HISTORY, Call, Context, ServedCluster, ServedNode, ServedStore
-from shoal.http.pacing import Paced
-from shoal.http.page import PAGE_PATH, page_file
-from shoal.http.params import ReadQuery
-from shoal.http.routing import SLASH_HINT, Route, Router, request_target
 from shoal.http.single_node import SingleNode
-from shoal.model.definitions import check_subscription_name
-from shoal.model.payload import check_stream_id
+from shoal.model.delivery.definitions import check_subscription_name
+from shoal.model.machine.payload import check_stream_id
 from shoal.types import MAX_VERSION
 
 ROUTES: Final[tuple[Route[Any], ...]] = tuple(
@@ -57,7 +47,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = tuple(
         streams.ROUTES,
         append.ROUTES,
         events.ROUTES,
-        scans.ROUTES,
+        series_and_related.ROUTES,
         snapshots.ROUTES,
         scavenging.ROUTES,
         retention.ROUTES,
@@ -66,17 +56,17 @@ ROUTES: Final[tuple[Route[Any], ...]] = tuple(
         stores.ROUTES,
         cluster.ROUTES,
         cluster_time.ROUTES,
-        corrections.ROUTES,
+        time_corrections.ROUTES,
         backup.ROUTES,
-        device.ROUTES,
+        board_agent.ROUTES,
         microcontrollers.ROUTES,
         mip.ROUTES,
         diagnostics.ROUTES,
-        ops.ROUTES,
+        operations.ROUTES,
     )
 )
 
-_READING: Final = frozenset({ops.health, ops.metrics, ops.openapi, ops.verify})
+_READING: Final = frozenset({operations.health, operations.metrics, operations.openapi, operations.verify})
 """The handlers without a `ReadQuery` that change nothing and give work to a thread."""
 
 _log = logging.getLogger(__name__)

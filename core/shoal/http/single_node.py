@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from shoal.errors import InvalidRequest, Unavailable
 
 if TYPE_CHECKING:
-    from shoal.http.context import ServedNode
+    from shoal.http.protocol.context import ServedNode
 
 
 class SingleNode:
-    """Implements ServedCluster and ServedMembers of shoal.http.context for a single node."""
+    """Implements ServedCluster and ServedMembers of shoal.http.protocol.context for a single node."""
 
     def __init__(self, node: ServedNode) -> None:
         self._node = node

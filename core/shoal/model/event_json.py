@@ -15,7 +15,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
-from shoal.model.payload import exact_value
+from shoal.model.machine.payload import exact_value
 from shoal.types import CBOR, JSON, Event, Snapshot, timestamp
 
 _EMPTY_OBJECT = Raw(b"{}")

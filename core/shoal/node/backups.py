@@ -19,9 +19,9 @@ import shoal
 from shoal.errors import InvalidRequest, TooBusy, Unavailable
 from shoal.node.node import Node
 from shoal.raft.history import history_id
-from shoal.storage.backup_file import BackupHead, BackupWriter, Foot, Since, decode_since
-from shoal.storage.transfer import Manifest, encode_cursor
-from shoal.storage.workers import Worker, run_job
+from shoal.storage.disk.workers import Worker, run_job
+from shoal.storage.transfer.backup_file import BackupHead, BackupWriter, Foot, Since, decode_since
+from shoal.storage.transfer.chunk_format import Manifest, encode_cursor
 
 PART_BYTES: Final = 256 * 1024
 IN_MEMORY_BYTES: Final = 1024 * 1024

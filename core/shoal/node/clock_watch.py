@@ -1,4 +1,6 @@
-"""Watches the machine's clock for removal by age, and keeps the result across restarts. See shoal.model.steady_time.
+"""Watches the machine's clock for removal by age, and keeps the result across restarts.
+
+See shoal.model.time.steady_time.
 
 The file describes the clock of this board, so it is neither replicated nor part of a backup.
 """
@@ -13,8 +15,8 @@ from typing import Final
 import msgspec
 
 from shoal.base.clock import Clock
-from shoal.model.steady_time import HOUR_MS, ClockState, Observed, SteadyTime
-from shoal.storage.workers import Worker, run_job
+from shoal.model.time.steady_time import HOUR_MS, ClockState, Observed, SteadyTime
+from shoal.storage.disk.workers import Worker, run_job
 from shoal.system.durable import write_durably
 
 CLOCK_FILE: Final = "steady-clock.json"

@@ -1,6 +1,6 @@
 """The feature level of a group: how an operator confirms a new one, and which one a new group starts with.
 
-See shoal.model.levels for what a level is.
+See shoal.model.machine.feature_levels for what a level is.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from shoal.consensus.membership_changes import MembershipChanges
 from shoal.errors import InvalidRequest, Unavailable
-from shoal.model.levels import LATEST_LEVEL, LevelStatus, changes_between
+from shoal.model.machine.feature_levels import LATEST_LEVEL, LevelStatus, changes_between
 from shoal.raft.history import MARK_BYTES, with_new_history
 from shoal.raft.log import Configuration
 from shoal.raft.membership import with_level

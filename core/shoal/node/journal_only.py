@@ -16,8 +16,8 @@ from shoal.consensus.driver import RaftDriver
 from shoal.errors import Unavailable
 from shoal.node.journal_retention import JournalRetention
 from shoal.raft.messages import NORMAL, Append, Entry, Message
-from shoal.storage.journal import Journal
-from shoal.store.sequencer import Sequencer
+from shoal.storage.journal.journal import Journal
+from shoal.store.pipeline.sequencer import Sequencer
 
 SEGMENTS_MIN = 2
 """One is being written, so that the other can be dropped."""

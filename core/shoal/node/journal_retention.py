@@ -6,10 +6,10 @@ from collections.abc import Callable
 from functools import partial
 
 from shoal.consensus.driver import RaftDriver
-from shoal.storage.engine import Report
-from shoal.storage.journal import Journal
-from shoal.storage.workers import Worker
-from shoal.storage.writer import Writer
+from shoal.storage.disk.workers import Worker
+from shoal.storage.engine.engine import Report
+from shoal.storage.engine.writer import Writer
+from shoal.storage.journal.journal import Journal
 
 SEGMENTS_KEPT = 8
 """The most that are kept for members that lag. A member that lacks more gets a copy of the databases."""

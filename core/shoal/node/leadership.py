@@ -12,7 +12,7 @@ from shoal.base.futures import fail, resolve
 from shoal.consensus.driver import RaftDriver
 from shoal.errors import NoLeader, ShoalError
 from shoal.node.stores import Stores
-from shoal.store.sequencer import Sequencer
+from shoal.store.pipeline.sequencer import Sequencer
 
 AGAIN_S: Final = 1.0
 """Pause before another attempt to create the configured stores."""
@@ -24,7 +24,9 @@ _log = logging.getLogger("shoal.node")
 
 
 class RaftLeadership:
-    """See shoal.store.context.Leadership. A new leader serves once it has applied everything committed before its term.
+    """See shoal.store.pipeline.context.Leadership.
+
+    A new leader serves once it has applied everything committed before its term.
 
     The callbacks in `on_change` are called when role, leader, term or members may have changed. The leader of a group
     without stores awaits `begin_group` before it creates the configured ones.
@@ -62,27 +64,27 @@ class RaftLeadership:
 
     @property
     def term(self) -> int:
-        """See shoal.store.context.Leadership."""
+        """See shoal.store.pipeline.context.Leadership."""
         return self._driver.term
 
     @property
     def feature_level(self) -> int:
-        """See shoal.store.context.Leadership."""
+        """See shoal.store.pipeline.context.Leadership."""
         return self._driver.core.configuration.feature_level
 
     @property
     def has_others(self) -> bool:
-        """See shoal.store.context.Leadership."""
+        """See shoal.store.pipeline.context.Leadership."""
         return not self._driver.core.is_alone
 
     @property
     def serves(self) -> bool:
-        """See shoal.store.context.Leadership."""
+        """See shoal.store.pipeline.context.Leadership."""
         return self._driver.serves and self._sequencer.applied_term == self._driver.term
 
     @property
     def has_decided_all(self) -> bool:
-        """See shoal.store.context.Leadership.
+        """See shoal.store.pipeline.context.Leadership.
 
         A quorum may commit entries before the own disk has written them, and they are applied only after that.
         """
@@ -90,16 +92,16 @@ class RaftLeadership:
 
     @property
     def leader(self) -> str | None:
-        """See shoal.store.context.Leadership."""
+        """See shoal.store.pipeline.context.Leadership."""
         return self._driver.leader
 
     def require_leader(self) -> None:
-        """See shoal.store.context.Leadership."""
+        """See shoal.store.pipeline.context.Leadership."""
         if self._driver.leader is None and self._now_ms() - self._leaderless_ms > PATIENCE_MS:
             raise self.why_leaderless()
 
     async def read_index(self, *, confirmed: bool) -> int:
-        """See shoal.store.context.Leadership."""
+        """See shoal.store.pipeline.context.Leadership."""
         return await self._driver.read_index(confirmed=confirmed)
 
     def changed(self) -> None:

@@ -22,7 +22,7 @@ from shoal.config import Config
 from shoal.consensus.driver import RaftDriver
 from shoal.consensus.membership_changes import MembershipChanges
 from shoal.errors import DiskFull, ShuttingDown, StateDiverged, TransferRefused
-from shoal.model.shared_tokens import SharedTokens
+from shoal.model.machine.shared_tokens import SharedTokens
 from shoal.node.clock_watch import ClockWatch
 from shoal.node.feature_level import FeatureLevel
 from shoal.node.journal_only import JournalOnly
@@ -37,27 +37,27 @@ from shoal.node.verification import verify_stores
 from shoal.raft.history import history_id
 from shoal.raft.log import level_at
 from shoal.raft.state import Own
-from shoal.storage.compaction import Compaction
-from shoal.storage.database import require_safe_sqlite
-from shoal.storage.engine import Report
-from shoal.storage.exporter import Exporter
-from shoal.storage.generation import places_of
-from shoal.storage.importer import Importer
-from shoal.storage.manifest_only import ManifestOnly
-from shoal.storage.means import Means
-from shoal.storage.no_room import is_disk_full
-from shoal.storage.readers import ReadSetFetcher, StoreReaders
+from shoal.storage.dependencies import Means
+from shoal.storage.disk.free_space import Room
+from shoal.storage.disk.generation import places_of
+from shoal.storage.disk.no_room import is_disk_full
+from shoal.storage.disk.reserve import Reserve
+from shoal.storage.disk.workers import Worker, run_job
+from shoal.storage.engine.engine import Report
+from shoal.storage.engine.readers import ReadSetFetcher, StoreReaders
+from shoal.storage.engine.store_db import is_corrupt
+from shoal.storage.engine.writer import Writer
 from shoal.storage.recovery import Lock, Opened, explained, mark_diverged, mark_suspect, recover
-from shoal.storage.reserve import Reserve
-from shoal.storage.room import Room
-from shoal.storage.store_db import is_corrupt
+from shoal.storage.tables.database import require_safe_sqlite
+from shoal.storage.transfer.compaction import Compaction
+from shoal.storage.transfer.exporter import Exporter
+from shoal.storage.transfer.importer import Importer
+from shoal.storage.transfer.witness_importer import ManifestOnly
 from shoal.storage.verify import Verification
-from shoal.storage.workers import Worker, run_job
-from shoal.storage.writer import Writer
-from shoal.store.forwarding import Forwarding
 from shoal.store.local import LocalStore
-from shoal.store.memory import StoreMemory
-from shoal.store.sequencer import Sequencer
+from shoal.store.pipeline.forwarding import Forwarding
+from shoal.store.pipeline.sequencer import Sequencer
+from shoal.store.state.memory import StoreMemory
 
 __all__ = ["Means", "Node"]
 

@@ -7,12 +7,12 @@ from typing import Any
 
 from shoal.config import Config
 from shoal.consensus.driver import RaftDriver
-from shoal.storage.engine import Engine
-from shoal.storage.journal import Journal
-from shoal.storage.segment import Identity
-from shoal.storage.writer import Writer
+from shoal.storage.engine.engine import Engine
+from shoal.storage.engine.writer import Writer
+from shoal.storage.journal.journal import Journal
+from shoal.storage.journal.segment import Identity
 from shoal.store.local import LocalStore
-from shoal.store.sequencer import Sequencer
+from shoal.store.pipeline.sequencer import Sequencer
 
 
 def node_info(config: Config, identity: Identity, driver: RaftDriver) -> dict[str, Any]:

@@ -10,9 +10,9 @@ from shoal.consensus.log_start import read_start, require_only_member, write_fir
 from shoal.raft.log import Member
 from shoal.raft.node import RaftNode
 from shoal.raft.state import Own
-from shoal.storage.means import Means
+from shoal.storage.dependencies import Means
+from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.recovery import Opened
-from shoal.storage.workers import Worker, run_job
 
 
 async def start_raft(

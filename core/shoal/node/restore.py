@@ -1,7 +1,7 @@
 """Creates a data directory from backup files, for `shoal restore`. No node may use it meanwhile. All calls block.
 
-The databases are built and verified like a copy from another node (`shoal.storage.importer`). Until they are complete,
-`db/CURRENT` says that the directory is being restored, and no release starts on it. The last step writes the
+The databases are built and verified like a copy from another node (`shoal.storage.transfer.importer`). Until they are
+complete, `db/CURRENT` says that the directory is being restored, and no release starts on it. The last step writes the
 generation's name there, so a restore that was interrupted can simply be started again.
 """
 
@@ -16,8 +16,8 @@ from shoal.consensus.sole_voter import write_sole_voter
 from shoal.errors import ConfigError, DiskFull, StorageError, TransferRefused
 from shoal.raft.history import MARK_BYTES
 from shoal.raft.state import Own
-from shoal.storage.backup_file import BackupFile, require_chain
-from shoal.storage.generation import (
+from shoal.storage.dependencies import Means
+from shoal.storage.disk.generation import (
     CURRENT,
     FIRST_GENERATION,
     NO_GENERATION,
@@ -26,15 +26,15 @@ from shoal.storage.generation import (
     places_of,
     write_current,
 )
-from shoal.storage.importer import Importer, understands
-from shoal.storage.install import empty
-from shoal.storage.journal import open_journal
-from shoal.storage.means import Means
+from shoal.storage.journal.journal import open_journal
+from shoal.storage.journal.segment import Identity
+from shoal.storage.journal.segment_files import DISK_FULL
 from shoal.storage.new_identity import new_identity
 from shoal.storage.recovery import Lock
-from shoal.storage.segment import Identity
-from shoal.storage.segment_files import DISK_FULL
-from shoal.storage.transfer import ChunkReader, Manifest, TransferState
+from shoal.storage.transfer.backup_file import BackupFile, require_chain
+from shoal.storage.transfer.chunk_format import ChunkReader, Manifest, TransferState
+from shoal.storage.transfer.importer import Importer, understands
+from shoal.storage.transfer.install import empty
 
 _HARMLESS: Final = frozenset({"LOCK", f"{CURRENT}.new"})
 """Files that may exist when a restore was interrupted right at its beginning."""

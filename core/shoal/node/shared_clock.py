@@ -1,4 +1,4 @@
-"""A clock that takes the time from other boards or from an operator. See shoal.model.shared_time."""
+"""A clock that takes the time from other boards or from an operator. See shoal.model.time.shared_time."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from shoal.base.clock import Clock, WallReading
 from shoal.errors import InvalidRequest
-from shoal.model.event_time import EventTime
-from shoal.model.shared_time import (
+from shoal.model.time.event_time import EventTime
+from shoal.model.time.shared_time import (
     LATER_MS,
     LIVE_MS,
     SHOWN_US_MAX,

@@ -13,19 +13,19 @@ from shoal.base.clock import Clock
 from shoal.base.ids import EventIds
 from shoal.config import Config, valid_store_name
 from shoal.errors import InvalidRequest, NoLeader, NotFound
-from shoal.model.commands import CatalogCommand, ChangeTokens, CreateStore, DropStore
-from shoal.model.steady_time import ClockState
-from shoal.storage import queries
-from shoal.storage.engine import Engine
-from shoal.storage.open_files import stores_that_fit
-from shoal.storage.oversized import storable
-from shoal.storage.readers import StoreReaders
-from shoal.storage.workers import Worker, run_job
-from shoal.storage.writer import Writer
-from shoal.store.context import Leadership, StoreContext
+from shoal.model.machine.commands import CatalogCommand, ChangeTokens, CreateStore, DropStore
+from shoal.model.time.steady_time import ClockState
+from shoal.storage.disk.open_files import stores_that_fit
+from shoal.storage.disk.workers import Worker, run_job
+from shoal.storage.engine.engine import Engine
+from shoal.storage.engine.readers import StoreReaders
+from shoal.storage.engine.writer import Writer
+from shoal.storage.queries import queries
+from shoal.storage.tables.oversized import storable
 from shoal.store.local import LocalStore
-from shoal.store.memory import StoreMemory
-from shoal.store.sequencer import Sequencer
+from shoal.store.pipeline.context import Leadership, StoreContext
+from shoal.store.pipeline.sequencer import Sequencer
+from shoal.store.state.memory import StoreMemory
 
 
 class Stores:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from shoal.config import Config
-from shoal.storage.means import Means
-from shoal.storage.workers import run_job
+from shoal.storage.dependencies import Means
+from shoal.storage.disk.workers import run_job
 
 
 class Threads:

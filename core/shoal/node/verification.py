@@ -7,10 +7,10 @@ import threading
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from shoal.storage.engine import Engine
-from shoal.storage.means import Means
+from shoal.storage.dependencies import Means
+from shoal.storage.disk.workers import run_job
+from shoal.storage.engine.engine import Engine
 from shoal.storage.verify import Verification, verify_file
-from shoal.storage.workers import run_job
 
 
 async def verify_stores(

@@ -16,7 +16,7 @@ export function keysOf(field) {
 const DECIMAL = /^[ \t\r\n]*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?[ \t\r\n]*$/;
 const NUMBER_CHARACTERS = 64;
 
-/** The number that a value counts as, or null. This follows `number_at` in shoal/model/series.py. */
+/** The number that a value counts as, or null. This follows `number_at` in shoal/model/reads/series.py. */
 function asNumber(value) {
   const plain = value?.$sum !== undefined && Object.keys(value).length === 1 ? value.$sum : value;
   const written = typeof plain === "string" && plain.length <= NUMBER_CHARACTERS && DECIMAL.test(plain);

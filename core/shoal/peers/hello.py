@@ -6,7 +6,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from shoal.model.shared_time import TimeWord
+from shoal.model.time.shared_time import TimeWord
 from shoal.peers.addresses import ADDRESSES_MAX
 from shoal.security.certificates import Subject
 from shoal.system.hardware import DIGEST_BYTES, SERIALS_MAX
@@ -69,8 +69,9 @@ class Life(msgspec.Struct, frozen=True, array_like=True):
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     """The first message each way: the sender's identity, addresses and whether it is `empty`. New fields go last.
 
-    `feature_level` is the latest that the release understands (shoal.model.levels). `known` are `HOST:PORT`s where
-    other boards of the cluster may be reached: hints where to try. An earlier release neither says nor reads them.
+    `feature_level` is the latest that the release understands (shoal.model.machine.feature_levels). `known` are
+    `HOST:PORT`s where other boards of the cluster may be reached: hints where to try. An earlier release neither says
+    nor reads them.
     """
 
     version: int

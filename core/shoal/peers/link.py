@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final, Protocol, cast
 
-from shoal.model.shared_time import TimeWord
+from shoal.model.time.shared_time import TimeWord
 from shoal.peers.frames import FRAME_BYTES_MAX, Decoder, FrameError, Word, encode, pack, unpack
 from shoal.peers.hello import AnyWord, Hello, PeerSeen, Ping, Pong, Refusal, Welcome, objection_to
 from shoal.security.certificates import CertificateError, Subject, subject_of

@@ -19,7 +19,7 @@ from typing import Any, Final, Protocol
 from shoal.base.address import split_address
 from shoal.base.clock import Clock
 from shoal.errors import ConfigError
-from shoal.model.shared_time import TimeWord
+from shoal.model.time.shared_time import TimeWord
 from shoal.peers.acceptor import Acceptor
 from shoal.peers.dialler import Dialler, open_link
 from shoal.peers.frames import encode

@@ -16,8 +16,8 @@ import msgspec
 from shoal.base.text import escape_controls, escape_json_controls
 from shoal.config import Config
 from shoal.observe.recent_log import RecentLog
-from shoal.system.printed import STDERR
-from shoal.system.repeats import CALM_S, Repeats
+from shoal.system.log_rate_limit import CALM_S, Repeats
+from shoal.system.safe_output import STDERR
 
 WAITING_LINES: Final = 1000
 """How many lines are buffered while stderr accepts none."""

@@ -25,11 +25,11 @@ from shoal.alarms.runner import AlarmRunner
 from shoal.base.address import is_loopback, join_address, split_address
 from shoal.base.clock import Clock, SystemClock
 from shoal.config import Config
+from shoal.devices.discovery_responder import Responder
 from shoal.devices.fleet import Fleet
-from shoal.devices.responder import Responder
 from shoal.errors import AlreadyExists, ConfigError, DataDirLocked, ShoalError
 from shoal.http import Connections, Service
-from shoal.http.diagnostics import Diagnostics
+from shoal.http.routes.admin.diagnostics import Diagnostics
 from shoal.http.tls import ServedCertificate
 from shoal.node.backups import Backups
 from shoal.node.node import Means, Node
@@ -37,19 +37,19 @@ from shoal.observe.recent_log import RecentLog
 from shoal.observe.wear import WARM_UP_S
 from shoal.security.token_record import stand_alone
 from shoal.security.tokens import TokenFile
-from shoal.server.boards import ClusterBoards
-from shoal.server.kept_time import boot_id, keep_time, read_time
+from shoal.server.alarm_members import ClusterBoards
 from shoal.server.log_lines import configure_logging
+from shoal.server.saved_time import boot_id, keep_time, read_time
 from shoal.server.service_manager import this_manager
 from shoal.server.signals import Daemon
 from shoal.server.supervisor import Supervisor
-from shoal.storage.disk_probe import read_past_cache
-from shoal.storage.open_files import FILES_A_STORE, allow_files
-from shoal.storage.oversized import notes_of
-from shoal.storage.workers import run_job
+from shoal.storage.disk.disk_probe import read_past_cache
+from shoal.storage.disk.open_files import FILES_A_STORE, allow_files
+from shoal.storage.disk.workers import run_job
+from shoal.storage.tables.oversized import notes_of
 from shoal.system.heap import HeapTrimmer, limit_heap
 from shoal.system.listening import take_address
-from shoal.system.printed import STDOUT, LogFiles, print_ready
+from shoal.system.safe_output import STDOUT, LogFiles, print_ready
 
 if TYPE_CHECKING:
     from shoal.cluster.cluster_node import ClusterNode

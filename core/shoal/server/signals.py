@@ -13,7 +13,7 @@ from types import FrameType
 from typing import Final, Protocol, Self
 
 from shoal.server.service_manager import ServiceManager
-from shoal.system.printed import LogFiles
+from shoal.system.safe_output import LogFiles
 
 _ENDING: Final = (signal.SIGTERM, signal.SIGINT)
 _log: Final = logging.getLogger(__name__)

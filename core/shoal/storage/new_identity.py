@@ -6,7 +6,7 @@ import platform
 from collections.abc import Callable
 
 from shoal.config import Config
-from shoal.storage.segment import Identity
+from shoal.storage.journal.segment import Identity
 
 
 def new_identity(config: Config, draw: Callable[[int], bytes]) -> Identity:

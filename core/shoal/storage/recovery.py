@@ -26,20 +26,20 @@ import msgspec
 from shoal.base.processes import own
 from shoal.config import Config
 from shoal.errors import ConfigError, DatabaseCorrupt, DataDirLocked, DiskFull, ShoalError, StorageError
-from shoal.model.levels import LATEST_LEVEL, understood
+from shoal.model.machine.feature_levels import LATEST_LEVEL, understood
 from shoal.raft.log import level_at
-from shoal.storage.engine import CATALOG, Engine, Settings, open_engine
-from shoal.storage.files import Files, RealFiles, make_directory
-from shoal.storage.generation import Places, current_generation, next_generation, write_whole
-from shoal.storage.install import HOLLOW, complete, empty, pending_install
-from shoal.storage.journal import Journal, open_journal
-from shoal.storage.means import Means
+from shoal.storage.dependencies import Means
+from shoal.storage.disk.files import Files, RealFiles, make_directory
+from shoal.storage.disk.generation import Places, current_generation, next_generation, write_whole
+from shoal.storage.disk.no_room import is_disk_full
+from shoal.storage.disk.reserve import Reserve
+from shoal.storage.engine.engine import CATALOG, Engine, Settings, open_engine
+from shoal.storage.engine.orphans import remove_strays
+from shoal.storage.engine.store_db import is_corrupt
+from shoal.storage.journal.journal import Journal, open_journal
+from shoal.storage.journal.segment import Identity
 from shoal.storage.new_identity import new_identity
-from shoal.storage.no_room import is_disk_full
-from shoal.storage.reserve import Reserve
-from shoal.storage.segment import Identity
-from shoal.storage.store_db import is_corrupt
-from shoal.storage.strays import remove_strays
+from shoal.storage.transfer.install import HOLLOW, complete, empty, pending_install
 from shoal.system.ownership import prepare_file
 
 SUSPECT = "SUSPECT"

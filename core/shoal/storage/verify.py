@@ -14,17 +14,17 @@ from pathlib import Path
 import apsw
 
 from shoal.errors import JournalCorrupt, StorageError
-from shoal.storage.chain import row_digest
-from shoal.storage.database import open_connection
-from shoal.storage.engine import CATALOG, CHECKED_BYTES, STORES_DIGEST
-from shoal.storage.files import RealFiles
-from shoal.storage.generation import CURRENT, Places, require_whole
-from shoal.storage.install import pending_install
+from shoal.storage.disk.files import RealFiles
+from shoal.storage.disk.generation import CURRENT, Places, require_whole
+from shoal.storage.engine.engine import CATALOG, CHECKED_BYTES, STORES_DIGEST
+from shoal.storage.journal.segment import Scan, SegmentError, scan
+from shoal.storage.journal.segment_files import SUFFIX
 from shoal.storage.recovery import Lock
-from shoal.storage.schema import CATALOG_MIGRATIONS
-from shoal.storage.segment import Scan, SegmentError, scan
-from shoal.storage.segment_files import SUFFIX
-from shoal.storage.verify_store import StoreVerifier, Verification, check_meta, check_structure
+from shoal.storage.tables.database import open_connection
+from shoal.storage.tables.hash_chain import row_digest
+from shoal.storage.tables.schema import CATALOG_MIGRATIONS
+from shoal.storage.tables.verify_store import StoreVerifier, Verification, check_meta, check_structure
+from shoal.storage.transfer.install import pending_install
 
 __all__ = ["Verification", "verify", "verify_file"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from shoal.errors import BeginningRemoved
-from shoal.model.moments import moment
+from shoal.model.time.timestamps import moment
 from shoal.types import DEFAULT_COUNT, NO_STREAM, Consistency, Direction, Event, Moment, StreamPage
 
 

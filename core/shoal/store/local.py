@@ -6,17 +6,17 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Literal, Self
 
-from shoal.model.payload import check_stream_id
-from shoal.store.context import StoreContext
-from shoal.store.correcting import LocalCorrections
-from shoal.store.folding import Folder, Folding
-from shoal.store.private import PrivateDocument
+from shoal.model.machine.payload import check_stream_id
+from shoal.store.documents import PrivateDocument
+from shoal.store.pipeline.context import StoreContext
 from shoal.store.retention import LocalRetention
-from shoal.store.revised import RevisedDocuments
-from shoal.store.scans import LocalScans
-from shoal.store.snapshots import LocalSnapshots
-from shoal.store.streams import LocalStreams
-from shoal.store.subscriptions import LocalSubscriptions
+from shoal.store.revised_documents import RevisedDocuments
+from shoal.store.streams.aggregation import Folder, Folding
+from shoal.store.streams.scans import LocalScans
+from shoal.store.streams.snapshots import LocalSnapshots
+from shoal.store.streams.streams import LocalStreams
+from shoal.store.streams.time_corrections import LocalCorrections
+from shoal.store.subscriptions.subscriptions import LocalSubscriptions
 from shoal.types import AggregateResult, Consistency, Moment
 
 

@@ -14,15 +14,15 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from shoal.errors import InvalidRequest, NotFound, ShoalError, StreamNotFound, StreamTombstoned
-from shoal.model.commands import RemoveRetention, SetRetention
-from shoal.model.levels import CUTS
-from shoal.model.moments import EARLIEST_US, Exact
-from shoal.model.policies import check_policy, end_behind_snapshot, with_conflicts
-from shoal.model.steady_time import waiting_reason
-from shoal.store.context import StoreContext
-from shoal.store.holding import backlogs
-from shoal.store.ports import Surplus
-from shoal.store.streams import LocalStreams
+from shoal.model.machine.commands import RemoveRetention, SetRetention
+from shoal.model.machine.feature_levels import CUTS
+from shoal.model.machine.retention_policies import check_policy, end_behind_snapshot, with_conflicts
+from shoal.model.time.steady_time import waiting_reason
+from shoal.model.time.timestamps import EARLIEST_US, Exact
+from shoal.store.common.ports import Surplus
+from shoal.store.pipeline.context import StoreContext
+from shoal.store.streams.retention_holds import backlogs
+from shoal.store.streams.streams import LocalStreams
 from shoal.types import RetentionPlan, RetentionPolicy, StreamInfo
 
 INTERVAL_S: Final = 10.0

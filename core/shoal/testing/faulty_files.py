@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from shoal.storage.files import Files, RealFiles
+from shoal.storage.disk.files import Files, RealFiles
 
 ERRORS: Final = {"ENOSPC": errno.ENOSPC, "EIO": errno.EIO}
 CALLS: Final = ("create", "allocate", "write", "sync_data", "sync_dir", "replace")

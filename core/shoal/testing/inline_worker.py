@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from shoal.storage.workers import Done, Job
+from shoal.storage.disk.workers import Done, Job
 
 
 class InlineWorker:
@@ -14,7 +14,7 @@ class InlineWorker:
         self._loop = loop
 
     def submit(self, job: Job, done: Done | None = None) -> None:
-        """See shoal.storage.workers.Worker. Without `done` an error rises here, where a test sees it."""
+        """See shoal.storage.disk.workers.Worker. Without `done` an error rises here, where a test sees it."""
         try:
             result = job()
         except BaseException as error:

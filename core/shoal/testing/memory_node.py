@@ -10,7 +10,7 @@ import msgspec
 
 from shoal.base.clock import Clock
 from shoal.errors import NotFound
-from shoal.model.levels import LATEST_LEVEL, LevelStatus, changes_between
+from shoal.model.machine.feature_levels import LATEST_LEVEL, LevelStatus, changes_between
 from shoal.node.shared_clock import SharedClock
 from shoal.testing.memory_store import MemoryStore
 from shoal.types import Limits
@@ -35,12 +35,12 @@ class MemoryFeatureLevel:
         self.waits_for: list[str] = []
 
     def status(self) -> LevelStatus:
-        """See shoal.http.context.ServedFeatureLevel."""
+        """See shoal.http.protocol.context.ServedFeatureLevel."""
         changes = changes_between(self.confirmed, LATEST_LEVEL)
         return LevelStatus(self.confirmed, LATEST_LEVEL, changes, self.waits_for)
 
     async def confirm(self, level: int) -> None:
-        """See shoal.http.context.ServedFeatureLevel."""
+        """See shoal.http.protocol.context.ServedFeatureLevel."""
         self.confirmed = level
 
 

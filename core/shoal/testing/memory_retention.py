@@ -6,9 +6,9 @@ import builtins
 
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import NotFound
-from shoal.model.commands import RemoveRetention, SetRetention
-from shoal.model.policies import check_policy, end_behind_snapshot, with_conflicts
-from shoal.model.sizes import EVENT_ROOM, row_bytes
+from shoal.model.machine.commands import RemoveRetention, SetRetention
+from shoal.model.machine.retention_policies import check_policy, end_behind_snapshot, with_conflicts
+from shoal.model.machine.sizes import EVENT_ROOM, row_bytes
 from shoal.testing.memory_state import Memory
 from shoal.types import Limits, RetentionPlan, RetentionPolicy
 

@@ -7,10 +7,9 @@ from collections.abc import Callable, Sequence
 
 from shoal.base.clock import Clock
 from shoal.errors import OtherHistory
-from shoal.model.commands import CorrectTimes
-from shoal.model.corrections import Correction, Corrections, corrected_rows
-from shoal.model.head import Head
-from shoal.model.machine import (
+from shoal.model.machine.commands import CorrectTimes
+from shoal.model.machine.head import Head
+from shoal.model.machine.machine import (
     Row,
     RowsAppended,
     SnapshotSaved,
@@ -22,19 +21,20 @@ from shoal.model.machine import (
     TimesCorrected,
     decide,
 )
-from shoal.model.moments import ALWAYS, Span, happened
-from shoal.model.positions import check_reached
-from shoal.model.query import (
-    compile_query,
-)
-from shoal.model.removed import NOTHING_REMOVED, Removed, last_match, together
-from shoal.model.stored_ids import StoredId, decode_tags, stored_id_of
-from shoal.model.subscriptions import (
+from shoal.model.machine.removed_positions import NOTHING_REMOVED, Removed, last_match, together
+from shoal.model.machine.stored_ids import StoredId, decode_tags, stored_id_of
+from shoal.model.machine.subscriptions import (
     SubscriptionAnswer,
     SubscriptionChanged,
     SubscriptionDeleted,
     SubscriptionState,
 )
+from shoal.model.reads.positions import check_reached
+from shoal.model.reads.query import (
+    compile_query,
+)
+from shoal.model.time.corrections import Correction, Corrections, corrected_rows
+from shoal.model.time.timestamps import ALWAYS, Span, happened
 from shoal.types import (
     AppendedMany,
     Query,
@@ -151,7 +151,7 @@ class Memory:
 
 
 class MemoryCorrections:
-    """The in-memory counterpart of shoal.store.correcting.LocalCorrections."""
+    """The in-memory counterpart of shoal.store.streams.time_corrections.LocalCorrections."""
 
     def __init__(self, memory: Memory) -> None:
         self._memory = memory

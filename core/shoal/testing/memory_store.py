@@ -18,17 +18,24 @@ from shoal.base.clock import Clock
 from shoal.base.ids import EventIds, pack
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import Ambiguous, NotFound, StreamNotFound, StreamTombstoned, Timeout
-from shoal.model.commands import CutStream, DeleteSnapshots, DeleteStream, SaveSnapshot, Write, append_command
-from shoal.model.head import Head
-from shoal.model.moments import ALWAYS, beginning_of, between, happened, moment, span_of
-from shoal.model.payload import (
+from shoal.model.machine.commands import (
+    CutStream,
+    DeleteSnapshots,
+    DeleteStream,
+    SaveSnapshot,
+    Write,
+    append_command,
+)
+from shoal.model.machine.head import Head
+from shoal.model.machine.payload import (
     check_stream_id,
     check_writable_stream_id,
     encode_metadata,
     encode_value,
     prepare_all,
 )
-from shoal.model.query import (
+from shoal.model.machine.sizes import EVENT_ROOM, row_bytes
+from shoal.model.reads.query import (
     batch,
     check_condition,
     check_filter,
@@ -38,12 +45,18 @@ from shoal.model.query import (
     tags_filter,
     types_filter,
 )
-from shoal.model.sizes import EVENT_ROOM, row_bytes
-from shoal.model.steady_time import ClockState
-from shoal.store.folding import Folder, Folding
-from shoal.store.pages import events_of, follow, following
-from shoal.store.removals import RemovesMatching, check_removal, end_of_removal, first_young, require_cover
-from shoal.store.time_bounds import check_bounds
+from shoal.model.time.steady_time import ClockState
+from shoal.model.time.timestamps import ALWAYS, beginning_of, between, happened, moment, span_of
+from shoal.store.common.pages import events_of, follow, following
+from shoal.store.common.time_bounds import check_bounds
+from shoal.store.streams.aggregation import Folder, Folding
+from shoal.store.streams.removals import (
+    RemovesMatching,
+    check_removal,
+    end_of_removal,
+    first_young,
+    require_cover,
+)
 from shoal.testing.memory_retention import MemoryRetention
 from shoal.testing.memory_state import Memory, MemoryCorrections, selected
 from shoal.types import (
@@ -73,7 +86,7 @@ from shoal.types import (
 )
 
 if TYPE_CHECKING:
-    from shoal.http.served_subscriptions import ServedSubscriptions
+    from shoal.http.protocol.served_subscriptions import ServedSubscriptions
 
 
 def _within(

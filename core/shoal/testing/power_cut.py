@@ -10,7 +10,7 @@ import os
 import tempfile
 from pathlib import Path
 
-from shoal.storage.files import RealFiles
+from shoal.storage.disk.files import RealFiles
 from shoal.testing.power_cut_vfs import RecordingVFS
 from shoal.testing.write_log import Recorder, WriteLog
 

@@ -23,11 +23,11 @@ from shoal.node.node import Node
 from shoal.peers.frames import Decoder, encode
 from shoal.raft.log import Member
 from shoal.raft.messages import Message
-from shoal.storage.files import RealFiles
-from shoal.storage.journal import open_journal
-from shoal.storage.means import Means
-from shoal.storage.segment import Identity
-from shoal.store.forwarding import Forward, Refused
+from shoal.storage.dependencies import Means
+from shoal.storage.disk.files import RealFiles
+from shoal.storage.journal.journal import open_journal
+from shoal.storage.journal.segment import Identity
+from shoal.store.pipeline.forwarding import Forward, Refused
 from shoal.testing.clock import START_US
 from shoal.testing.faulty_files import DiskFaults, FaultyFiles
 from shoal.testing.power_cut import PowerCutDisk

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from shoal.storage.workers import Done, Job
+from shoal.storage.disk.workers import Done, Job
 from shoal.testing.sim_loop import Life, SimLoop
 
 JOB_S_MAX: Final = 0.0003
@@ -34,7 +34,7 @@ class SimWorker:
         self.running: dict[int, tuple[int, int]] = {}
 
     def submit(self, job: Job, done: Done | None = None) -> None:
-        """See shoal.storage.workers.Worker."""
+        """See shoal.storage.disk.workers.Worker."""
         self._queue.append((job, done))
         self._start()
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from shoal.client.exchange import Outgoing
+from shoal.client.http_request import Outgoing
 from shoal.errors import DiskFull, ShoalError, StreamTombstoned, Unavailable
 from shoal.firmware.status import SystemStatus
 from shoal.firmware.update import Firmware

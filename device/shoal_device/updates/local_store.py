@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from shoal.client.exchange import HttpExchange, Outgoing, trusting
+from shoal.client.http_request import HttpExchange, Outgoing, trusting
 from shoal.errors import Unreachable
 
 _ANSWER_MS: Final = 15_000

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import click
 
+from shoal_host.arguments.options import json_option
 from shoal_host.bench import run
 from shoal_host.bench.catalogue import CLUSTER, SCENARIOS
-from shoal_host.options import json_option
 
 _NAMES = list(SCENARIOS)
 

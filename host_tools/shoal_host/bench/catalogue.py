@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from shoal_host.bench import (
+from shoal_host.bench.harness.bench import Scenario
+from shoal_host.bench.scenarios import (
     acks,
     backup,
     http,
     idle,
     memory,
     microcontroller,
-    peers,
+    other_stores,
     push,
     reads,
     removal,
@@ -21,8 +22,7 @@ from shoal_host.bench import (
     wear,
     writes,
 )
-from shoal_host.bench.bench import Scenario
-from shoal_host.bench.cluster import disks, embedded, outages, rivals
+from shoal_host.bench.scenarios.cluster import comparison, disks, embedded, outages
 
 SCENARIOS: Final[Mapping[str, Scenario]] = {
     scenario.name: scenario
@@ -47,7 +47,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         Scenario(
             "cluster", "three nodes: on the leader, through a follower, linearizable reads", embedded.rows
         ),
-        Scenario("cluster-http", "three nodes, 64 connections, beside etcd and NATS", rivals.appends),
+        Scenario("cluster-http", "three nodes, 64 connections, beside etcd and NATS", comparison.appends),
         Scenario("cluster-killed", "three nodes: the leader killed, again and again", outages.killed),
         Scenario("cluster-paused", "three nodes: the leader paused", outages.paused),
         Scenario("cluster-slow-disk", "three nodes on slow disks that stall: no election", disks.slow),
@@ -55,7 +55,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         Scenario("backup", "backups, and appends meanwhile", backup.rows),
         Scenario("removal", "appends while many old events are removed", removal.rows),
         Scenario("microcontroller", "events from MicroPython, against the HTTP API", microcontroller.rows),
-        Scenario("peers", "the same appends in eventsourcing and umadb", peers.others),
+        Scenario("peers", "the same appends in eventsourcing and umadb", other_stores.others),
     )
 }
 CLUSTER: Final = tuple(name for name in SCENARIOS if name.partition("-")[0] == "cluster")

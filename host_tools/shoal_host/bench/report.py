@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 
 import shoal
-from shoal_host.bench.rows import Row
+from shoal_host.bench.harness.rows import Row
 
 _COLUMNS: Final = ("what", "measured", "min .. max", "against", "target", "")
 _BUSY_PERCENT: Final = 15

@@ -9,14 +9,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from shoal.system.printed import print_line
-from shoal_host.bench import probe, report
-from shoal_host.bench.bench import FULL, QUICK, Bench, Scenario
+from shoal.system.safe_output import print_line
+from shoal_host.bench import report
 from shoal_host.bench.catalogue import SCENARIOS
-from shoal_host.bench.memory import build_large
-from shoal_host.bench.processes import JobFailed
-from shoal_host.bench.rows import Row
-from shoal_host.ending import run_until_told
+from shoal_host.bench.harness import probe
+from shoal_host.bench.harness.bench import FULL, QUICK, Bench, Scenario
+from shoal_host.bench.harness.processes import JobFailed
+from shoal_host.bench.harness.rows import Row
+from shoal_host.bench.scenarios.memory import build_large
+from shoal_host.terminal.signals import run_until_told
 
 EXIT_OK: Final = 0
 EXIT_INCOMPLETE: Final = 1

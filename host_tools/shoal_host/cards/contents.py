@@ -9,8 +9,8 @@ from typing import Final
 from shoal.firmware.blocks import FIRST_BOOT, Card, CardFile
 from shoal.firmware.environment import decode_environment
 from shoal.firmware.layout import EXTENDED_PARTITION, MIB, SECTOR, Layout
-from shoal_host.exits import DAMAGED, USAGE, Failure
 from shoal_host.image.card_image import read_extent, read_manifest
+from shoal_host.terminal.exits import DAMAGED, USAGE, Failure
 
 Pieces = dict[int, bytes]
 """Whole sectors, by their offset on the card."""

@@ -9,8 +9,8 @@ import click
 
 from shoal_host.cards.cluster_keys import ClusterKeys
 from shoal_host.cards.provisioner import BoardRecords
-from shoal_host.exits import one_line
-from shoal_host.output import note
+from shoal_host.terminal.exits import one_line
+from shoal_host.terminal.output import note
 
 
 def client_variables(keys: ClusterKeys, board: BoardRecords) -> dict[str, str]:

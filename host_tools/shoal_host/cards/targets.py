@@ -13,8 +13,8 @@ from pathlib import Path
 
 from shoal_host.cards.disks import Disk, backing_files, find_disk
 from shoal_host.cards.sudo import give_to_caller
-from shoal_host.exits import USAGE, Failure
-from shoal_host.whole_file import make_private
+from shoal_host.terminal.atomic_file import make_private
+from shoal_host.terminal.exits import USAGE, Failure
 
 
 class OpenTarget:

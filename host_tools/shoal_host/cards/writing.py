@@ -7,7 +7,7 @@ from typing import Final, Protocol
 
 from shoal.firmware.layout import ERASE_BLOCK, MIB, SECTOR
 from shoal_host.cards.contents import Pieces
-from shoal_host.exits import DAMAGED, USAGE, Failure
+from shoal_host.terminal.exits import DAMAGED, USAGE, Failure
 
 _GPT_BYTES: Final = 34 * SECTOR
 _EVEN_PROBES: Final = 128

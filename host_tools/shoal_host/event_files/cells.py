@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from shoal_host.exits import one_line
+from shoal_host.terminal.exits import one_line
 
 MINUS: Final = "\u2212"
 """The typographic minus sign, which spreadsheets and web pages write in some languages."""

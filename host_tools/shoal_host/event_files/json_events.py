@@ -10,10 +10,10 @@ import msgspec
 
 from shoal.errors import InvalidRequest
 from shoal.types import JSON, NewEvent
+from shoal_host.arguments.json_text import read_json
 from shoal_host.event_files.lines import LINE_BYTES, Lines
 from shoal_host.event_files.records import Record
-from shoal_host.exits import one_line
-from shoal_host.json_text import read_json
+from shoal_host.terminal.exits import one_line
 
 MakeEvent = Callable[[bytes, str], NewEvent]
 """What makes an event of JSON, and of the words that name its place."""

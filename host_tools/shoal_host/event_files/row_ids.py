@@ -12,13 +12,13 @@ from uuid import UUID
 import msgspec
 
 from shoal.errors import StreamNotFound
-from shoal.model.moments import Span, moment
-from shoal.model.payload import content_digest
+from shoal.model.machine.payload import content_digest
+from shoal.model.time.timestamps import Span, moment
 from shoal.store.api import Streams
 from shoal.types import JSON, Event, NewEvent, timestamp
 
 _CHAINED: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-5[0-9a-f-]{21}")
-"""UUIDs of version 5, like the ids that depend on the rows before (shoal_host.event_files.sent_again)."""
+"""UUIDs of version 5, like the ids that depend on the rows before (shoal_host.event_files.chained_ids)."""
 _PAGE: Final = 1000
 _TABLES: Final = """
 CREATE TABLE counts (digest BLOB PRIMARY KEY, rows INTEGER) WITHOUT ROWID;

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from shoal.errors import InvalidRequest
-from shoal.model.moments import EARLIEST_US, LATEST_US
+from shoal.model.time.timestamps import EARLIEST_US, LATEST_US
 from shoal.system.text_files import not_utf8
 from shoal.types import JSON, NewEvent, timestamp
 from shoal_host.event_files.cells import number_reader, shown

@@ -14,9 +14,8 @@ from typing import Final
 
 from shoal.base.clock import BUILD_EPOCH_US
 from shoal.firmware.release import Release, Selector
-from shoal.model.levels import LATEST_LEVEL
+from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.system.durable import locked
-from shoal_host.exits import USAGE, Failure
 from shoal_host.image.base_system import SITE_PACKAGES, compile_python, make_base_system
 from shoal_host.image.cache import cached
 from shoal_host.image.card_image import assemble, make_fat
@@ -26,6 +25,7 @@ from shoal_host.image.programs import require, run
 from shoal_host.image.sbom import SBOM_FILE, make_sbom
 from shoal_host.image.sources import SOURCES, card_layout, recipe
 from shoal_host.image.system_files import add_directory, add_file, add_system_files
+from shoal_host.terminal.exits import USAGE, Failure
 
 _PACKAGES: Final = ("shoal", "shoal_device", "shoal_mp")
 # The cached base system is made again when one of these modules changes, or a source other than these.

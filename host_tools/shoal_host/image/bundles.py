@@ -7,12 +7,12 @@ from tempfile import TemporaryDirectory
 
 from shoal.firmware.bundle import LEVEL_PREFIX, SLOT_CLASSES, Bundle, check_payload, read_bundle
 from shoal.firmware.release import Extent, ImageManifest, Release
-from shoal_host.exits import DAMAGED, DENIED, USAGE, Failure
 from shoal_host.image.card_image import read_extent, read_manifest
 from shoal_host.image.certificates import describe_keyring
 from shoal_host.image.keys import read_certificates, require_key
 from shoal_host.image.programs import require, run
 from shoal_host.image.sources import card_layout
+from shoal_host.terminal.exits import DAMAGED, DENIED, USAGE, Failure
 
 
 def slot_extents(manifest: ImageManifest) -> dict[str, Extent]:

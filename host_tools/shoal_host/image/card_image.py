@@ -13,9 +13,9 @@ from shoal.firmware.blocks import FIRST_BOOT, CardFile, encode_record, read_reco
 from shoal.firmware.environment import encode_environment
 from shoal.firmware.layout import MIB, Layout
 from shoal.firmware.release import Extent, ImageManifest, Release
-from shoal_host.exits import DAMAGED, USAGE, Failure
 from shoal_host.image.generated import FILLED_PARTITIONS, genimage_config
 from shoal_host.image.programs import run
+from shoal_host.terminal.exits import DAMAGED, USAGE, Failure
 
 
 def make_fat(directory: Path, output: Path, time_s: int) -> None:

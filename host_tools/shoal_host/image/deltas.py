@@ -13,12 +13,12 @@ import msgspec
 from shoal.firmware.bundle import SLOT_CLASSES, Bundle
 from shoal.firmware.delta import HEADER, MAGIC, PATCH, SEGMENT_BYTES, WINDOW_BYTES, Header
 from shoal.system.durable import locked
-from shoal_host.exits import Failure
 from shoal_host.image.bundles import checked_bundle, slot_extents
 from shoal_host.image.cache import cached, default_cache, entries
 from shoal_host.image.card_image import read_extent, read_manifest, sha256_of
 from shoal_host.image.programs import run
 from shoal_host.image.sources import card_layout
+from shoal_host.terminal.exits import Failure
 
 KEPT_VERSIONS: Final = 8
 _SAMPLE_BYTES: Final = 64

@@ -21,7 +21,6 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from shoal.system.durable import locked, write_durably
-from shoal_host.exits import CONFLICT, DAMAGED, USAGE, Failure
 from shoal_host.image.certificates import (
     ROLES,
     Certificates,
@@ -30,7 +29,8 @@ from shoal_host.image.certificates import (
     rotate_authorities,
     rotate_release,
 )
-from shoal_host.whole_file import make_private
+from shoal_host.terminal.atomic_file import make_private
+from shoal_host.terminal.exits import CONFLICT, DAMAGED, USAGE, Failure
 
 KEYRING_FILE: Final = "etc/rauc/keyring.pem"
 CERTIFICATES_FILE: Final = "certificates.json"

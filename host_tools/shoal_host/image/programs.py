@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from shoal_host.exits import USAGE, Failure
+from shoal_host.terminal.exits import USAGE, Failure
 
 DEBIAN_PACKAGES: Final = {
     "depmod": "kmod",

@@ -12,9 +12,9 @@ from typing import Final
 from elftools.elf.dynamic import DynamicSection
 from elftools.elf.elffile import ELFFile
 
-from shoal_host.exits import Failure
 from shoal_host.image.downloads import kernel_version
 from shoal_host.image.programs import run
+from shoal_host.terminal.exits import Failure
 
 _LIBRARY_DIRECTORIES: Final = ("lib/aarch64-linux-gnu", "usr/lib/aarch64-linux-gnu")
 

@@ -10,9 +10,9 @@ from typing import Final
 import msgspec
 
 from shoal.firmware.release import Release
-from shoal_host.exits import USAGE, Failure
 from shoal_host.image.generated import rauc_config
 from shoal_host.image.sources import SOURCES, card_layout
+from shoal_host.terminal.exits import USAGE, Failure
 
 _MOUNT_POINTS: Final = ("data", "dev", "proc", "run", "sys", "tmp")
 _LINKS: Final = {

@@ -14,9 +14,9 @@ import aiohttp
 from shoal.errors import Unavailable
 from shoal.security.tokens import TokenFile
 from shoal.testing.faulty_files import DiskFaults, FaultFile
-from shoal_host.children import Child
 from shoal_host.lab.network import Network
-from shoal_host.local_cluster import Place, shoald_options
+from shoal_host.local.children import Child
+from shoal_host.local.cluster_layout import Place, shoald_options
 
 READY_S: Final = 30.0
 _STOP_S: Final = 10.0

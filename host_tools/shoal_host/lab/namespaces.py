@@ -19,7 +19,7 @@ from typing import Final
 
 import psutil
 
-from shoal_host.exits import Failure
+from shoal_host.terminal.exits import Failure
 
 _NOBODY: Final = "02:00:00:00:00:00"
 _NET: Final = "198.18"

@@ -19,7 +19,7 @@ from shoal_host.lab.recorder import Began, Found, Kept, Recorder, Stayed
 from shoal_host.lab.report import Report, judge
 from shoal_host.lab.schedule import NONE, Episode, Kind, plan
 from shoal_host.lab.workload import Workload, drain_all
-from shoal_host.local_cluster import Place, free_ports, issue_identities
+from shoal_host.local.cluster_layout import Place, free_ports, issue_identities
 
 HISTORY: Final = "history.ndjson"
 CONSUMERS: Final = 2

@@ -17,9 +17,9 @@ from msgspec.structs import replace
 from shoal.base.address import is_loopback
 from shoal.client.members import all_tls, is_base
 from shoal.system.text_files import read_text
-from shoal_host.cluster_boards import View
-from shoal_host.exits import USAGE, Failure
+from shoal_host.admin.cluster_client import View
 from shoal_host.mp.settings import Settings
+from shoal_host.terminal.exits import USAGE, Failure
 
 LOOPBACK_ADVICE: Final = """\
 The device has a loopback address for the board. That works only with the unix port on this machine.

@@ -9,10 +9,10 @@ from typing import Final, NamedTuple
 import msgspec
 
 import shoal_mp
-from shoal_host.exits import CONFLICT, Failure
 from shoal_host.mp.device_files import DeviceFiles
 from shoal_host.mp.releases import application_files, compile_module
 from shoal_host.mp.settings import SETTINGS_FILE, Identity, Settings
+from shoal_host.terminal.exits import CONFLICT, Failure
 from shoal_mp import slots
 
 _PACKAGE: Final = Path(shoal_mp.__file__).parent

@@ -8,8 +8,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from shoal_host.exits import USAGE, Failure
 from shoal_host.mp.serial_device import check_port
+from shoal_host.terminal.exits import USAGE, Failure
 
 MAGIC: Final = b"\xe9"
 _PARTITION_TABLE_OFFSET: Final = 0x8000

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from shoal_host.exits import USAGE, Failure
+from shoal_host.terminal.exits import USAGE, Failure
 
 _EXTRAS: Final = {"esptool": "esp", "littlefs": "mp", "mpremote": "mp", "mpy_cross": "mp", "serial": "mp"}
 

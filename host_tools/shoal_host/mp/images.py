@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
-from shoal_host.exits import DAMAGED, USAGE, Failure
 from shoal_host.mp import uf2
+from shoal_host.terminal.exits import DAMAGED, USAGE, Failure
 
 BLOCK_BYTES: Final = 4096
 MAX_FLASH_BYTES: Final = 32 << 20

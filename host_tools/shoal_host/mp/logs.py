@@ -11,12 +11,12 @@ import msgspec
 
 from shoal.devices import wire
 from shoal.errors import InvalidRequest
-from shoal.model.payload import check_json, decode_cbor
+from shoal.model.machine.payload import check_json, decode_cbor
 from shoal.types import Limits
-from shoal_host.exits import NOT_FOUND, Failure
 from shoal_host.mp.device_files import DeviceFiles, Folder
 from shoal_host.mp.images import read_directory
 from shoal_host.mp.serial_device import serial_device
+from shoal_host.terminal.exits import NOT_FOUND, Failure
 from shoal_mp import ota
 from shoal_mp.log import Log
 

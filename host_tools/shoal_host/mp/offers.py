@@ -7,13 +7,13 @@ from pathlib import Path
 
 import msgspec
 
-from shoal.client.exchange import Outgoing
+from shoal.client.http_request import Outgoing
 from shoal.errors import AlreadyExists, NotFound
-from shoal_host.cluster_boards import with_boards
-from shoal_host.exits import USAGE, Failure
+from shoal_host.admin.cluster_client import with_boards
+from shoal_host.arguments.options import Target
 from shoal_host.mp.registry import registered_devices
 from shoal_host.mp.releases import KEY_FILE, release_key, signed_release
-from shoal_host.options import Target
+from shoal_host.terminal.exits import USAGE, Failure
 
 
 class Offer(msgspec.Struct, frozen=True):

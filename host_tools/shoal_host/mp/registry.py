@@ -7,15 +7,15 @@ from pathlib import Path
 
 import msgspec
 
-from shoal.client.exchange import Outgoing
+from shoal.client.http_request import Outgoing
 from shoal.devices.views import KeyRotation, RegisteredDevice, RegisteredDevices
 from shoal.errors import AlreadyExists, InvalidRequest, NotFound
-from shoal_host.cluster_boards import with_boards
-from shoal_host.exits import CONFLICT, Failure, one_line
+from shoal_host.admin.cluster_client import with_boards
+from shoal_host.arguments.options import Target
 from shoal_host.mp.releases import release_key
 from shoal_host.mp.settings import Settings, load_settings, retire_settings, save_settings, settings_path
-from shoal_host.options import Target
-from shoal_host.output import note
+from shoal_host.terminal.exits import CONFLICT, Failure, one_line
+from shoal_host.terminal.output import note
 
 
 def registered_devices(target: Target) -> list[RegisteredDevice]:

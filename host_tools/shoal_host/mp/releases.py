@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from shoal.system.durable import locked, write_durably
 from shoal.system.text_files import read_text
-from shoal_host.exits import DAMAGED, USAGE, Failure
+from shoal_host.terminal.exits import DAMAGED, USAGE, Failure
 from shoal_mp import ota
 
 KEY_FILE: Final = "release.key"

@@ -13,7 +13,7 @@ from hashlib import sha256
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from shoal_host.exits import UNAVAILABLE, USAGE, Failure
+from shoal_host.terminal.exits import UNAVAILABLE, USAGE, Failure
 
 if TYPE_CHECKING:
     from mpremote.transport_serial import SerialTransport

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from shoal.devices.wire import rotated_key
 from shoal.system.durable import move_durably, write_durably
 from shoal.system.text_files import read_text
-from shoal_host.exits import NOT_FOUND, USAGE, Failure
+from shoal_host.terminal.exits import NOT_FOUND, USAGE, Failure
 
 SETTINGS_FILE: Final = "dev.json"
 

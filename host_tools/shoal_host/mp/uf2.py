@@ -8,7 +8,7 @@ import struct
 from pathlib import Path
 from typing import Final
 
-from shoal_host.exits import USAGE, Failure
+from shoal_host.terminal.exits import USAGE, Failure
 
 MAGIC: Final = b"UF2\nWQ]\x9e"
 RP2040: Final = 0xE48BFF56

@@ -11,12 +11,12 @@ from shoal.errors import ShoalError
 from shoal.firmware.bundle import read_bundle
 from shoal.firmware.device import Install, Upload
 from shoal.firmware.update import Firmware
-from shoal_host.device_client import DeviceClient
-from shoal_host.exits import USAGE, Failure
+from shoal_host.admin.device_client import DeviceClient
 from shoal_host.image.card_image import sha256_of
 from shoal_host.image.deltas import make_delta
 from shoal_host.ota.waiting import Narrator
-from shoal_host.progress import LongWork
+from shoal_host.terminal.exits import USAGE, Failure
+from shoal_host.terminal.progress import LongWork
 
 
 class BundleFile(NamedTuple):

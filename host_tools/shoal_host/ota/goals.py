@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from shoal.firmware.device import DeviceStatus
 from shoal.firmware.update import Firmware
-from shoal_host.exits import USAGE, Failure
 from shoal_host.ota.board import require_suitable, update_of
 from shoal_host.ota.bundles import BundleFile
+from shoal_host.terminal.exits import USAGE, Failure
 
 
 class Goal:

@@ -13,7 +13,7 @@ import msgspec
 from shoal.errors import StreamNotFound, WrongExpectedVersion
 from shoal.store.api import Store
 from shoal.types import NO_STREAM, NewEvent
-from shoal_host.exits import CONFLICT, NOT_FOUND, Failure
+from shoal_host.terminal.exits import CONFLICT, NOT_FOUND, Failure
 
 STREAM: Final = "ota-rollout"
 _TRIES: Final = 5

@@ -19,15 +19,15 @@ import shoal
 from shoal.errors import ShoalError, Unavailable, WrongExpectedVersion
 from shoal.firmware.device import DeviceStatus
 from shoal.store.api import Store
-from shoal_host.cluster_boards import ClusterClient, boards_of, views
-from shoal_host.exits import CONFLICT, UNAVAILABLE, Failure
-from shoal_host.options import Target
+from shoal_host.admin.cluster_client import ClusterClient, boards_of, views
+from shoal_host.arguments.options import Target
 from shoal_host.ota.board import Board, failure_count, require_no_failure, update_of
 from shoal_host.ota.goals import Goal
 from shoal_host.ota.plan import Plan, Restart, claim, read_plan, write_plan
 from shoal_host.ota.planner import Step, in_order, next_step, problems
 from shoal_host.ota.survey import Survey, hand_over, survey
 from shoal_host.ota.waiting import OUTCOME_S, Narrator, polls
+from shoal_host.terminal.exits import CONFLICT, UNAVAILABLE, Failure
 
 _REREAD_S: Final = 2
 REQUEST_S: Final = 15

@@ -9,12 +9,12 @@ from shoal.base.address import join_address
 from shoal.errors import NotFound
 from shoal.firmware.device import DeviceStatus
 from shoal.firmware.status import REPAIR_PORT
-from shoal_host.cluster_boards import ClusterClient, boards_of
-from shoal_host.exits import NOT_FOUND, USAGE, Failure
-from shoal_host.options import DEFAULT_URL, Target
+from shoal_host.admin.cluster_client import ClusterClient, boards_of
+from shoal_host.arguments.options import DEFAULT_URL, Target
 from shoal_host.ota.board import Board, failure_count, require_suitable, update_of
 from shoal_host.ota.bundles import BundleFile
 from shoal_host.ota.survey import prepare_restart
+from shoal_host.terminal.exits import NOT_FOUND, USAGE, Failure
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,10 +7,10 @@ from typing import Final, NamedTuple
 
 from shoal.errors import Forbidden, NoLeader, NotFound, ShoalError, Unauthorized, Unavailable
 from shoal.firmware.device import DeviceStatus
-from shoal_host.cluster_boards import ClusterClient, View, views
-from shoal_host.exits import UNAVAILABLE, Failure
+from shoal_host.admin.cluster_client import ClusterClient, View, views
 from shoal_host.ota.planner import Member, costs_quorum, problems, successor
 from shoal_host.ota.waiting import Narrator, polls
+from shoal_host.terminal.exits import UNAVAILABLE, Failure
 
 _ELECTION_S: Final = 5
 

@@ -10,8 +10,8 @@ from typing import Final
 import click
 
 from shoal.firmware.update import TRIAL_S
-from shoal_host.exits import one_line
-from shoal_host.options import wants_json
+from shoal_host.arguments.options import wants_json
+from shoal_host.terminal.exits import one_line
 
 OUTCOME_S: Final = TRIAL_S + 600
 """Enough for a whole trial and two slow boots."""

@@ -14,9 +14,9 @@ from shoal.firmware.provisioning import Provisioning
 from shoal.system.durable import write_durably
 from shoal_host.cards.provisioner import Provisioner
 from shoal_host.cards.settings_file import BoardTable, SettingsFile
-from shoal_host.exits import USAGE, Failure
 from shoal_host.image.programs import run
 from shoal_host.image.sources import card_layout
+from shoal_host.terminal.exits import USAGE, Failure
 
 CARD_BYTES: Final = 2 * 2**30
 TOKEN_FILE: Final = "token"  # noqa: S105 - the name of a file

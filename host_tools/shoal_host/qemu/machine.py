@@ -9,10 +9,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, Self
 
-from shoal_host import leash
-from shoal_host.exits import Failure
 from shoal_host.image.programs import require, run
 from shoal_host.image.sources import card_layout
+from shoal_host.local import die_with_parent
+from shoal_host.terminal.exits import Failure
 
 EMULATED_BOARD: Final = "qemu-virt-arm64"
 _QEMU: Final = "qemu-system-aarch64"
@@ -81,7 +81,7 @@ class Machine:
                 [
                     sys.executable,
                     "-I",
-                    leash.__file__,
+                    die_with_parent.__file__,
                     str(os.getpid()),
                     "/usr/bin/env",
                     *command,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.alarms.judging import FORGET_MS, MAX_FIRING, Judge, Observation
+from shoal.alarms.evaluation import FORGET_MS, MAX_FIRING, Judge, Observation
 from shoal.alarms.rules import AlarmRule, AwayCondition
 from shoal.alarms.state import MAX_WAITING, AlarmState, Notice
 

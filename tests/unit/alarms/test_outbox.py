@@ -7,8 +7,8 @@ import asyncio
 import msgspec
 import pytest
 
-from shoal.alarms import outbox
-from shoal.alarms.attempt import Outcome
+from shoal.alarms.notify import outbox
+from shoal.alarms.notify.attempt import Outcome
 from shoal.alarms.rules import AlarmRule, AwayCondition
 from shoal.alarms.state import AlarmState, Notice
 from shoal.alarms.views import Notification

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from shoal.alarms.notify.targets import hide_secrets, lacks_secrets, parse_target
 from shoal.alarms.rules import (
     AlarmRule,
     AwayCondition,
@@ -14,7 +15,6 @@ from shoal.alarms.rules import (
     ValueCondition,
     check_rule,
 )
-from shoal.alarms.targets import hide_secrets, lacks_secrets, parse_target
 from shoal.errors import InvalidRequest
 from shoal.types import Limits
 

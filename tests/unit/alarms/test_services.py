@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from shoal.alarms.services import compose
+from shoal.alarms.notify.chat_services import compose
 from shoal.alarms.views import Notification
 
 DISCORD = "https://discord.com/api/webhooks/1/key"

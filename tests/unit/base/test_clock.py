@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from shoal.base.clock import BUILD_EPOCH_US, SystemClock, WallReading, has_hardware_clock, kernel_synchronised
-from shoal.model.event_time import JUMP_US, LIFE_US, SLACK_US, EventTime
+from shoal.model.time.event_time import JUMP_US, LIFE_US, SLACK_US, EventTime
 from shoal.testing.clock import START_US, FakeClock
 
 HOUR_US = 3_600_000_000

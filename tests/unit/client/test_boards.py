@@ -1,6 +1,6 @@
 """Which board is asked: the leader for what it decides, those that the cluster names while it does."""
 
-from shoal.client.boards import Board, BoardPool
+from shoal.client.node_selection import Board, BoardPool
 
 
 def three() -> tuple[BoardPool, Board, Board, Board]:

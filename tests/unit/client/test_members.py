@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from shoal.client.boards import Board, BoardPool
 from shoal.client.members import AGAIN_MS, REFRESH_MS, MemberDiscovery, is_base
+from shoal.client.node_selection import Board, BoardPool
 from shoal.errors import Forbidden, NotFound, Unreachable
 from shoal.testing.clock import FakeClock
 

@@ -7,7 +7,7 @@ import pytest
 from shoal import errors
 from shoal.client.problems import error_of
 from shoal.errors import CLASSES, ShoalError
-from shoal.http import problems
+from shoal.http.protocol import problems
 
 MADE_WITH = {
     errors.WrongExpectedVersion: lambda: errors.WrongExpectedVersion("a/b", -1, 7),

@@ -2,7 +2,7 @@
 
 import pytest
 
-from shoal.client.boards import BoardPool
+from shoal.client.node_selection import BoardPool
 from shoal.client.retry import Effect, RetryPolicy, final_error, may_repeat
 from shoal.errors import (
     ConditionFailed,

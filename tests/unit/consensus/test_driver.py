@@ -17,7 +17,7 @@ from shoal.raft.log import HardState, Kind
 from shoal.raft.messages import NORMAL, Append, Appended, AskVote, Entry, TimeoutNow, Vote
 from shoal.raft.node import RaftNode
 from shoal.raft.state import Own
-from shoal.store.ports import Proposed, Superseded
+from shoal.store.common.ports import Proposed, Superseded
 from shoal.testing.clock import FakeClock
 
 

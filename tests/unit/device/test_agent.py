@@ -26,8 +26,8 @@ from shoal.errors import (
 from shoal.types import NewEvent
 from shoal_device import agent, readings
 from shoal_device.monitor import FAREWELL_S, Monitor, Settings, Surroundings
+from shoal_device.occurred_at import ASK_AGAIN_MS, OwnTimes
 from shoal_device.outbox import Outbox
-from shoal_device.own_times import ASK_AGAIN_MS, OwnTimes
 from shoal_device.readings import PsutilBoard, Reading, Space, measured
 
 READING = Reading(

@@ -13,8 +13,8 @@ from shoal_device import apps
 from shoal_device.log_reader import read_log
 from shoal_device.logs import LOG_BYTES, append_log
 from shoal_device.uploads import Uploads
-from shoal_host.app_archive import pack
-from shoal_host.exits import Failure
+from shoal_host.admin.app_archive import pack
+from shoal_host.terminal.exits import Failure
 
 HASH = sha256(b"abcd").hexdigest()
 

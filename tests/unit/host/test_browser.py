@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal_host import browser
+from shoal_host.terminal import browser
 
 
 def test_a_text_browser_is_not_started_and_the_user_is_told(

@@ -23,15 +23,15 @@ from cli_kit import COMMANDS, Recorder, run
 from shoal import errors
 from shoal.peers.known_peers import KnownPeer, save_peers
 from shoal.types import Event, NewEvent
-from shoal_host.children import Child
-from shoal_host.exits import exit_code, one_line
+from shoal_host.arguments.options import Target
 from shoal_host.group import COMMANDS as TOP_COMMANDS
 from shoal_host.group import SECTIONS
-from shoal_host.local_board import Died, require_free
-from shoal_host.options import Target
-from shoal_host.output import print_json
-from shoal_host.progress import LongWork
-from shoal_host.reading_line import human_bytes, reading_line
+from shoal_host.local.children import Child
+from shoal_host.local.node import Died, require_free
+from shoal_host.terminal.exits import exit_code, one_line
+from shoal_host.terminal.output import print_json
+from shoal_host.terminal.progress import LongWork
+from shoal_host.terminal.reading_line import human_bytes, reading_line
 
 
 def examples(command: click.Command) -> list[str]:
@@ -448,7 +448,7 @@ def test_a_child_ends_with_a_parent_that_was_killed() -> None:
     """`kill -9` of who started it leaves no orphan."""
     script = """
 import asyncio, os, signal
-from shoal_host.children import Child
+from shoal_host.local.children import Child
 
 async def main():
     child = await Child.start("sleeper", ["-c", "import signal; signal.pause()"], heard=str)

@@ -16,10 +16,10 @@ from click.testing import CliRunner
 
 from shoal import errors
 from shoal_host import cli
-from shoal_host.exits import advice, visible
+from shoal_host.arguments.json_text import read_json
 from shoal_host.group import main
-from shoal_host.json_text import read_json
-from shoal_host.local_board import require_free
+from shoal_host.local.node import require_free
+from shoal_host.terminal.exits import advice, visible
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from shoal.errors import Forbidden, ShoalError, Unauthorized, Unreachable
-from shoal_host.cluster_boards import Asked
-from shoal_host.diagnosis import best_view, diagnose, member_rows, takes_writes
+from shoal_host.admin.cluster_client import Asked
+from shoal_host.admin.diagnosis import best_view, diagnose, member_rows, takes_writes
 
 
 def member(name: str, role: str = "follower", *, alive: bool = True, lag: int | None = 0) -> dict[str, Any]:

@@ -9,7 +9,7 @@ import pytest
 
 CODE = """
 import asyncio, os, signal, sys
-from shoal_host.ending import run_until_told
+from shoal_host.terminal.signals import run_until_told
 
 async def work():
     try:

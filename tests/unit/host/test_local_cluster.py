@@ -12,9 +12,8 @@ from cli_kit import run
 
 from shoal.errors import ConfigError
 from shoal.security.identity import load_identity
-from shoal_host.commands.up_cluster import LocalCluster
-from shoal_host.local_board import Died
-from shoal_host.local_cluster import (
+from shoal_host.commands.dev.up_cluster import LocalCluster
+from shoal_host.local.cluster_layout import (
     Place,
     boards_in,
     cluster_options,
@@ -23,6 +22,7 @@ from shoal_host.local_cluster import (
     places_in,
     shoald_options,
 )
+from shoal_host.local.node import Died
 
 PATIENCE_S = 40
 

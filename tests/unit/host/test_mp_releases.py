@@ -2,8 +2,8 @@
 
 import pytest
 
-from shoal_host.exits import Failure
 from shoal_host.mp.releases import application_files, release_key, signed_release
+from shoal_host.terminal.exits import Failure
 
 
 def application(directory, files):

@@ -12,10 +12,10 @@ from shoal.firmware.device import DeviceStatus
 from shoal.firmware.update import Firmware, UpdateStatus
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
-from shoal_host.exits import Failure
 from shoal_host.ota.plan import STREAM, Plan, Restart, claim, interrupt, read_plan, write_plan
 from shoal_host.ota.single import usual_store_url
 from shoal_host.ota.survey import problem_of
+from shoal_host.terminal.exits import Failure
 
 
 async def test_an_aborted_command_cannot_go_on_and_the_next_one_knows_of_its_restart() -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from shoal.errors import ConfigError
 from shoal.security.tokens import TokenFile, find
-from shoal_host.own_token import OWN_NAME, OwnToken
+from shoal_host.local.own_token import OWN_NAME, OwnToken
 
 
 def names(data_dir: Path) -> list[str]:

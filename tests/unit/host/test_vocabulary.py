@@ -9,7 +9,7 @@ import pytest
 from cli_kit import COMMANDS, run
 from click.testing import CliRunner
 
-from shoal_host.former import former_option
+from shoal_host.arguments.deprecated import former_option
 
 SHARED = {"--type", "--tag", "--any-tag", "--pattern", "--since", "--until", "--backward", "--data-dir"}
 OWN = {("append", "--tag"), ("aggregate", "--until"), ("ca rename", "--data-dir"), ("lab", "--data-dir")} | {

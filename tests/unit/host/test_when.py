@@ -12,7 +12,7 @@ from cli_kit import Shell
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal_host.when import read_time
+from shoal_host.arguments.times import read_time
 
 BERLIN = ZoneInfo("Europe/Berlin")
 NOW = datetime(2026, 12, 13, 0, 30, tzinfo=BERLIN)  # in UTC it is still the 12th

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from shoal.http import openapi, problems
+from shoal.http import openapi
+from shoal.http.protocol import problems
 from shoal.http.service import ROUTES
 from shoal.types import MAX_VERSION, Limits
 

@@ -15,14 +15,14 @@ from msgspec import Meta
 
 from shoal import errors
 from shoal.errors import InvalidRequest, NotAcceptable, NotFound, ShoalError, UnsupportedMediaType
-from shoal.http import bodies, params, problems
-from shoal.http.append import SentEvent, SentEvents
-from shoal.http.board import level_of, read_health
-from shoal.http.negotiation import NDJSON, PLAIN, SSE, answer_type, body_type
-from shoal.http.problems import MethodNotAllowed
-from shoal.http.retention import SentPolicy
-from shoal.http.routing import Answer, Route, Router
-from shoal.http.scavenging import Matching
+from shoal.http.protocol import bodies, params, problems
+from shoal.http.protocol.negotiation import NDJSON, PLAIN, SSE, answer_type, body_type
+from shoal.http.protocol.problems import MethodNotAllowed
+from shoal.http.protocol.routing import Answer, Route, Router
+from shoal.http.routes.admin.board_health import level_of, read_health
+from shoal.http.routes.store.append import SentEvent, SentEvents
+from shoal.http.routes.store.retention import SentPolicy
+from shoal.http.routes.store.scavenging import Matching
 from shoal.types import CBOR, JSON
 
 

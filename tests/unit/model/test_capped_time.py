@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from shoal.model.event_time import capped_us
+from shoal.model.time.event_time import capped_us
 
 
 @pytest.mark.parametrize(

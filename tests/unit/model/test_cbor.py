@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from shoal.errors import InvalidRequest
-from shoal.model.cbor import GREATEST_INTEGER, LEAST_INTEGER, MAX_CONTAINERS, decode_cbor
+from shoal.model.encoding.cbor import GREATEST_INTEGER, LEAST_INTEGER, MAX_CONTAINERS, decode_cbor
 from shoal.types import Limits
 
 LIMITS = Limits()

@@ -10,7 +10,7 @@ import cbor2
 import msgspec
 import pytest
 
-from shoal.model.payload import content_digest, encode_value
+from shoal.model.machine.payload import content_digest, encode_value
 from shoal.types import BINARY, CBOR, JSON, Limits
 
 LIMITS = Limits()

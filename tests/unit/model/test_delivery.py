@@ -6,10 +6,10 @@ import pytest
 from delivery_kit import Bench
 
 from shoal.errors import AlreadyExists, InvalidRequest, LeaseExpired, NoLeader, TooBusy
-from shoal.model.consumers import MAX_CONSUMERS, Consumers
-from shoal.model.delivery import Delivery
-from shoal.model.event_states import AHEAD_ITEMS
-from shoal.model.lease import Lease
+from shoal.model.delivery.consumers import MAX_CONSUMERS, Consumers
+from shoal.model.delivery.delivery import Delivery
+from shoal.model.delivery.event_states import AHEAD_ITEMS
+from shoal.model.delivery.lease_tokens import Lease
 
 HEAD = 1_000
 

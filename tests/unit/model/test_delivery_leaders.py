@@ -6,8 +6,8 @@ import pytest
 from delivery_kit import Bench
 
 from shoal.errors import LeaseExpired
-from shoal.model.event_states import ENDED_THE_NODE
-from shoal.model.lease import Lease
+from shoal.model.delivery.event_states import ENDED_THE_NODE
+from shoal.model.delivery.lease_tokens import Lease
 
 HEAD = 1_000
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from delivery_kit import Bench
 
-from shoal.model.event_states import AHEAD_ITEMS
+from shoal.model.delivery.event_states import AHEAD_ITEMS
 from shoal.types import SubscriptionOptions
 
 

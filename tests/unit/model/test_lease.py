@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shoal.errors import InvalidRequest
-from shoal.model.lease import Lease, read_lease
+from shoal.model.delivery.lease_tokens import Lease, read_lease
 
 MOST = 2**53 - 1
 

@@ -15,8 +15,8 @@ from shoal.errors import (
     StreamTombstoned,
     WrongExpectedVersion,
 )
-from shoal.model import deletion
-from shoal.model.commands import (
+from shoal.model.machine import deleted_ids
+from shoal.model.machine.commands import (
     Append,
     CutStream,
     DeleteSnapshots,
@@ -26,12 +26,19 @@ from shoal.model.commands import (
     Write,
     append_command,
 )
-from shoal.model.deletion import KNOWN_US
-from shoal.model.head import Head
-from shoal.model.levels import LATEST_LEVEL
-from shoal.model.machine import RowsAppended, SnapshotSaved, StoreState, StreamCut, StreamDeleted, decide
-from shoal.model.removed import NOTHING_REMOVED, last_match, together
-from shoal.model.stored_ids import stored_id_of
+from shoal.model.machine.deleted_ids import KNOWN_US
+from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal.model.machine.head import Head
+from shoal.model.machine.machine import (
+    RowsAppended,
+    SnapshotSaved,
+    StoreState,
+    StreamCut,
+    StreamDeleted,
+    decide,
+)
+from shoal.model.machine.removed_positions import NOTHING_REMOVED, last_match, together
+from shoal.model.machine.stored_ids import stored_id_of
 from shoal.types import ANY_VERSION, NO_STREAM, STREAM_EXISTS, Condition, Query, QueryItem
 
 
@@ -251,7 +258,7 @@ def test_ids_are_known_for_thirty_days_of_the_stores_own_time(world):
 
 
 def test_only_the_last_ids_of_a_store_are_known(world, monkeypatch):
-    monkeypatch.setattr(deletion, "KNOWN_IDS", 4)
+    monkeypatch.setattr(deleted_ids, "KNOWN_IDS", 4)
     world.append("t", NO_STREAM, *(event(f"t-{n}") for n in range(3)))
     world.delete("t")  # with that of `soft` there are four
     for stream, known in (("soft", "soft-one"), ("t", "t-0")):
@@ -276,7 +283,7 @@ def test_an_id_that_is_forgotten_stays_so_and_no_more_are_known_than_may_be(step
     """Boards remove forgotten ids at any pace: none may be known again. Each step fills a stream and deletes it."""
     made, forgotten, now_us = World(), set(), 1
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(deletion, "KNOWN_IDS", 7)
+        patch.setattr(deleted_ids, "KNOWN_IDS", 7)
         for stream, count, later_us in steps:
             now_us += later_us
             made.append(stream, ANY_VERSION, *(event() for _ in range(count)), clock_us=now_us)
@@ -302,7 +309,7 @@ def test_ids_of_a_stream_that_is_shortened_again_and_again_are_forgotten_for_goo
     """Each step fills a stream, then deletes it or removes all but its last event."""
     made, forgotten, now_us = World(), set(), 1
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(deletion, "KNOWN_IDS", 9)
+        patch.setattr(deleted_ids, "KNOWN_IDS", 9)
         for stream, count, whole, later_us in steps:
             now_us += later_us
             version = made.append(
@@ -326,7 +333,7 @@ def test_a_stream_that_is_shortened_leaves_the_ids_of_others_known():
     made.append("deleted", ANY_VERSION, event("mine"))
     made.delete("deleted")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(deletion, "KNOWN_IDS", 50)
+        patch.setattr(deleted_ids, "KNOWN_IDS", 50)
         for _ in range(4):
             version = made.append("long", ANY_VERSION, *(event() for _ in range(10))).results[0]
             made.cut("long", int(version))

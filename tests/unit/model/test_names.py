@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from shoal.errors import InvalidRequest
-from shoal.model.names import (
+from shoal.model.encoding.names import (
     check_event_id,
     check_event_type,
     check_stream_id,

@@ -7,7 +7,7 @@ from itertools import product
 import pytest
 
 from shoal.base.wildcard import compile_wildcard
-from shoal.model.policies import overrules
+from shoal.model.machine.retention_policies import overrules
 from shoal.types import RetentionPolicy
 
 

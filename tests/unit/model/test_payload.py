@@ -16,7 +16,7 @@ import pytest
 from shoal.base.ids import EventIds
 from shoal.base.tagged import Overwrite, Sum
 from shoal.errors import BodyTooLarge, InvalidRequest
-from shoal.model.payload import (
+from shoal.model.machine.payload import (
     check_media_type,
     encode_metadata,
     encode_value,

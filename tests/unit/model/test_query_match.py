@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.errors import InvalidRequest
-from shoal.model.query import check_condition, check_filter, check_query, compile_filter, compile_query
+from shoal.model.reads.query import check_condition, check_filter, check_query, compile_filter, compile_query
 from shoal.types import Condition, EventFilter, Limits, Query, QueryItem
 
 LIMITS = Limits()

@@ -6,7 +6,7 @@ from decimal import Decimal
 
 import pytest
 
-from shoal.model.series import field_path, number_at, number_in
+from shoal.model.reads.series import field_path, number_at, number_in
 
 
 @pytest.mark.parametrize(

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from shoal.model.commands import ProposedEvent, Write
-from shoal.model.sizes import entry_bytes, proposed_bytes, row_bytes
-from shoal.store.pages import take
+from shoal.model.machine.commands import ProposedEvent, Write
+from shoal.model.machine.sizes import entry_bytes, proposed_bytes, row_bytes
+from shoal.store.common.pages import take
 
 ROW = ("stream", 0, 1, b"0123456789abcdef", "type", 1, b"data!", None, None, None, None, 1, None)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shoal.base.clock import WallReading
-from shoal.model.steady_time import HOUR_MS, ClockState, Observed, SteadyTime, waiting_reason
+from shoal.model.time.steady_time import HOUR_MS, ClockState, Observed, SteadyTime, waiting_reason
 from shoal.testing.clock import START_US
 
 HOUR_US = HOUR_MS * 1_000

@@ -9,7 +9,7 @@ import pytest
 from delivery_kit import DEFINITION, NAME, state_of
 
 from shoal.errors import AlreadyExists, InvalidRequest, NotFound
-from shoal.model.commands import (
+from shoal.model.machine.commands import (
     ChangeSubscription,
     CreateSubscription,
     DeleteSubscription,
@@ -18,7 +18,7 @@ from shoal.model.commands import (
     ResetSubscription,
     Settle,
 )
-from shoal.model.subscriptions import (
+from shoal.model.machine.subscriptions import (
     HOLD_MS,
     SubscriptionDeleted,
     SubscriptionState,

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from shoal.errors import InvalidRequest
-from shoal.model.values import encode_flat, encode_value
+from shoal.model.encoding.values import encode_flat, encode_value
 from shoal.types import Limits, decode_payload
 
 LONGEST = 10**4299

@@ -9,7 +9,7 @@ from node_kit import journal_in
 
 from shoal.node.journal_retention import SEGMENTS_KEPT, JournalRetention
 from shoal.raft.log import Kind
-from shoal.storage.engine import Report
+from shoal.storage.engine.engine import Report
 
 
 class Later:

@@ -6,8 +6,8 @@ import pytest
 
 from shoal.base.clock import BUILD_EPOCH_US, Quality
 from shoal.errors import InvalidRequest
-from shoal.model.event_time import LAST_US
-from shoal.model.shared_time import HOPS_MAX, LIVE_MS, TRIP_MS_MAX, BoardTime, KnownTime, TimeWord
+from shoal.model.time.event_time import LAST_US
+from shoal.model.time.shared_time import HOPS_MAX, LIVE_MS, TRIP_MS_MAX, BoardTime, KnownTime, TimeWord
 from shoal.node.shared_clock import SharedClock
 from shoal.testing.clock import START_US, FakeClock
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from enrolment_kit import make_authority
 
-from shoal.client.exchange import trusting
+from shoal.client.http_request import trusting
 from shoal.errors import ConfigError
 from shoal.http.tls import load_certificate
 

@@ -44,7 +44,7 @@ def test_a_line_whose_arguments_do_not_fit_ends_nobody(capfd) -> None:
 
 def test_a_process_whose_stderr_is_full_prints_on_and_leaves_with_its_own_code() -> None:
     code = (
-        "import sys; from shoal.system.printed import *; print_line('a'); print_line('b', sys.stdout);"
+        "import sys; from shoal.system.safe_output import *; print_line('a'); print_line('b', sys.stdout);"
         "forget_unprinted(); sys.exit(3)"
     )
     with Path("/dev/full").open("wb") as full:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from shoal.errors import InvalidRequest, ShoalError, StorageError
-from shoal.storage.backup_file import (
+from shoal.storage.transfer.backup_file import (
     SINCE_CHARACTERS,
     BackupFile,
     BackupHead,
@@ -18,7 +18,7 @@ from shoal.storage.backup_file import (
     encode_since,
     require_chain,
 )
-from shoal.storage.transfer import StoreAt
+from shoal.storage.transfer.chunk_format import StoreAt
 
 STORES = (StoreAt("main", 2, 40, b"m" * 16), StoreAt("other", 3))
 

@@ -11,13 +11,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.model.event_time import FIRST_US
-from shoal.model.moments import Span
-from shoal.storage import clock_blocks, queries
-from shoal.storage.clock_blocks import BLOCK, STEP_BLOCKS, add_blocks, lacks_blocks, stretches
-from shoal.storage.database import open_connection
-from shoal.storage.schema import STORE_MIGRATIONS, migrate
-from shoal.store.ports import Bounds
+from shoal.model.time.event_time import FIRST_US
+from shoal.model.time.timestamps import Span
+from shoal.storage.queries import queries
+from shoal.storage.tables import time_index
+from shoal.storage.tables.database import open_connection
+from shoal.storage.tables.schema import STORE_MIGRATIONS, migrate
+from shoal.storage.tables.time_index import BLOCK, STEP_BLOCKS, add_blocks, lacks_blocks, stretches
+from shoal.store.common.ports import Bounds
 from shoal.types import EventFilter
 
 SECOND_US = 1_000_000
@@ -160,7 +161,7 @@ def test_blocks_that_lie_in_the_time_as_a_whole_are_one_range(files):
 
 
 def test_a_page_looks_at_so_many_events_of_which_nothing_is_known(files, monkeypatch):
-    monkeypatch.setattr(clock_blocks, "SCAN_POSITIONS", 1_000)
+    monkeypatch.setattr(time_index, "SCAN_POSITIONS", 1_000)
     selection = EventFilter(until=FIRST_US)
     found, count = pages(lambda at: queries.event_rows(files.first, selection, at), 1, EVENTS, "forward", 10)
     assert (found, count) == ([], -(-EVENTS // 1_000))

@@ -8,8 +8,8 @@ from pathlib import Path
 from msgspec import structs
 from transfer_kit import MEMBERS, RECEIVER, Board, append, chunks, feed, fill
 
-from shoal.model.commands import AppendAnew, DeleteStream
-from shoal.model.levels import LATEST_LEVEL
+from shoal.model.machine.commands import AppendAnew, DeleteStream
+from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.types import ANY_VERSION
 
 

@@ -9,11 +9,11 @@ import msgspec
 import pytest
 from transfer_kit import MEMBERS, RECEIVER, Board, append, chunks, copy, feed, fill
 
-from shoal.model.commands import CutStream, Parked, Settle
-from shoal.model.levels import LATEST_LEVEL
-from shoal.storage import store_db
-from shoal.storage.queries import removable
-from shoal.storage.verify_store import StoreVerifier, Verification
+from shoal.model.machine.commands import CutStream, Parked, Settle
+from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal.storage.engine import store_db
+from shoal.storage.queries.queries import removable
+from shoal.storage.tables.verify_store import StoreVerifier, Verification
 
 
 def board(path: Path) -> Board:

@@ -11,7 +11,7 @@ from msgspec import structs
 from node_kit import IDENTITY
 
 from shoal.errors import DiskFull, StorageError
-from shoal.model.commands import (
+from shoal.model.machine.commands import (
     Append,
     ChangeTokens,
     CorrectTimes,
@@ -28,22 +28,22 @@ from shoal.model.commands import (
     Write,
     encode,
 )
-from shoal.model.corrections import Correction
-from shoal.model.head import Head
-from shoal.model.machine import RowsAppended, StoreState, decide
-from shoal.model.shared_tokens import SharedTokens
-from shoal.model.subscriptions import SubscriptionChanged, SubscriptionDeleted
+from shoal.model.machine.head import Head
+from shoal.model.machine.machine import RowsAppended, StoreState, decide
+from shoal.model.machine.shared_tokens import SharedTokens
+from shoal.model.machine.subscriptions import SubscriptionChanged, SubscriptionDeleted
+from shoal.model.time.corrections import Correction
 from shoal.raft.log import Configuration, Kind
 from shoal.security.tokens import make_token
-from shoal.storage import queries
-from shoal.storage.database import open_connection
-from shoal.storage.engine import Engine, Report, Settings
-from shoal.storage.files import RealFiles
-from shoal.storage.no_room import is_disk_full
-from shoal.storage.schema import CATALOG_MIGRATIONS, SCHEMAS, STORE_MIGRATIONS, migrate
-from shoal.storage.segment import Identity, Record
-from shoal.storage.strays import remove_strays
-from shoal.store.ports import ApplyEntry, StoreChanges
+from shoal.storage.disk.files import RealFiles
+from shoal.storage.disk.no_room import is_disk_full
+from shoal.storage.engine.engine import Engine, Report, Settings
+from shoal.storage.engine.orphans import remove_strays
+from shoal.storage.journal.segment import Identity, Record
+from shoal.storage.queries import queries
+from shoal.storage.tables.database import open_connection
+from shoal.storage.tables.schema import CATALOG_MIGRATIONS, SCHEMAS, STORE_MIGRATIONS, migrate
+from shoal.store.common.ports import ApplyEntry, StoreChanges
 from shoal.testing import PowerCutDisk
 from shoal.testing.power_cut_images import build_image
 from shoal.types import ANY_VERSION, SubscriptionOptions
@@ -481,7 +481,7 @@ def test_entries_are_replayed_by_the_rules_of_their_own_level(tmp_path, monkeypa
         seen.append(level)
         return decide(state, view, command, clock_us, reading_us, level=level)
 
-    monkeypatch.setattr("shoal.storage.engine.decide", decided)
+    monkeypatch.setattr("shoal.storage.engine.engine.decide", decided)
     made = engine(tmp_path / "db")
     made.replay(LEVELS)
     assert seen == [1, 1, 1, 1, 2, 2]

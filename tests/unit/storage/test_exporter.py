@@ -7,9 +7,15 @@ from node_kit import IDENTITY
 from transfer_kit import MEMBERS, Board, fill
 
 from shoal.errors import TooBusy
-from shoal.model.levels import LATEST_LEVEL
-from shoal.storage.exporter import Exporter
-from shoal.storage.transfer import ChunkReader, Manifest, TransferState, decode_cursor, encode_cursor
+from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal.storage.transfer.chunk_format import (
+    ChunkReader,
+    Manifest,
+    TransferState,
+    decode_cursor,
+    encode_cursor,
+)
+from shoal.storage.transfer.exporter import Exporter
 
 
 @pytest.fixture

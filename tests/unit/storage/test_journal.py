@@ -10,7 +10,7 @@ from node_kit import SEGMENT, FailingFiles, entries, entry, journal_in, segments
 
 from shoal.errors import DiskFull, JournalCorrupt, StorageError
 from shoal.raft.log import Configuration, HardState, Kind, Member
-from shoal.storage.segment import HEADER_BYTES, encode_record, record_bytes
+from shoal.storage.journal.segment import HEADER_BYTES, encode_record, record_bytes
 
 KIB = b"k" * 1024
 NEARLY_FULL = 55

@@ -10,7 +10,7 @@ import pytest
 from shoal.config import Config, HttpConfig
 from shoal.errors import InvalidRequest
 from shoal.node.node import Node
-from shoal.storage.open_files import FILES_A_STORE, OTHER_FILES, allow_files, stores_that_fit
+from shoal.storage.disk.open_files import FILES_A_STORE, OTHER_FILES, allow_files, stores_that_fit
 
 
 class Limit:

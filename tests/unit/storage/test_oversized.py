@@ -9,16 +9,25 @@ import pytest
 
 from shoal.config import Config
 from shoal.errors import BodyTooLarge
-from shoal.model.commands import Append, CreateStore, Proposal, ProposedEvent, SaveSnapshot, Write, encode
+from shoal.model.machine.commands import (
+    Append,
+    CreateStore,
+    Proposal,
+    ProposedEvent,
+    SaveSnapshot,
+    Write,
+    encode,
+)
 from shoal.node.node import Node
 from shoal.raft.log import Kind
-from shoal.storage import engine as engine_module
-from shoal.storage import oversized, queries
-from shoal.storage.engine import Engine, Settings
-from shoal.storage.files import RealFiles
-from shoal.storage.oversized import MOST_BYTES, notes_of, storable
-from shoal.storage.segment import Identity, Record
-from shoal.store.ports import Bounds
+from shoal.storage.disk.files import RealFiles
+from shoal.storage.engine import engine as engine_module
+from shoal.storage.engine.engine import Engine, Settings
+from shoal.storage.journal.segment import Identity, Record
+from shoal.storage.queries import queries
+from shoal.storage.tables import oversized
+from shoal.storage.tables.oversized import MOST_BYTES, notes_of, storable
+from shoal.store.common.ports import Bounds
 from shoal.types import ANY_VERSION, Limits, NewEvent
 
 SETTINGS = Settings(commit_rows=1_000, commit_bytes=1 << 20, cache_bytes=1 << 20, wal_limit_bytes=1 << 24)

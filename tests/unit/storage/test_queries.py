@@ -8,12 +8,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.base.wildcard import compile_wildcard
-from shoal.model.moments import Span
-from shoal.model.query import compile_query
-from shoal.storage import queries
-from shoal.storage.database import open_connection
-from shoal.storage.schema import STORE_MIGRATIONS, migrate
-from shoal.store.ports import Bounds, Hit
+from shoal.model.reads.query import compile_query
+from shoal.model.time.timestamps import Span
+from shoal.storage.queries import queries
+from shoal.storage.tables.database import open_connection
+from shoal.storage.tables.schema import STORE_MIGRATIONS, migrate
+from shoal.store.common.ports import Bounds, Hit
 from shoal.types import EventFilter, Query, QueryItem
 
 STREAMS = 20

@@ -7,9 +7,9 @@ from contextlib import closing
 import apsw
 import pytest
 
-from shoal.storage import queries
-from shoal.storage.database import open_connection
-from shoal.storage.schema import STORE_MIGRATIONS, migrate
+from shoal.storage.queries import queries
+from shoal.storage.tables.database import open_connection
+from shoal.storage.tables.schema import STORE_MIGRATIONS, migrate
 
 
 @pytest.fixture

@@ -22,17 +22,17 @@ from transfer_kit import (
 )
 
 from shoal.errors import DiskFull, StorageError, TooBusy, TransferRefused
-from shoal.model.commands import CreateStore, DeleteStream, DropStore
+from shoal.model.machine.commands import CreateStore, DeleteStream, DropStore
 from shoal.raft.log import Configuration, HardState
-from shoal.storage import importer as importer_module
-from shoal.storage.building import Building
-from shoal.storage.engine import CATALOG
-from shoal.storage.exporter import Exporter
-from shoal.storage.files import RealFiles
-from shoal.storage.incoming import IncomingStore
+from shoal.storage.disk.files import RealFiles
+from shoal.storage.engine.engine import CATALOG
+from shoal.storage.journal.segment import Identity
 from shoal.storage.recovery import mark_diverged
-from shoal.storage.segment import Identity
-from shoal.storage.transfer import decode_cursor
+from shoal.storage.transfer import importer as importer_module
+from shoal.storage.transfer.chunk_format import decode_cursor
+from shoal.storage.transfer.exporter import Exporter
+from shoal.storage.transfer.incoming_database import IncomingStore
+from shoal.storage.transfer.incoming_generation import Building
 from shoal.storage.verify import verify, verify_file
 from shoal.types import ANY_VERSION, NO_STREAM
 

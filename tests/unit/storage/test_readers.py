@@ -10,7 +10,7 @@ import pytest
 from node_kit import commit, events, opened, small
 
 from shoal.errors import DatabaseCorrupt, NotFound, ShuttingDown
-from shoal.storage.writer import Writer
+from shoal.storage.engine.writer import Writer
 from shoal.types import ANY_VERSION, NO_STREAM
 
 

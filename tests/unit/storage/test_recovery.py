@@ -21,12 +21,12 @@ from node_kit import (
 )
 
 from shoal.errors import ConfigError, DataDirLocked, StorageError
-from shoal.model.levels import LATEST_LEVEL
+from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.node import feature_level
 from shoal.node.node import Node
-from shoal.storage.engine import Engine
+from shoal.storage.engine.engine import Engine
 from shoal.storage.recovery import Lock
-from shoal.storage.schema import SCHEMAS
+from shoal.storage.tables.schema import SCHEMAS
 from shoal.types import ANY_VERSION, NO_STREAM
 
 

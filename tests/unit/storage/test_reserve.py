@@ -9,8 +9,8 @@ import apsw
 import pytest
 from node_kit import FailingFiles
 
-from shoal.storage.no_room import is_disk_full
-from shoal.storage.reserve import Reserve
+from shoal.storage.disk.no_room import is_disk_full
+from shoal.storage.disk.reserve import Reserve
 
 SIZE = 64 * 1024
 

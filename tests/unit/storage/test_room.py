@@ -11,10 +11,10 @@ from node_kit import FailingFiles
 from peer_kit import until
 
 from shoal.errors import DiskFull
-from shoal.storage import room
-from shoal.storage.reserve import Reserve
-from shoal.storage.room import Room
-from shoal.storage.workers import ThreadWorker
+from shoal.storage.disk import free_space
+from shoal.storage.disk.free_space import Room
+from shoal.storage.disk.reserve import Reserve
+from shoal.storage.disk.workers import ThreadWorker
 
 SIZE = 64 * 1024
 
@@ -58,7 +58,7 @@ class Disk:
 async def test_appends_go_on_only_when_there_is_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reserve_bytes: int
 ) -> None:
-    monkeypatch.setattr(room, "RETRY_S", 0.0)
+    monkeypatch.setattr(free_space, "RETRY_S", 0.0)
     disk = Disk(tmp_path, reserve_bytes)
     disk.files.free = SIZE - 1
     disk.room.none()

@@ -13,14 +13,15 @@ from node_kit import commit, opened, small
 
 from shoal import ANY_VERSION, NewEvent
 from shoal.errors import Timeout
-from shoal.model.event_time import FIRST_US
-from shoal.model.sampling import spread
-from shoal.model.series import Fields, Series, SeriesQuery
-from shoal.storage import candidates, queries, related_db, series_db
-from shoal.storage.clock_blocks import add_blocks, has_times
-from shoal.storage.schema import SCHEMAS, STORE_MIGRATIONS, migrate
-from shoal.store.ports import Bounds, Relation, ScanView, Scope
-from shoal.store.scans import CONCURRENT_SCANS
+from shoal.model.reads.sampling import spread
+from shoal.model.reads.series import Fields, Series, SeriesQuery
+from shoal.model.time.event_time import FIRST_US
+from shoal.storage.queries import queries, related, series_candidates
+from shoal.storage.queries import series as series_db
+from shoal.storage.tables.schema import SCHEMAS, STORE_MIGRATIONS, migrate
+from shoal.storage.tables.time_index import add_blocks, has_times
+from shoal.store.common.ports import Bounds, Relation, ScanView, Scope
+from shoal.store.streams.scans import CONCURRENT_SCANS
 
 EVENTS = 12_000
 SLOW = 1_000
@@ -57,7 +58,7 @@ def file(request: pytest.FixtureRequest) -> Iterator[apsw.Connection]:
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {"EXACT_ROWS": 2_500, "SURVEY_ROWS": 100, "SAMPLE_ROWS": 400}.items():
-        monkeypatch.setattr(candidates, name, value)
+        monkeypatch.setattr(series_candidates, name, value)
 
 
 def counted(series: Series) -> int:
@@ -97,13 +98,13 @@ def test_a_short_time_is_exact_with_clock_blocks_and_found_without_them(file):
 
 
 def test_positions_before_too_many_stretches_are_not_lost(file, monkeypatch):
-    monkeypatch.setattr(candidates, "STRETCHES", 0)
+    monkeypatch.setattr(series_candidates, "STRETCHES", 0)
     assert counted(queries.series(file, VIEW, ALL._replace(event_type="summary"))) == 80
 
 
 def test_few_events_are_sampled_if_they_are_large(file, monkeypatch):
-    monkeypatch.setattr(candidates, "EXACT_BYTES", 1_000)
-    monkeypatch.setattr(candidates, "SAMPLE_BYTES", 230)  # ten events
+    monkeypatch.setattr(series_candidates, "EXACT_BYTES", 1_000)
+    monkeypatch.setattr(series_candidates, "SAMPLE_BYTES", 230)  # ten events
     found = queries.series(file, VIEW, ALL._replace(event_type="summary"))
     assert (found.sampled, last(found)) == (True, 11_900)
     assert 5 <= counted(found) <= 21
@@ -142,8 +143,8 @@ def test_a_sample_has_all_boards_that_append_in_turn():
 def test_a_page_of_related_events_ends_at_its_limit(
     file, monkeypatch, direction, scan_bytes, positions, reached
 ):
-    monkeypatch.setattr(related_db, "SCAN_POSITIONS", 3_000)
-    monkeypatch.setattr(related_db, "SCAN_BYTES", scan_bytes)
+    monkeypatch.setattr(related, "SCAN_POSITIONS", 3_000)
+    monkeypatch.setattr(related, "SCAN_BYTES", scan_bytes)
     rows, end = queries.related_rows(
         file, VIEW, Relation("id", "001"), Bounds(1, EVENTS, direction, 9, 1 << 20)
     )

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from node_kit import IDENTITY
 
 from shoal.raft.log import Configuration, HardState, Kind, Member
-from shoal.storage.segment import (
+from shoal.storage.journal.segment import (
     HEADER_BYTES,
     RECORD_MAGIC,
     RECORD_OVERHEAD,

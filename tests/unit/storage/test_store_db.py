@@ -6,15 +6,21 @@ import pytest
 from msgspec import structs
 
 from shoal.errors import DatabaseCorrupt
-from shoal.model.commands import SaveSnapshot
-from shoal.model.deletion import KNOWN_US, Deletion
-from shoal.model.event_time import FIRST_US, LAST_US, happened_us
-from shoal.model.head import Head
-from shoal.model.machine import RowsAppended, SnapshotSaved, SnapshotsDeleted, StoreState, StreamDeleted
-from shoal.storage import queries
-from shoal.storage.store_db import StoreDb
-from shoal.storage.verify_store import StoreVerifier, Verification
-from shoal.store.ports import Bounds
+from shoal.model.machine.commands import SaveSnapshot
+from shoal.model.machine.deleted_ids import KNOWN_US, Deletion
+from shoal.model.machine.head import Head
+from shoal.model.machine.machine import (
+    RowsAppended,
+    SnapshotSaved,
+    SnapshotsDeleted,
+    StoreState,
+    StreamDeleted,
+)
+from shoal.model.time.event_time import FIRST_US, LAST_US, happened_us
+from shoal.storage.engine.store_db import StoreDb
+from shoal.storage.queries import queries
+from shoal.storage.tables.verify_store import StoreVerifier, Verification
+from shoal.store.common.ports import Bounds
 
 
 def appended(
@@ -168,7 +174,7 @@ def test_snapshots_are_replaced_and_go_with_their_stream(store):
 
 
 def test_rows_of_a_tombstone_are_removed_at_leisure_with_their_counts(store, monkeypatch):
-    monkeypatch.setattr("shoal.storage.store_db.RECLAIM_ROWS", 2)
+    monkeypatch.setattr("shoal.storage.engine.store_db.RECLAIM_ROWS", 2)
     store.apply([appended("gone", 0, 1, 5), appended("kept", 0, 6, 1)], StoreState(6, 1_000))
     store.apply([StreamDeleted("gone", Head(4, 5, tombstoned=True))], StoreState(6, 1_000))
     rounds = 0
@@ -203,7 +209,7 @@ def ids_of(store, stream: str, *event_ids: str) -> dict[str, int]:
 
 
 def test_a_deleted_stream_leaves_its_ids_and_where_its_chain_goes_on(store, monkeypatch):
-    monkeypatch.setattr("shoal.storage.store_db.RECLAIM_ROWS", 2)
+    monkeypatch.setattr("shoal.storage.engine.store_db.RECLAIM_ROWS", 2)
     state = StoreState(6, 1_000, 5)
     store.apply([appended("s", 0, 1, 5), appended("kept", 0, 6, 1), deleted("s", 4, 5)], state)
     before = ids_of(store, "s", "s-0", "s-4", "s-5")
@@ -225,7 +231,7 @@ def test_a_deleted_stream_leaves_its_ids_and_where_its_chain_goes_on(store, monk
 @pytest.mark.parametrize("level", [1, 2], ids="deleted at level {}".format)
 def test_an_id_of_a_deleted_event_goes_to_a_new_one(store, removed, level, monkeypatch):
     """Whether the old one has been removed yet or not. Those of level 1 never are."""
-    monkeypatch.setattr("shoal.storage.store_db.RECLAIM_ROWS", 1)
+    monkeypatch.setattr("shoal.storage.engine.store_db.RECLAIM_ROWS", 1)
     head = Head(4, 5, deletion=Deletion(1_000, 5, 0) if level > 1 else None)
     state = StoreState(5, 1_000, 5)
     store.apply([appended("s", 0, 1, 5), StreamDeleted("s", head)], state)
@@ -252,7 +258,7 @@ def test_long_ids_take_no_more_room_than_short_ones(store):
 
 
 def test_forgotten_ids_are_removed_after_the_next_deletion(store, monkeypatch):
-    monkeypatch.setattr("shoal.storage.deletions_db.FORGET_IDS", 2)
+    monkeypatch.setattr("shoal.storage.tables.deletions_db.FORGET_IDS", 2)
     state = StoreState(5, 1_000, 5)
     store.apply([appended("old", 0, 1, 5), deleted("old", 4, 5)], state)
     tidy(store, state)
@@ -281,7 +287,7 @@ def test_a_small_stream_is_removed_with_its_delete(store):
 
 
 def test_it_goes_on_reclaiming_after_a_restart(tmp_path, monkeypatch):
-    monkeypatch.setattr("shoal.storage.store_db.RECLAIM_ROWS", 2)
+    monkeypatch.setattr("shoal.storage.engine.store_db.RECLAIM_ROWS", 2)
     store = StoreDb(tmp_path / "main-1.db", cache_bytes=1 << 20)
     store.apply(
         [appended("gone", 0, 1, 5), StreamDeleted("gone", Head(4, 5, tombstoned=True))], StoreState(5, 1_000)
@@ -294,7 +300,7 @@ def test_it_goes_on_reclaiming_after_a_restart(tmp_path, monkeypatch):
 
 
 def test_the_caches_of_names_are_bounded_and_right(store, monkeypatch):
-    monkeypatch.setattr("shoal.storage.store_db._CACHED_NAMES", 3)
+    monkeypatch.setattr("shoal.storage.engine.store_db._CACHED_NAMES", 3)
     position = 1
     for turn in range(3):
         changes = []

@@ -13,16 +13,16 @@ from hypothesis import strategies as st
 from subscription_kit import appended, changed, drained, parked, problems, store_at, subscription, verified
 
 from shoal.errors import DatabaseCorrupt
-from shoal.model.head import Head
-from shoal.model.machine import StoreState, StreamDeleted
-from shoal.model.subscriptions import SubscriptionDeleted
-from shoal.storage import queries
-from shoal.storage.chain import row_digest
-from shoal.storage.database import open_connection
-from shoal.storage.schema import STORE_MIGRATIONS, migrate
-from shoal.storage.subscriptions_db import SUBSCRIPTION_COLUMNS, SubscriptionsDb, stored
+from shoal.model.machine.head import Head
+from shoal.model.machine.machine import StoreState, StreamDeleted
+from shoal.model.machine.subscriptions import SubscriptionDeleted
+from shoal.storage.queries import queries
+from shoal.storage.tables.database import open_connection
+from shoal.storage.tables.hash_chain import row_digest
+from shoal.storage.tables.schema import STORE_MIGRATIONS, migrate
+from shoal.storage.tables.subscriptions_db import SUBSCRIPTION_COLUMNS, SubscriptionsDb, stored
+from shoal.storage.tables.verify_store import Verification
 from shoal.storage.verify import verify_file
-from shoal.storage.verify_store import Verification
 from shoal.types import SubscriptionOptions
 
 STATE = StoreState(20, 1_000)
@@ -378,7 +378,7 @@ def test_verification_of_a_file_that_no_node_has_migrated(tmp_path):
 
 
 def test_a_file_of_the_first_schema_is_migrated_with_all_that_is_in_it(tmp_path, monkeypatch):
-    monkeypatch.setattr("shoal.storage.store_db.STORE_MIGRATIONS", STORE_MIGRATIONS[:1])
+    monkeypatch.setattr("shoal.storage.engine.store_db.STORE_MIGRATIONS", STORE_MIGRATIONS[:1])
     monkeypatch.setattr(SubscriptionsDb, "load", lambda self: None)
     old = store_at(tmp_path / "main-1.db")
     old.apply([appended("s", 1, 10)], StoreState(10, 1_000))

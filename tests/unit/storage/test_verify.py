@@ -9,9 +9,9 @@ import pytest
 from node_kit import commit, events, image, opened, small, submit
 
 from shoal.errors import JournalCorrupt, ShuttingDown, StorageError
-from shoal.model.commands import CreateSubscription, Definition
+from shoal.model.machine.commands import CreateSubscription, Definition
+from shoal.storage.tables.verify_store import MAX_PROBLEMS
 from shoal.storage.verify import Verification, verify, verify_file
-from shoal.storage.verify_store import MAX_PROBLEMS
 from shoal.types import NO_STREAM, SubscriptionOptions
 
 
@@ -110,7 +110,7 @@ async def test_a_torn_tail_is_a_note_and_a_cut_file_a_problem(tmp_path):
 
 
 async def test_a_verification_ends_when_the_node_closes(tmp_path, monkeypatch):
-    monkeypatch.setattr("shoal.storage.verify_store.SLICE_ROWS", 1)
+    monkeypatch.setattr("shoal.storage.tables.verify_store.SLICE_ROWS", 1)
     async with opened(small(tmp_path)) as node:
         await node.store("main").streams.append("s", NO_STREAM, events(5_000))
         verifying = asyncio.ensure_future(node.verify())
@@ -146,8 +146,8 @@ async def test_a_store_that_is_dropped_while_it_is_verified_is_no_damaged_one(tm
 
 async def test_a_verification_beside_appends_and_deletes_finds_nothing(tmp_path, monkeypatch):
     """Slices are snapshots of their own: what comes and goes between them is no damage."""
-    monkeypatch.setattr("shoal.storage.verify_store.SLICE_ROWS", 7)
-    monkeypatch.setattr("shoal.storage.store_db.RECLAIM_ROWS", 3)
+    monkeypatch.setattr("shoal.storage.tables.verify_store.SLICE_ROWS", 7)
+    monkeypatch.setattr("shoal.storage.engine.store_db.RECLAIM_ROWS", 3)
     async with opened(small(tmp_path)) as node:
         streams = node.store("main").streams
         for n in range(4):

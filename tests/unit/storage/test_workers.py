@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 
-from shoal.storage.workers import ThreadWorker, run_job
+from shoal.storage.disk.workers import ThreadWorker, run_job
 
 
 async def test_a_job_runs_on_its_thread_and_its_callback_on_the_loop():

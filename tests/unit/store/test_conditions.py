@@ -16,12 +16,12 @@ from shoal.errors import (
     Timeout,
     TooBusy,
 )
-from shoal.model.commands import Append, DeleteStream, DropStore
-from shoal.model.head import Head
-from shoal.model.machine import StoreState
-from shoal.store.lanes import Pending
-from shoal.store.memory import StoreMemory
-from shoal.store.ports import Hit
+from shoal.model.machine.commands import Append, DeleteStream, DropStore
+from shoal.model.machine.head import Head
+from shoal.model.machine.machine import StoreState
+from shoal.store.common.ports import Hit
+from shoal.store.pipeline.lanes import Pending
+from shoal.store.state.memory import StoreMemory
 from shoal.types import ANY_VERSION, Condition, Query, QueryItem
 
 QUERY = Query((QueryItem(("hit",)),))

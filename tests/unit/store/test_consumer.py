@@ -8,7 +8,7 @@ import pytest
 from scripted_consumer import ScriptedSubscriptions, batch, delivered
 
 from shoal.errors import LeaseExpired, NotFound, ShuttingDown, Timeout, TooBusy, Unreachable
-from shoal.store.consumer import Pace, own_name
+from shoal.store.consumer.consumer import Pace, own_name
 from shoal.types import SubscriptionOptions
 
 

@@ -276,7 +276,7 @@ async def test_what_a_handler_raises_is_told(caplog):
     subscriptions = ScriptedSubscriptions(batch(1, 2))
     async with running(subscriptions, Handled({1})):
         pass
-    (told,) = [record for record in caplog.records if record.name == "shoal.store.pool"]
+    (told,) = [record for record in caplog.records if record.name == "shoal.store.consumer.worker_pool"]
     assert "s@1, which is retried" in told.getMessage()
     assert told.exc_info is not None
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from shoal.base.wildcard import compile_wildcard
-from shoal.store import patterns as patterns_module
-from shoal.store.exchange import Exchange
+from shoal.store.state import pattern_cache as patterns_module
+from shoal.store.subscriptions.wakeup_index import Exchange
 
 
 class Ear:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from subscription_kit import subscription
 
-from shoal.model.subscriptions import SubscriptionChanged, SubscriptionState
-from shoal.store import extensions
-from shoal.store.extensions import Extensions
+from shoal.model.machine.subscriptions import SubscriptionChanged, SubscriptionState
+from shoal.store.subscriptions import lease_extensions
+from shoal.store.subscriptions.lease_extensions import Extensions
 from shoal.types import SubscriptionOptions
 
 
@@ -40,7 +40,7 @@ def test_it_is_kept_from_when_another_board_leads(heard: Heard) -> None:
 
 
 def test_what_is_over_is_forgotten(heard: Heard, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(extensions, "MOST", 5)
+    monkeypatch.setattr(lease_extensions, "MOST", 5)
     for position in range(100):
         heard.now_ms += 10
         heard.extend(position)

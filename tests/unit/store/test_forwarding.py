@@ -11,14 +11,14 @@ from hypothesis import strategies as st
 from sequencer_board import Board
 
 from shoal.errors import NoLeader, Timeout, TooBusy, WrongExpectedVersion
-from shoal.model.commands import Append, Write
-from shoal.model.machine import StoreState
+from shoal.model.machine.commands import Append, Write
+from shoal.model.machine.machine import StoreState
 from shoal.raft.log import Kind
 from shoal.raft.messages import Entry
-from shoal.store import forwarding
-from shoal.store.forwarding import Forward, ForwardedCommand, Refused, Taken
-from shoal.store.memory import StoreMemory
-from shoal.store.ports import Superseded
+from shoal.store.common.ports import Superseded
+from shoal.store.pipeline import forwarding
+from shoal.store.pipeline.forwarding import Forward, ForwardedCommand, Refused, Taken
+from shoal.store.state.memory import StoreMemory
 from shoal.types import ANY_VERSION, NO_STREAM, Condition, Query, QueryItem
 
 

@@ -1,4 +1,4 @@
-"""Commands passed on to the leader, and its refusals: shoal.store.forwarding."""
+"""Commands passed on to the leader, and its refusals: shoal.store.pipeline.forwarding."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from shoal.errors import (
     StreamTombstoned,
     WrongExpectedVersion,
 )
-from shoal.model.commands import CreateStore, Origin
-from shoal.store.forwarding import RESEND_MS, Forward, Forwarding, Refused, Taken, refusal
-from shoal.store.lanes import Pending
+from shoal.model.machine.commands import CreateStore, Origin
+from shoal.store.pipeline.forwarding import RESEND_MS, Forward, Forwarding, Refused, Taken, refusal
+from shoal.store.pipeline.lanes import Pending
 
 TERM = 7
 

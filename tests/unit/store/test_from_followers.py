@@ -7,10 +7,10 @@ import asyncio
 from sequencer_board import Board
 
 from shoal.errors import Timeout, TooBusy, WrongExpectedVersion
-from shoal.model.commands import Append, ProposedEvent, Write
-from shoal.store.forwarding import Forward, Forwarding, Refused, refusal
-from shoal.store.from_followers import FromFollowers
-from shoal.store.lanes import Pending
+from shoal.model.machine.commands import Append, ProposedEvent, Write
+from shoal.store.pipeline.forwarding import Forward, Forwarding, Refused, refusal
+from shoal.store.pipeline.from_followers import FromFollowers
+from shoal.store.pipeline.lanes import Pending
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION
 

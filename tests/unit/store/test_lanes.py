@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from shoal.errors import NotFound, ShuttingDown, Timeout, TooBusy
-from shoal.model.commands import Append, CreateStore, DeleteStream, DropStore
-from shoal.store import lanes as module
-from shoal.store.lanes import Checked, Lanes, Pending
+from shoal.model.machine.commands import Append, CreateStore, DeleteStream, DropStore
+from shoal.store.pipeline import lanes as module
+from shoal.store.pipeline.lanes import Checked, Lanes, Pending
 from shoal.types import Condition, Query, QueryItem
 
 

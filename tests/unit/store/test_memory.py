@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.model.head import Head
-from shoal.model.machine import RowsAppended, StoreState, StreamDeleted
-from shoal.store import memory as module
-from shoal.store.memory import StoreMemory
+from shoal.model.machine.head import Head
+from shoal.model.machine.machine import RowsAppended, StoreState, StreamDeleted
+from shoal.store.state import memory as module
+from shoal.store.state.memory import StoreMemory
 from shoal.types import EventFilter, Query, QueryItem
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from shoal.store.pages import follow
+from shoal.store.common.pages import follow
 
 
 @pytest.mark.parametrize("most", [1, 7, 1_000, 100_000])

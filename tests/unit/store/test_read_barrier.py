@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from shoal.errors import InvalidRequest, NoLeader, OtherHistory, ShuttingDown, StreamNotFound, Timeout
-from shoal.store.context import StoreContext
+from shoal.store.pipeline.context import StoreContext
 
 
 class Follower:

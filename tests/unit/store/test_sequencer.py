@@ -15,7 +15,7 @@ from shoal.errors import (
     TooBusy,
     WrongExpectedVersion,
 )
-from shoal.model.commands import (
+from shoal.model.machine.commands import (
     Append,
     CreateStore,
     DeleteStream,
@@ -26,11 +26,11 @@ from shoal.model.commands import (
     Write,
     encode,
 )
-from shoal.model.head import Head
+from shoal.model.machine.head import Head
 from shoal.raft.log import Kind
 from shoal.raft.messages import Entry
-from shoal.store import memory as memory_module
-from shoal.store import sequencer
+from shoal.store.pipeline import sequencer
+from shoal.store.state import memory as memory_module
 from shoal.types import ANY_VERSION, NO_STREAM
 
 

@@ -7,10 +7,11 @@ import pytest
 from sequencer_board import Board
 
 from shoal.errors import InternalError, Timeout
-from shoal.model.commands import Append, SaveSnapshot, Write
+from shoal.model.machine.commands import Append, SaveSnapshot, Write
 from shoal.raft.log import Configuration, Kind
 from shoal.raft.messages import Entry
-from shoal.store import committed, deciding, memory, sequencer
+from shoal.store.pipeline import committed, decider, sequencer
+from shoal.store.state import memory
 from shoal.types import ANY_VERSION
 
 
@@ -32,7 +33,7 @@ async def busily(board, entries):
 
 
 async def test_small_entries_go_to_the_writer_together_while_more_come(board, monkeypatch):
-    monkeypatch.setattr(deciding, "HELD_COMMANDS", 3)
+    monkeypatch.setattr(decider, "HELD_COMMANDS", 3)
     await busily(board, 7)
     assert board.hand_overs == [3, 3]
     board.sequencer.hand_over()
@@ -41,7 +42,7 @@ async def test_small_entries_go_to_the_writer_together_while_more_come(board, mo
 
 
 async def test_large_entries_go_to_the_writer_at_once(board, monkeypatch):
-    monkeypatch.setattr(deciding, "HELD_BYTES", 1)
+    monkeypatch.setattr(decider, "HELD_BYTES", 1)
     await busily(board, 4)
     assert board.hand_overs == [1, 1, 1]
 

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from shoal.errors import NoLeader
-from shoal.model.commands import Definition
-from shoal.model.delivery import Delivery
-from shoal.model.subscriptions import SubscriptionState
-from shoal.store.settling import Settling
+from shoal.model.delivery.delivery import Delivery
+from shoal.model.machine.commands import Definition
+from shoal.model.machine.subscriptions import SubscriptionState
+from shoal.store.subscriptions.ack_writer import Settling
 from shoal.testing.sim_loop import Life, SimLoop
 from shoal.types import SubscriptionOptions
 

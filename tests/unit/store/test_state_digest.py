@@ -7,13 +7,14 @@ import pytest
 from sequencer_board import Board
 
 from shoal.errors import StateDiverged
-from shoal.model.commands import Proposal, StateDigest, decode, encode
-from shoal.model.machine import StoreState
+from shoal.model.machine.commands import Proposal, StateDigest, decode, encode
+from shoal.model.machine.machine import StoreState
 from shoal.raft.log import Configuration
 from shoal.raft.messages import CONFIGURATION, NORMAL, Entry
-from shoal.store import proposing, state_digest
-from shoal.store.memory import StoreMemory
-from shoal.store.state_digest import check, digest_of
+from shoal.store.pipeline import proposal as proposing
+from shoal.store.pipeline import state_digest
+from shoal.store.pipeline.state_digest import check, digest_of
+from shoal.store.state.memory import StoreMemory
 
 
 @pytest.fixture

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.model.machine import Row, StoreState
-from shoal.model.query import compile_filter
-from shoal.store.memory import StoreMemory
-from shoal.store.tail import MemoryTail
+from shoal.model.machine.machine import Row, StoreState
+from shoal.model.reads.query import compile_filter
+from shoal.store.state.memory import StoreMemory
+from shoal.store.state.tail import MemoryTail
 from shoal.types import EventFilter, Query, QueryItem
 
 TYPES, TAGS, STREAMS = "xyz", "abcd", "st"

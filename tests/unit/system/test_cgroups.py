@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal.http import board
+from shoal.http.routes.admin import board_health
 from shoal.system.cgroups import Memory, limit_memory, limit_processors
 
 GB = 10**9
@@ -77,6 +77,6 @@ def test_without_a_limit_the_machine_counts(tmp_path: Path, limit: str) -> None:
 
 
 def test_health_is_judged_by_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(board, "limit_memory", lambda _: Memory(GB, GB // 10))
-    memory = board.read_health(tmp_path, 0).memory
+    monkeypatch.setattr(board_health, "limit_memory", lambda _: Memory(GB, GB // 10))
+    memory = board_health.read_health(tmp_path, 0).memory
     assert (memory.total_bytes, memory.available_bytes, memory.level) == (GB, GB // 10, "critical")

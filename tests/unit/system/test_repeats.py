@@ -9,8 +9,8 @@ import pytest
 
 from shoal.server import log_lines
 from shoal.server.log_lines import PrintingHandler
-from shoal.system import repeats
-from shoal.system.repeats import CALM_S, QUIET_S, REMEMBERED_MAX, Repeats
+from shoal.system import log_rate_limit
+from shoal.system.log_rate_limit import CALM_S, QUIET_S, REMEMBERED_MAX, Repeats
 
 
 class Log:
@@ -93,7 +93,7 @@ def test_the_log_leaves_out_repeated_lines_but_for_debugging(capfd) -> None:
 
 
 def test_the_log_says_it_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(repeats, "CALM_S", 0.05)
+    monkeypatch.setattr(log_rate_limit, "CALM_S", 0.05)
     monkeypatch.setattr(log_lines, "CALM_S", 0.05)
     reading, writing = os.pipe()
     monkeypatch.setattr(PrintingHandler.put, "__defaults__", (writing,))

@@ -15,10 +15,12 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from shoal.testing.clock import FakeClock
-from shoal_host.bench import load, probe, processes, reads, report, wear, workload
+from shoal_host.bench import report
 from shoal_host.bench.catalogue import SCENARIOS
-from shoal_host.bench.processes import JobFailed
-from shoal_host.bench.rows import Ratio, Row, Spread, at_least, at_most, percentile
+from shoal_host.bench.harness import load, probe, processes, workload
+from shoal_host.bench.harness.processes import JobFailed
+from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_least, at_most, percentile
+from shoal_host.bench.scenarios import reads, wear
 
 MACHINE = {
     "cpu": "a cpu",

@@ -10,10 +10,19 @@ import pytest
 from tcp_server import tcp_server
 
 from shoal_host.bench.catalogue import CLUSTER, SCENARIOS
-from shoal_host.bench.cluster import disks, driving, embedded, etcd, nats, outages, rivals, watching
-from shoal_host.bench.load import Load, _converse, post
-from shoal_host.bench.processes import free_port, program
-from shoal_host.bench.rows import Row
+from shoal_host.bench.harness.load import Load, _converse, post
+from shoal_host.bench.harness.processes import free_port, program
+from shoal_host.bench.harness.rows import Row
+from shoal_host.bench.scenarios.cluster import (
+    closed_loop,
+    comparison,
+    disks,
+    embedded,
+    etcd,
+    nats,
+    outage_clients,
+    outages,
+)
 
 
 def load(rate: float) -> Load:
@@ -33,7 +42,7 @@ def test_ours_is_held_against_each_rival_that_ran() -> None:
         "cluster-connect": [load(900), load(1_000), load(1_100)],
         "etcd": [load(2_000)] * 3,
     }
-    http, connect, by_etcd, by_nats = rivals.rows(found, 1_000)
+    http, connect, by_etcd, by_nats = comparison.rows(found, 1_000)
     assert verdicts(http) == {"ahead of etcd": True}
     assert verdicts(connect) == {"ahead of etcd": False}
     assert http.ratio is not None
@@ -51,7 +60,7 @@ def test_a_rival_that_wins_half_of_the_time_by_chance_is_judged_in_turns() -> No
         "cluster-connect": [load(1_000)] * 3,
         "nats": [load(1_100), load(1_100), load(1_500)],
     }
-    http = rivals.rows(found, 1_000)[0]
+    http = comparison.rows(found, 1_000)[0]
     assert verdicts(http) == {"ahead of nats": False}
 
 
@@ -96,7 +105,7 @@ def test_a_server_is_looked_for_where_it_may_be(monkeypatch: pytest.MonkeyPatch,
 async def test_every_writer_awaits_its_answer_before_the_next() -> None:
     under_way = [0, 0]
 
-    def writer(number: int) -> driving.Append:
+    def writer(number: int) -> closed_loop.Append:
         async def append() -> None:
             under_way[number] += 1
             assert under_way[number] == 1
@@ -105,7 +114,7 @@ async def test_every_writer_awaits_its_answer_before_the_next() -> None:
 
         return append
 
-    found = await driving.drive([writer(0), writer(1)], 0.2)
+    found = await closed_loop.drive([writer(0), writer(1)], 0.2)
     assert found.requests > 2
     assert found.p50_s <= found.p99_s
 
@@ -115,7 +124,7 @@ async def test_what_a_writer_raises_ends_the_load() -> None:
         raise RuntimeError("etcd has it already")
 
     with pytest.raises(RuntimeError, match="already"):
-        await driving.drive([append], 0.2)
+        await closed_loop.drive([append], 0.2)
 
 
 async def test_connections_are_spread_over_the_boards() -> None:
@@ -138,7 +147,7 @@ async def test_connections_are_spread_over_the_boards() -> None:
 
 
 async def test_a_program_that_ends_says_why(tmp_path: Path) -> None:
-    from shoal_host.bench.processes import JobFailed
+    from shoal_host.bench.harness.processes import JobFailed
 
     with pytest.raises(JobFailed, match="no such member"):
         async with program(["/bin/sh", "-c", "echo no such member >&2"], free_port(), tmp_path / "log"):
@@ -172,9 +181,9 @@ def test_a_read_is_held_against_the_round_trip_of_its_phase(side: embedded.Side,
 # --- outages and disks
 
 
-def watched(*answers: list[tuple[float, float]]) -> watching.Watched:
-    found = watching.Watched(len(answers))
-    found.answers = [[watching.Answer(*answer) for answer in client] for client in answers]
+def watched(*answers: list[tuple[float, float]]) -> outage_clients.Watched:
+    found = outage_clients.Watched(len(answers))
+    found.answers = [[outage_clients.Answer(*answer) for answer in client] for client in answers]
     return found
 
 
@@ -185,9 +194,9 @@ def test_an_append_that_was_under_way_does_not_count() -> None:
 
 
 def test_silence_counts_from_the_start_and_to_the_end() -> None:
-    assert watching.silence([0.0, 3.0, 4.0, 9.0], 1.0, 6.0) == 2.0
-    assert watching.silence([0.0, 1.5, 9.0], 1.0, 6.0) == 4.5
-    assert watching.silence([], 1.0, 6.0) == 5.0
+    assert outage_clients.silence([0.0, 3.0, 4.0, 9.0], 1.0, 6.0) == 2.0
+    assert outage_clients.silence([0.0, 1.5, 9.0], 1.0, 6.0) == 4.5
+    assert outage_clients.silence([], 1.0, 6.0) == 5.0
 
 
 def test_a_client_that_waits_is_not_hidden_by_the_others() -> None:

@@ -11,9 +11,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from shoal_host.bench import acks, idle, push, sse_load, subscriptions
-from shoal_host.bench.bench import QUICK, Bench, Large
-from shoal_host.bench.rows import Row
+from shoal_host.bench.harness import sse_load
+from shoal_host.bench.harness.bench import QUICK, Bench, Large
+from shoal_host.bench.harness.rows import Row
+from shoal_host.bench.scenarios import acks, idle, push, subscriptions
 
 SMALL = msgspec.structs.replace(
     QUICK,

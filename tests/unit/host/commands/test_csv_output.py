@@ -10,8 +10,8 @@ import sys
 import pytest
 from cli_kit import Shell
 
-from shoal_host.event_files import event_table
-from shoal_host.output import print_verbatim
+from shoal_host.event_files import csv_export
+from shoal_host.terminal.output import print_verbatim
 
 
 @pytest.fixture
@@ -54,8 +54,8 @@ def test_each_field_of_any_event_is_a_column(shoal: Shell) -> None:
 
 
 def test_it_holds_all_events_unless_a_count_is_given(shoal: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(event_table, "TEXT_AT_ONCE", 100)
-    monkeypatch.setattr(event_table, "MEMORY_BYTES", 100)
+    monkeypatch.setattr(csv_export, "TEXT_AT_ONCE", 100)
+    monkeypatch.setattr(csv_export, "MEMORY_BYTES", 100)
     shoal("append", "bed", "measured", "-", stdin="".join(f'{{"n": {n}}}\n' for n in range(2_500)))
     assert [row["n"] for row in table(shoal, "read", "bed")] == [str(n) for n in range(2_500)]
     assert len(table(shoal, "read", "bed", "--count", "7")) == 7
@@ -70,7 +70,7 @@ def test_text_stays_text_in_a_spreadsheet(shoal: Shell, text: str) -> None:
 
 
 def test_more_fields_than_a_spreadsheet_takes_are_refused(shoal: Shell) -> None:
-    shoal("append", "bed", "noted", json.dumps({str(n): n for n in range(event_table.COLUMNS)}))
+    shoal("append", "bed", "noted", json.dumps({str(n): n for n in range(csv_export.COLUMNS)}))
     assert "use --json" in shoal("read", "bed", "--csv", code=2).stderr
 
 

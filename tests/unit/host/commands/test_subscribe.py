@@ -12,7 +12,7 @@ from cli_kit import Recorder, run
 
 from shoal.errors import LeaseExpired, NotFound, ShoalError, Unreachable
 from shoal.types import Delivered, Strategy, Subscription, SubscriptionOptions, SubscriptionStats
-from shoal_host.options import Target
+from shoal_host.arguments.options import Target
 
 NOBODY = Target((), None, "main")
 """Its `on_tail` is the one that tells nobody."""
@@ -126,7 +126,7 @@ def test_whoever_will_see_nothing_for_now_is_told_why(
 
 def test_what_the_library_logs_of_it_is_not_printed_too() -> None:
     script = (
-        "import logging, shoal_host.commands.subscribe\n"
+        "import logging, shoal_host.commands.subscriptions.subscribe\n"
         "logging.getLogger('shoal.client.subscriptions').warning('it gets nothing')"
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True, timeout=60)

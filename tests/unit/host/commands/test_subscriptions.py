@@ -11,9 +11,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 import shoal as package
-from shoal_host.commands import subscribe as module
+from shoal_host.arguments.options import Environment
+from shoal_host.commands.subscriptions import subscribe as module
 from shoal_host.group import main
-from shoal_host.options import Environment
 
 
 class Shell:

@@ -11,10 +11,10 @@ import threading
 
 import pytest
 
-from shoal_host.exits import Failure
 from shoal_host.lab import namespaces
 from shoal_host.lab.namespaces import Namespaces, remove_leftovers
 from shoal_host.lab.node import enter_namespace
+from shoal_host.terminal.exits import Failure
 
 PORT = 4590
 PATIENCE_S = 5

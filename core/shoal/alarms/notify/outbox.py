@@ -1,0 +1,167 @@
+"""Delivers the waiting notifications of one alarm: a task for each target sends them in order, and retries."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from asyncio import sleep
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from shoal.alarms.notify.attempt import Outcome
+from shoal.alarms.notify.sending import NOT_RESTORED, deliver, send
+from shoal.alarms.notify.targets import hide_secrets, lacks_secrets
+from shoal.alarms.state import AlarmState, Notice
+from shoal.alarms.views import AlarmTest, Notification, TargetResult
+from shoal.errors import Unavailable
+
+RETRY_FIRST_S: Final = 1.0
+RETRY_MOST_S: Final = 300.0
+SLOW_S: Final = 15.0
+
+_log = logging.getLogger("shoal.alarms")
+
+
+class Source(NamedTuple):
+    """The alarm whose notices are delivered. `changed` marks its state as changed, and `save` makes that durable."""
+
+    name: str
+    state: AlarmState
+    notification: Callable[[Notice], Notification]
+    changed: Callable[[], None]
+    save: Callable[[], Awaitable[None]]
+
+
+class Outbox:
+    """Keep `run` running, and call `wake` after each notice that is recorded in the state."""
+
+    def __init__(self, source: Source) -> None:
+        self._source = source
+        self._queues = [_TargetQueue(source, index) for index in range(len(source.state.rule.notify))]
+        self._testing = asyncio.Lock()
+
+    @property
+    def error(self) -> str | None:
+        """Why targets did not get their notifications. It contains no secret."""
+        return "; ".join(f"{queue.shown}: {queue.error}" for queue in self._queues if queue.error) or None
+
+    def wake(self) -> None:
+        """Have the tasks check for new notices."""
+        for queue in self._queues:
+            queue.woken.set()
+
+    async def run(self) -> None:
+        """Deliver until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            for queue in self._queues:
+                tasks.create_task(queue.run())
+
+    async def test(self, notice: Notice) -> AlarmTest:
+        """Send a notice to all targets once, without storing it."""
+        notification = self._source.notification(notice)
+        async with self._testing:  # limits the number of threads
+            errors = await asyncio.gather(*(send(queue.url, notification) for queue in self._queues))
+        return AlarmTest(
+            [TargetResult(queue.shown, error) for queue, error in zip(self._queues, errors, strict=True)]
+        )
+
+
+class _TargetQueue:
+    """The notices that wait for one target.
+
+    A refusal such as HTTP's 400 can be caused by the notification or by the target's URL. So a refused notice is kept,
+    the later ones are tried, and it is given up only when the target has accepted one of those.
+    """
+
+    def __init__(self, source: Source, index: int) -> None:
+        self._source = source
+        self._index = index
+        self.url = source.state.rule.notify[index]
+        self.shown = hide_secrets(self.url)
+        self.error = NOT_RESTORED if lacks_secrets(self.url) else None
+        self.woken = asyncio.Event()
+        self._outcomes: dict[str, Outcome] = {}  # by the id of a notice that was tried and still waits
+        self._pause_s = RETRY_FIRST_S
+
+    async def run(self) -> None:
+        while True:
+            self.woken.clear()
+            if not self._waiting():
+                await self.woken.wait()
+                continue
+            outcome = await self._deliver_waiting()
+            if outcome.error not in {None, self.error}:
+                retrying = "" if outcome.status == "delivered" else ", and keeps trying"
+                name = self._source.name
+                _log.warning("alarm %r cannot notify %s%s: %s", name, self.shown, retrying, outcome.error)
+            self.error = outcome.error
+            if outcome.status != "delivered":
+                await self._pause(outcome)
+
+    def _waiting(self) -> list[Notice]:
+        return self._source.state.waiting_for(self._index)
+
+    async def _pause(self, outcome: Outcome) -> None:
+        if outcome.status == "failed":
+            await sleep(max(self._pause_s, outcome.retry_after_s))
+        else:  # the target is reachable, so a new notice need not wait
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self.woken.wait(), self._pause_s)
+        self._pause_s = min(2 * self._pause_s, RETRY_MOST_S)
+
+    async def _deliver_waiting(self) -> Outcome:
+        """Send the oldest notice, and those that were not tried yet. Returns the outcome that users need to see."""
+        notices = self._waiting()
+        self._outcomes = {each.id: self._outcomes[each.id] for each in notices if each.id in self._outcomes}
+        try:
+            await self._source.save()  # or the next leader could report the same change under another id
+        except Unavailable as error:
+            return Outcome("failed", f"the notification cannot be stored: {error}")
+        loss = None
+        for notice in notices:
+            former, waiting = self._outcomes.get(notice.id), self._waiting()
+            if notice not in waiting or (former and (former.status == "delivered" or notice != waiting[0])):
+                continue
+            reached = former.reached if former else frozenset()
+            outcome = await self._deliver(notice, reached)
+            if outcome.status == "failed":
+                return outcome
+            if outcome.status == "delivered":
+                self._pause_s = RETRY_FIRST_S
+            self._outcomes[notice.id] = outcome._replace(reached=reached | outcome.reached)
+            loss = self._remove_finished() or loss
+        with suppress(Unavailable):  # the task that evaluates the alarm saves again, and reports the error
+            await self._source.save()
+        unfinished = (self._outcomes[each.id] for each in self._waiting() if each.id in self._outcomes)
+        return next(unfinished, Outcome("delivered", loss))
+
+    async def _deliver(self, notice: Notice, reached: frozenset[str]) -> Outcome:
+        def report_delay() -> None:  # a mail server has minutes to respond, which must not look like success
+            self.error = self.error or "the server is slow to respond, and the attempt continues"
+
+        timer = asyncio.get_running_loop().call_later(SLOW_S, report_delay)
+        try:
+            return await deliver(self.url, self._source.notification(notice), reached)
+        finally:
+            timer.cancel()
+
+    def _remove_finished(self) -> str | None:
+        """Remove the oldest notices as far as they need no further attempt. Returns what was lost, if anything."""
+        loss = None
+        for notice in self._waiting():
+            outcome = self._outcomes.get(notice.id)
+            if outcome is None or outcome.status == "partial":
+                break
+            if outcome.status == "refused":
+                if all(each.status == "refused" for each in self._outcomes.values()):
+                    break
+                text = self._source.notification(notice).text
+                _log.warning("%s refuses this notification, so it is skipped: %s", self.shown, text)
+                loss = f"the notification of {notice.time} was skipped: {outcome.error}"
+            else:
+                loss = loss or outcome.error
+            del self._outcomes[notice.id]
+            self._source.state.delivered(self._index, notice)
+            self._source.changed()
+        return loss

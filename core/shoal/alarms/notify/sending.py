@@ -1,0 +1,98 @@
+"""Sends one notification to one target. The code for a protocol is loaded when it is first needed."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import ssl
+import threading
+from concurrent.futures import Future
+from typing import Final
+
+from shoal.alarms.notify import attempt
+from shoal.alarms.notify.attempt import TOO_LATE, Attempt, NotDelivered, Outcome
+from shoal.alarms.notify.targets import Mailbox, Topic, Webhook, lacks_secrets, parse_target
+from shoal.alarms.notify.tls import verifying_context
+from shoal.alarms.views import Notification
+
+NOT_RESTORED = "a backup does not keep the secrets of a target: set the alarm again with the whole URL"
+
+_OWN_AUTHORITY: Final = "to trust your own authority, start shoald with SSL_CERT_FILE set to its certificate"
+# By OpenSSL's codes: not yet valid, expired, another name, another address.
+_CERTIFICATE_HINTS: Final = {
+    **dict.fromkeys((9, 10), "check the board's date"),
+    **dict.fromkeys((62, 64), "use the host name for which it was issued"),
+}
+
+
+async def send(url: str, notification: Notification) -> str | None:
+    """Try once, for a user who waits. Returns None if the target has the notification, else the reason."""
+    return (await _try(url, notification, frozenset(), Attempt(at_most_s=2 * attempt.TIMEOUT_S))).error
+
+
+async def deliver(url: str, notification: Notification, reached: frozenset[str]) -> Outcome:
+    """Try once, for as long as the protocol allows. The recipients in `reached` have the mail already."""
+    return await _try(url, notification, reached, Attempt())
+
+
+async def _try(url: str, notification: Notification, reached: frozenset[str], limits: Attempt) -> Outcome:
+    if lacks_secrets(url):
+        return Outcome("failed", NOT_RESTORED)
+    outcome: Future[Outcome] = Future()
+    outcome.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            outcome.set_result(_send_blocking(url, notification, reached, limits))
+        except Exception as error:  # noqa: BLE001 - reported; a server's response must not stop other alarms
+            outcome.set_result(Outcome("failed", _reason(error)))
+
+    # In a pool, dead targets and name servers would hold up other targets, other work, and the end of the process.
+    threading.Thread(target=run, name="shoal-notify", daemon=True).start()
+    try:
+        return await asyncio.wrap_future(outcome)
+    finally:
+        limits.cancel()  # a mail that is sent minutes after a cancellation would arrive out of order
+
+
+def _send_blocking(url: str, notification: Notification, reached: frozenset[str], limits: Attempt) -> Outcome:
+    match target := parse_target(url):
+        case Webhook():
+            from shoal.alarms.notify.webhook import post
+
+            tls = verifying_context() if url.lower().startswith("https:") else None
+            return asyncio.run(post(target, notification, limits, tls))
+        case Topic():
+            from shoal.alarms.notify.mqtt import publish
+
+            return publish(target, notification, limits)
+        case Mailbox():
+            from shoal.alarms.notify.mail import send_mail
+
+            return send_mail(target, notification, reached, limits)
+
+
+def _reason(error: Exception) -> str:
+    """The texts of libraries are not used, because they may quote the URL."""
+    match error:
+        case NotDelivered():
+            reason = str(error)
+        case TimeoutError():
+            reason = TOO_LATE
+        case ssl.SSLCertVerificationError():
+            reason = f"the server's certificate is not trusted: {error.verify_message}"
+            reason = f"{reason.rstrip('.')}; {_CERTIFICATE_HINTS.get(error.verify_code, _OWN_AUTHORITY)}"
+        case ssl.SSLError():
+            reason = "TLS failed: check the scheme and the port"
+        case socket.gaierror(errno=socket.EAI_AGAIN):
+            reason = "no name server responded: check the board's network"
+        case socket.gaierror():
+            reason = "the host name was not found"
+        case ConnectionResetError():
+            reason = "the server closed the connection: check the scheme and the port"
+        case OSError(errno=int(number)):
+            reason = os.strerror(number).lower()
+        case _:
+            reason = f"the exchange with the server failed ({type(error).__name__})"
+    return reason

@@ -1,0 +1,200 @@
+"""One alarm on the leader: a task that judges it, and a task for each target that delivers its notifications."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+from uuid import uuid4
+
+import msgspec
+
+from shoal.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, Observation, and_more
+from shoal.alarms.event_probes import SilenceProbe, ValueProbe
+from shoal.alarms.notify.outbox import Outbox, Source
+from shoal.alarms.notify.targets import hide_secrets
+from shoal.alarms.probes import AwayProbe, DiskProbe, LagProbe, Probe, Sources
+from shoal.alarms.rules import (
+    AlarmRule,
+    AwayCondition,
+    DiskCondition,
+    LagCondition,
+    SilentCondition,
+    ValueCondition,
+    describe,
+)
+from shoal.alarms.state import MAX_WAITING, AlarmState, Notice, Status
+from shoal.alarms.views import Alarm, AlarmTest, Firing, More, Notification
+from shoal.errors import NotFound, ShoalError
+from shoal.types import timestamp
+
+FIRST_CHECK_S: Final = 2.0
+"""How long a response waits for the first check of an alarm."""
+UNSTORED_WAIT_MS: Final = 60_000
+"""A waiting period is stored after this time, or after a tenth of its length, so that short spikes write nothing."""
+
+_PROBES: Final[dict[type, Callable[[Any, AlarmState, Sources], Probe[Any]]]] = {
+    SilentCondition: SilenceProbe,
+    ValueCondition: ValueProbe,
+    DiskCondition: DiskProbe,
+    LagCondition: LagProbe,
+    AwayCondition: AwayProbe,
+}
+
+_log = logging.getLogger("shoal.alarms")
+
+
+class Surroundings(NamedTuple):
+    """What an alarm works with. `changed` says that its state has changed, and `save` makes all changes durable.
+
+    `stores_waits` says whether the feature level allows `AlarmState.pending`.
+    """
+
+    sources: Sources
+    changed: Callable[[], None]
+    save: Callable[[], Awaitable[None]]
+    stores_waits: Callable[[], bool]
+
+
+class RunningAlarm:
+    """An alarm with one rule. A change of the rule makes a new one."""
+
+    def __init__(self, name: str, state: AlarmState, surroundings: Surroundings) -> None:
+        self.name = name
+        self.state = state
+        sources, self._changed, self._save, self._stores_waits = surroundings
+        self._store, self._clock = sources.store, sources.clock
+        self._probe = _PROBES[type(state.rule.condition)](state.rule.condition, state, sources)
+        self._error: str | None = None
+        self._checked = asyncio.Event()
+        self._first_check_ms: int | None = None
+        self._awaits_clock = (
+            self._clock.wall().quality == "unknown"
+        )  # as after a boot without a hardware clock
+        self._outbox = Outbox(Source(name, state, self._notification, self._changed, self._save))
+
+    def view(self) -> Alarm:
+        """The alarm as clients see it."""
+        rule = self.state.rule
+        targets = [hide_secrets(url) for url in rule.notify]
+        firing = [Firing(name, each.since, each.message) for name, each in sorted(self.state.firing.items())]
+        beyond = [*self._probe.judge.overflow.subjects]
+        more = More(len(beyond), and_more(beyond)) if beyond else None
+        error, warning = self._outbox.error, self._warning()
+        return Alarm(
+            self.name, rule.condition, rule.for_ms, targets, describe(rule), firing, error, warning, more
+        )
+
+    def _warning(self) -> str | None:
+        if self._error is not None:
+            return f"cannot be evaluated: {self._error}"
+        if self._first_check_ms is None:
+            return "has not been evaluated yet"
+        if self._probe.judge.full:
+            return f"follows {MAX_SUBJECTS:,} streams and ignores further ones: narrow it"
+        return self._probe.warning
+
+    async def until_checked(self) -> None:
+        """Wait a short time for the first check, so that the view can say whether the alarm sees anything."""
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._checked.wait(), FIRST_CHECK_S)
+
+    def state_with(self, rule: AlarmRule) -> AlarmState:
+        """The state from which another rule continues. What fired under another condition is over."""
+        state = self.state.with_rule(rule)
+        if rule.condition != self.state.rule.condition:
+            state.position, state.pending, state.overflow = self._store.head, {}, 0
+            for subject in self.state.firing:
+                state.record(self._notice("over", subject, "the condition of the alarm was changed"))
+        return state
+
+    async def test(self) -> AlarmTest:
+        """Send a test notification to all targets, once."""
+        return await self._outbox.test(self._notice("test", "", "this is a test"))
+
+    async def run(self) -> None:
+        """Judge and deliver until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._keep_judging())
+            tasks.create_task(self._outbox.run())
+
+    async def _keep_judging(self) -> None:
+        while True:
+            try:
+                await self._evaluate()
+                await self._save()
+            except NotFound:  # the store was dropped
+                raise
+            except (ShoalError, OSError) as error:  # must not stop the other alarms
+                if self._error is None:
+                    _log.warning("alarm %r cannot be evaluated, and keeps trying: %s", self.name, error)
+                self._error = str(error)
+            else:
+                self._error = None
+            self._checked.set()
+            await asyncio.sleep(self._probe.interval_s)
+
+    async def _evaluate(self) -> None:
+        probe, state = self._probe, self.state
+        await probe.look()
+        now_ms = self._clock.monotonic_ms()
+        if self._first_check_ms is None:
+            self._first_check_ms = now_ms
+        if self._awaits_clock and self._clock.wall().quality != "unknown":
+            self._awaits_clock = False
+            probe.backdate(self._first_check_ms)
+        state.position = probe.position  # no change worth a write: it is saved with the next one
+        for change in probe.judge.changes(now_ms):
+            self._record(change)
+        if (message := probe.judge.overflow.announce(now_ms)) is not None:
+            state.overflow = probe.judge.overflow.announced
+            notice = self._notice("firing" if state.overflow else "over", "", message)
+            self._announce(notice)
+            state.queue(notice)
+        if self._stores_waits():
+            self._store_waits(now_ms)
+
+    def _store_waits(self, now_ms: int) -> None:
+        now_us, stored = self._clock.wall().epoch_us, self.state.pending
+        least_ms = min(UNSTORED_WAIT_MS, self.state.rule.for_ms // 10)
+        pending: dict[str, int] = {}
+        for subject, since_ms in self._probe.waiting_since_ms.items():
+            since_us = now_us - (now_ms - since_ms) * 1_000
+            # It is stored again only if a break or a change of the clock has moved it.
+            if subject in stored and (
+                self._awaits_clock or abs(stored[subject] - since_us) <= (least_ms + 1_000) * 1_000
+            ):
+                pending[subject] = stored[subject]
+            elif now_ms - since_ms >= least_ms and len(pending) < MAX_FIRING:
+                pending[subject] = since_us
+        if pending != stored:
+            self.state.pending = pending
+            self._changed()
+
+    def _record(self, change: Observation) -> None:
+        notice = self._notice("firing" if change.holds else "over", change.subject, change.message)
+        self._announce(notice)
+        self.state.record(notice, change.version)
+
+    def _announce(self, notice: Notice) -> None:
+        """Log a notice that is about to be queued, and have it saved and sent."""
+        _log.info("%s", self._notification(notice).text)
+        if MAX_WAITING in self.state.waiting:
+            _log.warning("alarm %r drops its oldest undelivered notification: check its targets", self.name)
+        self._changed()
+        self._outbox.wake()
+
+    def _notice(self, status: Status, subject: str, message: str) -> Notice:
+        return Notice(str(uuid4()), status, subject, message, timestamp(self._clock.wall().epoch_us))
+
+    def _notification(self, notice: Notice) -> Notification:
+        text = f"[{notice.state}] {self.name}: {notice.message}"
+        return Notification(
+            **msgspec.structs.asdict(notice),
+            store=self._store.name,
+            alarm=self.name,
+            description=describe(self.state.rule),
+            text="".join(character if character.isprintable() else " " for character in text),
+        )

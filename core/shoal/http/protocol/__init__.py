@@ -1,0 +1,5 @@
+"""What all routes share.
+
+This covers routing, authentication, parsing of requests, encoding of responses, and limits on connections and memory.
+No route is defined here.
+"""

@@ -1,0 +1,156 @@
+"""Reads request bodies within limits of size, time and memory, then decodes and validates them.
+
+Large ones are decoded in a thread, one at a time, because as Python values they need several times as much memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import cache
+from typing import Annotated, Any, Concatenate, Final, ParamSpec, TypeVar, cast
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+
+from shoal.errors import BodyTooLarge, InvalidRequest, TooBusy, UnsupportedMediaType
+from shoal.http.protocol import params
+from shoal.http.protocol.negotiation import body_type
+from shoal.http.protocol.problems import SlowBody
+from shoal.model.encoding.values import read_number
+from shoal.model.machine.payload import check_json, decode_cbor
+from shoal.types import CBOR, Limits
+
+T = TypeVar("T")
+P = ParamSpec("P")
+
+SentObject = Annotated[msgspec.Raw, Meta(extra_json_schema={"type": ["object", "null"]})]
+"""A JSON object with the bytes that the client sent, or null."""
+
+LARGE_BYTES: Final = 256 * 1024
+"""Decoding a larger body would block the event loop for some milliseconds, so it is done in a thread."""
+
+_BUDGET_BODIES: Final = 4
+"""How many bodies of the largest size may be in memory at once, including those still arriving."""
+_NULL: Final = b"null"
+_CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
+
+
+class BodyReader:
+    """Reads the bodies of all requests of a server, within one memory budget."""
+
+    def __init__(self, limits: Limits, timeout_s: float) -> None:
+        self._limit = limits.body_bytes
+        self._timeout_s = timeout_s
+        self._budget = max(_BUDGET_BODIES * limits.body_bytes, 1)
+        self._decoding = asyncio.Lock()
+
+    async def in_thread(
+        self, work: Callable[Concatenate[bytes, P], T], raw: bytes, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """The result of `work` on a large body, computed in a thread. Raises TooBusy if too many bodies are waiting."""
+        if len(raw) > self._budget:
+            raise TooBusy("too many large bodies are being read at once, send this one again")
+        self._budget -= len(raw)
+        try:
+            async with self._decoding:
+                return await asyncio.to_thread(work, raw, *args, **kwargs)
+        finally:
+            self._budget += len(raw)
+
+    async def read(self, request: web.BaseRequest, max_bytes: int | None = None) -> bytes:
+        """The whole body. Raises BodyTooLarge, SlowBody, TooBusy, UnsupportedMediaType, InvalidRequest."""
+        headers, limit = request.headers, max_bytes or self._limit
+        if headers.get("Content-Encoding", "identity").lower() != "identity":
+            raise UnsupportedMediaType("send the body without Content-Encoding", pointer="Content-Encoding")
+        length = request.content_length
+        if length is not None and length > limit:
+            raise _too_large(length, limit)
+        content = request.content
+        if content.is_eof():
+            body = content.read_nowait()
+            if len(body) > limit:
+                raise _too_large(len(body), limit)
+            return body
+        if headers.get("Expect", "").lower() == "100-continue":
+            await request.writer.write(_CONTINUE)
+            request.writer.output_size = 0  # aiohttp must not take this line for the beginning of the answer
+        return await self._arriving(request, limit)
+
+    async def _arriving(self, request: web.BaseRequest, limit: int) -> bytes:
+        chunks: list[bytes] = []
+        size = 0
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                while chunk := await request.content.readany():
+                    size += len(chunk)
+                    self._budget -= len(chunk)
+                    if size > limit:
+                        raise _too_large(size, limit)
+                    if self._budget < 0:
+                        raise TooBusy("too many large bodies are arriving at once, send this one again")
+                    chunks.append(chunk)
+        except TimeoutError as error:
+            raise SlowBody(f"the body did not arrive within {self._timeout_s:g} s") from error
+        except (
+            RuntimeError
+        ) as error:  # aiohttp raises this if the client disconnected before the body was read
+            raise ConnectionResetError("the client left before its body had arrived") from error
+        except web.RequestPayloadError as error:
+            raise InvalidRequest(f"the body is not valid HTTP: {error}") from error
+        finally:
+            self._budget += size
+        return b"".join(chunks)
+
+
+def _too_large(size: int, limit: int) -> BodyTooLarge:
+    return BodyTooLarge(f"the body has {size} bytes or more, {limit} are allowed", limit=limit)
+
+
+def sent_metadata(sent: msgspec.Raw) -> bytes | None:
+    """The metadata to store: None for null and for an empty object. Raises InvalidRequest."""
+    raw = bytes(sent)
+    if raw == _NULL:
+        return None
+    if not raw.startswith(b"{"):
+        raise InvalidRequest("metadata must be an object", pointer="/metadata")
+    return raw if raw[1:-1].strip() else None
+
+
+def deeper(limits: Limits, levels: int) -> Limits:
+    """The limits for a body in which `levels` levels of JSON surround each payload."""
+    return msgspec.structs.replace(limits, depth=limits.depth + levels)
+
+
+def decode(raw: bytes, content_type: str | None, shape: type[T], limits: Limits) -> T:
+    """A body as `shape`, from JSON or CBOR. Raises InvalidRequest with a pointer, UnsupportedMediaType."""
+    if body_type(content_type) == CBOR:
+        return convert(decode_cbor(raw, limits), shape)
+    check_json(raw, limits)
+    return decode_checked(raw, shape)
+
+
+@cache
+def _reader(shape: Any) -> Callable[[bytes], Any]:
+    return msgspec.json.Decoder(shape, float_hook=read_number).decode
+
+
+def decode_checked(raw: bytes, shape: type[T]) -> T:
+    """Decode JSON that `check_json` has accepted. Raises InvalidRequest.
+
+    In fields of the type Any, such as selectors, numbers keep all their digits.
+    """
+    try:
+        read: Callable[[bytes], T] = _reader(cast("Any", shape))
+        return read(raw)
+    except msgspec.ValidationError as error:
+        raise params.refusal(error, shape) from error
+
+
+def convert(value: Any, shape: type[T]) -> T:
+    """A decoded value as `shape`. Raises InvalidRequest."""
+    try:
+        return msgspec.convert(value, shape)
+    except msgspec.ValidationError as error:
+        raise params.refusal(error, shape) from error

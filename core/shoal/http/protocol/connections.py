@@ -1,0 +1,317 @@
+"""Limits the number of connections and the time that clients may take, and answers requests that are not valid HTTP.
+
+aiohttp itself only has a timeout for idle connections. Here, the head of a request must arrive within the header
+timeout, which begins with its first byte (for the first request, when the connection opens), and have at most
+`_HEAD_BYTES`. A client must keep reading its answer, unless it is a live one. The timeout for bodies is in `bodies`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final, cast
+
+from aiohttp import web
+
+from shoal import errors
+from shoal.http.protocol import problems
+
+_KEEPALIVE_S: Final = 75.0
+_LINGER_S: Final = 1.0
+_STALL_S: Final = 30.0
+_HEAD_BYTES: Final = 64 * 1024
+_LIVE_BUFFER_BYTES: Final = 16 * 1024
+"""A live response pauses at this many unsent bytes. The default is four times as much, and with TLS half a megabyte."""
+_LIVE_UNSENT_BYTES: Final = 256 * 1024
+"""How much of a live response the kernel queues. It would take megabytes for each client that does not read."""
+_SETTINGS: Final[dict[str, Any]] = {
+    "access_log": None,
+    "keepalive_timeout": _KEEPALIVE_S,
+    "lingering_time": _LINGER_S,
+    "max_line_size": 16 * 1024,
+    "max_field_size": 8 * 1024,
+    "max_headers": 100,
+    "auto_decompress": False,
+}
+
+Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
+
+_log = logging.getLogger(__name__)
+
+
+class Connections(web.Server):
+    """aiohttp's server with a limit of connections. Further ones are answered with 503 and closed."""
+
+    def __init__(
+        self, handler: Handler, *, limit: int, header_timeout_s: float, stall_s: float = _STALL_S
+    ) -> None:
+        super().__init__(self._answer, **_SETTINGS)
+        self._handler = handler
+        self.limit = limit
+        self.header_timeout_s = header_timeout_s
+        self.stall_s = stall_s
+        self.open = 0
+        self._under_way = 0
+        self._drained: asyncio.Event | None = None
+
+    async def drain(self, timeout_s: float) -> None:
+        """Close idle connections, wait for the requests in progress, then close all connections.
+
+        aiohttp's own shutdown would discard bodies that are still arriving.
+        """
+        self._drained = asyncio.Event()
+        for connection in self.connections:
+            if isinstance(connection, Connection) and connection.idle:
+                connection.force_close()
+        if self._under_way:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await self._drained.wait()
+        await self.shutdown(_LINGER_S)
+
+    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
+        connection = request.protocol
+        if not isinstance(connection, Connection):
+            raise TypeError("the connection was not created by this server")
+        self._under_way += 1
+        try:
+            response = await self._handler(request)
+            connection.answered(request, response)
+            if self._drained is not None:
+                response.force_close()
+            return response
+        finally:
+            self._under_way -= 1
+            if self._drained is not None and not self._under_way:
+                self._drained.set()
+
+    def __call__(self) -> web.RequestHandler:
+        """The protocol of a new connection."""
+        return Connection(self)
+
+    def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
+        self.open += 1
+        super().connection_made(handler, transport)
+
+    def connection_lost(self, handler: web.RequestHandler, exc: BaseException | None = None) -> None:
+        self.open -= 1
+        super().connection_lost(handler, exc)
+
+
+class Connection(web.RequestHandler):
+    """A connection with timeouts for the head of a request, and for a client that stops reading its answer.
+
+    As long as aiohttp has parsed no more requests than were answered, incoming data belongs to the head of the next
+    one.
+    """
+
+    __slots__ = (
+        "_answers",
+        "_guard",
+        "_head_bytes",
+        "_head_since",
+        "_head_timer",
+        "_lost",
+        "_patient",
+        "_reading",
+        "_stall_timer",
+        "_time",
+        "_writable",
+    )
+
+    def __init__(self, server: Connections) -> None:
+        loop = asyncio.get_running_loop()
+        super().__init__(server, loop=loop, **_SETTINGS)
+        self._guard = server
+        self._time = loop.time
+        self._answers = 0
+        self._patient = False
+        self._head_since = 0.0
+        self._head_bytes = 0
+        self._head_timer: asyncio.TimerHandle | None = None
+        self._lost: asyncio.Future[None] | None = None
+        self._stall_timer: asyncio.TimerHandle | None = None
+        self._reading: asyncio.Task[Any] | None = None
+        self._writable: asyncio.Event | None = None
+
+    @property
+    def idle(self) -> bool:
+        """Whether no request is in progress."""
+        return self._request_count == self._answers
+
+    def answered(self, request: web.BaseRequest, response: web.StreamResponse) -> None:
+        """Note that a request has its answer. If its body was not read, the connection is closed after the answer."""
+        self._reading = None
+        if self._patient:
+            self.may_stall(patient=False)
+        if request.content.is_eof():
+            self._answers += 1
+        else:
+            response.force_close()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Check the limit. `__call__` cannot, since asyncio may create many protocols before the first one connects."""
+        if self._guard.open >= self._guard.limit:
+            _refuse(transport, self._guard.limit)
+            return
+        super().connection_made(transport)
+        self._await_head()
+
+    def data_received(self, data: bytes) -> None:
+        if self._request_count != self._answers:  # part of a body, or a pipelined request
+            super().data_received(data)
+            return
+        if self._head_bytes > _HEAD_BYTES:
+            self.force_close()
+            return
+        if not self._head_since:
+            self._await_head()
+        self._head_bytes += len(data)
+        super().data_received(data)
+        if self._request_count != self._answers:
+            self._head_since = 0.0
+            self._head_bytes = 0
+
+    def resume_reading(self, resume_parser: bool = True) -> None:  # noqa: FBT001, FBT002 - as inherited
+        """As inherited, but only if reading was paused: aiohttp calls this after every body, which costs time."""
+        if self._reading_paused:
+            super().resume_reading(resume_parser)
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        for timer in (self._head_timer, self._stall_timer):
+            if timer is not None:
+                timer.cancel()
+        if self._lost is not None and not self._lost.done():
+            self._lost.set_result(None)
+        if self._writable is not None:
+            self._writable.set()
+        if self._reading is not None:
+            self._reading.cancel()
+        super().connection_lost(exc)
+
+    def cancel_if_lost(self) -> None:
+        """Cancel the calling task if the client disconnects before the response. Only for requests that change nothing.
+
+        Raises ConnectionResetError if it has disconnected already.
+        """
+        if self.transport is None:
+            raise ConnectionResetError("the client left before its response")
+        self._reading = asyncio.current_task()
+
+    async def writable(self) -> None:
+        """Wait until the socket accepts more. Unlike aiohttp's `drain`, this may be cancelled and called again.
+
+        Raises ConnectionResetError if the client has disconnected.
+        """
+        while self.writing_paused and self.transport is not None:
+            self._writable = asyncio.Event()
+            await self._writable.wait()
+        if self.transport is None:
+            raise ConnectionResetError("the client left before the end of its response")
+
+    async def lost(self) -> None:
+        """Wait until the client disconnects. Only the request in progress may call this."""
+        if self.transport is not None:
+            self._lost = self._loop.create_future()
+            await self._lost
+
+    def pause_writing(self) -> None:
+        super().pause_writing()
+        if not self._patient:
+            self._watch_stall()
+
+    def resume_writing(self) -> None:
+        super().resume_writing()
+        if self._writable is not None:
+            self._writable.set()
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
+            self._stall_timer = None
+
+    def may_stall(self, *, patient: bool = True) -> None:
+        """Switch the timeout for clients that stop reading off (`patient`), as for live answers, or on again."""
+        self._patient = patient
+        if patient and self.transport is not None:
+            self.transport.set_write_buffer_limits(_LIVE_BUFFER_BYTES)
+            _limit_unsent(self.transport)
+        if not patient and self.writing_paused and self._stall_timer is None:
+            self._watch_stall()
+
+    def handle_error(
+        self,
+        request: web.BaseRequest,
+        status: int = 500,
+        exc: BaseException | None = None,
+        message: str | None = None,
+    ) -> web.StreamResponse:
+        """Answer with a problem document if a request is not valid HTTP, or if its handler has a defect."""
+        if isinstance(exc, ConnectionError):
+            # The traceback is part of a cycle, which would keep the unsent body until the next garbage collection.
+            raise exc.with_traceback(None)
+        if request.writer.output_size > 0:
+            raise ConnectionResetError("the answer is cut short")
+        error: errors.ShoalError = errors.InvalidRequest(f"the request is not valid HTTP: {message}")
+        if status >= 500:
+            _log.error("a request failed", exc_info=exc)
+            outcome: errors.Outcome = "not-applied" if request.method in {"GET", "HEAD"} else "unknown"
+            error = errors.InternalError("a defect in shoal, see its log", outcome=outcome)
+        response = problems.respond(error)
+        response.force_close()
+        return response
+
+    def _await_head(self) -> None:
+        self._head_since = self._time()
+        if self._head_timer is None:
+            self._head_timer = self._loop.call_later(self._guard.header_timeout_s, self._check_head)
+
+    def _check_head(self) -> None:
+        """Close the connection if a head is overdue.
+
+        One timer serves many requests, since starting timers costs time.
+        """
+        self._head_timer = None
+        if not self._head_since:
+            return
+        left = self._head_since + self._guard.header_timeout_s - self._time()
+        if left > 0:
+            self._head_timer = self._loop.call_later(left, self._check_head)
+        else:
+            self.force_close()
+
+    def _unsent(self) -> int:
+        return 0 if self.transport is None else self.transport.get_write_buffer_size()
+
+    def _watch_stall(self) -> None:
+        self._stall_timer = self._loop.call_later(self._guard.stall_s, self._check_stall, self._unsent())
+
+    def _check_stall(self, before: int) -> None:
+        unsent = self._unsent()
+        if self.transport is not None and unsent >= before:
+            self.transport.abort()
+        else:
+            self._stall_timer = self._loop.call_later(self._guard.stall_s, self._check_stall, unsent)
+
+
+def _limit_unsent(transport: asyncio.Transport) -> None:
+    """Limit what the kernel queues beyond the bytes in flight, which does not limit throughput."""
+    sock = transport.get_extra_info("socket")
+    if sock is not None and hasattr(socket, "TCP_NOTSENT_LOWAT"):
+        with suppress(OSError):  # the socket is closed already, or the kernel lacks the option
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _LIVE_UNSENT_BYTES)
+
+
+def _refuse(transport: asyncio.BaseTransport, limit: int) -> None:
+    """Answer with 503 and close the connection, because there are too many. Ignores what the client sends."""
+    error = errors.Unavailable(f"{limit} connections are open, the most that http.max_connections allows")
+    body = problems.encode(error)
+    head = (
+        f"HTTP/1.1 503 Service Unavailable\r\nContent-Type: {problems.PROBLEM_TYPE}\r\n"
+        f"Content-Length: {len(body)}\r\nRetry-After: {problems.RETRY_AFTER_S}\r\nConnection: close\r\n\r\n"
+    )
+    transport.set_protocol(asyncio.Protocol())
+    # uvloop's transport has this interface without being a subclass.
+    cast("asyncio.WriteTransport", transport).write(head.encode() + body)
+    transport.close()

@@ -1,0 +1,504 @@
+"""What a handler works with: interfaces of the node and the cluster, settings, and the request."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from decimal import Decimal
+from typing import Any, Final, Literal, Protocol, TypeVar
+
+import msgspec
+from aiohttp import web
+
+from shoal.alarms.runner import AlarmRunner
+from shoal.base.ids import EventIds
+from shoal.config import DEFAULT_STORE, Config
+from shoal.devices.fleet import Fleet
+from shoal.errors import InvalidRequest, Unavailable
+from shoal.http.protocol import pacing
+from shoal.http.protocol.auth import Access, Authenticator
+from shoal.http.protocol.bodies import LARGE_BYTES, BodyReader, decode
+from shoal.http.protocol.browser_guard import Browsers
+from shoal.http.protocol.routing import Route
+from shoal.http.protocol.served_subscriptions import ServedSubscriptions
+from shoal.http.routes.admin.diagnostics import Diagnostics
+from shoal.model.machine.commands import SaveSnapshot, Write
+from shoal.model.machine.feature_levels import LevelStatus
+from shoal.model.time.corrections import Correction, Corrections
+from shoal.model.time.shared_time import BoardTime
+from shoal.observe.metrics import HANDLER_ID, Metrics
+from shoal.store.api import Snapshots, Streams
+from shoal.store.common.time_bounds import check_bounds
+from shoal.store.retention_api import Retention
+from shoal.store.streams.scans import LocalScans
+from shoal.types import (
+    JSON,
+    AggregateResult,
+    AppendedMany,
+    Condition,
+    Consistency,
+    Event,
+    EventFilter,
+    Limits,
+    Moment,
+)
+
+T = TypeVar("T")
+
+HISTORY: Final = "Shoal-History"
+"""The header with the id of the history that the positions in a request or answer belong to."""
+CLIENT: Final = "Shoal-Client"
+"""The header of a forwarded request with the address of the client."""
+DEFAULT_PAGE: Final = 100
+"""How many items a page has if the request has no `limit`."""
+_encode_json: Final = msgspec.json.Encoder(decimal_format="number").encode
+
+
+class ServedStreams(Streams, Protocol):
+    """A store's streams, and an append for events that are already validated and encoded."""
+
+    def append_proposed(
+        self,
+        writes: list[Write],
+        condition: Condition | None = None,
+        reuse_ids: Sequence[int | None] = (),
+        *,
+        skip_known: bool = False,
+    ) -> Awaitable[AppendedMany]:
+        """As `append_many`, without validation."""
+
+    async def find_event(
+        self,
+        event_id: str,
+        stream_id: str | None = None,
+        *,
+        consistency: Consistency | None = None,
+        patterns: tuple[str, ...] = (),
+    ) -> Event:
+        """As `Streams.find_event`. With `patterns`, only streams that match one of them are searched."""
+
+    def tail_pages(
+        self,
+        selection: EventFilter,
+        after: int | None,
+        stream_id: str | None,
+        *,
+        consistency: Consistency | None = None,
+    ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
+        """As `tail`, in pages that the caller may clear. A page that reaches the head comes with its position."""
+
+
+class ServedSnapshots(Snapshots, Protocol):
+    """A store's snapshots, and saving one that is already validated and encoded."""
+
+    async def save_encoded(self, command: SaveSnapshot) -> None:
+        """As `save`, without validation."""
+
+    async def sizes(self, stream_id: str) -> dict[int, int]:
+        """The size in bytes of each snapshot that `list` would return, by version."""
+
+
+class ServedCorrections(Protocol):
+    """Corrections of event times. See shoal.model.time.corrections."""
+
+    @property
+    def all(self) -> Corrections: ...
+    async def add(self, new: Correction) -> None:
+        """Add a correction; safe to repeat. Raises InvalidRequest."""
+
+    async def take_back(self, correction_id: str) -> None:
+        """Remove a correction; no error if it does not exist."""
+
+
+class ServedStore(Protocol):
+    """The interface of a store that the HTTP API uses."""
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def streams(self) -> ServedStreams: ...
+    @property
+    def snapshots(self) -> ServedSnapshots: ...
+    @property
+    def subscriptions(self) -> ServedSubscriptions: ...
+    @property
+    def corrections(self) -> ServedCorrections: ...
+    @property
+    def scans(self) -> LocalScans: ...
+    @property
+    def retention(self) -> Retention: ...
+    @property
+    def head(self) -> int:
+        """The position of the last event."""
+
+    @property
+    def history(self) -> str:
+        """The id of the history that its positions belong to."""
+
+    async def require_history(self, history: str) -> None:
+        """Raises OtherHistory if the store has another history, and as `read_barrier`."""
+
+    async def require_reached(self, position: int, pointer: str) -> None:
+        """Raises InvalidRequest if `position` is after the last event, and as `read_barrier`."""
+
+    async def wait_for(self, position: int, timeout_ms: int) -> None:
+        """Wait until the event at `position` can be read here. Raises Timeout."""
+
+    async def read_barrier(self, consistency: Consistency | None) -> None:
+        """Wait until this node has everything that a read with this consistency must return.
+
+        Afterwards, read with the consistency `local`. Raises NoLeader, Timeout.
+        """
+
+    async def aggregate(
+        self,
+        stream_id: str,
+        *,
+        finalize: bool = True,
+        fold: Literal["left", "right"] = "left",
+        at: int | None = None,
+        until: Moment | None = None,
+        consistency: Consistency | None = None,
+        exact: bool = False,
+    ) -> AggregateResult: ...
+
+
+class Verified(Protocol):
+    """How much a verification has checked, and the problems that it found."""
+
+    stores: int
+    streams: int
+    events: int
+    snapshots: int
+    subscriptions: int
+
+    @property
+    def problems(self) -> Sequence[VerifiedProblem]: ...
+
+
+class VerifiedProblem(Protocol):
+    """Damage that a verification found."""
+
+    @property
+    def where(self) -> str: ...
+    @property
+    def what(self) -> str: ...
+
+
+class ServedFeatureLevel(Protocol):
+    """The feature level. See shoal.model.machine.feature_levels."""
+
+    def status(self) -> LevelStatus: ...
+    async def confirm(self, level: int) -> None:
+        """Put the latest feature level in force. Raises InvalidRequest, NoLeader, Unavailable, Timeout."""
+
+
+class ServedClock(Protocol):
+    """The time. See shoal.node.shared_clock."""
+
+    def boards(self) -> Mapping[str, BoardTime]:
+        """The current time of this node and of all nodes that answer, by node id."""
+
+    def tell(self, time_us: int) -> None:
+        """Set the time as an operator says. Raises InvalidRequest."""
+
+
+class ServedNode(Protocol):
+    """The interface of a node that the HTTP API uses."""
+
+    @property
+    def stores(self) -> Mapping[str, ServedStore]: ...
+    def store(self, name: str) -> ServedStore:
+        """Raises NotFound."""
+
+    async def look_for(self, name: str) -> None:
+        """Wait until a store that is missing here has arrived, or surely does not exist. Raises NoLeader, Timeout."""
+
+    async def create_store(self, name: str) -> object: ...
+    async def drop_store(self, name: str) -> None: ...
+    @property
+    def feature_level(self) -> ServedFeatureLevel: ...
+    @property
+    def clock(self) -> ServedClock: ...
+    def info(self) -> dict[str, Any]:
+        """node_id, cluster_id, role, term, commit_index, applied_index, mode ..."""
+
+    async def count_lags(self) -> None:
+        """Bring the lags of subscriptions in `stats` up to date."""
+
+    def stats(self) -> dict[str, float]:
+        """Counters and gauges."""
+
+    async def verify(self) -> Verified:
+        """Check all stored data for damage."""
+
+    @property
+    def leads(self) -> bool:
+        """Whether this node is the leader."""
+
+    @property
+    def failed(self) -> asyncio.Future[Any]:
+        """Done when the storage has failed."""
+
+
+class ForwardsToLeader(Protocol):
+    """Forwards requests to the leader. See shoal.http.leader_proxy."""
+
+    async def forward(self, call: Call) -> web.StreamResponse: ...
+
+
+class MakesBackups(Protocol):
+    """Makes backups. See shoal.node.backups."""
+
+    def parts(self, since: str | None) -> AsyncGenerator[bytes, None]:
+        """Yield the parts of a backup file. With `since`, it has only what is newer than that backup."""
+
+
+class ServedMembers(Protocol):
+    """Changes the members of the cluster. Raises NoLeader if this node is not the leader, unless noted otherwise."""
+
+    async def add(self, node_id: str | None, address: str | None = None, role: str = "voter") -> str:
+        """Add an empty board, given by its node id or address. Returns its node id."""
+
+    async def remove(self, node_id: str) -> None:
+        """Remove a member."""
+
+    async def promote(self, node_id: str) -> None:
+        """Turn a learner into a voter."""
+
+    async def transfer(self, target: str | None) -> str:
+        """Make another member the leader. Returns its node id."""
+
+    async def recover(self, node_id: str, cluster_id: str) -> None:
+        """Make this node the only voter, after a majority was destroyed. Works on any node."""
+
+
+class ServedCluster(Protocol):
+    """The interface of the cluster that the HTTP API uses."""
+
+    def view(self) -> dict[str, Any]:
+        """The body of `GET /v1/cluster`."""
+
+    def obstacle(self) -> Unavailable | None:
+        """Why the node cannot serve requests, and what to do about it; None if it can."""
+
+    @property
+    def lag_ms(self) -> int:
+        """For how many milliseconds the node has been behind the leader."""
+
+    @property
+    def peer_port(self) -> int | None:
+        """The port for the other boards; None while it is not open."""
+
+    def stats(self) -> dict[str, float]:
+        """Gauges."""
+
+    async def accept(self, node_id: str) -> None:
+        """Accept that a member runs on other hardware than before. Works on any node."""
+
+    @property
+    def members(self) -> ServedMembers: ...
+
+
+class Context:
+    """What all requests of an HTTP server share."""
+
+    def __init__(
+        self,
+        node: ServedNode,
+        cluster: ServedCluster,
+        config: Config,
+        authenticator: Authenticator,
+        now_ms: Callable[[], int],
+    ) -> None:
+        self.node = node
+        self.cluster = cluster
+        self.config = config
+        self.limits: Limits = config.limits
+        self.authenticator = authenticator
+        self.browsers = Browsers(config.http.allowed_hosts, config.http.allowed_origins)
+        self.ids = EventIds(now_ms=now_ms)
+        self._now_ms = now_ms
+        self.bodies = BodyReader(config.limits, config.http.body_timeout_ms / 1000)
+        self.answer_budget = pacing.ByteBudget(config.limits)
+        self.live_budget = pacing.LiveBudget()
+        self.closing = asyncio.Event()
+        self.openapi: Callable[[], bytes] = bytes
+        """Generates the OpenAPI document. That takes a small board half a second, so it is done on first use."""
+        self.requests: Counter[int] = Counter()
+        self.leader_proxy: ForwardsToLeader | None = None
+        """Set if the node is in a cluster."""
+        self.backups: MakesBackups | None = None
+        """Set if the node keeps its stores in files."""
+        self.alarms: AlarmRunner | None = None
+        self.fleet: Fleet | None = None
+        self.peers: Callable[[], list[dict[str, Any]]] = list
+        self.diagnostics = Diagnostics()
+        self.metrics = Metrics(handler_id=f"{HANDLER_ID}-{id(self)}")
+
+    def ids_for_a_thread(self) -> EventIds:
+        """A new generator of event ids, because `ids` may only be used on the event loop."""
+        now_ms = self._now_ms()
+        return EventIds(now_ms=lambda: now_ms)
+
+    def stats(self) -> dict[str, float]:
+        """Metrics of the node and the cluster, and the number of answers by status."""
+        answered = {f"http_answers_total:{status}": float(count) for status, count in self.requests.items()}
+        return self.node.stats() | self.cluster.stats() | answered
+
+    def reply_headers(self, store: ServedStore) -> dict[str, str]:
+        """The headers that every answer about a store's events has."""
+        info = self.node.info()
+        return {
+            HISTORY: store.history,
+            "Shoal-Position": str(store.head),
+            "Shoal-Node": str(info["node_id"]),
+            "Shoal-Role": str(info["role"]),
+        }
+
+
+class Call:
+    """A request that a handler processes."""
+
+    __slots__ = ("access", "context", "ids", "media", "request", "route")
+
+    def __init__(
+        self,
+        context: Context,
+        request: web.BaseRequest,
+        route: Route[Any],
+        ids: Mapping[str, str],
+        access: Access,
+    ) -> None:
+        self.context = context
+        self.request = request
+        self.route = route
+        self.ids = ids
+        self.access = access
+        self.media = JSON
+        """The media type of the answer, negotiated with the client."""
+
+    @property
+    def store_name(self) -> str:
+        """The name of the store in the path, or `main`."""
+        return self.ids.get("store", DEFAULT_STORE)
+
+    @property
+    def store(self) -> ServedStore:
+        """The store in the path. Raises NotFound."""
+        return self.context.node.store(self.store_name)
+
+    @property
+    def stream_id(self) -> str:
+        """The id of the stream in the path."""
+        return self.ids["stream_id"]
+
+    @property
+    def subscription(self) -> str:
+        """The name of the subscription in the path."""
+        return self.ids["name"]
+
+    @property
+    def client_address(self) -> str | None:
+        """The IP address of the client, also if another member has forwarded its request."""
+        return self.request.headers.get(CLIENT) if self.access.forwarded else self.request.remote
+
+    @property
+    def gone(self) -> bool:
+        """Whether the client has disconnected."""
+        transport = self.request.transport
+        return transport is None or transport.is_closing()
+
+    @property
+    def version(self) -> int:
+        """The version in the path."""
+        return int(self.ids["version"])
+
+    def page_limit(self, asked: int | None) -> int:
+        """The number of items for a page: the requested one or the default, and at most the configured one."""
+        return min(DEFAULT_PAGE if asked is None else asked, self.context.limits.page_events)
+
+    async def check_bounds(self, bounds: Mapping[str, Moment | None]) -> None:
+        """Raise InvalidRequest for times in the wrong unit. Only events that the token may read count as of 1970."""
+        await check_bounds(self.store.streams, bounds, "local", self.access.patterns)
+
+    async def body(self) -> bytes:
+        """The request's body. Raises BodyTooLarge, SlowBody, TooBusy."""
+        declared = self.route.body
+        return await self.context.bodies.read(self.request, None if declared is None else declared.max_bytes)
+
+    async def decoded(self, shape: type[T], limits: Limits) -> T:
+        """The request's body as `shape`. Raises as `body` does, InvalidRequest, UnsupportedMediaType."""
+        raw, content_type = await self.body(), self.request.headers.get("Content-Type")
+        if len(raw) <= LARGE_BYTES:
+            return decode(raw, content_type, shape, limits)
+        return await self.context.bodies.in_thread(decode, raw, content_type, shape, limits)
+
+    def header(self, name: str) -> str | None:
+        """The value of a header. Raises InvalidRequest if it is given more than once."""
+        values = self.request.headers.getall(name, [])
+        if len(values) > 1:
+            raise InvalidRequest(f"the header {name} is given twice", pointer=name)
+        return values[0].strip() if values else None
+
+    @property
+    def head_only(self) -> bool:
+        """Whether this is a HEAD request, for which nothing may be delivered or changed."""
+        return self.request.method == "HEAD"
+
+    def complete(self, response: web.StreamResponse) -> None:
+        """Add the headers that every answer needs, unless it has them or its head was sent.
+
+        These are the store's history, `Vary`, and the CORS headers.
+        """
+        if response.prepared:
+            return
+        headers, route = response.headers, self.route
+        if route.names_store and HISTORY not in headers and self.store_name in self.context.node.stores:
+            headers[HISTORY] = self.store.history
+        if route.varies and "Accept" not in headers.getall("Vary", ()):
+            headers.add("Vary", "Accept")
+        self.context.browsers.share(self.request, response)
+
+    def in_parts(
+        self, media: str, *, status: int = 200, headers: Mapping[str, str] | None = None
+    ) -> web.StreamResponse:
+        """An answer whose body is sent in parts."""
+        response = web.StreamResponse(status=status, headers={"Content-Type": media, **(headers or {})})
+        self.complete(response)
+        return response
+
+    async def send(self, response: pacing.Paced) -> None:
+        """Send a large answer, or only its head for a HEAD request. Raises as `Paced.send`."""
+        self.complete(response)
+        if not self.head_only:
+            await response.send(self.request, self.context.answer_budget)
+
+    def answer(
+        self, value: Any, *, status: int = 200, headers: Mapping[str, str] | None = None
+    ) -> web.Response:
+        """An answer with `value`, encoded in the negotiated media type."""
+        response = web.Response(
+            status=status, body=self._encoded(value), headers={"Content-Type": self.media}
+        )
+        if headers:
+            response.headers.update(headers)
+        return response
+
+    def answer_read(self, value: Any, *, headers: Mapping[str, str] | None = None) -> web.StreamResponse:
+        """As `answer`, for data from the store. A large answer is sent in parts, or refused if memory is short."""
+        body = self._encoded(value)
+        described = (
+            self.context.reply_headers(self.store) | {"Content-Type": self.media} | dict(headers or {})
+        )
+        if len(body) > pacing.LARGE_BYTES:
+            return pacing.Paced(body, described)
+        return web.Response(body=body, headers=described)
+
+    def _encoded(self, value: Any) -> bytes:
+        if self.media == JSON:
+            return _encode_json(value)
+        import cbor2
+
+        return cbor2.dumps(msgspec.to_builtins(value, builtin_types=(bytes, Decimal)))

@@ -1,0 +1,120 @@
+"""Sends large answers in parts, and limits how many bytes of them are in memory at once.
+
+Otherwise each client that reads slowly would keep its whole answer in memory, and many such clients would exhaust it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
+from typing import Final
+
+from aiohttp import web
+
+from shoal.errors import TooBusy
+from shoal.types import Limits
+
+LARGE_BYTES: Final = 64 * 1024
+"""Smaller answers are not counted, because the buffers of a connection are as large."""
+_PART_BYTES: Final = 128 * 1024
+_BUDGET_PAGES: Final = 4
+"""How many pages of the largest size may be in memory at once."""
+_LIVE_BYTES: Final = 16 * 1024 * 1024
+_CATCHING_UP: Final = 3
+
+
+class Reservation:
+    """The part of the budget that one answer uses."""
+
+    __slots__ = ("_budget", "size")
+
+    def __init__(self, budget: ByteBudget, size: int) -> None:
+        self._budget = budget
+        self.size = size
+        budget.free -= size
+
+    def resize(self, size: int) -> None:
+        """Change how many bytes are reserved."""
+        self._budget.free += self.size - size
+        self.size = size
+        self._budget.freed.set()
+
+
+class ByteBudget:
+    """Limits the memory for large answers of one server. While none is reserved, an answer of any size fits."""
+
+    def __init__(self, limits: Limits) -> None:
+        self._whole = max(_BUDGET_PAGES * limits.page_bytes, 1)
+        self.free = self._whole
+        self.freed = asyncio.Event()
+        self._first = asyncio.Lock()
+
+    @contextmanager
+    def take(self, size: int) -> Iterator[None]:
+        """Reserve memory for an answer that has not begun. Raises TooBusy if too little is free."""
+        if not self._fits(size):
+            raise TooBusy("too many large answers are being read at once, ask again or for a smaller limit")
+        reservation = Reservation(self, size)
+        try:
+            yield
+        finally:
+            reservation.resize(0)
+
+    @asynccontextmanager
+    async def wait(self, size: int) -> AsyncIterator[Reservation]:
+        """Reserve memory for the next part of an answer that has begun. Waits until it is free.
+
+        The caller must not hold a reservation meanwhile, or several answers could wait for each other for ever.
+        """
+        async with self._first:
+            while not self._fits(size):
+                self.freed.clear()
+                await self.freed.wait()
+            reservation = Reservation(self, size)
+        try:
+            yield reservation
+        finally:
+            reservation.resize(0)
+
+    def _fits(self, size: int) -> bool:
+        return size <= LARGE_BYTES or size <= self.free or self.free >= self._whole
+
+
+class LiveBudget:
+    """What all live responses of a server share. It is separate from `ByteBudget`, so neither can use up the other."""
+
+    def __init__(self) -> None:
+        self.free = _LIVE_BYTES
+        """The bytes left for events that wait for their clients. See shoal.http.protocol.live_writer."""
+        self.reserved = _LIVE_BYTES // 2
+        """What only clients that are known to read may use, so that a crowd of stalled ones does not slow them down."""
+        self.catching_up = asyncio.Semaphore(_CATCHING_UP)
+        """Limits how many tails read old events at once, which leaves reader threads to other requests."""
+
+
+class Paced(web.StreamResponse):
+    """A large answer whose whole body is in memory."""
+
+    def __init__(self, body: bytes, headers: Mapping[str, str]) -> None:
+        super().__init__(headers=headers)
+        self.content_length = len(body)
+        self._left = body
+
+    async def send(self, request: web.BaseRequest, budget: ByteBudget) -> None:
+        """Send the body. Does nothing if it was sent already.
+
+        Raises TooBusy before anything is sent, and ConnectionError if the client disconnects.
+        """
+        body, self._left = self._left, b""
+        with budget.take(len(body)):
+            await self.prepare(request)
+            await write_parts(self, body)
+            await self.write_eof()
+
+
+async def write_parts(response: web.StreamResponse, body: bytes) -> None:
+    """Write `body` in parts, each after the socket has accepted the one before."""
+    view = memoryview(body)
+    for start in range(0, len(view), _PART_BYTES):
+        await response.write(view[start : start + _PART_BYTES])

@@ -1,0 +1,267 @@
+"""Parses query parameters and path segments strictly: a wrong value is refused, never adjusted.
+
+The parameters of a route are the fields of a struct, which also describes them in the OpenAPI document. Values arrive
+as text. They are converted to the type of their field by stricter rules than msgspec's own (`10` but not `1e1`, `true`
+but not `1`), and then the constraints of the struct are checked.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from functools import lru_cache
+from typing import Annotated, Any, Final, TypeVar, get_args
+from urllib.parse import unquote_to_bytes
+
+import msgspec
+from msgspec import Meta, inspect
+
+from shoal.errors import InvalidRequest
+from shoal.model.time.timestamps import FORMS
+from shoal.types import MAX_VERSION, Consistency
+
+_DIGITS: Final = re.compile(r"0|-?[1-9][0-9]{0,18}")
+_BAD_ESCAPE: Final = re.compile(r"%(?![0-9A-Fa-f]{2})")
+_SPACED_OFFSET: Final = re.compile(r"(?<=\d) (\d\d:\d\d)$", re.ASCII)
+_WHERE: Final = re.compile(r" - at `\$(.*)`$")
+_STEP: Final = re.compile(r"\[(\d+)\]|\.([^.\[]+)|\[\.\.\.\]")
+_FIELD: Final = re.compile(r"Object (contains unknown|missing required) field `(.*)`", re.DOTALL)
+
+Version = Annotated[int, Meta(ge=0, le=MAX_VERSION)]
+Position = Annotated[int, Meta(ge=0, le=MAX_VERSION)]
+PageLimit = Annotated[
+    int, Meta(ge=1, le=MAX_VERSION, description="The largest number of items in the answer.")
+]
+WITHOUT_DEFAULT: Final = "x-without-default"
+"""Marks the schema of a limit that has no default: leaving it out means that there is no limit."""
+ExpectedVersion = Annotated[
+    int,
+    Meta(
+        ge=-4,
+        le=MAX_VERSION,
+        description="The version that the stream must be at. -1: it must not exist, -2: any version (the default), "
+        "-4: it must exist.",
+        extra_json_schema={"not": {"const": -3}},
+    ),
+]
+ReuseIds = Annotated[
+    int,
+    Meta(
+        ge=0,
+        le=MAX_VERSION,
+        description="Allows event ids that were used before the stream was deleted. Send the `reuse_ids` of the "
+        "`event-deleted` error that refused them; it is valid for that deletion only.",
+    ),
+]
+SkipKnown = Annotated[
+    bool,
+    Meta(
+        description="Stores only the events whose ids are new to their stream, instead of refusing an append that is "
+        "partly known. A known id with other content is still refused. Needs feature level 3."
+    ),
+]
+WaitMs = Annotated[
+    int, Meta(ge=0, le=60_000, description="How many milliseconds to wait for the position `wait_for`.")
+]
+History = Annotated[
+    str,
+    Meta(
+        min_length=1,
+        description="The same as the header `Shoal-History`, for clients that cannot set headers.",
+    ),
+]
+Time = Annotated[
+    str,
+    Meta(
+        min_length=1,
+        description="RFC 3339 with a time zone, or microseconds since 1970. A number that looks like seconds or "
+        "milliseconds is refused, unless the store has events of 1970.",
+        examples=["2026-12-12T18:00:00+01:00", "1797094800000000"],
+        extra_json_schema={
+            "anyOf": [{"format": "date-time"}, {"pattern": "^(0|[1-9][0-9]{0,16}|-[1-9][0-9]{0,15})$"}]
+        },
+    ),
+]
+_TIME: Final = get_args(Time)[1]
+Since = Annotated[Time, Meta(description="Only events whose `clock_time` is this time or later.")]
+Until = Annotated[Time, Meta(description="Only events whose `clock_time` is this time or earlier.")]
+NO_NUL: Final = {"pattern": "^[^\\u0000]*$"}
+"""For the OpenAPI document only: text without NUL characters, which the code checks elsewhere."""
+Text = Annotated[str, Meta(min_length=1, extra_json_schema=NO_NUL)]
+Texts = Annotated[tuple[Text, ...], Meta(min_length=1, description="Separated by commas.")]
+
+NO_EXACT_VERSION: Final = -3
+"""The only number between -4 and -1 that is not an expected version."""
+
+
+class NoQuery(msgspec.Struct, frozen=True):
+    """A route without parameters."""
+
+
+ReadConsistency = Annotated[
+    Consistency,
+    Meta(
+        description="How up to date the answer must be. `linearizable`: it includes everything that was acknowledged "
+        "before the request. `leader`: it includes everything that the leader has, but if the leader has lost its "
+        "connection to the others, the last second may be missing. `local`: whatever this board has, without asking."
+    ),
+]
+
+
+class ReadQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The parameters say how up to date the answer must be. On a board without a cluster it always is."""
+
+    consistency: ReadConsistency = "linearizable"
+    wait_for: (
+        Annotated[
+            int,
+            Meta(ge=0, le=MAX_VERSION, description="Wait until this board has the event at this position."),
+        ]
+        | None
+    ) = None
+    wait_ms: WaitMs = 5000
+    history: History | None = None
+
+
+Q = TypeVar("Q", bound=msgspec.Struct)
+
+
+def parse(struct: type[Q], query: str) -> Q:
+    """The parameters of a raw query string. Raises InvalidRequest naming the parameter."""
+    readers = _readers(struct)
+    values: dict[str, Any] = {}
+    for part in query.split("&") if query else ():
+        raw_name, equals, raw_value = part.partition("=")
+        name = unquote(raw_name.replace("+", " "), "query")
+        reader = readers.get(name)
+        if reader is None:
+            known = ", ".join(readers) or "no parameters"
+            raise InvalidRequest(f"{name!r} is not a parameter, this resource takes {known}", pointer=name)
+        if name in values:
+            raise InvalidRequest(f"the parameter {name!r} is given twice", pointer=name)
+        if not equals or not raw_value:
+            raise InvalidRequest(
+                f"the parameter {name!r} is empty, give it a value or leave it out", pointer=name
+            )
+        values[name] = reader(name, unquote(raw_value.replace("+", " "), name))
+    try:
+        return msgspec.convert(values, struct)
+    except msgspec.ValidationError as error:
+        raise refusal(error, struct, "the parameter ") from error
+
+
+def unquote(raw: str, name: str) -> str:
+    """Decode percent-encoded text. Raises InvalidRequest for invalid escapes and for bytes that are not UTF-8."""
+    if "%" not in raw and raw.isascii():
+        return raw
+    if _BAD_ESCAPE.search(raw):
+        raise InvalidRequest(f"{name}: a '%' must be followed by two hexadecimal digits", pointer=name)
+    try:
+        return unquote_to_bytes(raw.encode("utf-8", "surrogateescape")).decode()
+    except UnicodeDecodeError as error:
+        raise InvalidRequest(f"{name}: the percent-encoded bytes are not UTF-8", pointer=name) from error
+
+
+def whole(name: str, text: str) -> int:
+    """The whole number in `text`. Raises InvalidRequest."""
+    if _DIGITS.fullmatch(text) is None:
+        raise InvalidRequest(f"{name} must be a whole number, not {text[:40]!r}", pointer=name)
+    return int(text)
+
+
+def with_plus(time: str | None) -> str | None:
+    """Restore the `+` of a time zone offset that was sent unescaped, and so was decoded as a space."""
+    return None if time is None else _SPACED_OFFSET.sub(r"+\1", time)
+
+
+def time_bounds(query: msgspec.Struct) -> dict[str, str | None]:
+    """The given parameters of the type `Time`, by their names."""
+    fields = _time_fields(type(query))
+    return {name: with_plus(time) for name, field in fields if (time := getattr(query, field)) is not None}
+
+
+@lru_cache
+def _time_fields(struct: type[msgspec.Struct]) -> tuple[tuple[str, str], ...]:
+    return tuple(
+        (field.encode_name, field.name)
+        for field in msgspec.structs.fields(struct)
+        if any(_TIME in get_args(kind) for kind in (field.type, *get_args(field.type)))
+    )
+
+
+def invalid(error: msgspec.ValidationError, subject: str = "") -> InvalidRequest:
+    """Turn a msgspec error into an InvalidRequest with a JSON pointer to the field."""
+    message = str(error)
+    where = _WHERE.search(message)
+    steps = ["".join(filter(None, step)) for step in _STEP.findall(where[1])] if where else []
+    text = message[: where.start()] if where else message
+    inside = "".join(f"/{step}" for step in steps)
+    field = _FIELD.match(text)
+    if field:
+        steps.append(field[2])
+    escaped = [step.replace("~", "~0").replace("/", "~1") for step in steps]
+    pointer = escaped[0] if subject and escaped else "".join(f"/{step}" for step in escaped)
+    if field and field[1] == "missing required":
+        return InvalidRequest(_missing(field[2], inside, subject), pointer=pointer)
+    if steps[-1:] in (["occurred_at"], ["before"]) and not field:
+        text += f"; it must be {FORMS}"
+    place = f"{subject}{pointer or 'the body'}: " if pointer or not subject else ""
+    return InvalidRequest(f"{place}{text[0].lower()}{text[1:]}", pointer=pointer)
+
+
+def _missing(name: str, inside: str, subject: str) -> str:
+    if subject:
+        return f"{subject}{name!r} is missing: add {name}=... to the query of the address"
+    return f"the field {name!r} is missing: add it to {inside or 'the JSON object in the body'}"
+
+
+def refusal(error: msgspec.ValidationError, shape: Any, subject: str = "") -> InvalidRequest:
+    """As `invalid`, for a value that should be a `shape`; a wrong enum value gets the list of the allowed ones."""
+    refused = invalid(error, subject)
+    info = inspect.type_info(shape)
+    if "enum value" not in refused.detail or not isinstance(info, inspect.StructType):
+        return refused
+    place = (refused.pointer or "").removeprefix("/")
+    words = [word for field in info.fields if field.encode_name == place for word in _words(field.type)]
+    if not words:
+        return refused
+    return InvalidRequest(f"{refused.detail}; it is one of {', '.join(words)}", pointer=refused.pointer)
+
+
+def _words(kind: inspect.Type) -> list[str]:
+    """The values that a literal type allows."""
+    if isinstance(kind, inspect.Metadata):
+        return _words(kind.type)
+    if isinstance(kind, inspect.UnionType):
+        return [word for each in kind.types for word in _words(each)]
+    return [str(word) for word in kind.values] if isinstance(kind, inspect.LiteralType) else []
+
+
+Reader = Callable[[str, str], Any]
+
+
+@lru_cache
+def _readers(struct: type[msgspec.Struct]) -> Mapping[str, Reader]:
+    info = inspect.type_info(struct)
+    assert isinstance(info, inspect.StructType)  # noqa: S101 - for the type checker
+    return {field.encode_name: _reader(field.type) for field in info.fields}
+
+
+def _reader(kind: inspect.Type) -> Reader:
+    if isinstance(kind, inspect.Metadata):
+        return _reader(kind.type)
+    if isinstance(kind, inspect.UnionType):
+        return _reader(next(part for part in kind.types if not isinstance(part, inspect.NoneType)))
+    if isinstance(kind, inspect.IntType):
+        return whole
+    if isinstance(kind, inspect.BoolType):
+        return _flag
+    if isinstance(kind, inspect.VarTupleType):
+        return lambda _name, text: tuple(text.split(","))
+    return lambda _name, text: text
+
+
+def _flag(name: str, text: str) -> bool:
+    if text not in {"true", "false"}:
+        raise InvalidRequest(f"{name} must be true or false, not {text[:40]!r}", pointer=name)
+    return text == "true"

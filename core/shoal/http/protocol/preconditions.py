@@ -1,0 +1,128 @@
+"""Preconditions of a request: `If-Match`, `If-None-Match` (RFC 9110, 13.1) and `expected_version`.
+
+A route that does not support a precondition refuses it. Ignoring it would do what the client wanted to prevent.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from aiohttp import web
+from msgspec import UNSET, UnsetType
+
+from shoal.errors import InvalidRequest, ShoalError, WrongExpectedVersion
+from shoal.http.protocol import params
+from shoal.http.protocol.context import Call
+from shoal.types import ANY_VERSION, MAX_VERSION, NO_STREAM, STREAM_EXISTS
+
+MATCH: Final = "If-Match"
+NONE_MATCH: Final = "If-None-Match"
+READS: Final = frozenset({"GET", "HEAD"})
+
+_ETAG: Final = re.compile(r'"(0|[1-9][0-9]{0,15})"')
+_ANY_TAG: Final = re.compile(r'(?:W/)?("[^"]*")')
+_PRECONDITION_FAILED: Final = 412
+_UNSUPPORTED: Final = {
+    "If-Unmodified-Since": "nothing here has a time of its last change; expect a version instead",
+    "Content-Range": "nothing is changed in part; send the whole",
+    "Idempotency-Key": "it is not supported by this release; give the events ids, then repeating is safe",
+}
+"""Headers that are refused unless a route declares them, and what to do instead. Reads ignore them."""
+
+
+def check_known(request: web.BaseRequest, honoured: tuple[str, ...]) -> None:
+    """Refuse preconditions that the route does not support; `honoured` lists those it does. Raises InvalidRequest."""
+    headers, reads = request.headers, request.method in READS
+    if not reads:
+        for name, remedy in _UNSUPPORTED.items():
+            if name in headers and name not in honoured:
+                raise InvalidRequest(f"{name} is refused: {remedy}", pointer=name)
+    for name in (MATCH, NONE_MATCH):
+        if name not in headers or name in honoured:
+            continue
+        if reads and name == NONE_MATCH and headers[name].strip() != "*":
+            continue  # an answer without an ETag matches none of those given
+        raise InvalidRequest(
+            f"{name} is refused here, where no ETag is given: leave it out, or expect a version as /openapi.json says",
+            pointer=name,
+        )
+
+
+def given(request: web.BaseRequest) -> bool:
+    """Whether the request has a precondition in a header."""
+    return MATCH in request.headers or NONE_MATCH in request.headers
+
+
+def status_of(request: web.BaseRequest, error: ShoalError) -> int | None:
+    """412 if a precondition in a header has failed; None for all other errors."""
+    return _PRECONDITION_FAILED if isinstance(error, WrongExpectedVersion) and given(request) else None
+
+
+def expected_by_header(call: Call) -> int | None:
+    """The expected version that `If-Match` or `If-None-Match` gives for a write. Raises InvalidRequest."""
+    if not given(call.request):
+        return None
+    none_match = call.header(NONE_MATCH)
+    if none_match is None:
+        return _matched(call)
+    if MATCH in call.request.headers:
+        raise InvalidRequest(f"{MATCH} and {NONE_MATCH} exclude each other", pointer=MATCH)
+    if none_match != "*":
+        raise InvalidRequest(f"{NONE_MATCH} must be *, for a stream that must not exist", pointer=NONE_MATCH)
+    return NO_STREAM
+
+
+def _matched(call: Call) -> int | None:
+    match = call.header(MATCH)
+    if match is None:
+        return None
+    if match == "*":
+        return STREAM_EXISTS
+    etag = _ETAG.fullmatch(match)
+    if etag is None or int(etag[1]) > MAX_VERSION:
+        raise InvalidRequest(f'{MATCH} must be * or one version in quotes, such as "3"', pointer=MATCH)
+    return int(etag[1])
+
+
+def page_headers(version: int) -> dict[str, str]:
+    """The ETag of a stream at this version, and that caches must not keep its pages.
+
+    The version tells a client whether anything was appended. It stays the same when old events are removed or their
+    times corrected, so a cache that revalidates with it would go on showing the former page.
+    """
+    return {"ETag": f'"{version}"', "Cache-Control": "no-store"}
+
+
+def is_known(call: Call, version: int) -> bool:
+    """Whether `If-None-Match` says that the client already has the stream at this version.
+
+    Raises WrongExpectedVersion where `If-Match` names another version, and InvalidRequest.
+    """
+    expected = _matched(call)
+    if expected not in {None, STREAM_EXISTS, version}:
+        raise WrongExpectedVersion(call.stream_id, int(expected or 0), version)
+    tags = ",".join(call.request.headers.getall(NONE_MATCH, ()))
+    if tags.strip() == "*":
+        return True
+    if _ANY_TAG.sub("", tags).strip(", \t"):
+        raise InvalidRequest(f'{NONE_MATCH} must be * or ETags in quotes, such as "3"', pointer=NONE_MATCH)
+    return f'"{version}"' in _ANY_TAG.findall(tags)
+
+
+def one_expectation(*sources: int | UnsetType | None) -> int:
+    """The expected version, which at most one of query, body and header may give. Raises InvalidRequest."""
+    named = [version for version in sources if version is not None and version is not UNSET]
+    if len(named) > 1:
+        raise InvalidRequest(
+            "the expected version is given more than once: in the query, the body or a header",
+            pointer="expected_version",
+        )
+    return known_version(named[0], "expected_version") if named else ANY_VERSION
+
+
+def known_version(version: int, pointer: str) -> int:
+    """The expected version. Raises InvalidRequest for -3, which has no meaning."""
+    if version == params.NO_EXACT_VERSION:
+        raise InvalidRequest("the expected version -3 means nothing, see -1, -2 and -4", pointer=pointer)
+    return version

@@ -1,0 +1,152 @@
+"""Bodies of answers about streams, events, snapshots and stores, in JSON or CBOR."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+from msgspec import UNSET, UnsetType
+
+from shoal.base.tagged import Sum, read_tag
+from shoal.errors import InvalidRequest
+from shoal.model.encoding.cbor import GREATEST_INTEGER, LEAST_INTEGER, MAX_DIGITS
+from shoal.model.event_json import RecordedEvent, SavedSnapshot, event
+from shoal.types import AggregateResult, EventsPage, StreamPage
+
+
+class StreamEvents(msgspec.Struct, frozen=True):
+    """A page of a stream. `version` is that of the stream's last event, `next` the version where the next page begins.
+
+    `next` is null on the last page. `begins_at` is present if the oldest events of the stream were removed: it is the
+    version of the first event that is left.
+    """
+
+    stream_id: str
+    version: int
+    events: list[RecordedEvent]
+    next: int | None
+    begins_at: int | UnsetType = UNSET
+
+
+class AllEvents(msgspec.Struct, frozen=True):
+    """A page of events of all streams. `head` is the last position in the store.
+
+    `next` is the value of `after` for the next page. If it equals `head`, there are no further events yet.
+    """
+
+    events: list[RecordedEvent]
+    head: int
+    next: int
+
+
+class SnapshotList(msgspec.Struct, frozen=True):
+    """The snapshots of a stream in ascending order of versions."""
+
+    snapshots: list[SavedSnapshot]
+
+
+def stream_page(page: StreamPage, media: str) -> StreamEvents:
+    """A page of a stream for an answer in `media`."""
+    events = [event(each, media) for each in page.events]
+    begins_at = UNSET if page.begins_at is None else page.begins_at
+    return StreamEvents(page.stream_id, page.version, events, page.next, begins_at)
+
+
+def all_page(page: EventsPage, media: str) -> AllEvents:
+    """A page over all streams for an answer in `media`."""
+    return AllEvents([event(each, media) for each in page.events], page.head, page.next)
+
+
+class Appended(msgspec.Struct, frozen=True):
+    """The result of an append: the versions of its first and its last event, and the position of the last.
+
+    `duplicate` is true if an earlier request had stored the same events already; then nothing was stored now.
+    With `skip_known`, `skipped` is the number of events that the stream already had.
+    """
+
+    stream_id: str
+    first_version: int
+    version: int
+    position: int
+    duplicate: bool
+    skipped: int | UnsetType = UNSET
+
+
+class AppendedToStream(msgspec.Struct, frozen=True):
+    """The versions of the first and the last event that an append to several streams added to this one.
+
+    With `skip_known`, there are also the position of the last event and the number of events that were `skipped`.
+    """
+
+    stream_id: str
+    first_version: int
+    version: int
+    position: int | UnsetType = UNSET
+    skipped: int | UnsetType = UNSET
+
+
+class AppendedToMany(msgspec.Struct, frozen=True):
+    """The result of an append to several streams. `position` is that of the last event.
+
+    `duplicate` is true if an earlier request had stored the same events already; then nothing was stored now.
+    With `skip_known`, `skipped` is the number of events that the streams already had.
+    """
+
+    position: int
+    results: list[AppendedToStream]
+    duplicate: bool
+    skipped: int | UnsetType = UNSET
+
+
+class StreamHead(msgspec.Struct, frozen=True):
+    """A stream, and the version of its last event."""
+
+    stream_id: str
+    version: int
+
+
+class Versioned(msgspec.Struct, frozen=True):
+    """A version of a stream."""
+
+    version: int
+
+
+class StreamList(msgspec.Struct, frozen=True):
+    """A page of streams, sorted by id. `next` is the value of `after` for the next page, or null on the last page."""
+
+    streams: list[StreamHead]
+    next: str | None
+
+
+class Folded(msgspec.Struct, frozen=True):
+    """The state that results from folding a stream's events, and the version of the last event that it includes."""
+
+    version: int
+    state: dict[str, Any]
+
+
+def folded(result: AggregateResult) -> Folded:
+    """An aggregate for an answer. Raises InvalidRequest if a sum has more digits than a client may be able to parse."""
+    for name, value in result.state.items():
+        tagged = read_tag(value)
+        number = tagged.value if isinstance(tagged, Sum) else tagged
+        if type(number) is int and not LEAST_INTEGER <= number <= GREATEST_INTEGER:
+            raise InvalidRequest(
+                f"the sum of the field {name[:80]!r} has more than {MAX_DIGITS} digits, which no reader of JSON or "
+                "CBOR takes: fold fewer events, with at=",
+                pointer="at",
+            )
+    return Folded(result.version, result.state)
+
+
+class StoreName(msgspec.Struct, frozen=True):
+    """A store. `head` is the position of its last event, 0 if it is empty."""
+
+    name: str
+    head: int
+
+
+class StoreList(msgspec.Struct, frozen=True):
+    """The stores, sorted by name."""
+
+    stores: list[StoreName]

@@ -1,0 +1,174 @@
+"""Declares routes and finds the one for a request.
+
+A declaration has the path, the required role, parameters, body, answers and errors of a route. Dispatching, validation
+and the OpenAPI document all use it. Paths are matched before percent-decoding, so that an id may contain `%2F`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
+
+import msgspec
+from aiohttp import web
+
+from shoal.errors import NotFound, ShoalError
+from shoal.http.protocol.negotiation import PLAIN, SSE
+from shoal.http.protocol.problems import MethodNotAllowed
+from shoal.security.tokens import Role
+
+if TYPE_CHECKING:
+    from shoal.http.protocol.context import Call
+
+Q = TypeVar("Q", bound=msgspec.Struct)
+
+STORE_PATH: Final = "/v1/stores/{store}"
+DEFAULT_PATH: Final = "/v1"
+SLASH_HINT: Final = "; a slash in an id is written %2F"
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """A successful answer: its description, the type of its body (None: no body), its media types and headers."""
+
+    meaning: str
+    body: Any = None
+    media: tuple[str, ...] = PLAIN
+    headers: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Body:
+    """The type of a request body, and the media types in which it can be sent."""
+
+    type: Any
+    media: tuple[str, ...] = PLAIN
+    max_bytes: int | None = None
+    """The limit of its size, in place of the configured one."""
+
+
+@dataclass(frozen=True, slots=True)
+class Route(Generic[Q]):
+    """One method of one path.
+
+    - `role`: the role that the token needs; None if no token is needed.
+    - `of_store`: the route belongs to a store. It is served below `/v1` for the store `main`, and below
+      `/v1/stores/{store}` for any store.
+    - `all_streams`: a token that is limited to some streams may not use the route.
+    - `by_leader`: other nodes forward the request to the leader.
+    - `offers`: the media types to negotiate before the handler runs, so that a request has no effect if the client
+      would not accept the answer. Empty if the answer has one media type only, unless it is a live answer.
+    - `varies`: the answer depends on the header `Accept`.
+    - `names_store`: the path contains the name of a store, or means `main`.
+    """
+
+    method: str
+    path: str
+    handler: Callable[[Call, Q], Awaitable[web.StreamResponse]]
+    query: type[Q]
+    role: Role | None
+    summary: str
+    answers: Mapping[int, Answer]
+    body: Body | None = None
+    problems: tuple[type[ShoalError], ...] = ()
+    headers: tuple[str, ...] = ()
+    of_store: bool = True
+    all_streams: bool = False
+    by_leader: bool = False
+    offers: tuple[str, ...] = field(init=False)
+    varies: bool = field(init=False)
+    names_store: bool = field(init=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "names_store", self.of_store or self.path.startswith(STORE_PATH))
+        media = next((answer.media for answer in self.answers.values() if answer.body is not None), ())
+        object.__setattr__(self, "offers", media if len(media) > 1 or SSE in media else ())
+        object.__setattr__(self, "varies", len(media) > 1)
+
+    def paths(self) -> tuple[str, ...]:
+        """The paths at which the route is served."""
+        return (DEFAULT_PATH + self.path, STORE_PATH + self.path) if self.of_store else (self.path,)
+
+
+class RouteTable(Protocol):
+    """A module that defines routes."""
+
+    ROUTES: tuple[Route[Any], ...]
+
+
+@dataclass(slots=True)
+class _PathNode:
+    """A node in the tree of path segments, with the routes whose path ends here, by method."""
+
+    literals: dict[str, _PathNode] = field(default_factory=dict)
+    parameter: tuple[str, _PathNode] | None = None
+    routes: dict[str, Route[Any]] = field(default_factory=dict)
+
+    def child(self, segment: str) -> _PathNode:
+        """The child for a segment, created if it does not exist."""
+        if not segment.startswith("{"):
+            return self.literals.setdefault(segment, _PathNode())
+        if self.parameter is None:
+            self.parameter = (segment[1:-1], _PathNode())
+        return self.parameter[1]
+
+
+class Router:
+    """Finds the route for a method and a raw path. HEAD uses the route of GET if it has none of its own."""
+
+    def __init__(self, routes: Iterable[Route[Any]]) -> None:
+        self._root = _PathNode()
+        for route in routes:
+            for path in route.paths():
+                found = self._node(path).routes
+                found[route.method] = route
+                if route.method == "GET":
+                    found.setdefault("HEAD", route)
+
+    def _node(self, path: str) -> _PathNode:
+        node = self._root
+        for segment in path.split("/")[1:]:
+            node = node.child(segment)
+        return node
+
+    def find(self, method: str, path: str) -> tuple[Route[Any], dict[str, str]]:
+        """The route, and its path parameters, still percent-encoded. Raises NotFound, MethodNotAllowed."""
+        node = self._root
+        parameters: dict[str, str] = {}
+        for segment in path.split("/")[1:]:
+            below = node.literals.get(segment)
+            if below is None:
+                if node.parameter is None:
+                    raise _nothing_at(path, parameters)
+                name, below = node.parameter
+                parameters[name] = segment
+            node = below
+        route = node.routes.get(method)
+        if route is not None:
+            return route, parameters
+        if node.routes:
+            raise MethodNotAllowed(sorted(node.routes), _slash_hint(path, parameters))
+        raise _nothing_at(path, parameters)
+
+
+def _nothing_at(path: str, parameters: Mapping[str, str]) -> NotFound:
+    return NotFound(
+        f"nothing is at {path[:200]!r}, see /openapi.json for what is{_slash_hint(path, parameters)}"
+    )
+
+
+def _slash_hint(path: str, parameters: Mapping[str, str]) -> str:
+    """A hint if the path continues after an id, because the rest may have been meant as a part of it."""
+    ids = (
+        f"/{kind}s/{parameters[f'{kind}_id']}/" for kind in ("stream", "event") if f"{kind}_id" in parameters
+    )
+    return SLASH_HINT if any(each in path for each in ids) else ""
+
+
+def request_target(raw_path: str) -> str:
+    """The path and query of a request target, which may be a whole URL (RFC 9112, 3.2.2)."""
+    if raw_path.startswith("/"):
+        return raw_path
+    _, scheme, rest = raw_path.partition("://")
+    return "/" + rest.partition("/")[2] if scheme else raw_path

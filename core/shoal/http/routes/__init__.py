@@ -1,0 +1,4 @@
+"""The routes of the HTTP API, grouped by who calls them.
+
+Each module declares its routes in `ROUTES`, which `shoal.http.service` collects.
+"""

@@ -1,0 +1,78 @@
+"""Routes of alarms. The leader answers all of them, because it judges the alarms and sends their notifications."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final
+
+from aiohttp import web
+
+from shoal.alarms.rules import AlarmRule
+from shoal.alarms.store_alarms import StoreAlarms
+from shoal.alarms.views import Alarm, AlarmList, AlarmTest
+from shoal.errors import InvalidRequest, NotFound
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.params import NoQuery
+from shoal.http.protocol.routing import Answer, Body, Route
+
+
+async def put(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Create or replace an alarm."""
+    rule = await call.decoded(AlarmRule, call.context.limits)
+    alarms = await _alarms(call)
+    return call.answer(await alarms.set(call.ids["name"], rule))
+
+
+async def show(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Answer with an alarm, and what it fires for."""
+    alarms = await _alarms(call)
+    return call.answer_read(alarms.get(call.ids["name"]).view())
+
+
+async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Answer with all alarms."""
+    alarms = await _alarms(call)
+    return call.answer_read(alarms.list())
+
+
+async def remove(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Delete an alarm."""
+    alarms = await _alarms(call)
+    await alarms.remove(call.ids["name"])
+    return web.Response(status=204)
+
+
+async def send_test(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Send a test notification to each target of an alarm."""
+    if await call.body():
+        raise InvalidRequest("a test takes no body", pointer="")
+    alarms = await _alarms(call)
+    return call.answer(await alarms.get(call.ids["name"]).test())
+
+
+async def _alarms(call: Call) -> StoreAlarms:
+    if call.context.alarms is None:
+        raise NotFound("this server has no alarms: only shoald judges them")
+    await call.store.read_barrier(None)  # a leader that is cut off must not say that all is well
+    return await call.context.alarms.of(call.store_name)
+
+
+_ONE: Final = "/alarms/{name}"
+_ALARM: Final = {200: Answer("The alarm", Alarm)}
+_route: Final = partial(Route, problems=(NotFound,), all_streams=True, by_leader=True)
+
+ROUTES: Final[tuple[Route[Any], ...]] = (
+    _route("GET", "/alarms", listing, NoQuery, "read", "List alarms", {200: Answer("The alarms", AlarmList)}),
+    _route("PUT", _ONE, put, NoQuery, "admin", "Create or replace an alarm", _ALARM, Body(AlarmRule)),
+    _route("GET", _ONE, show, NoQuery, "read", "Get an alarm", _ALARM),
+    _route("DELETE", _ONE, remove, NoQuery, "admin", "Delete an alarm", {204: Answer("It is deleted")}),
+    _route(
+        "POST",
+        f"{_ONE}/test",
+        send_test,
+        NoQuery,
+        "admin",
+        "Send a test notification",
+        {200: Answer("The result for each target", AlarmTest)},
+    ),
+)

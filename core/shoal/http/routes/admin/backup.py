@@ -1,0 +1,72 @@
+"""The route that makes a backup."""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from itertools import islice
+from typing import Annotated, Any, Final
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+
+from shoal.errors import NoLeader, NoQuorum, ShuttingDown, Timeout, Unavailable
+from shoal.http.protocol import cancellation, negotiation
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.params import ReadConsistency
+from shoal.http.protocol.routing import Answer, Route
+
+
+class BackupQuery(msgspec.Struct, frozen=True):
+    """Returns a full backup, or with `since` only what is newer than an earlier backup."""
+
+    since: (
+        Annotated[
+            str, Meta(description="The earlier backup to continue, in the form that `shoal backup` sends.")
+        ]
+        | None
+    ) = None
+    consistency: ReadConsistency = "linearizable"
+
+
+async def backup(call: Call, query: BackupQuery) -> web.StreamResponse:
+    """Send a backup file while it is being made. It ends with a digest, so a file that is cut short is recognised."""
+    response = await cancellation.run(call, _send(call, query), None)
+    if response is None:
+        raise ShuttingDown("the node is leaving: ask for the backup again when it is back")
+    return response
+
+
+async def _send(call: Call, query: BackupQuery) -> web.StreamResponse:
+    maker = call.context.backups
+    if maker is None:
+        raise Unavailable("this node keeps nothing in files, so there is nothing to back up")
+    for store in islice(
+        call.context.node.stores.values(), 1
+    ):  # all stores share one log, so waiting for one of them is enough
+        await store.read_barrier(query.consistency)
+    response = call.in_parts(negotiation.BINARY, headers={"Cache-Control": "no-store"})
+    if call.head_only:
+        return response
+    async with aclosing(maker.parts(query.since)) as parts:
+        async for part in parts:
+            await response.prepare(call.request)
+            await response.write(part)
+    await response.write_eof()
+    return response
+
+
+ROUTES: Final[tuple[Route[Any], ...]] = (
+    Route(
+        "GET",
+        "/v1/backup",
+        backup,
+        BackupQuery,
+        "admin",
+        "Back up all stores",
+        {200: Answer("A backup file", bytes, (negotiation.BINARY,))},
+        problems=(NoLeader, NoQuorum, ShuttingDown, Timeout),
+        of_store=False,
+        all_streams=True,
+    ),
+)

@@ -1,0 +1,144 @@
+"""Routes that show the time on each board, and that set it on boards without a time source."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Annotated, Final
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+
+from shoal.http.protocol.context import Call, ServedStore
+from shoal.http.protocol.params import NoQuery
+from shoal.http.protocol.routing import Answer, Body, Route
+from shoal.model.time.event_time import APART_US
+from shoal.model.time.shared_time import BoardTime, TimeSource
+from shoal.types import EventFilter, timestamp
+
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_DateTime = Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
+
+
+class Now(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The current time, as RFC 3339 with a time zone. In JavaScript: `new Date().toISOString()`."""
+
+    time: Annotated[datetime, Meta(tz=True)]
+
+
+class TimeOnBoard(msgspec.Struct, frozen=True):
+    """The time on a board, and where it comes from. For a board that does not answer, all fields but `id` are null.
+
+    `source` is `ntp` (its clock is synchronised), `peer` (received from the board `known_by`), `told` (set by a
+    person), `held` (its clock was synchronised earlier), `rtc` (a hardware clock) or `unknown`. `ahead_ms` is the
+    difference to the board that answers.
+    """
+
+    id: str
+    time: _DateTime | None = None
+    source: TimeSource | None = None
+    known_by: str | None = None
+    ahead_ms: int | None = None
+
+
+class EventsAhead(msgspec.Struct, frozen=True):
+    """Events of a store with times in the future, stored while a clock was wrong.
+
+    `from_position` and `to_position` are the first and the last of them, and `until` is the time of the last.
+    """
+
+    store: str
+    from_position: int
+    to_position: int
+    until: _DateTime
+
+
+class ClusterTime(msgspec.Struct, frozen=True):
+    """The time on the board that answers, and on all boards. `apart_ms` is the largest difference between two of them.
+
+    `events_ahead` is always empty for tokens that are limited to some streams.
+    """
+
+    node_id: str
+    time: _DateTime
+    source: TimeSource
+    apart_ms: int
+    boards: list[TimeOnBoard]
+    events_ahead: list[EventsAhead]
+
+
+async def show(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Answer with the time on each board, and where it comes from."""
+    return call.answer(await _view(call))
+
+
+async def tell(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Set the time on this board, which passes it on to the others. Boards with synchronised clocks keep their time."""
+    now = await call.decoded(Now, call.context.limits)
+    call.context.node.clock.tell((now.time - _EPOCH) // timedelta(microseconds=1))
+    return call.answer(await _view(call))
+
+
+async def _view(call: Call) -> ClusterTime:
+    context = call.context
+    known = context.node.clock.boards()
+    own_id = context.node.info()["node_id"]
+    own = known[own_id]
+    members = [member["id"] for member in context.cluster.view()["members"]]
+    boards = [_on_board(name, known.get(name), own) for name in dict.fromkeys((own_id, *members))]
+    ahead = [board.ahead_ms for board in boards if board.ahead_ms is not None]
+    return ClusterTime(
+        own_id,
+        timestamp(own.time_us),
+        own.source,
+        max(ahead) - min(ahead),
+        sorted(boards, key=lambda b: b.id),
+        [] if call.access.patterns else await _events_ahead(context.node.stores, own.time_us),
+    )
+
+
+async def _events_ahead(stores: Mapping[str, ServedStore], now_us: int) -> list[EventsAhead]:
+    """Read only the first and the last event in the future of each store, which its index by time finds quickly."""
+    found = []
+    selection = EventFilter(since=now_us + APART_US, system=True)
+    for name, store in sorted(stores.items()):
+        read = partial(store.streams.read_events, selection, None, 1, consistency="local")
+        if last := (await read("backward")).events:
+            first = (await read("forward")).events or last
+            found.append(EventsAhead(name, first[0].position, last[0].position, last[0].clock_time))
+    return found
+
+
+def _on_board(node_id: str, known: BoardTime | None, own: BoardTime) -> TimeOnBoard:
+    if known is None:
+        return TimeOnBoard(node_id)
+    ahead_ms = round((known.time_us - own.time_us) / 1000)
+    return TimeOnBoard(node_id, timestamp(known.time_us), known.source, known.known_by or None, ahead_ms)
+
+
+ROUTES: Final[tuple[Route[NoQuery], ...]] = (
+    Route(
+        "GET",
+        "/v1/cluster/time",
+        show,
+        NoQuery,
+        "read",
+        "Get the time on each board",
+        {200: Answer("The time", ClusterTime)},
+        of_store=False,
+    ),
+    Route(
+        "POST",
+        "/v1/cluster/time",
+        tell,
+        NoQuery,
+        "admin",
+        "Set the time on boards that have no time source",
+        {200: Answer("The time after the change", ClusterTime)},
+        body=Body(Now),
+        of_store=False,
+        all_streams=True,
+    ),
+)

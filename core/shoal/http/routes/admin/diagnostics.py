@@ -1,0 +1,140 @@
+"""Routes that tell what otherwise takes a shell on the board: a token's rights, disk wear, certificates, the log."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+
+from shoal.http.protocol.params import NoQuery
+from shoal.http.protocol.routing import Answer, Route
+from shoal.observe.recent_log import LogLine, RecentLog
+from shoal.observe.wear import Wear, WearMeter
+from shoal.security.certificate_summary import CertificateSummary, Use, summarize
+from shoal.security.tokens import Role
+from shoal.types import MAX_VERSION
+
+if TYPE_CHECKING:
+    from shoal.http.protocol.context import Call
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Diagnostics:
+    """What the process knows about itself. Each of `certificates` returns the PEM file that is in use now."""
+
+    log: RecentLog = field(default_factory=RecentLog)
+    wear: WearMeter = field(default_factory=WearMeter)
+    certificates: dict[Use, Callable[[], bytes]] = field(default_factory=dict)
+
+    def summarize_certificates(self) -> list[CertificateSummary]:
+        """Describe the certificates in use. Blocks."""
+        found = []
+        for use, current in self.certificates.items():
+            try:
+                found.append(summarize(use, current()))
+            except ValueError as error:  # OpenSSL accepts encodings that `cryptography` refuses
+                _log.warning("the %s certificate is in use, but cannot be described: %s", use, error)
+        return found
+
+
+class Rights(msgspec.Struct, frozen=True):
+    """The role and name of the request's token, and the patterns of its streams; no pattern means all streams."""
+
+    role: Role
+    streams: tuple[str, ...]
+    name: str | None
+
+
+class BoardDetails(msgspec.Struct, frozen=True):
+    """`firmware` says whether `/v1/device` exists. `data_bytes` is the size of the journal and the databases."""
+
+    firmware: bool
+    data_bytes: int
+    wear: Wear
+    certificates: list[CertificateSummary]
+
+
+class LinesQuery(msgspec.Struct, frozen=True):
+    """Which lines of the log to return."""
+
+    after: Annotated[
+        int, Meta(ge=0, le=MAX_VERSION, description="The number of the last line that the client has.")
+    ] = 0
+
+
+class LogLines(msgspec.Struct, frozen=True):
+    """Up to 200 lines, the oldest first."""
+
+    lines: list[LogLine]
+
+
+async def access(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Answer with what the token may do. On a board without tokens, everybody is an administrator."""
+    token = call.access.token
+    if token is None:
+        return call.answer(Rights("admin", (), None))
+    return call.answer(Rights(token.role, token.streams, token.name or None))
+
+
+async def board(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Answer with the size of the data, the wear of the disk, and the certificates in use."""
+    config, diagnostics, stats = call.context.config, call.context.diagnostics, call.context.node.stats()
+    databases = sum(size for name, size in stats.items() if name.startswith("database_bytes:"))
+    journal = stats.get("journal_segments", 0) * config.storage.segment_bytes
+    return call.answer(
+        BoardDetails(
+            firmware=config.agent_socket is not None,
+            data_bytes=int(journal + databases),
+            wear=diagnostics.wear.read(int(stats.get("event_bytes_total", 0))),
+            certificates=await asyncio.to_thread(diagnostics.summarize_certificates),
+        )
+    )
+
+
+async def log(call: Call, query: LinesQuery) -> web.StreamResponse:
+    """Answer with the last lines of this process's log. An `after` beyond the last line gives all of them."""
+    return call.answer(LogLines(call.context.diagnostics.log.after(query.after)))
+
+
+ROUTES: Final[tuple[Route[Any], ...]] = (
+    Route(
+        "GET",
+        "/v1/access",
+        access,
+        NoQuery,
+        "read",
+        "Get what the token may do",
+        {200: Answer("Its rights", Rights)},
+        of_store=False,
+    ),
+    Route(
+        "GET",
+        "/v1/board",
+        board,
+        NoQuery,
+        "read",
+        "Get data size, disk wear and certificates of the board",
+        {200: Answer("The board", BoardDetails)},
+        of_store=False,
+        all_streams=True,
+    ),
+    Route(
+        "GET",
+        "/v1/log",
+        log,
+        LinesQuery,
+        "admin",
+        "Get the last lines of the log",
+        {200: Answer("The lines", LogLines)},
+        of_store=False,
+        all_streams=True,
+    ),
+)

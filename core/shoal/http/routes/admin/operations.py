@@ -1,0 +1,225 @@
+"""Routes for operation: liveness, readiness, metrics, versions, the health of the board, and verification."""
+
+from __future__ import annotations
+
+import asyncio
+import platform
+import time
+from functools import partial
+from typing import Annotated, Any, Final
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+
+import shoal
+from shoal.errors import InvalidRequest, NoLeader, NoQuorum, ShuttingDown, StorageError, Unavailable
+from shoal.http.protocol import negotiation
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.params import NoQuery
+from shoal.http.protocol.routing import Answer, Route
+from shoal.http.routes.admin.board_health import BoardClock, Health, read_health
+from shoal.http.routes.devices.board_agent import board_problems
+from shoal.types import JSON, Limits
+
+
+class Readiness(msgspec.Struct, frozen=True):
+    """Succeeds if the node can serve requests, and if the conditions given here hold."""
+
+    leader: Annotated[bool, Meta(description="The node must be the leader.")] = False
+    lag_ms: (
+        Annotated[
+            int,
+            Meta(ge=0, le=86_400_000, description="How many milliseconds the node may be behind the leader."),
+        ]
+        | None
+    ) = None
+
+
+class Alive(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The process is running. `peer_port` is the port for the other boards of its cluster, if it is in one."""
+
+    status: str
+    peer_port: int | None = None
+
+
+class Ready(msgspec.Struct, frozen=True):
+    """The node serves requests. If `disk_full` is true, it serves reads and deletes, but refuses appends."""
+
+    status: str
+    role: str
+    lag_ms: int
+    disk_full: bool
+
+
+class Info(msgspec.Struct, frozen=True):
+    """Versions, identity and limits of the node, its stores, and the boards that it found on the network.
+
+    `stores` is empty for tokens that are limited to some streams.
+    """
+
+    version: str
+    api: str
+    python: str
+    node: dict[str, Any]
+    stores: list[str]
+    limits: Limits
+    peers: list[dict[str, Any]]
+
+
+class Flaw(msgspec.Struct, frozen=True):
+    """Damage that a verification found: `where` it is, and `what` is wrong."""
+
+    where: str
+    what: str
+
+
+class Verification(msgspec.Struct, frozen=True):
+    """How much was checked, and the first thousand problems. `ok` is true if there are none."""
+
+    ok: bool
+    stores: int
+    streams: int
+    events: int
+    snapshots: int
+    problems: list[Flaw]
+    subscriptions: int
+
+
+async def livez(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Answer as long as the process runs."""
+    return call.answer(Alive("alive", call.context.cluster.peer_port))
+
+
+async def readyz(call: Call, query: Readiness) -> web.StreamResponse:
+    """Answer with success if the node can serve requests and the given conditions hold."""
+    context = call.context
+    if context.closing.is_set():
+        raise ShuttingDown("the node is leaving")
+    if context.node.failed.done():
+        raise StorageError("the storage failed, the node ends")
+    if (obstacle := context.cluster.obstacle()) is not None:
+        raise obstacle
+    info = context.node.info()
+    role, lag_ms = str(info["role"]), context.cluster.lag_ms
+    if query.leader and role != "leader":
+        raise NoLeader(f"this node is a {role}, not the leader", role=role)
+    if query.lag_ms is not None and lag_ms > query.lag_ms:
+        raise Unavailable(f"this node lags by {lag_ms} ms", lag_ms=lag_ms)
+    return call.answer(Ready("ready", role, lag_ms, bool(info.get("disk_full"))))
+
+
+async def metrics(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Answer with metrics for Prometheus. A token for some streams gets only those about the node itself."""
+    context = call.context
+    await context.node.count_lags()
+    render = partial(
+        context.metrics.render,
+        context.stats(),  # read on the event loop, so that the values belong together
+        open_metrics=call.media == negotiation.OPEN_METRICS,
+        names=not call.access.patterns,
+    )
+    page, content_type = await asyncio.to_thread(render)
+    return web.Response(body=page, headers={"Content-Type": content_type})
+
+
+async def info(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Answer with versions, identity, limits, stores, and the boards found on the network."""
+    context = call.context
+    return call.answer(
+        Info(
+            version=shoal.__version__,
+            api="v1",
+            python=platform.python_version(),
+            node=context.node.info(),
+            stores=[] if call.access.patterns else sorted(context.node.stores),
+            limits=context.limits,
+            peers=context.peers(),
+        )
+    )
+
+
+async def health(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Answer with memory, disk, load, temperatures and clock of the board."""
+    clock = BoardClock(**call.context.node.info().get("clock", {}))
+    found = await asyncio.to_thread(read_health, call.context.config.data_dir, time.time())
+    conflict = call.context.cluster.view().get("conflict", "")
+    problems = await board_problems(call.context.config.agent_socket)
+    return call.answer(msgspec.structs.replace(found, clock=clock, conflict=conflict, problems=problems))
+
+
+async def verify(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Check all stored data against its checksums. Reads and appends continue meanwhile."""
+    if await call.body():
+        raise InvalidRequest("a verification takes no body", pointer="")
+    found = await call.context.node.verify()
+    flaws = [Flaw(problem.where, problem.what) for problem in found.problems]
+    return call.answer(
+        Verification(
+            not flaws,
+            found.stores,
+            found.streams,
+            found.events,
+            found.snapshots,
+            flaws,
+            found.subscriptions,
+        )
+    )
+
+
+async def openapi(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Answer with the OpenAPI document."""
+    return web.Response(body=await asyncio.to_thread(call.context.openapi), content_type=JSON)
+
+
+def _route(path: str, handler: Any, summary: str, answer: Answer, **settings: Any) -> Route[Any]:
+    query = settings.pop("query", NoQuery)
+    role = settings.pop("role", None)
+    return Route("GET", path, handler, query, role, summary, {200: answer}, of_store=False, **settings)
+
+
+_JSON: Final = (JSON,)
+
+ROUTES: Final[tuple[Route[Any], ...]] = (
+    _route("/livez", livez, "Check that the process is running", Answer("It is running", Alive)),
+    _route(
+        "/readyz",
+        readyz,
+        "Check that the node can serve requests",
+        Answer("It can", Ready),
+        query=Readiness,
+        problems=(NoLeader, NoQuorum, ShuttingDown, StorageError),
+    ),
+    _route(
+        "/metrics",
+        metrics,
+        "Get metrics for Prometheus",
+        Answer("Metrics", str, (negotiation.TEXT, negotiation.OPEN_METRICS)),
+        role="read",
+    ),
+    _route(
+        "/openapi.json",
+        openapi,
+        "Get this document",
+        Answer("An OpenAPI 3.1 document", dict[str, Any], _JSON),
+    ),
+    _route(
+        "/v1/info",
+        info,
+        "Get versions, identity and limits of the node",
+        Answer("The node", Info),
+        role="read",
+    ),
+    _route("/v1/health", health, "Get the health of the board", Answer("Its health", Health), role="read"),
+    Route(
+        "POST",
+        "/v1/verify",
+        verify,
+        NoQuery,
+        "admin",
+        "Check all stored data for damage",
+        {200: Answer("The result, which may be that data is damaged", Verification)},
+        of_store=False,
+        all_streams=True,
+    ),
+)

@@ -1,0 +1,4 @@
+"""The routes that concern hardware.
+
+They forward requests to the agent of this board, and serve microcontrollers.
+"""

@@ -1,0 +1,167 @@
+"""Routes for microcontrollers, which sign their requests instead of sending a token, and for their administrators."""
+
+from __future__ import annotations
+
+import re
+from functools import partial
+from typing import Any, Final
+
+from aiohttp import web
+
+from shoal.devices import wire
+from shoal.devices.fleet import Action, Fleet
+from shoal.devices.registry import DeviceRegistration
+from shoal.devices.releases import FILES_BYTES, SignedRelease
+from shoal.devices.views import KeyRotation, OfferedRelease, RegisteredDevice, RegisteredDevices
+from shoal.errors import AlreadyExists, DiskFull, InvalidRequest, NotFound, Unauthorized
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.direct_response import Reply
+from shoal.http.protocol.negotiation import BINARY
+from shoal.http.protocol.params import NoQuery
+from shoal.http.protocol.routing import Answer, Body, Route
+
+
+async def exchange(action: Action, call: Call, query: NoQuery) -> web.StreamResponse:
+    """Answer a signed request of a device."""
+    name, log = _name(call, "device"), call.ids["log"]
+    if not re.fullmatch(wire.LOG_PATTERN, log):
+        raise InvalidRequest("the id of a log is 16 hex digits in lower case", pointer="log")
+    answer, contradicted = await _fleet(call).answer(
+        name, log, action, await call.body(), call.client_address
+    )
+    return Reply(409 if contradicted else 200, answer, {"Content-Type": BINARY})
+
+
+async def register(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Register a device, or change its target and streams."""
+    name, wanted = _name(call, "device"), await call.decoded(DeviceRegistration, call.context.limits)
+    _check_name(wanted.target, "/target")  # the pattern of the schema lets a final line break through
+    fleet = await _current_fleet(call)
+    await fleet.registry.register(name, wanted)
+    return call.answer(await fleet.view(name, await fleet.registry.get(name)))
+
+
+async def show(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Answer with a device."""
+    name, fleet = _name(call, "device"), await _current_fleet(call)
+    return call.answer(await fleet.view(name, await fleet.registry.get(name)))
+
+
+async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Answer with all devices."""
+    fleet = await _current_fleet(call)
+    registered = await fleet.registry.load()
+    views = [await fleet.view(name, registered.devices[name]) for name in sorted(registered.devices)]
+    return call.answer(RegisteredDevices(views, registered.problem))
+
+
+async def revoke(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Remove a device and its key."""
+    fleet = await _current_fleet(call)
+    await fleet.revoke(_name(call, "device"))
+    return web.Response(status=204)
+
+
+async def rotate(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Begin to change the key of a device."""
+    if await call.body():
+        raise InvalidRequest("a rotation takes no body", pointer="")
+    fleet = await _current_fleet(call)
+    keys = await fleet.registry.begin_rotation(_name(call, "device"))
+    return call.answer(KeyRotation(keys.key.hex(), keys.salt.hex()), headers={"Cache-Control": "no-store"})
+
+
+async def publish(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Offer a release to the devices of a target."""
+    target, release = _name(call, "target"), await call.decoded(SignedRelease, call.context.limits)
+    fleet = await _current_fleet(call)
+    return call.answer(OfferedRelease(target, await fleet.releases.publish(target, release)))
+
+
+async def show_release(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Answer with the version that is offered for a target."""
+    target, fleet = _name(call, "target"), await _current_fleet(call)
+    return call.answer(OfferedRelease(target, await fleet.releases.require_version(target)))
+
+
+async def withdraw(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Stop offering the release for a target."""
+    fleet = await _current_fleet(call)
+    await fleet.releases.withdraw(_name(call, "target"))
+    return web.Response(status=204)
+
+
+def _name(call: Call, parameter: str) -> str:
+    _check_name(call.ids[parameter], parameter)
+    return call.ids[parameter]
+
+
+def _check_name(name: str, pointer: str) -> None:
+    if not re.fullmatch(wire.NAME_PATTERN, name):
+        raise InvalidRequest(
+            "a name is 1 to 32 letters, digits, '_', '.' or '-', and begins with a letter or digit",
+            pointer=pointer,
+        )
+
+
+def _fleet(call: Call) -> Fleet:
+    if call.context.fleet is None:
+        raise NotFound("this server has no microcontrollers: only shoald serves them")
+    return call.context.fleet
+
+
+async def _current_fleet(call: Call) -> Fleet:
+    await call.store.read_barrier(None)  # a leader that is cut off must not answer from an old registry
+    return _fleet(call)
+
+
+def _device_route(action: Action, summary: str, answers: dict[int, str]) -> Route[NoQuery]:
+    return Route(
+        "POST",
+        f"/d/v1/{{device}}/{{log}}/{action}",
+        partial(exchange, action),
+        NoQuery,
+        None,
+        summary,
+        {status: Answer(meaning, bytes, (BINARY,)) for status, meaning in answers.items()},
+        Body(bytes, (BINARY,), wire.REQUEST_BYTES),
+        problems=(Unauthorized, NotFound),
+        of_store=False,
+        by_leader=True,
+    )
+
+
+_DEVICES: Final = "/v1/mp/devices"
+_DEVICE: Final = _DEVICES + "/{device}"
+_RELEASE: Final = "/v1/mp/releases/{target}"
+_MARK: Final = {200: "The signed mark of the log"}
+_ONE: Final = {200: Answer("The microcontroller", RegisteredDevice)}
+_ALL: Final = {200: Answer("The microcontrollers", RegisteredDevices)}
+_ROTATION: Final = {200: Answer("The rotation is under way", KeyRotation)}
+_OFFERED: Final = {200: Answer("The release", OfferedRelease)}
+_GONE: Final = {204: Answer("It is removed")}
+_FILES: Final = Body(SignedRelease, max_bytes=2 * FILES_BYTES)
+_route: Final = partial(
+    Route, problems=(NotFound, DiskFull), of_store=False, all_streams=True, by_leader=True
+)
+_put: Final = partial(_route, "PUT", problems=(NotFound, AlreadyExists))
+
+ROUTES: Final[tuple[Route[Any], ...]] = (
+    _device_route("hello", "Ask how far the log of a microcontroller is stored", _MARK),
+    _device_route(
+        "events",
+        "Store records of a microcontroller",
+        _MARK | {409: "The signed mark, which they contradict"},
+    ),
+    _device_route("file", "Get a part of a release", {200: "The signed part"}),
+    _route("GET", _DEVICES, listing, NoQuery, "admin", "List microcontrollers", _ALL),
+    _put(_DEVICE, register, NoQuery, "admin", "Register a microcontroller", _ONE, Body(DeviceRegistration)),
+    _route("GET", _DEVICE, show, NoQuery, "admin", "Get a microcontroller", _ONE),
+    _route("DELETE", _DEVICE, revoke, NoQuery, "admin", "Revoke a microcontroller", _GONE),
+    _route(
+        "POST", f"{_DEVICE}/rotate", rotate, NoQuery, "admin", "Rotate a microcontroller's key", _ROTATION
+    ),
+    _put(_RELEASE, publish, NoQuery, "admin", "Offer a release to microcontrollers", _OFFERED, _FILES),
+    _route("GET", _RELEASE, show_release, NoQuery, "admin", "Get the offered release", _OFFERED),
+    _route("DELETE", _RELEASE, withdraw, NoQuery, "admin", "Withdraw a release", _GONE),
+)

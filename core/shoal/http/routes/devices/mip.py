@@ -1,0 +1,69 @@
+"""Serves the sources of the client for microcontrollers to MicroPython's installer `mip`. They need no token."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import cache
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Final
+
+from aiohttp import web
+
+import shoal
+from shoal.errors import NotFound
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.negotiation import BINARY
+from shoal.http.protocol.params import NoQuery
+from shoal.http.protocol.routing import Answer, Route
+from shoal.types import JSON
+
+_PACKAGE: Final = "shoal_mp"
+
+
+async def package(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Answer with the list of files. Their URLs are relative to that of the list."""
+    urls = [(f"{_PACKAGE}/{name}", name) for name in await asyncio.to_thread(_sources)]
+    return call.answer({"v": 1, "version": shoal.__version__, "urls": urls})
+
+
+async def source(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Answer with one file."""
+    content = (await asyncio.to_thread(_sources)).get(call.ids["file"])
+    if content is None:
+        raise NotFound("there is no such file, see /mip/package.json for those that exist")
+    return web.Response(body=content, content_type=BINARY)
+
+
+@cache
+def _sources() -> dict[str, bytes]:
+    spec = find_spec(_PACKAGE)
+    if spec is None or spec.origin is None:
+        raise NotFound(f"{_PACKAGE} is not installed on this board: use `shoal mp deploy` instead")
+    return {file.name: file.read_bytes() for file in sorted(Path(spec.origin).parent.glob("*.py"))}
+
+
+ROUTES: Final[tuple[Route[Any], ...]] = (
+    Route(
+        "GET",
+        "/mip/package.json",
+        package,
+        NoQuery,
+        None,
+        "List the files of the client for microcontrollers",
+        {200: Answer("A package for mip", dict[str, Any], (JSON,))},
+        problems=(NotFound,),
+        of_store=False,
+    ),
+    Route(
+        "GET",
+        "/mip/{file}",
+        source,
+        NoQuery,
+        None,
+        "Get a file of the client for microcontrollers",
+        {200: Answer("The source", bytes, (BINARY,))},
+        problems=(NotFound,),
+        of_store=False,
+    ),
+)

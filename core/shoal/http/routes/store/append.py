@@ -1,0 +1,445 @@
+"""Routes that append events to one stream, or to several at once.
+
+This is the path whose speed matters most: `check_json` validates the body in one pass, a typed decoder reads it but
+leaves payloads as the bytes that were sent, and the journal stores these bytes.
+"""
+
+from __future__ import annotations
+
+import binascii
+from base64 import b64decode
+from collections.abc import Sequence
+from typing import Annotated, Any, Final, Generic, NoReturn, TypeVar
+
+import msgspec
+from aiohttp import web
+from msgspec import UNSET, Meta, Raw, UnsetType
+
+from shoal.base.ids import EventIds
+from shoal.errors import (
+    BodyTooLarge,
+    ConditionFailed,
+    EventDeleted,
+    EventIdReused,
+    InvalidRequest,
+    StreamTombstoned,
+    WrongExpectedVersion,
+)
+from shoal.http.protocol import bodies, negotiation, params, preconditions, responses
+from shoal.http.protocol.auth import Access
+from shoal.http.protocol.bodies import LARGE_BYTES
+from shoal.http.protocol.context import HISTORY, Call
+from shoal.http.protocol.direct_response import Reply
+from shoal.http.protocol.params import ExpectedVersion, Position, ReuseIds, SkipKnown, Text
+from shoal.http.protocol.routing import Answer, Body, Route
+from shoal.http.routes.store.events import QueryItems
+from shoal.model.machine.commands import ProposedEvent, Write
+from shoal.model.machine.payload import (
+    check_json,
+    check_media_type,
+    check_writable_stream_id,
+    decode_cbor,
+    prepare,
+    propose,
+    refuse_repeated_ids,
+)
+from shoal.types import (
+    ANY_VERSION,
+    CBOR,
+    JSON,
+    Condition,
+    Limits,
+    NewEvent,
+)
+
+E = TypeVar("E")
+"""The type of an event in a request: SentEvent in JSON, SentValue in CBOR."""
+
+_ARRAY_DEPTH: Final = 2
+"""How many levels of JSON surround a payload in `[event]`; one more in `{"events": [event]}`, three in `/append`."""
+
+_CONFLICTS: Final = (
+    WrongExpectedVersion,
+    EventIdReused,
+    EventDeleted,
+    StreamTombstoned,
+    BodyTooLarge,
+)
+
+_Payload = Annotated[Raw, Meta(description="Any JSON value. Send either this or `data_base64`.")]
+SentTime = Annotated[
+    int | str,
+    Meta(
+        description="When the event happened, if that was earlier than now: RFC 3339 with a time zone, or microseconds "
+        "since 1970. A number that looks like seconds or milliseconds is refused.",
+        examples=["2026-12-12T18:00:00+01:00"],
+    ),
+]
+_Tags = Annotated[list[Text], Meta(description="Words by which events can be found. Their order is kept.")]
+
+
+class SentEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, gc=False):
+    """An event to append. Without `event_id`, the store assigns a UUIDv7.
+
+    Data that is not JSON is sent as `data_base64`, with its media type in `data_content_type`.
+    """
+
+    event_type: Text
+    data: _Payload | UnsetType = UNSET
+    metadata: bodies.SentObject | UnsetType = UNSET
+    tags: _Tags | None = None
+    event_id: Text | None = None
+    data_base64: str | None = None
+    data_content_type: Text | None = None
+    occurred_at: SentTime | None = None
+
+
+class SentValue(msgspec.Struct, frozen=True, forbid_unknown_fields=True, gc=False):
+    """An event to append, in CBOR, where `data` may contain byte strings."""
+
+    event_type: Text
+    data: Any = UNSET
+    metadata: dict[str, Any] | None = None
+    tags: _Tags | None = None
+    event_id: Text | None = None
+    data_base64: str | None = None
+    data_content_type: Text | None = None
+    occurred_at: SentTime | None = None
+
+
+class SentEvents(msgspec.Struct, Generic[E], frozen=True, forbid_unknown_fields=True):
+    """Events to append to a stream, if it is at `expected_version`."""
+
+    events: list[E]
+    expected_version: ExpectedVersion | UnsetType = UNSET
+    reuse_ids: ReuseIds | None = None
+    skip_known: SkipKnown | None = None
+
+
+class SentCondition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Refuses the append if an event that matches the query was stored after the position `after`."""
+
+    query: QueryItems
+    after: Position = 0
+
+
+class SentWrite(msgspec.Struct, Generic[E], frozen=True, forbid_unknown_fields=True):
+    """Events to append to one of the streams, if it is at `expected_version`."""
+
+    stream_id: Text
+    events: list[E]
+    expected_version: ExpectedVersion = ANY_VERSION
+    reuse_ids: ReuseIds | None = None
+
+
+class SentWrites(msgspec.Struct, Generic[E], frozen=True, forbid_unknown_fields=True):
+    """Events for several streams. Either all of them are stored, or none."""
+
+    writes: Annotated[list[SentWrite[E]], Meta(min_length=1)]
+    condition: SentCondition | None = None
+    skip_known: SkipKnown | None = None
+
+
+class AppendQuery(msgspec.Struct, frozen=True):
+    """Appends the events of the body to the stream, which is created if it does not exist.
+
+    The expected version can be given here, in the body, or in a header, but only once.
+    """
+
+    expected_version: ExpectedVersion | None = None
+    reuse_ids: ReuseIds | None = None
+    skip_known: SkipKnown | None = None
+
+
+class AppendManyQuery(msgspec.Struct, frozen=True):
+    """Appends the writes of the body. `skip_known` can be given here or in the body."""
+
+    skip_known: SkipKnown | None = None
+
+
+_decode_list = msgspec.json.Decoder(list[SentEvent]).decode
+_decode_object = msgspec.json.Decoder(SentEvents[SentEvent]).decode
+_encode = msgspec.json.Encoder().encode
+_Sent = Sequence[SentEvent | SentValue]
+_Writes = SentWrites[SentEvent] | SentWrites[SentValue]
+
+
+async def append(call: Call, query: AppendQuery) -> web.StreamResponse:
+    """Append either all events of the body or none."""
+    context, stream_id = call.context, call.stream_id
+    raw = await call.body()
+    content_type = call.request.headers.get("Content-Type")
+    if len(raw) <= LARGE_BYTES:
+        events, body = _events(raw, content_type, context.limits, context.ids)
+    else:
+        ids = context.ids_for_a_thread()
+        events, body = await context.bodies.in_thread(_events, raw, content_type, context.limits, ids)
+    expected = preconditions.one_expectation(
+        query.expected_version, body.expected_version, preconditions.expected_by_header(call)
+    )
+    write = Write(stream_id, expected, events)
+    reuse_ids = (_given_once("reuse_ids", query.reuse_ids, body.reuse_ids),)
+    skip_known = bool(_given_once("skip_known", query.skip_known, body.skip_known))
+    del raw, events, body  # frees the memory of a large body while the append waits
+    store = call.store
+    many = await store.streams.append_proposed([write], reuse_ids=reuse_ids, skip_known=skip_known)
+    appended = many.results[0]
+    version = int(appended)
+    headers = {"ETag": f'"{version}"', "Content-Type": JSON, HISTORY: store.history}
+    new = bool(write.events) and not appended.duplicate
+    if new:
+        headers["Location"] = f"{call.request.raw_path.partition('?')[0]}/{appended.first_version}"
+    skipped = appended.skipped if skip_known else UNSET
+    answer = responses.Appended(
+        stream_id, appended.first_version, version, appended.position, appended.duplicate, skipped
+    )
+    if call.media != JSON:
+        return call.answer(answer, status=201 if new else 200, headers=headers | {"Content-Type": call.media})
+    return Reply(201 if new else 200, _encode(answer), headers)
+
+
+async def append_many(call: Call, query: AppendManyQuery) -> web.StreamResponse:
+    """Append to several streams if the condition holds. Either all events are stored, or none."""
+    context, access = call.context, call.access
+    raw, content_type = await call.body(), call.request.headers.get("Content-Type")
+    if len(raw) <= LARGE_BYTES:
+        appended = _writes(raw, content_type, context.limits, context.ids, access)
+    else:
+        ids = context.ids_for_a_thread()
+        appended = await context.bodies.in_thread(_writes, raw, content_type, context.limits, ids, access)
+    del raw
+    writes, condition, reuse_ids, skip_in_body = appended
+    skip_known = bool(_given_once("skip_known", query.skip_known, skip_in_body))
+    many = await call.store.streams.append_proposed(writes, condition, reuse_ids, skip_known=skip_known)
+    results = [
+        responses.AppendedToStream(
+            each.stream_id,
+            each.first_version,
+            int(each),
+            *((each.position, each.skipped) if skip_known else ()),
+        )
+        for each in many.results
+    ]
+    new = not many.duplicate and any(write.events for write in writes)
+    skipped = many.skipped if skip_known else UNSET
+    return call.answer(
+        responses.AppendedToMany(many.position, results, many.duplicate, skipped), status=201 if new else 200
+    )
+
+
+def _events(
+    raw: bytes, content_type: str | None, limits: Limits, ids: EventIds
+) -> tuple[list[ProposedEvent], SentEvents[Any]]:
+    """The validated events of a body, and the whole decoded body."""
+    sent, pointer = _read_events(raw, content_type, limits)
+    return _propose_all(sent.events, limits, ids, pointer), sent
+
+
+def _writes(
+    raw: bytes, content_type: str | None, limits: Limits, ids: EventIds, access: Access
+) -> tuple[list[Write], Condition | None, list[int | None], bool | None]:
+    """The validated writes of a body, its condition, each write's `reuse_ids`, and `skip_known`. Raises Forbidden."""
+    sent = _read_writes(raw, content_type, limits)
+    _check_writes(sent, limits, access)
+    writes = [_write(write, limits, ids, f"/writes/{index}") for index, write in enumerate(_parts(sent))]
+    reuse_ids = [write.reuse_ids for write in _parts(sent)]
+    if sent.condition is None:
+        return writes, None, reuse_ids, sent.skip_known
+    access.check_unlimited("a condition")
+    query = sent.condition.query.as_query(limits, "/condition/query")
+    return writes, Condition(query, sent.condition.after), reuse_ids, sent.skip_known
+
+
+def _read_events(raw: bytes, content_type: str | None, limits: Limits) -> tuple[SentEvents[Any], str]:
+    """Decode a body that is an object or a list of events. Returns also the JSON pointer to the events in it."""
+    if negotiation.body_type(content_type) == CBOR:
+        value = decode_cbor(raw, bodies.deeper(limits, _ARRAY_DEPTH + 1))
+        if isinstance(value, list):
+            return SentEvents(bodies.convert(value, list[SentValue])), ""
+        return bodies.convert(value, SentEvents[SentValue]), "/events"
+    is_list = raw.lstrip(b" \t\r\n")[:1] == b"["
+    if len(raw) > limits.event_bytes:
+        _refuse_oversized(raw, list[SentEvent] if is_list else SentEvents[SentEvent], limits)
+    check_json(raw, bodies.deeper(limits, _ARRAY_DEPTH if is_list else _ARRAY_DEPTH + 1))
+    try:
+        if is_list:
+            return SentEvents(_decode_list(raw)), ""
+        return _decode_object(raw), "/events"
+    except msgspec.ValidationError as error:
+        raise params.invalid(error) from error
+
+
+def _read_writes(raw: bytes, content_type: str | None, limits: Limits) -> _Writes:
+    deeper = bodies.deeper(limits, _ARRAY_DEPTH + 3)
+    if negotiation.body_type(content_type) == CBOR:
+        return bodies.convert(decode_cbor(raw, deeper), SentWrites[SentValue])
+    if len(raw) > limits.event_bytes:
+        _refuse_oversized(raw, SentWrites[SentEvent], limits)
+    check_json(raw, deeper)
+    return bodies.decode_checked(raw, SentWrites[SentEvent])
+
+
+def _refuse_oversized(raw: bytes, shape: Any, limits: Limits) -> None:
+    """Refuse an event that is too large before the whole body is validated, which takes ten times as long."""
+    try:
+        sent = msgspec.json.decode(raw, type=shape)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        return  # the full validation reports what is wrong with it
+    if isinstance(sent, SentWrites):
+        parts = [(f"/writes/{index}/events", write.events) for index, write in enumerate(sent.writes)]
+    else:
+        parts = [("", sent)] if isinstance(sent, list) else [("/events", sent.events)]
+    for pointer, events in parts:
+        for index, event in enumerate(events):
+            size = sum(len(each) for each in (event.data, event.metadata) if each is not UNSET)
+            if size > limits.event_bytes:
+                raise BodyTooLarge(
+                    f"data and metadata have {size} bytes, {limits.event_bytes} are allowed",
+                    pointer=f"{pointer}/{index}/data",
+                )
+
+
+def _parts(sent: _Writes) -> Sequence[SentWrite[SentEvent] | SentWrite[SentValue]]:
+    return sent.writes
+
+
+def _write(
+    sent: SentWrite[SentEvent] | SentWrite[SentValue], limits: Limits, ids: EventIds, pointer: str
+) -> Write:
+    expected = preconditions.known_version(sent.expected_version, f"{pointer}/expected_version")
+    return Write(sent.stream_id, expected, _propose_all(sent.events, limits, ids, f"{pointer}/events"))
+
+
+def _check_writes(sent: _Writes, limits: Limits, access: Access) -> None:
+    if len(sent.writes) > limits.writes_per_append:
+        raise BodyTooLarge(
+            f"{len(sent.writes)} writes in one append, {limits.writes_per_append} are allowed",
+            pointer="/writes",
+        )
+    total = sum(len(write.events) for write in _parts(sent))
+    if total > limits.events_per_append:
+        raise BodyTooLarge(
+            f"{total} events in one append, {limits.events_per_append} are allowed", pointer="/writes"
+        )
+    seen: set[str] = set()
+    for index, write in enumerate(_parts(sent)):
+        pointer = f"/writes/{index}/stream_id"
+        check_writable_stream_id(write.stream_id, limits, pointer)
+        access.check(write.stream_id)
+        if write.stream_id in seen:
+            raise InvalidRequest(
+                f"the stream {write.stream_id!r} is in two writes, make them one", pointer=pointer
+            )
+        seen.add(write.stream_id)
+
+
+def _propose_all(sent: _Sent, limits: Limits, ids: EventIds, pointer: str) -> list[ProposedEvent]:
+    """The validated events. In errors, the JSON pointer begins with `pointer` and the index of the event."""
+    if len(sent) > limits.events_per_append:
+        raise BodyTooLarge(
+            f"{len(sent)} events in one append, {limits.events_per_append} are allowed", pointer=pointer
+        )
+    proposed: list[ProposedEvent] = []
+    try:
+        for event, new_id in zip(sent, ids.take(len(sent)), strict=True):
+            proposed.append(_propose(event, new_id, limits))
+    except InvalidRequest as error:
+        raise type(error)(error.detail, pointer=f"{pointer}/{len(proposed)}{error.pointer}") from error
+    if len(proposed) > 1:
+        refuse_repeated_ids(proposed, pointer)
+    return proposed
+
+
+def _propose(sent: SentEvent | SentValue, new_id: bytes, limits: Limits) -> ProposedEvent:
+    if isinstance(sent, SentValue) or sent.data_base64 is not None or sent.data_content_type is not None:
+        return prepare(_new_event(sent), limits, new_id)
+    if sent.data is UNSET:
+        _refuse_data("an event needs data, or data_base64")
+    metadata = None if sent.metadata is UNSET else bodies.sent_metadata(sent.metadata)
+    return propose(
+        sent.event_type,
+        bytes(sent.data),
+        None,
+        metadata,
+        None,
+        sent.tags,
+        sent.event_id,
+        new_id,
+        limits,
+        sent.occurred_at,
+    )
+
+
+def _new_event(sent: SentEvent | SentValue) -> NewEvent:
+    """The slower path, for binary payloads and CBOR. JSON values keep the bytes that were sent."""
+    data, metadata, declared = sent.data, sent.metadata, sent.data_content_type
+    if isinstance(metadata, Raw):
+        raw = bodies.sent_metadata(metadata)
+        metadata = None if raw is None else Raw(raw)
+    if sent.data_base64 is not None:
+        if data is not UNSET:
+            _refuse_data("an event has data or data_base64, not both")
+        data = _from_base64(sent.data_base64)
+    elif data is UNSET:
+        _refuse_data("an event needs data, or data_base64")
+    elif declared is not None and not isinstance(data, bytes) and check_media_type(declared) is None:
+        declared = None
+    metadata = None if metadata is UNSET else metadata
+    return NewEvent(sent.event_type, data, metadata, sent.tags, sent.event_id, declared, sent.occurred_at)
+
+
+def _refuse_data(detail: str) -> NoReturn:
+    raise InvalidRequest(detail, pointer="/data")
+
+
+def _from_base64(text: str) -> bytes:
+    try:
+        return b64decode(text, validate=True)
+    except (binascii.Error, ValueError) as error:
+        raise InvalidRequest(f"data_base64 is not base64: {error}", pointer="/data_base64") from error
+
+
+def _given_once(name: str, in_query: int | None, in_body: int | None) -> int | None:
+    if in_query is not None and in_body is not None:
+        raise InvalidRequest(f"{name} is given twice: in the query and the body", pointer=name)
+    return in_body if in_query is None else in_query
+
+
+ROUTES: Final[tuple[Route[Any], ...]] = (
+    Route(
+        "POST",
+        "/streams/{stream_id}",
+        append,
+        AppendQuery,
+        "append",
+        "Append events to a stream",
+        {
+            201: Answer("The events are stored durably", responses.Appended, headers=("ETag", "Location")),
+            200: Answer(
+                "Nothing new was stored: an earlier request had, or there were no events",
+                responses.Appended,
+                headers=("ETag",),
+            ),
+        },
+        Body(list[SentEvent] | SentEvents[SentEvent]),
+        _CONFLICTS,
+        (preconditions.MATCH, preconditions.NONE_MATCH),
+    ),
+    Route(
+        "POST",
+        "/append",
+        append_many,
+        AppendManyQuery,
+        "append",
+        "Append events to several streams at once",
+        {
+            201: Answer("The events are stored durably", responses.AppendedToMany),
+            200: Answer(
+                "Nothing new was stored: an earlier request had, or there were no events",
+                responses.AppendedToMany,
+            ),
+        },
+        Body(SentWrites[SentEvent]),
+        (*_CONFLICTS, ConditionFailed),
+    ),
+)

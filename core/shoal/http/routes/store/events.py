@@ -1,0 +1,193 @@
+"""Routes that read events of all streams: by position, by a query, or one event by its id."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final, Literal
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+
+from shoal.errors import Ambiguous, BodyTooLarge, InvalidRequest, NotFound
+from shoal.http.protocol import negotiation, responses
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.params import PageLimit, Position, ReadQuery, Since, Text, Texts, Until, with_plus
+from shoal.http.protocol.routing import Answer, Body, Route
+from shoal.http.routes.store import sse
+from shoal.model import event_json
+from shoal.model.machine.payload import check_event_id, check_stream_id
+from shoal.model.reads.query import check_filter, check_query, scoped
+from shoal.types import Direction, EventFilter, Limits, Query, QueryItem
+
+_READ_MEDIA: Final = (*negotiation.PLAIN, negotiation.SSE)
+
+
+class EventsRead(ReadQuery, frozen=True, kw_only=True):
+    """Returns events of all streams in the order of their positions, beginning after the position `after`.
+
+    Streams of the store itself, whose ids begin with `$`, are included only with `system`, or if `stream_pattern`
+    begins with `$`.
+    """
+
+    after: Position | None = None
+    limit: PageLimit | None = None
+    direction: Direction = "forward"
+    types: Texts | None = None
+    tags: Texts | None = None
+    tags_match: Literal["any", "all"] = "any"
+    stream_pattern: (
+        Annotated[str, Meta(min_length=1, description="`*` matches any characters, `?` exactly one.")] | None
+    ) = None
+    system: bool = False
+    since: Since | None = None
+    until: Until | None = None
+
+
+class QueryRead(ReadQuery, frozen=True, kw_only=True):
+    """The body selects events by type and tags; these parameters narrow the selection by stream and time."""
+
+    stream_pattern: (
+        Annotated[str, Meta(min_length=1, description="`*` matches any characters, `?` exactly one.")] | None
+    ) = None
+    since: Since | None = None
+    until: Until | None = None
+
+
+class EventById(ReadQuery, frozen=True, kw_only=True):
+    """`stream` is needed only if several streams have an event with this id."""
+
+    stream: Text | None = None
+
+
+class Item(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Matches events that have one of `types` and all of `tags`. An empty list matches every event."""
+
+    types: list[Text] = []
+    tags: list[Text] = []
+
+
+class QueryItems(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Selects the events that at least one of `items` matches."""
+
+    items: Annotated[list[Item], Meta(min_length=1)]
+
+    def as_query(self, limits: Limits, pointer: str) -> Query:
+        """The query as the store takes it. Raises InvalidRequest."""
+        query = Query(tuple(QueryItem(tuple(item.types), tuple(item.tags)) for item in self.items))
+        check_query(query, limits, pointer)
+        return query
+
+
+class SentQuery(QueryItems, frozen=True, forbid_unknown_fields=True):
+    """A query. The page begins after the position `after` and has at most `limit` events."""
+
+    after: Position = 0
+    limit: PageLimit | None = None
+
+
+async def read(call: Call, query: EventsRead) -> web.StreamResponse:
+    """Answer with a page of events in the order of positions, or with a live tail."""
+    resumed = await sse.last_event_id(call)
+    asked = EventFilter(
+        types=query.types or (),
+        tags=query.tags or (),
+        tags_match=query.tags_match,
+        stream_pattern=query.stream_pattern,
+        system=query.system,
+        since=with_plus(query.since),
+        until=with_plus(query.until),
+    )
+    selection = _confined(call, asked)
+    if call.media == negotiation.SSE:
+        sse.check_live(query.direction, query.limit)
+        return await sse.tail_all(call, selection, (query.after or 0) if resumed is None else resumed)
+    page = await call.store.streams.read_events(
+        selection, query.after, call.page_limit(query.limit), query.direction, consistency="local"
+    )
+    return call.answer_read(responses.all_page(page, call.media))
+
+
+def _confined(call: Call, selection: EventFilter) -> EventFilter:
+    """The selection, limited to the streams that the token grants. Raises Forbidden, InvalidRequest."""
+    access = call.access
+    pattern = access.confine(selection.stream_pattern)
+    system = selection.system or access.names_system(pattern)
+    selection = msgspec.structs.replace(selection, stream_pattern=pattern, system=system)
+    _check(selection, call.context.limits)
+    return scoped(selection, access.patterns)
+
+
+def _check(selection: EventFilter, limits: Limits) -> None:
+    """As `check_filter`, but naming query parameters instead of JSON pointers. Raises InvalidRequest."""
+    try:
+        check_filter(selection, limits)
+    except InvalidRequest as error:
+        raise InvalidRequest(
+            error.detail.removeprefix("/"), pointer=error.pointer.removeprefix("/")
+        ) from error
+
+
+async def query_events(call: Call, query: QueryRead) -> web.StreamResponse:
+    """Answer with the events that a query selects, in the order of positions."""
+    limits = call.context.limits
+    sent = await call.decoded(SentQuery, limits)
+    asked = EventFilter(
+        query=sent.as_query(limits, ""),
+        stream_pattern=query.stream_pattern,
+        since=with_plus(query.since),
+        until=with_plus(query.until),
+    )
+    selection = _confined(call, asked)
+    await call.store.require_reached(sent.after, "/after")
+    page = await call.store.streams.read_events(
+        selection, sent.after, call.page_limit(sent.limit), consistency="local"
+    )
+    return call.answer_read(responses.all_page(page, call.media))
+
+
+async def find(call: Call, query: EventById) -> web.StreamResponse:
+    """Answer with the event that has an id."""
+    event_id = call.ids["event_id"]
+    check_event_id(event_id, call.context.limits)
+    if query.stream is not None:
+        check_stream_id(query.stream, call.context.limits, "stream")
+        call.access.check(query.stream)
+    event = await call.store.streams.find_event(
+        event_id, query.stream, consistency="local", patterns=call.access.patterns
+    )
+    return call.answer_read(event_json.event(event, call.media))
+
+
+ROUTES: Final[tuple[Route[Any], ...]] = (
+    Route(
+        "GET",
+        "/events",
+        read,
+        EventsRead,
+        "read",
+        "Read events of all streams in order, or follow them live with `Accept: text/event-stream`",
+        {200: Answer("A page of events", responses.AllEvents, _READ_MEDIA)},
+        headers=("Last-Event-ID",),
+    ),
+    Route(
+        "GET",
+        "/events/{event_id}",
+        find,
+        EventById,
+        "read",
+        "Find an event by its id",
+        {200: Answer("The event", event_json.RecordedEvent)},
+        problems=(NotFound, Ambiguous),
+    ),
+    Route(
+        "POST",
+        "/query",
+        query_events,
+        QueryRead,
+        "read",
+        "Read the events that match a query",
+        {200: Answer("A page of events", responses.AllEvents)},
+        Body(SentQuery),
+        (BodyTooLarge,),
+    ),
+)

@@ -1,0 +1,81 @@
+"""A stream as newline-delimited JSON: one event per line, and a last line that marks the answer as complete."""
+
+from __future__ import annotations
+
+import io
+from functools import partial
+from typing import Final, NamedTuple
+
+import msgspec
+from aiohttp import web
+
+from shoal.http.protocol import negotiation, preconditions
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.pacing import write_parts
+from shoal.model import event_json
+from shoal.types import JSON, Direction
+
+_PAGE: Final = 1000
+_encode: Final = msgspec.json.Encoder().encode
+
+
+def one_line(document: bytes) -> bytes:
+    """JSON on one line. Payloads keep the line breaks that the client sent; in JSON these only stand between tokens."""
+    return (
+        document.replace(b"\n", b" ").replace(b"\r", b" ")
+        if b"\n" in document or b"\r" in document
+        else document
+    )
+
+
+async def read(
+    call: Call, start: int | None, limit: int, direction: Direction, since: str | None, until: str | None
+) -> web.StreamResponse:
+    """Send up to `limit` events page by page, then `{"end":true,"version":n}`. Raises TooBusy before anything is sent.
+
+    Before each further page is read, it waits until the memory for a page of the largest size is free.
+    """
+    budget = call.context.answer_budget
+    read_page = partial(_read, call, direction, since, until)
+    page = await read_page(start, limit)
+    headers = preconditions.page_headers(page.version) | call.context.reply_headers(call.store)
+    response = call.in_parts(negotiation.NDJSON, headers=headers)
+    if call.head_only:
+        return response
+    with budget.take(len(page.lines)):
+        await response.prepare(call.request)
+        await write_parts(response, page.lines)
+    version, limit, following = page.version, limit - page.size, page.next
+    del page
+    while following is not None and limit > 0:
+        async with budget.wait(call.context.limits.page_bytes) as reservation:
+            page = await read_page(following, limit)
+            reservation.resize(len(page.lines))
+            await write_parts(response, page.lines)
+            limit, following = limit - page.size, page.next
+            del page
+    await response.write(_encode({"end": True, "version": version}) + b"\n")
+    await response.write_eof()
+    return response
+
+
+class _Page(NamedTuple):
+    """The encoded lines of a page, how many there are, the stream's version, and where the next page begins."""
+
+    lines: bytes
+    size: int
+    version: int
+    next: int | None
+
+
+async def _read(
+    call: Call, direction: Direction, since: str | None, until: str | None, start: int | None, limit: int
+) -> _Page:
+    page = await call.store.streams.read_page(
+        call.stream_id, start, min(limit, _PAGE), direction, since=since, until=until, consistency="local"
+    )
+    lines = io.BytesIO()  # a list of lines and their concatenation would hold the page twice
+    for event in page.events:
+        lines.write(one_line(_encode(event_json.event(event, JSON))))
+        lines.write(b"\n")
+    return _Page(lines.getvalue(), len(page.events), page.version, page.next)

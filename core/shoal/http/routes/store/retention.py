@@ -1,0 +1,109 @@
+"""Routes of retention policies, which remove old events automatically."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+
+from shoal.errors import NotFound
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.params import NoQuery, ReadQuery, Text
+from shoal.http.protocol.routing import Answer, Body, Route
+from shoal.types import MAX_VERSION, RetentionPlan, RetentionPolicy
+
+_Limit = Annotated[int, Meta(ge=1, le=MAX_VERSION)]
+
+
+class SentPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Limits for each stream that `pattern` matches: the age, the number, and the total size of its events.
+
+    At least one limit is needed. The oldest events are removed while a limit is exceeded.
+    """
+
+    pattern: Annotated[Text, Meta(description="`*` matches any characters, `?` exactly one.")]
+    max_age_ms: _Limit | None = None
+    max_count: _Limit | None = None
+    max_bytes: _Limit | None = None
+
+
+class PolicyList(msgspec.Struct, frozen=True):
+    """All retention policies, sorted by name."""
+
+    policies: list[RetentionPolicy]
+
+
+async def put(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Create or replace a policy. The response says what it will remove, and which policies it overrules."""
+    sent = await call.decoded(SentPolicy, call.context.limits)
+    return call.answer(await call.store.retention.set(name=call.ids["name"], **msgspec.structs.asdict(sent)))
+
+
+async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
+    """Answer with a policy, and what it would remove now."""
+    return call.answer_read(await call.store.retention.get(call.ids["name"]))
+
+
+async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
+    """Answer with all policies."""
+    return call.answer_read(PolicyList(await call.store.retention.list()))
+
+
+async def remove(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Delete a policy."""
+    await call.store.retention.remove(call.ids["name"])
+    return web.Response(status=204)
+
+
+_ONE: Final = "/retention/{name}"
+_PLAN: Final = {200: Answer("The policy, and what it would remove now", RetentionPlan)}
+
+ROUTES: Final[tuple[Route[Any], ...]] = (
+    Route(
+        "GET",
+        "/retention",
+        listing,
+        ReadQuery,
+        "admin",
+        "List retention policies",
+        {200: Answer("The policies", PolicyList)},
+        all_streams=True,
+    ),
+    Route(
+        "PUT",
+        _ONE,
+        put,
+        NoQuery,
+        "admin",
+        "Create or replace a retention policy",
+        _PLAN,
+        Body(SentPolicy),
+        all_streams=True,
+        by_leader=True,  # it is the leader's clock that decides whether age counts
+    ),
+    Route(
+        "GET",
+        _ONE,
+        show,
+        ReadQuery,
+        "admin",
+        "Get a retention policy",
+        _PLAN,
+        problems=(NotFound,),
+        all_streams=True,
+        by_leader=True,
+    ),
+    Route(
+        "DELETE",
+        _ONE,
+        remove,
+        NoQuery,
+        "admin",
+        "Delete a retention policy",
+        {204: Answer("The policy is deleted")},
+        problems=(NotFound,),
+        all_streams=True,
+    ),
+)

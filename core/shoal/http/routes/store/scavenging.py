@@ -1,0 +1,126 @@
+"""The routes that remove the oldest events: of one stream, or of all that a pattern matches."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+
+from shoal.errors import Forbidden, StreamNotFound, StreamTombstoned
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.params import NoQuery, Text, Version
+from shoal.http.protocol.routing import Answer, Body, Route
+from shoal.http.routes.store.subscriptions import own_names
+from shoal.types import MAX_VERSION, Scavenged, ScavengedStreams
+
+_Count = Annotated[int, Meta(ge=1, le=MAX_VERSION)]
+_Before = Annotated[
+    int | str,
+    Meta(
+        description="Remove the events before the first one whose `clock_time` is this time or later: RFC 3339 with a "
+        "time zone, or microseconds since 1970.",
+        examples=["2026-12-12T18:00:00+01:00"],
+    ),
+]
+EVENTS_AT_ONCE: Final = 100_000
+"""The most events that one request about many streams removes, so that it is answered in time."""
+HIDDEN: Final = "(subscriptions that the token may not use)"
+"""Stands for their names in `held_by`. Without it, events would stay and the response would give no reason."""
+
+
+class SentRemoval(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Which of a stream's oldest events to remove: those before a version, before a time, or all but the last ones.
+
+    If several of these are given, an event is removed only if all of them allow it. The last event of a stream is never
+    removed. Unless `require_snapshot` is false, a snapshot must include the removed events. With a `limit`, at most so
+    many events are removed, and the answer says how many are `left`.
+    """
+
+    before_version: Version | None = None
+    before: _Before | None = None
+    keep_versions: _Count | None = None
+    require_snapshot: bool = True
+    force: Annotated[
+        bool, Meta(description="Remove events even if subscriptions have not processed them.")
+    ] = False
+    limit: _Count | None = None
+    dry_run: Annotated[bool, Meta(description="Remove nothing, and only report what would be removed.")] = (
+        False
+    )
+
+
+class Matching(msgspec.Struct, frozen=True, kw_only=True):
+    """Removes the oldest events of all streams that match `pattern`.
+
+    One request handles a limited number of streams. If `next` in the answer is not null, send the request again with
+    that value as `from`.
+    """
+
+    pattern: Annotated[Text, Meta(description="`*` matches any characters, `?` exactly one.")]
+    from_: Annotated[Text, Meta(description="The id of the stream to begin with.")] | None = msgspec.field(
+        name="from", default=None
+    )
+
+
+async def scavenge(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Remove the oldest events of the stream."""
+    sent = await call.decoded(SentRemoval, call.context.limits)
+    await call.check_bounds({"before": sent.before})
+    done = await call.store.streams.scavenge(call.stream_id, **msgspec.structs.asdict(sent))
+    (shown,) = await _without_other_names(call, [done])
+    return call.answer(shown)
+
+
+async def scavenge_matching(call: Call, query: Matching) -> web.StreamResponse:
+    """Remove the oldest events of matching streams, up to the limits of one request."""
+    if not call.access.covers(query.pattern):
+        raise Forbidden(
+            f"the token is for the streams {', '.join(call.access.patterns)}: send one of these patterns or a narrower "
+            "one"
+        )
+    sent = await call.decoded(SentRemoval, call.context.limits)
+    await call.check_bounds({"before": sent.before})
+    asked = msgspec.structs.asdict(sent)
+    asked["limit"] = min(sent.limit or EVENTS_AT_ONCE, EVENTS_AT_ONCE)
+    done = await call.store.streams.scavenge_matching(query.pattern, query.from_, **asked)
+    return call.answer(msgspec.structs.replace(done, streams=await _without_other_names(call, done.streams)))
+
+
+async def _without_other_names(call: Call, results: list[Scavenged]) -> list[Scavenged]:
+    """The results with `HIDDEN` in `held_by`, once, in place of the subscriptions that the token may not use."""
+    if not call.access.patterns or not any(each.held_by for each in results):
+        return results
+    own = await own_names(call)
+    return [
+        msgspec.structs.replace(
+            each, held_by=sorted({name if name in own else HIDDEN for name in each.held_by})
+        )
+        for each in results
+    ]
+
+
+ROUTES: Final[tuple[Route[Any], ...]] = (
+    Route(
+        "POST",
+        "/streams/{stream_id}/scavenge",
+        scavenge,
+        NoQuery,
+        "admin",
+        "Remove the oldest events of a stream",
+        {200: Answer("What was removed, or would be", Scavenged)},
+        Body(SentRemoval),
+        problems=(StreamNotFound, StreamTombstoned),
+    ),
+    Route(
+        "POST",
+        "/scavenge",
+        scavenge_matching,
+        Matching,
+        "admin",
+        "Remove the oldest events of many streams",
+        {200: Answer("What was removed, or would be", ScavengedStreams)},
+        Body(SentRemoval),
+    ),
+)

@@ -1,0 +1,156 @@
+"""Routes that look into events: a numeric field over time, and the events that share an id in their metadata."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final
+
+import msgspec
+from aiohttp import web
+from msgspec import UNSET, Meta, UnsetType
+
+from shoal.errors import InvalidRequest
+from shoal.http.protocol import responses
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.params import PageLimit, Position, ReadQuery, Since, Text, Until, with_plus
+from shoal.http.protocol.routing import Answer, Route
+from shoal.model.machine.payload import check_event_type, check_stream_id
+from shoal.model.reads.series import Fields, SeriesQuery, field_path
+from shoal.model.time.timestamps import moment
+from shoal.store.common.ports import Relation, Scope
+from shoal.types import MAX_VERSION, Direction, Limits, timestamp
+
+MAX_POINTS: Final = 500
+
+Field = Annotated[
+    Text,
+    Meta(description="A path into `data` with dots between keys, or a JSON pointer if it begins with `/`."),
+]
+PointLimit = Annotated[
+    int,
+    Meta(ge=1, le=MAX_VERSION, description=f"The number of intervals; more than {MAX_POINTS} are not made."),
+]
+
+
+class SeriesRead(ReadQuery, frozen=True, kw_only=True):
+    """Groups the numbers in `field` by intervals of time. At least one of `type` and `stream` is needed.
+
+    `true` and `false` count as 1 and 0, and a decimal number in a string as that number.
+
+    `from` and `until` default to the times of the first and the last event. For events that are summaries, `min_field`
+    and `max_field` say where their minimum and maximum are.
+    """
+
+    field: Field
+    type: Text | None = None
+    stream: Text | None = None
+    since: Since | None = msgspec.field(default=None, name="from")
+    until: Until | None = None
+    points: PointLimit = 200
+    min_field: Field | None = None
+    max_field: Field | None = None
+
+
+class SeriesPoint(msgspec.Struct, frozen=True):
+    """The values of `count` events in the interval that begins at `time`, which is `epoch_us` in microseconds."""
+
+    time: str
+    epoch_us: int
+    min: float
+    max: float
+    last: float
+    count: int
+
+
+class SeriesPoints(msgspec.Struct, frozen=True):
+    """The intervals that have values. If `sampled`, there was too much to read, and they describe only a sample.
+
+    If there are events but none has a number in the field, `events_without_value` is their number, and `numeric_fields`
+    lists some fields in which the last of them has one. For a time without events, both are left out.
+    """
+
+    points: list[SeriesPoint]
+    interval_us: int
+    sampled: bool
+    events_without_value: int | UnsetType = UNSET
+    numeric_fields: tuple[str, ...] | UnsetType = UNSET
+
+
+class RelatedRead(ReadQuery, frozen=True, kw_only=True):
+    """Returns the events whose metadata has this `correlation_id` or this `causation_id`. Exactly one is needed.
+
+    A page searches a limited number of positions, so it may be empty before the end.
+    """
+
+    correlation_id: Text | None = None
+    causation_id: Text | None = None
+    after: Position | None = None
+    limit: PageLimit | None = None
+    direction: Direction = "forward"
+
+
+async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
+    """Answer with a numeric field over time."""
+    checked = _checked(query, call.context.limits)
+    if query.stream is not None:
+        call.access.check(query.stream)
+    scope = Scope(call.access.patterns, call.access.names_system(query.stream))
+    found = await call.store.scans.series(checked, scope)
+    points = [
+        SeriesPoint(timestamp(start_us), start_us, each.minimum, each.maximum, each.last.number, each.events)
+        for start_us, each in found.points.items()
+    ]
+    missing = (found.events_without_value, found.numeric_fields) if found.events_without_value else ()
+    return call.answer_read(SeriesPoints(points, found.interval_us, found.sampled, *missing))
+
+
+def _checked(query: SeriesRead, limits: Limits) -> SeriesQuery:
+    """The query as the store takes it. Raises InvalidRequest."""
+    if query.type is None and query.stream is None:
+        raise InvalidRequest("say which events to read: add type=..., stream=... or both", pointer="type")
+    if query.type is not None:
+        check_event_type(query.type, limits, "type")
+    if query.stream is not None:
+        check_stream_id(query.stream, limits, "stream")
+    fields = Fields(
+        field_path(query.field, "field"),
+        None if query.min_field is None else field_path(query.min_field, "min_field"),
+        None if query.max_field is None else field_path(query.max_field, "max_field"),
+    )
+    since_us = None if query.since is None else moment(with_plus(query.since), "from")
+    until_us = None if query.until is None else moment(with_plus(query.until), "until")
+    return SeriesQuery(query.type, query.stream, fields, since_us, until_us, min(query.points, MAX_POINTS))
+
+
+async def related(call: Call, query: RelatedRead) -> web.StreamResponse:
+    """Answer with a page of the events that have an id in their metadata."""
+    ids = {"correlation_id": query.correlation_id, "causation_id": query.causation_id}
+    given = [Relation(key, value) for key, value in ids.items() if value is not None]
+    if len(given) != 1:
+        raise InvalidRequest("give exactly one of correlation_id and causation_id", pointer="correlation_id")
+    scope = Scope(call.access.patterns, call.access.names_system(None))
+    page = await call.store.scans.related(
+        given[0], scope, query.after, call.page_limit(query.limit), query.direction
+    )
+    return call.answer_read(responses.all_page(page, call.media))
+
+
+ROUTES: Final[tuple[Route[Any], ...]] = (
+    Route(
+        "GET",
+        "/series",
+        series,
+        SeriesRead,
+        "read",
+        "Read a numeric field over time, as minimum, maximum and last value of each interval",
+        {200: Answer("The intervals that have values", SeriesPoints)},
+    ),
+    Route(
+        "GET",
+        "/related",
+        related,
+        RelatedRead,
+        "read",
+        "Find the events with a correlation id or a causation id",
+        {200: Answer("A page of events", responses.AllEvents)},
+    ),
+)

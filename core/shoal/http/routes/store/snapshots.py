@@ -1,0 +1,173 @@
+"""Routes of snapshots, which are aggregated states that clients save."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Any, Final
+
+import msgspec
+from aiohttp import web
+from msgspec import UNSET, Meta, Raw, UnsetType
+
+from shoal.errors import BodyTooLarge, InvalidRequest, NotFound, StreamTombstoned
+from shoal.http.protocol import bodies, responses
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.negotiation import body_type
+from shoal.http.protocol.params import NoQuery, ReadQuery
+from shoal.http.protocol.routing import Answer, Body, Route
+from shoal.model import event_json
+from shoal.model.machine.commands import SaveSnapshot
+from shoal.model.machine.payload import check_writable_stream_id, encode_metadata, encode_value
+from shoal.types import CBOR, Limits
+
+_MOST_VERSIONS = 1000
+_Payloads = tuple[bytes, str | None, bytes | None, str | None]
+
+
+class SentSnapshot(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An aggregated state to save, and optional metadata about it."""
+
+    data: Annotated[Raw, Meta(description="Any JSON value.")]
+    metadata: bodies.SentObject | UnsetType = UNSET
+
+
+class SentState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """As SentSnapshot, in CBOR."""
+
+    data: Any
+    metadata: dict[str, Any] | None = None
+
+
+async def save(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Save the state at a version. Replaces a snapshot of the same version."""
+    limits = call.context.limits
+    check_writable_stream_id(call.stream_id, limits)
+    raw, content_type = await call.body(), call.request.headers.get("Content-Type")
+    if len(raw) <= bodies.LARGE_BYTES:
+        payloads = _payloads(raw, content_type, limits)
+    else:
+        payloads = await call.context.bodies.in_thread(_payloads, raw, content_type, limits)
+    store = call.store
+    await store.snapshots.save_encoded(SaveSnapshot(store.name, call.stream_id, call.version, *payloads))
+    return web.Response(status=204)
+
+
+def _payloads(raw: bytes, content_type: str | None, limits: Limits) -> _Payloads:
+    """The parts of a body as they are stored: state, its content type, metadata, its content type."""
+    deeper = bodies.deeper(limits, 1)
+    if body_type(content_type) == CBOR:
+        state = bodies.decode(raw, content_type, SentState, deeper)
+        return *encode_value(state.data, limits, "/data"), *encode_metadata(state.metadata, limits)
+    sent = bodies.decode(raw, content_type, SentSnapshot, deeper)
+    metadata = None if sent.metadata is UNSET else bodies.sent_metadata(sent.metadata)
+    return bytes(sent.data), None, metadata, None
+
+
+async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
+    """Answer with all snapshots, sorted by version. Raises InvalidRequest if they are too large for one answer."""
+    _refuse_more_than_a_page(await call.store.snapshots.sizes(call.stream_id), call.context.limits)
+    saved = await call.store.snapshots.list(call.stream_id, consistency="local")
+    return call.answer_read(responses.SnapshotList([event_json.snapshot(each, call.media) for each in saved]))
+
+
+def _refuse_more_than_a_page(sizes: Mapping[int, int], limits: Limits) -> None:
+    """Raises InvalidRequest if the snapshots are too large for one answer.
+
+    This list has no pages, and a client would take a truncated list for a complete one. The check uses the sizes only,
+    because all snapshots of a stream together may not fit into the board's memory.
+    """
+    size = sum(sizes.values())
+    if size > limits.page_bytes and len(sizes) > 1:
+        raise InvalidRequest(
+            f"the snapshots have {size} bytes together, an answer holds {limits.page_bytes}: read them one by one, "
+            "at /snapshots/{version}, or the latest",
+            limit=limits.page_bytes,
+            versions=list(sizes)[:_MOST_VERSIONS],
+            count=len(sizes),
+        )
+
+
+async def latest(call: Call, query: ReadQuery) -> web.StreamResponse:
+    """Answer with the snapshot that has the highest version."""
+    saved = await call.store.snapshots.load(call.stream_id, consistency="local")
+    return call.answer_read(event_json.snapshot(saved, call.media))
+
+
+async def load(call: Call, query: ReadQuery) -> web.StreamResponse:
+    """Answer with the snapshot of exactly this version."""
+    saved = await call.store.snapshots.load_at(call.stream_id, call.version, consistency="local")
+    return call.answer_read(event_json.snapshot(saved, call.media))
+
+
+async def delete_all(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Delete all snapshots of the stream. Succeeds also if there are none."""
+    await call.store.snapshots.delete(call.stream_id)
+    return web.Response(status=204)
+
+
+async def delete(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Delete one snapshot. Succeeds also if it does not exist."""
+    await call.store.snapshots.delete_at(call.stream_id, call.version)
+    return web.Response(status=204)
+
+
+_ALL: Final = "/streams/{stream_id}/snapshots"
+_ONE: Final = "/streams/{stream_id}/snapshots/{version}"
+_SAVED: Final = Answer("The snapshot", event_json.SavedSnapshot)
+
+ROUTES: Final[tuple[Route[Any], ...]] = (
+    Route(
+        "PUT",
+        _ONE,
+        save,
+        NoQuery,
+        "append",
+        "Save a snapshot",
+        {204: Answer("The snapshot is saved")},
+        Body(SentSnapshot),
+        (BodyTooLarge, StreamTombstoned),
+    ),
+    Route(
+        "GET",
+        _ALL,
+        listing,
+        ReadQuery,
+        "read",
+        "List snapshots",
+        {
+            200: Answer(
+                "All snapshots. If they have more than `limits.page_bytes`, 400 lists their `versions` instead",
+                responses.SnapshotList,
+            )
+        },
+    ),
+    Route(
+        "GET",
+        f"{_ALL}/latest",
+        latest,
+        ReadQuery,
+        "read",
+        "Get the latest snapshot",
+        {200: _SAVED},
+        problems=(NotFound,),
+    ),
+    Route("GET", _ONE, load, ReadQuery, "read", "Get a snapshot", {200: _SAVED}, problems=(NotFound,)),
+    Route(
+        "DELETE",
+        _ALL,
+        delete_all,
+        NoQuery,
+        "append",
+        "Delete all snapshots",
+        {204: Answer("The stream has no snapshots")},
+    ),
+    Route(
+        "DELETE",
+        _ONE,
+        delete,
+        NoQuery,
+        "append",
+        "Delete a snapshot",
+        {204: Answer("The snapshot does not exist any more")},
+    ),
+)

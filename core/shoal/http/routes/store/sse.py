@@ -1,0 +1,234 @@
+"""Live answers as server-sent events: tails of streams, and events that a subscription pushes.
+
+A tail first sends the stored events, then `event: caught-up` once, and then new events as they are stored. The next
+page or batch is taken from the store only after the socket has accepted the one before. If a client stops reading, only
+the buffer of its connection is kept (see `live_writer`). When it continues, its events are read again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
+from functools import partial
+from typing import Final
+
+import msgspec
+from aiohttp import web
+
+from shoal.errors import InvalidRequest, NotFound, ShoalError, ShuttingDown, StreamNotFound, StreamTombstoned
+from shoal.http.protocol import cancellation, negotiation, problems
+from shoal.http.protocol.connections import Connection
+from shoal.http.protocol.context import HISTORY, Call
+from shoal.http.protocol.live_writer import LiveWriter
+from shoal.http.protocol.params import whole
+from shoal.http.routes.store.ndjson import one_line
+from shoal.http.routes.store.subscription_bodies import delivered
+from shoal.model import event_json
+from shoal.types import JSON, MAX_VERSION, Delivered, Event, EventFilter
+
+_MEDIA: Final = f"{negotiation.SSE}; charset=utf-8"
+_COMMENT: Final = b": still here\n"
+"""No empty line follows, since some clients would take it for the end of an empty message."""
+_FIRST_S: Final = 0.1
+"""How long to wait for the first event before the answer begins, so that an early error still gets its own status."""
+_encode: Final = msgspec.json.Encoder().encode
+
+
+def check_live(direction: str, limit: int | None) -> None:
+    """Refuse parameters that have no meaning for a live answer. Raises InvalidRequest."""
+    if direction != "forward":
+        raise InvalidRequest("a live tail only goes forward", pointer="direction")
+    if limit is not None:
+        raise InvalidRequest("a live tail has no end, leave out the limit", pointer="limit")
+
+
+async def tail_stream(
+    call: Call, selection: EventFilter, start: int, resumed: int | None
+) -> web.StreamResponse:
+    """Send the events of a stream from version `start` on, or after the position `resumed`.
+
+    The stream may not exist yet.
+    """
+    after = await _position_before(call, start) if resumed is None else resumed
+    return await _serve(call, _Tail(call, selection, after, call.stream_id, start).send)
+
+
+async def tail_all(call: Call, selection: EventFilter, after: int) -> web.StreamResponse:
+    """Send the events of all streams after the position `after`."""
+    await call.store.require_reached(after, "after")  # while the answer can still have an error status
+    return await _serve(call, _Tail(call, selection, after).send)
+
+
+async def push(call: Call, batches: AsyncGenerator[list[Delivered], None]) -> web.StreamResponse:
+    """Send the events that a subscription leases to a consumer.
+
+    An error ends it with `event: end` and a problem document.
+    """
+    return await _serve(call, partial(_push, call, batches), tells_end=True)
+
+
+async def last_event_id(call: Call) -> int | None:
+    """The position in the header `Last-Event-ID`. Raises InvalidRequest, and as ServedStore.require_reached."""
+    last = call.header("Last-Event-ID")
+    if last is None:
+        return None
+    position = whole("Last-Event-ID", last)
+    if not 0 <= position <= MAX_VERSION:
+        raise InvalidRequest(f"Last-Event-ID must be from 0 to {MAX_VERSION}", pointer="Last-Event-ID")
+    await call.store.require_reached(position, "Last-Event-ID")
+    return position
+
+
+async def _position_before(call: Call, start: int) -> int:
+    """The position after which the stream's next event is the one with version `start`."""
+    head = call.store.head
+    if start == 0:
+        return 0
+    try:
+        page = await call.store.streams.read_page(call.stream_id, start, 1, consistency="local")
+    except StreamNotFound:
+        return head
+    return page.events[0].position - 1 if page.events else head
+
+
+async def _serve(
+    call: Call, send: Callable[[LiveWriter], Awaitable[None]], *, tells_end: bool = False
+) -> web.StreamResponse:
+    """Send until the client disconnects, the token is revoked, the history changes, or the server shuts down."""
+    context, store = call.context, call.store
+    headers = context.reply_headers(store)
+    unbuffered = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}  # otherwise nginx buffers events
+    response = call.in_parts(_MEDIA, headers=unbuffered | headers)
+    if call.head_only:
+        return response
+    _may_stall(call, patient=True)
+    writer = LiveWriter(call.request, response, context.live_budget)
+    delivery = asyncio.create_task(_deliver(send, writer, response, tells_end=tells_end))
+    wait_s = _FIRST_S
+    try:
+        async with cancellation.stop_signals(call) as ending:
+            while store.history == headers[HISTORY] and await context.authenticator.still_valid(call.access):
+                done, _ = await asyncio.wait(
+                    {delivery, *ending}, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED
+                )
+                if done:
+                    break
+                if response.prepared:
+                    await writer.interject(_COMMENT)
+                else:
+                    await response.prepare(call.request)
+                wait_s = context.config.http.heartbeat_ms / 1000
+    finally:
+        await cancellation.cancel(delivery)
+    writer.require_whole()
+    _may_stall(call, patient=False)
+    await response.prepare(call.request)
+    await response.write_eof()
+    return response
+
+
+def _may_stall(call: Call, *, patient: bool) -> None:
+    if isinstance(call.request.protocol, Connection):
+        call.request.protocol.may_stall(patient=patient)
+
+
+async def _deliver(
+    send: Callable[[LiveWriter], Awaitable[None]],
+    writer: LiveWriter,
+    response: web.StreamResponse,
+    *,
+    tells_end: bool,
+) -> None:
+    """Send the events. Expected errors end the response properly."""
+    try:
+        await send(writer)
+    except ShuttingDown:
+        raise
+    except ShoalError as error:
+        if not response.prepared or problems.status_of(error) == 500:
+            raise
+        if tells_end:
+            writer.require_whole()
+            await response.write(b"event: end\ndata: %b\n\n" % problems.encode(error))
+        elif not isinstance(error, NotFound):  # the store was dropped, which the client hears on reconnecting
+            raise
+
+
+class _Tail:
+    """A tail that begins again at the first unsent event whenever its writer has dropped a page."""
+
+    def __init__(
+        self, call: Call, selection: EventFilter, after: int, stream_id: str | None = None, start: int = 0
+    ) -> None:
+        self._call = call
+        self._open = partial(
+            call.store.streams.tail_pages, selection, stream_id=stream_id, consistency="local"
+        )
+        self._after = after
+        self._start = start
+        self._caught_up = False
+
+    async def send(self, writer: LiveWriter) -> None:
+        """Send events without end."""
+        while True:
+            async with aclosing(self._open(self._after)) as pages:
+                await self._send_pages(pages, writer)
+
+    async def _send_pages(
+        self, pages: AsyncIterator[tuple[list[Event], int | None]], writer: LiveWriter
+    ) -> None:
+        head = None
+        while True:
+            if head is None:
+                async with self._call.context.live_budget.catching_up:
+                    events, head = await anext(pages)
+            else:
+                events, head = await anext(pages)
+            positions, blocks = self._encoded(events)
+            if not blocks and head is None:
+                continue
+            sent = await writer.send(blocks)
+            if sent < len(positions):
+                self._after = positions[sent] - 1
+                return
+            if head is not None and not self._caught_up:
+                self._caught_up = True
+                await writer.send([b'event: caught-up\nid: %d\ndata: {"position":%d}\n\n' % (head, head)])
+
+    def _encoded(self, events: list[Event]) -> tuple[list[int], list[bytes]]:
+        """The positions and blocks of the events to send. Clears `events`, which the store still refers to."""
+        allows = self._call.access.allows
+        own = [event for event in events if event.version >= self._start and allows(event.stream_id)]
+        events.clear()
+        return [e.position for e in own], [_block(e.position, event_json.event(e, JSON)) for e in own]
+
+
+async def _push(call: Call, batches: AsyncGenerator[list[Delivered], None], writer: LiveWriter) -> None:
+    """Send each batch. Events that the writer has dropped keep their leases, and are read again one by one."""
+    async with aclosing(batches):
+        async for batch in batches:
+            leased = [(event.stream_id, event.version, event.lease, event.attempt) for event in batch]
+            blocks = [_block(event.position, delivered(event, JSON)) for event in batch]
+            batch.clear()  # the subscription still refers to the list
+            sent = await writer.send(blocks)
+            while sent < len(leased):
+                blocks = await _read_again(call, *leased[sent])
+                deleted = not blocks
+                if await writer.send(blocks) or deleted:
+                    sent += 1
+
+
+async def _read_again(call: Call, stream_id: str, version: int, lease: str, attempt: int) -> list[bytes]:
+    """The block of a leased event, or none if the event was deleted meanwhile."""
+    try:
+        async with call.context.live_budget.catching_up:
+            event = await call.store.streams.read_event(stream_id, version, consistency="local")
+    except (NotFound, StreamNotFound, StreamTombstoned):
+        return []
+    again = Delivered(**msgspec.structs.asdict(event), lease=lease, attempt=attempt)
+    return [_block(event.position, delivered(again, JSON))]
+
+
+def _block(position: int, shown: event_json.RecordedEvent) -> bytes:
+    return b"id: %d\ndata: %b\n\n" % (position, one_line(_encode(shown)))

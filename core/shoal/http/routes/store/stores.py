@@ -1,0 +1,98 @@
+"""Routes that list, show, create and drop stores."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, Final
+
+from aiohttp import web
+
+from shoal.errors import InvalidRequest, NotFound
+from shoal.http.protocol import responses
+from shoal.http.protocol.context import Call, ServedStore
+from shoal.http.protocol.params import NoQuery
+from shoal.http.protocol.routing import STORE_PATH, Answer, Route
+
+
+async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
+    """The stores of this node."""
+    stores = call.context.node.stores
+    return call.answer(responses.StoreList([_shown(stores[name]) for name in sorted(stores)]))
+
+
+async def show(call: Call, query: NoQuery) -> web.StreamResponse:
+    """One store."""
+    return call.answer(_shown(call.store))
+
+
+async def create(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Create a store. Succeeds also if it exists."""
+    context, name = call.context, call.store_name
+    if await call.body():
+        raise InvalidRequest("a store is created without a body", pointer="")
+    new = name not in context.node.stores
+    await context.node.create_store(name)
+    return call.answer(_shown(call.store), status=201 if new else 200)
+
+
+async def drop(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Drop a store with all its events. Succeeds also if it does not exist."""
+    with suppress(NotFound):
+        await call.context.node.drop_store(call.store_name)
+    return web.Response(status=204)
+
+
+def _shown(store: ServedStore) -> responses.StoreName:
+    return responses.StoreName(store.name, store.head)
+
+
+ROUTES: Final[tuple[Route[Any], ...]] = (
+    Route(
+        "GET",
+        "/v1/stores",
+        listing,
+        NoQuery,
+        "admin",
+        "List the stores",
+        {200: Answer("The stores", responses.StoreList)},
+        of_store=False,
+        all_streams=True,
+    ),
+    Route(
+        "GET",
+        STORE_PATH,
+        show,
+        NoQuery,
+        "admin",
+        "Get a store",
+        {200: Answer("The store", responses.StoreName)},
+        problems=(NotFound,),
+        of_store=False,
+        all_streams=True,
+    ),
+    Route(
+        "PUT",
+        STORE_PATH,
+        create,
+        NoQuery,
+        "admin",
+        "Create a store",
+        {
+            201: Answer("The store was created", responses.StoreName),
+            200: Answer("It existed already", responses.StoreName),
+        },
+        of_store=False,
+        all_streams=True,
+    ),
+    Route(
+        "DELETE",
+        STORE_PATH,
+        drop,
+        NoQuery,
+        "admin",
+        "Drop a store with all its events",
+        {204: Answer("The store is dropped, or did not exist")},
+        of_store=False,
+        all_streams=True,
+    ),
+)

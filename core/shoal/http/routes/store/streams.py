@@ -1,0 +1,314 @@
+"""Routes that read, list, aggregate and delete streams."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Annotated, Any, Final, Literal
+from urllib.parse import quote
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+
+from shoal.errors import NotFound, StreamNotFound, StreamTombstoned, WrongExpectedVersion
+from shoal.http.protocol import negotiation, preconditions, responses
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.params import (
+    ExpectedVersion,
+    PageLimit,
+    ReadQuery,
+    Since,
+    Text,
+    Time,
+    Until,
+    Version,
+    with_plus,
+)
+from shoal.http.protocol.routing import Answer, Route
+from shoal.http.routes.store import ndjson, sse
+from shoal.model import event_json
+from shoal.types import MAX_VERSION, Direction, EventFilter, StreamInfo, StreamsPage
+
+_READ_MEDIA: Final = (*negotiation.PLAIN, negotiation.NDJSON, negotiation.SSE)
+_MISSING: Final = (StreamNotFound, StreamTombstoned)
+_CONDITIONS: Final = (preconditions.MATCH, preconditions.NONE_MATCH)
+_SAME: Final = Answer("The stream is still at a version that `If-None-Match` names", headers=("ETag",))
+
+
+class StreamRead(ReadQuery, frozen=True, kw_only=True):
+    """Returns a page of the stream's events, beginning at the version `from`.
+
+    Without `from`, it begins at the first event, or at the last one if `direction` is `backward`.
+    """
+
+    from_: Version | None = msgspec.field(name="from", default=None)
+    limit: PageLimit | None = None
+    direction: Direction = "forward"
+    since: Since | None = None
+    until: Until | None = None
+
+
+class VersionAt(ReadQuery, frozen=True, kw_only=True):
+    """The time to look up."""
+
+    at: Time
+
+
+class StreamListing(ReadQuery, frozen=True, kw_only=True):
+    """Returns streams in the order of their ids, beginning after the id `after`.
+
+    Streams of the store itself, whose ids begin with `$`, are included only with `system`, or if `prefix` or `pattern`
+    begins with `$`.
+    """
+
+    prefix: Text | None = None
+    pattern: Annotated[Text, Meta(description="`*` matches any characters, `?` exactly one.")] | None = None
+    after: Text | None = None
+    limit: PageLimit | None = None
+    system: bool = False
+
+
+class Deletion(msgspec.Struct, frozen=True, kw_only=True):
+    """Deletes all events of the stream. A later append creates it again and continues its version numbers.
+
+    With `hard` the stream is deleted for ever: nothing can be appended to it again. The expected version can be given
+    here or in a header.
+    """
+
+    hard: bool = False
+    expected_version: ExpectedVersion | None = None
+
+
+class Folding(ReadQuery, frozen=True, kw_only=True):
+    """Folds the stream's events, up to the version `at`, into one state.
+
+    The oldest event is folded first, or the newest if `fold` is `right`. With `finalize`, tagged values such as
+    `{"$sum": 5}` become plain values. Sums are exact, unless `exact` is false: then they are sums of doubles.
+    """
+
+    finalize: bool = True
+    fold: Literal["left", "right"] = "left"
+    at: Version | None = None
+    until: Until | None = None
+    exact: bool = True
+
+
+async def read(call: Call, query: StreamRead) -> web.StreamResponse:
+    """Answer with a page as one document, with events as NDJSON, or with a live tail, as `Accept` says."""
+    resumed = await sse.last_event_id(call)
+    since, until = with_plus(query.since), with_plus(query.until)
+    if call.media == negotiation.SSE:
+        sse.check_live(query.direction, query.limit)
+        preconditions.check_known(call.request, ())  # a live answer has no ETag
+        # A stream that does not exist yet may be tailed. One that was deleted for ever is refused here, while the
+        # answer can still have an error status.
+        with suppress(StreamNotFound):  # beginning after the last version, this reads no event
+            await call.store.streams.read_page(call.stream_id, MAX_VERSION, 1, consistency="local")
+        selection = EventFilter(system=True, since=since, until=until)
+        return await sse.tail_stream(call, selection, query.from_ or 0, resumed)
+    if (same := await _same(call)) is not None:
+        return same
+    limit = call.page_limit(query.limit)
+    if call.media == negotiation.NDJSON:
+        return await ndjson.read(call, query.from_, limit, query.direction, since, until)
+    page = await call.store.streams.read_page(
+        call.stream_id, query.from_, limit, query.direction, since=since, until=until, consistency="local"
+    )
+    headers = preconditions.page_headers(page.version)
+    if page.next is not None:
+        kept = {
+            "from": page.next,
+            "limit": limit,
+            "direction": query.direction,
+            "since": since,
+            "until": until,
+        }
+        headers["Link"] = _next_link(call, kept)
+    return call.answer_read(responses.stream_page(page, call.media), headers=headers)
+
+
+async def _same(call: Call) -> web.Response | None:
+    """304 if the client has the current version, otherwise None. Raises WrongExpectedVersion, InvalidRequest."""
+    if not preconditions.given(call.request):
+        return None
+    version = await call.store.streams.get_version(call.stream_id, consistency="local")
+    if version < 0 or not preconditions.is_known(call, version):
+        return None
+    return web.Response(status=304, headers=_head_of(call, version))
+
+
+def _head_of(call: Call, version: int) -> dict[str, str]:
+    return call.context.reply_headers(call.store) | preconditions.page_headers(version) | {"Vary": "Accept"}
+
+
+async def read_event(call: Call, query: ReadQuery) -> web.StreamResponse:
+    """One event by its version."""
+    event = await call.store.streams.read_event(call.stream_id, call.version, consistency="local")
+    return call.answer_read(event_json.event(event, call.media))
+
+
+async def version_at(call: Call, query: VersionAt) -> web.StreamResponse:
+    """The version that the stream had at a given time."""
+    at = with_plus(query.at) or ""
+    version = await call.store.streams.version_at(call.stream_id, at, consistency="local")
+    return call.answer_read(responses.Versioned(version))
+
+
+async def head(call: Call, query: ReadQuery) -> web.StreamResponse:
+    """Answer with the version of the stream as its ETag."""
+    if (same := await _same(call)) is not None:
+        return same
+    version = await call.store.streams.get_version(call.stream_id, consistency="local")
+    if version < 0:
+        # Raises the error that fits: the stream does not exist, or was deleted for ever.
+        await call.store.streams.read_page(call.stream_id, None, 1, consistency="local")
+    return web.Response(headers=_head_of(call, version))
+
+
+async def listing(call: Call, query: StreamListing) -> web.StreamResponse:
+    """Streams and their versions."""
+    limit = call.page_limit(query.limit)
+    page = await _own_streams(call, query, limit)
+    headers = {}
+    if page.next is not None:
+        kept: dict[str, Any] = {
+            "prefix": query.prefix,
+            "pattern": query.pattern,
+            "limit": limit,
+            "after": page.next,
+        }
+        kept |= {"system": "true"} if query.system else {}
+        headers["Link"] = _next_link(call, kept)
+    streams = [responses.StreamHead(info.stream_id, info.version) for info in page.streams]
+    return call.answer_read(responses.StreamList(streams, page.next), headers=headers)
+
+
+async def _own_streams(call: Call, query: StreamListing, limit: int) -> StreamsPage:
+    """A page of the streams that the token grants. Each of its patterns reads its own range of the index."""
+    pattern, prefix = _listed(call, query), query.prefix or ""
+    system = query.system or prefix.startswith("$") or call.access.names_system(pattern)
+    read = partial(call.store.streams.list_page, prefix, after=query.after, count=limit, system=system)
+    if pattern is not None or not call.access.patterns:
+        return await read(pattern, consistency="local")
+    found: list[StreamInfo] = []
+    for own in call.access.patterns:
+        page = await read(own, consistency="local")
+        by_id = {info.stream_id: info for info in (*found, *page.streams)}
+        found = [by_id[stream_id] for stream_id in sorted(by_id)[:limit]]
+    return StreamsPage(found, found[-1].stream_id if len(found) == limit else None)
+
+
+def _listed(call: Call, query: StreamListing) -> str | None:
+    """The pattern of a listing, narrowed to the token's streams if one pattern can do that. Raises Forbidden."""
+    covering = call.access.covering(query.prefix) if query.pattern is None and query.prefix else None
+    return covering or call.access.confine(query.pattern, "pattern")
+
+
+async def delete(call: Call, query: Deletion) -> web.StreamResponse:
+    """Delete the stream. Succeeds also if it does not exist."""
+    expected = preconditions.one_expectation(query.expected_version, preconditions.expected_by_header(call))
+    await call.store.streams.delete(call.stream_id, hard=query.hard, expected_version=expected)
+    return web.Response(status=204)
+
+
+async def aggregate(call: Call, query: Folding) -> web.StreamResponse:
+    """The stream folded into one state."""
+    until = with_plus(query.until)
+    result = await call.store.aggregate(
+        call.stream_id,
+        finalize=query.finalize,
+        fold=query.fold,
+        at=query.at,
+        until=until,
+        consistency="local",
+        exact=query.exact,
+    )
+    return call.answer_read(responses.folded(result))
+
+
+def _next_link(call: Call, kept: Mapping[str, Any]) -> str:
+    query = "&".join(
+        f"{name}={quote(str(value), safe='')}" for name, value in kept.items() if value is not None
+    )
+    return f'<{call.request.raw_path.partition("?")[0]}?{query}>; rel="next"'
+
+
+ROUTES: Final[tuple[Route[Any], ...]] = (
+    Route(
+        "GET",
+        "/streams/{stream_id}",
+        read,
+        StreamRead,
+        "read",
+        "Read a stream, or follow it live with `Accept: text/event-stream`",
+        {
+            200: Answer("A page of the stream", responses.StreamEvents, _READ_MEDIA, ("ETag", "Link")),
+            304: _SAME,
+        },
+        problems=_MISSING,
+        headers=(*_CONDITIONS, "Last-Event-ID"),
+    ),
+    Route(
+        "GET",
+        "/streams/{stream_id}/version_at",
+        version_at,
+        VersionAt,
+        "read",
+        "Find the version that a stream had at a given time",
+        {200: Answer("The version, or -1 if the stream had no events yet", responses.Versioned)},
+        problems=_MISSING,
+    ),
+    Route(
+        "HEAD",
+        "/streams/{stream_id}",
+        head,
+        ReadQuery,
+        "read",
+        "Get the version of a stream from the header `ETag`",
+        {200: Answer("The stream exists", headers=("ETag",)), 304: _SAME},
+        problems=_MISSING,
+        headers=_CONDITIONS,
+    ),
+    Route(
+        "DELETE",
+        "/streams/{stream_id}",
+        delete,
+        Deletion,
+        "admin",
+        "Delete a stream",
+        {204: Answer("The stream is deleted, or did not exist")},
+        problems=(WrongExpectedVersion, StreamTombstoned),
+        headers=_CONDITIONS,
+    ),
+    Route(
+        "GET",
+        "/streams/{stream_id}/{version}",
+        read_event,
+        ReadQuery,
+        "read",
+        "Read one event of a stream",
+        {200: Answer("The event", event_json.RecordedEvent)},
+        problems=(*_MISSING, NotFound),
+    ),
+    Route(
+        "GET",
+        "/streams/{stream_id}/aggregate",
+        aggregate,
+        Folding,
+        "read",
+        "Aggregate a stream, starting from its latest snapshot",
+        {200: Answer("The state", responses.Folded)},
+        problems=_MISSING,
+    ),
+    Route(
+        "GET",
+        "/streams",
+        listing,
+        StreamListing,
+        "read",
+        "List streams",
+        {200: Answer("A page of streams", responses.StreamList, headers=("Link",))},
+    ),
+)

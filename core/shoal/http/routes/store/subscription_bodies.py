@@ -1,0 +1,276 @@
+"""Bodies of requests and answers about subscriptions.
+
+They check types and rules that involve several fields. The ranges of options, and selectors, are checked by the store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import UNSET, Meta, UnsetType
+
+from shoal.errors import InvalidRequest
+from shoal.http.protocol.params import NO_NUL, PageLimit, Position, Text, Version
+from shoal.model import event_json
+from shoal.model.encoding.names import check_stream_id, check_text
+from shoal.model.event_json import RecordedEvent
+from shoal.types import (
+    MAX_VERSION,
+    AckDurability,
+    Beginning,
+    Delivered,
+    Limits,
+    NackAction,
+    ParkedEvent,
+    ParkedPage,
+    Strategy,
+    Subscription,
+    SubscriptionStats,
+    SubscriptionType,
+    timestamp,
+)
+
+DEFAULT_CONSUMER: Final = "default"
+REASON_BYTES: Final = 1_000
+MOST_SETTLED: Final = 10_000
+"""The largest number of events that one request may settle."""
+
+_Whole = Annotated[int, Meta(ge=0, le=MAX_VERSION)]
+_Wait = Annotated[int, Meta(ge=0, le=60_000, description="How long to wait, in milliseconds.")]
+_Leases = Annotated[list[Annotated[str, Meta(min_length=1)]], Meta(max_length=MOST_SETTLED)]
+_Start = Beginning | Position
+
+
+def check_consumer(value: str, limits: Limits, pointer: str = "/consumer") -> None:
+    """Check the name of a consumer. Raises InvalidRequest."""
+    check_text(value, limits.subscription_name_bytes, pointer)
+
+
+class SentOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Options of a subscription. One that is left out keeps its value, or its default in a new subscription."""
+
+    ack_timeout_ms: _Whole | UnsetType = UNSET
+    max_in_flight: _Whole | UnsetType = UNSET
+    max_retries: _Whole | UnsetType = UNSET
+    backoff_ms: tuple[_Whole, ...] | UnsetType = UNSET
+    strategy: Strategy | UnsetType = UNSET
+    ordered: bool | UnsetType = UNSET
+    ack_durability: AckDurability | UnsetType = UNSET
+    checkpoint_interval_ms: _Whole | UnsetType = UNSET
+    consumer_timeout_ms: _Whole | UnsetType = UNSET
+    pool_size: _Whole | UnsetType = UNSET
+    retention_hold_max_ms: _Whole | UnsetType | None = UNSET
+
+    @property
+    def fields(self) -> Mapping[str, Any]:
+        """The fields that were sent, by name."""
+        given = ((name, getattr(self, name)) for name in self.__struct_fields__)
+        return {name: value for name, value in given if value is not UNSET}
+
+
+class SentSubscription(SentOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A new subscription. `type` and `selector` say which events it delivers.
+
+    `start_from` is `beginning` (the default), `end`, or the position after which it begins.
+    """
+
+    type: SubscriptionType
+    selector: Any = UNSET
+    start_from: _Start | UnsetType = UNSET
+
+
+class SentPull(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A consumer's request for up to `count` events. If there are none, the answer waits for up to `wait_ms`."""
+
+    count: PageLimit | None = None
+    wait_ms: _Wait = 0
+    consumer: Text = DEFAULT_CONSUMER
+
+    def check(self, limits: Limits) -> None:
+        """Raises InvalidRequest."""
+        check_consumer(self.consumer, limits)
+
+
+class EventName(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Identifies an event by its stream and version."""
+
+    stream_id: Text
+    version: Version
+
+
+class Acks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Delivered events that were processed. Send exactly one of the fields.
+
+    `position` means all events that were delivered up to there.
+    """
+
+    leases: _Leases | UnsetType = UNSET
+    position: Position | UnsetType = UNSET
+    events: Annotated[list[EventName], Meta(max_length=MOST_SETTLED)] | UnsetType = UNSET
+
+    def check(self, limits: Limits) -> None:
+        """Raises InvalidRequest for a bad id, and unless exactly one field is given."""
+        if sum(given is not UNSET for given in (self.leases, self.position, self.events)) != 1:
+            raise InvalidRequest("send exactly one of leases, position and events", pointer="")
+        for index, event in enumerate(self.events or ()):
+            check_stream_id(event.stream_id, limits, f"/events/{index}/stream_id")
+
+
+class SentNack(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Events that could not be processed, by their leases.
+
+    `retry` delivers them again after `delay_ms` (by default after the pause that `backoff_ms` sets), `park` sets them
+    aside, and `skip` counts them as processed.
+    """
+
+    leases: _Leases
+    action: NackAction = "retry"
+    delay_ms: _Whole | None = None
+    reason: Annotated[str, Meta(max_length=REASON_BYTES, extra_json_schema=NO_NUL)] = ""
+
+    def check(self) -> None:
+        """Raises InvalidRequest."""
+        if self.reason:
+            check_text(self.reason, REASON_BYTES, "/reason")
+
+
+class SentExtension(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Events that are still being processed, by their leases."""
+
+    leases: _Leases
+
+
+class SentReset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Where to start again: `beginning`, `end`, or the position before the first event to deliver."""
+
+    to: _Start
+
+
+class SentAttendance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The consumer that sends this, and after how long the request is to be answered."""
+
+    consumer: Text
+    wait_ms: _Wait = 0
+
+
+class Attended(msgspec.Struct, frozen=True):
+    """With the strategy `single`, the consumer that gets the events at present; otherwise null."""
+
+    active: str | None
+
+
+class SentLeave(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The consumer that stops."""
+
+    consumer: Text
+
+
+class StoredSubscription(msgspec.Struct, frozen=True, kw_only=True):
+    """A subscription. It has settled (processed, parked or skipped) all its events up to the position `checkpoint`."""
+
+    name: str
+    type: SubscriptionType
+    selector: Any
+    start_from: Beginning | int
+    ack_timeout_ms: int
+    max_in_flight: int
+    max_retries: int
+    backoff_ms: tuple[int, ...]
+    strategy: Strategy
+    ordered: bool
+    ack_durability: AckDurability
+    checkpoint_interval_ms: int
+    consumer_timeout_ms: int
+    pool_size: int
+    retention_hold_max_ms: int | None
+    checkpoint: int
+    created: Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
+
+
+def stored(subscription: Subscription) -> StoredSubscription:
+    """A subscription for an answer."""
+    return StoredSubscription(
+        name=subscription.name,
+        type=subscription.type,
+        selector=subscription.selector,
+        start_from=subscription.start_from,
+        **msgspec.structs.asdict(subscription.options),
+        checkpoint=subscription.checkpoint,
+        created=timestamp(subscription.created_us),
+    )
+
+
+class SubscriptionList(msgspec.Struct, frozen=True):
+    """Subscriptions, sorted by name."""
+
+    subscriptions: list[StoredSubscription]
+
+
+class AllStats(msgspec.Struct, frozen=True):
+    """Where each subscription of a store stands, by name."""
+
+    subscriptions: list[SubscriptionStats]
+
+
+class DeliveredEvent(RecordedEvent, frozen=True, kw_only=True):
+    """A delivered event. `lease` is needed to acknowledge it; `attempt` is 1 for its first delivery."""
+
+    lease: str
+    attempt: int
+
+
+class DeliveredEvents(msgspec.Struct, frozen=True):
+    """The events for this consumer: first those that are delivered again, then new ones in the order of positions."""
+
+    events: list[DeliveredEvent]
+
+
+def delivered(event: Delivered, media: str) -> DeliveredEvent:
+    """A leased event for an answer in `media`."""
+    return event_json.event_as(DeliveredEvent, event, media, lease=event.lease, attempt=event.attempt)
+
+
+class SetAside(RecordedEvent, frozen=True, kw_only=True):
+    """A parked event, the reason, and the number of its deliveries. `replaying` is true while it is delivered again."""
+
+    reason: str
+    attempts: int
+    replaying: bool
+
+
+class ParkedEvents(msgspec.Struct, frozen=True):
+    """A page of parked events. `next` is the value of `after` for the next page, or null on the last page."""
+
+    events: list[SetAside]
+    next: int | None
+
+
+def parked_page(page: ParkedPage, media: str) -> ParkedEvents:
+    """A page of parked events for an answer in `media`."""
+    return ParkedEvents([_set_aside(event, media) for event in page.events], page.next)
+
+
+def _set_aside(event: ParkedEvent, media: str) -> SetAside:
+    return event_json.event_as(
+        SetAside, event, media, reason=event.reason, attempts=event.attempts, replaying=event.replaying
+    )
+
+
+class Checkpoint(msgspec.Struct, frozen=True):
+    """The position up to which the subscription has settled all its events."""
+
+    checkpoint: int
+
+
+class Replayed(msgspec.Struct, frozen=True):
+    """How many parked events will be delivered again."""
+
+    replayed: int
+
+
+class Skipped(msgspec.Struct, frozen=True):
+    """How many parked events were skipped."""
+
+    skipped: int

@@ -1,0 +1,479 @@
+"""Routes of subscriptions: create and change them, deliver events, acknowledge them, and deal with parked ones.
+
+A token that is limited to some streams may use subscriptions of the type `stream` to these streams, and no others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from aiohttp import web
+from msgspec import UNSET
+
+from shoal.errors import (
+    AlreadyExists,
+    BodyTooLarge,
+    Forbidden,
+    InvalidRequest,
+    LeaseExpired,
+    NotFound,
+    ShoalError,
+    TooBusy,
+)
+from shoal.http.protocol import cancellation, negotiation
+from shoal.http.protocol.auth import Access
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.pacing import Paced
+from shoal.http.protocol.params import NoQuery, ReadQuery
+from shoal.http.protocol.routing import Answer, Body, Q, Route
+from shoal.http.protocol.served_subscriptions import ServedSubscriptions
+from shoal.http.routes.store import sse
+from shoal.http.routes.store import subscription_bodies as bodies
+from shoal.http.routes.store.subscription_queries import ParkedRead, Push, Replay, Skip
+from shoal.security.tokens import Role
+from shoal.store.api import SubscriptionCheck
+from shoal.types import Delivered, SubscriptionStats
+
+Handler = Callable[[Call, Q], Awaitable[web.StreamResponse]]
+
+
+async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
+    """Answer with all subscriptions that the token may use."""
+    found = await _subscriptions(call).list()
+    own = [bodies.stored(each) for each in found if _is_own(call.access, each.type, each.selector)]
+    return call.answer_read(bodies.SubscriptionList(own))
+
+
+async def all_stats(call: Call, query: ReadQuery) -> web.StreamResponse:
+    """Answer with the progress of all subscriptions that the token may use."""
+    subscriptions, own = _subscriptions(call), await own_names(call)
+    return call.answer_read(
+        bodies.AllStats([each for each in await subscriptions.all_stats() if each.name in own])
+    )
+
+
+async def create(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Create a subscription. Succeeds also if it exists with the same definition."""
+    sent = await call.decoded(bodies.SentSubscription, call.context.limits)
+    _check_own(call.access, sent.type, sent.selector)
+    try:
+        made, new = await _subscriptions(call).create_or_find(call.subscription, sent.fields)
+    except AlreadyExists as error:
+        if call.access.patterns and call.subscription not in await own_names(call):
+            # The original error says which parts of the other subscription's definition differ.
+            raise AlreadyExists(
+                f"the name {call.subscription!r} belongs to a subscription that the token may not use: choose another",
+                subscription=call.subscription,
+            ) from error
+        raise
+    headers = {"Location": call.request.raw_path.partition("?")[0]} if new else None
+    return call.answer(bodies.stored(made), status=201 if new else 200, headers=headers)
+
+
+async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
+    """One subscription."""
+    return call.answer_read(bodies.stored(await (await _own(call)).get(call.subscription)))
+
+
+async def change(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Change options of a subscription."""
+    sent = await call.decoded(bodies.SentOptions, call.context.limits)
+    changed = await _subscriptions(call).change(call.subscription, sent.fields, _check_of(call))
+    return call.answer(bodies.stored(changed))
+
+
+async def delete(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Delete a subscription and its parked events."""
+    await _subscriptions(call).unsubscribe(call.subscription, check=_check_of(call))
+    return web.Response(status=204)
+
+
+async def pull(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Lease events to a consumer. Stops waiting for events when the client disconnects."""
+    sent = await call.decoded(bodies.SentPull, call.context.limits)
+    sent.check(call.context.limits)
+    return await _hand_over(call, await _lease(call, sent))
+
+
+async def _lease(call: Call, sent: bodies.SentPull) -> list[Delivered]:
+    """The leased events, or none if the server shuts down while waiting. Raises as `cancellation.run` does."""
+    count = call.page_limit(sent.count)
+
+    async def pulled() -> list[
+        Delivered
+    ]:  # one coroutine, so that nothing can change between the check and the pull
+        return await (await _own(call)).pull(call.subscription, count, sent.wait_ms, sent.consumer)
+
+    return await cancellation.run(call, pulled(), []) if sent.wait_ms else await pulled()
+
+
+async def _hand_over(call: Call, events: list[Delivered]) -> web.StreamResponse:
+    """The answer with the leased events. If it certainly did not reach the client, the leases are given back.
+
+    The events are then delivered again at once. Raises ConnectionError, TooBusy.
+    """
+    leases = [event.lease for event in events]
+    try:
+        if call.gone:
+            raise ConnectionResetError("the client left before its answer")
+        response = call.answer_read(
+            bodies.DeliveredEvents([bodies.delivered(event, call.media) for event in events])
+        )
+        del events
+        if isinstance(response, Paced):
+            await call.send(response)
+    except (ConnectionError, TooBusy):
+        with suppress(ShoalError):  # then the events are delivered again when the leases expire
+            await _subscriptions(call).give_back(call.subscription, leases)
+        raise
+    return response
+
+
+async def push(call: Call, query: Push) -> web.StreamResponse:
+    """Push events to a consumer as they are stored, each with a lease."""
+    bodies.check_consumer(query.consumer, call.context.limits, "consumer")
+    subscriptions = await _own(call)
+    await subscriptions.get(call.subscription)  # raises NotFound while the answer can still have a status
+    pushed = subscriptions.push(call.subscription, query.consumer, query.prefetch, _check_of(call))
+    return await sse.push(call, pushed)
+
+
+async def ack(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Acknowledge either all of the given events or none."""
+    sent = await call.decoded(bodies.Acks, call.context.limits)
+    sent.check(call.context.limits)
+    return call.answer(bodies.Checkpoint(await _acked(call, sent)))
+
+
+async def _acked(call: Call, sent: bodies.Acks) -> int:
+    subscriptions, name = await _own(call), call.subscription
+    if sent.leases is not UNSET:
+        return await subscriptions.ack_leases(name, sent.leases)
+    if sent.position is not UNSET:
+        return await subscriptions.ack_through(name, sent.position)
+    events = [] if sent.events is UNSET else sent.events
+    for event in events:
+        call.access.check(event.stream_id)  # otherwise the response would reveal whether the event exists
+    return await subscriptions.ack_events(name, [(event.stream_id, event.version) for event in events])
+
+
+async def nack(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Retry, park or skip either all of the given events or none."""
+    sent = await call.decoded(bodies.SentNack, call.context.limits)
+    sent.check()
+    checkpoint = await (await _own(call)).nack(
+        call.subscription, sent.leases, sent.action, sent.delay_ms, sent.reason
+    )
+    return call.answer(bodies.Checkpoint(checkpoint))
+
+
+async def extend(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Renew either all of the given leases or none."""
+    sent = await call.decoded(bodies.SentExtension, call.context.limits)
+    return call.answer(bodies.Checkpoint(await (await _own(call)).extend(call.subscription, sent.leases)))
+
+
+async def attend(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Wait, with the answer, while the consumer runs. If its connection ends before, the consumer counts as gone."""
+    sent = await call.decoded(bodies.SentAttendance, call.context.limits)
+    bodies.check_consumer(sent.consumer, call.context.limits)
+    attending = (await _own(call)).attend(call.subscription, sent.consumer, sent.wait_ms)
+    return call.answer(bodies.Attended(await cancellation.run(call, attending, None)))
+
+
+async def leave(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Give back all leases of a consumer. Succeeds also if the consumer is not known."""
+    sent = await call.decoded(bodies.SentLeave, call.context.limits)
+    bodies.check_consumer(sent.consumer, call.context.limits)
+    await (await _own(call)).leave(call.subscription, sent.consumer)
+    return web.Response(status=204)
+
+
+async def parked(call: Call, query: ParkedRead) -> web.StreamResponse:
+    """Answer with parked events in the order of positions."""
+    page = await (await _own(call)).parked_page(call.subscription, query.after, call.page_limit(query.limit))
+    return call.answer_read(bodies.parked_page(page, call.media))
+
+
+async def replay(call: Call, query: Replay) -> web.StreamResponse:
+    """Deliver parked events again."""
+    if await call.body():
+        raise InvalidRequest("a replay takes no body", pointer="")
+    replayed = await _subscriptions(call).replay_parked(
+        call.subscription, query.limit, _check_of(call), position=query.position
+    )
+    return call.answer(bodies.Replayed(replayed))
+
+
+async def skip(call: Call, query: Skip) -> web.StreamResponse:
+    """Settle parked events without delivering them. Those that are being delivered again are left to consumers."""
+    if await call.body():
+        raise InvalidRequest("a skip takes no body; name one event with ?position=", pointer="")
+    skipped = await _subscriptions(call).skip_parked(
+        call.subscription, position=query.position, check=_check_of(call)
+    )
+    return call.answer(bodies.Skipped(skipped))
+
+
+async def reset(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Deliver events again from a position on."""
+    sent = await call.decoded(bodies.SentReset, call.context.limits)
+    return call.answer(
+        bodies.stored(await _subscriptions(call).reset(call.subscription, sent.to, _check_of(call)))
+    )
+
+
+async def stats(call: Call, query: ReadQuery) -> web.StreamResponse:
+    """Answer with the progress of a subscription and its consumers."""
+    return call.answer_read(await (await _own(call)).stats(call.subscription))
+
+
+async def own_names(call: Call) -> set[str]:
+    """The names of the subscriptions that the token may use."""
+    found = await _subscriptions(call).list()
+    return {each.name for each in found if _is_own(call.access, each.type, each.selector)}
+
+
+def _subscriptions(call: Call) -> ServedSubscriptions:
+    return call.store.subscriptions
+
+
+def _is_own(access: Access, kind: str, selector: Any) -> bool:
+    """Whether the token grants every stream that a subscription with this definition can deliver."""
+    return not access.patterns or (kind == "stream" and isinstance(selector, str) and access.allows(selector))
+
+
+def _check_own(access: Access, kind: str, selector: Any) -> None:
+    """Raises Forbidden if the token may not use a subscription with this definition."""
+    if not _is_own(access, kind, selector):
+        raise Forbidden(
+            f"the token is for the streams {', '.join(access.patterns)}: it may use subscriptions of type stream to "
+            "these, and no others"
+        )
+
+
+def _check_of(call: Call) -> SubscriptionCheck | None:
+    """A check that raises Forbidden for subscriptions that the token may not use; None if it may use all."""
+    access = call.access
+    return (lambda found: _check_own(access, found.type, found.selector)) if access.patterns else None
+
+
+async def _own(call: Call) -> ServedSubscriptions:
+    """The store's subscriptions, if the token may use the one that the path names. Raises Forbidden, NotFound.
+
+    To be called right before the subscription is used, with the whole body already read: in the meantime it could be
+    deleted, and created again with a definition that the token does not grant.
+    """
+    subscriptions, check = _subscriptions(call), _check_of(call)
+    if check is not None:
+        check(await subscriptions.get(call.subscription))
+    return subscriptions
+
+
+_ONE: Final = "/subscriptions/{name}"
+_STORED: Final = Answer("The subscription", bodies.StoredSubscription)
+_SETTLED: Final = Answer(
+    "The events are acknowledged; durably, unless `ack_durability` is `lazy`", bodies.Checkpoint
+)
+
+
+def _route(
+    method: str,
+    below: str,
+    handler: Handler[Q],
+    query: type[Q],
+    role: Role,
+    summary: str,
+    answer: Answer,
+    body: Any = None,
+    problems: tuple[type[ShoalError], ...] = (NotFound,),
+    *,
+    by_leader: bool = False,
+) -> Route[Q]:
+    """A route of one existing subscription."""
+    status = 204 if answer.body is None else 200
+    sent = None if body is None else Body(body)
+    return Route(
+        method,
+        _ONE + below,
+        handler,
+        query,
+        role,
+        summary,
+        {status: answer},
+        sent,
+        problems,
+        by_leader=by_leader,
+    )
+
+
+def _call(
+    below: str,
+    handler: Handler[NoQuery],
+    summary: str,
+    answer: Answer,
+    body: Any,
+    *problems: type[ShoalError],
+) -> Route[NoQuery]:
+    """A request of a consumer, which only the leader can answer because it keeps the leases."""
+    return _route(
+        "POST", below, handler, NoQuery, "read", summary, answer, body, (NotFound, *problems), by_leader=True
+    )
+
+
+ROUTES: Final[tuple[Route[Any], ...]] = (
+    Route(
+        "GET",
+        "/subscriptions",
+        listing,
+        ReadQuery,
+        "read",
+        "List subscriptions",
+        {200: Answer("All subscriptions that the token may use", bodies.SubscriptionList)},
+    ),
+    Route(
+        "GET",
+        "/subscription-stats",
+        all_stats,
+        ReadQuery,
+        "read",
+        "Get the progress of all subscriptions",
+        {200: Answer("The progress of each subscription that the token may use", bodies.AllStats)},
+        by_leader=True,
+    ),
+    Route(
+        "PUT",
+        _ONE,
+        create,
+        NoQuery,
+        "append",
+        "Create a subscription",
+        {
+            201: Answer("The subscription was created", bodies.StoredSubscription, headers=("Location",)),
+            200: Answer("It existed already, with the same definition", bodies.StoredSubscription),
+        },
+        Body(bodies.SentSubscription),
+        (AlreadyExists, BodyTooLarge),
+    ),
+    _route("GET", "", show, ReadQuery, "read", "Get a subscription", _STORED),
+    _route(
+        "PATCH",
+        "",
+        change,
+        NoQuery,
+        "append",
+        "Change the options of a subscription",
+        _STORED,
+        bodies.SentOptions,
+    ),
+    _route(
+        "DELETE",
+        "",
+        delete,
+        NoQuery,
+        "append",
+        "Delete a subscription",
+        Answer("The subscription is deleted"),
+    ),
+    _call(
+        "/pull",
+        pull,
+        "Pull events",
+        Answer("The delivered events, possibly none", bodies.DeliveredEvents),
+        bodies.SentPull,
+        AlreadyExists,
+    ),
+    _route(
+        "GET",
+        "/events",
+        push,
+        Push,
+        "read",
+        "Receive events live, with `Accept: text/event-stream`",
+        Answer("Server-sent events, each with a lease", str, (negotiation.SSE,)),
+        None,
+        (NotFound, AlreadyExists),
+        by_leader=True,
+    ),
+    _call("/ack", ack, "Acknowledge events", _SETTLED, bodies.Acks, LeaseExpired),
+    _call(
+        "/nack",
+        nack,
+        "Retry, park or skip events",
+        Answer("The events will be retried, are parked, or are skipped", bodies.Checkpoint),
+        bodies.SentNack,
+        LeaseExpired,
+    ),
+    _call(
+        "/extend",
+        extend,
+        "Extend the time to process events",
+        Answer("Each lease is valid for another `ack_timeout_ms` from now", bodies.Checkpoint),
+        bodies.SentExtension,
+        LeaseExpired,
+    ),
+    _call(
+        "/attend",
+        attend,
+        "Show that a consumer is running, so that its end is noticed at once",
+        Answer("The connection lasted for `wait_ms`", bodies.Attended),
+        bodies.SentAttendance,
+    ),
+    _call(
+        "/leave",
+        leave,
+        "Give back all events that a consumer has not acknowledged",
+        Answer("The events will be delivered again"),
+        bodies.SentLeave,
+    ),
+    _route(
+        "GET",
+        "/parked",
+        parked,
+        ParkedRead,
+        "read",
+        "List parked events",
+        Answer("A page of parked events", bodies.ParkedEvents),
+    ),
+    _route(
+        "POST",
+        "/parked/replay",
+        replay,
+        Replay,
+        "append",
+        "Deliver parked events again",
+        Answer("The number of events", bodies.Replayed),
+    ),
+    _route(
+        "POST",
+        "/parked/skip",
+        skip,
+        Skip,
+        "append",
+        "Skip parked events",
+        Answer("The number of events", bodies.Skipped),
+        by_leader=True,
+    ),
+    _route(
+        "POST",
+        "/reset",
+        reset,
+        NoQuery,
+        "append",
+        "Start a subscription again after a position",
+        _STORED,
+        bodies.SentReset,
+    ),
+    _route(
+        "GET",
+        "/stats",
+        stats,
+        ReadQuery,
+        "read",
+        "Get the progress of a subscription",
+        Answer("Progress, counters and consumers", SubscriptionStats),
+        by_leader=True,
+    ),
+)

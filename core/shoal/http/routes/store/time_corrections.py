@@ -1,0 +1,109 @@
+"""Routes that correct the times of events which were stored while a clock was wrong."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Any, Final
+from uuid import uuid4
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+
+from shoal.errors import InvalidRequest
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.params import NoQuery
+from shoal.http.protocol.routing import Answer, Body, Route
+from shoal.model.time.corrections import SHIFT_US_MAX, Correction
+from shoal.types import MAX_VERSION
+
+_Position = Annotated[int, Meta(ge=1, le=MAX_VERSION)]
+_ID_PATTERN: Final = "^[A-Za-z0-9_-]{1,64}$"
+_Id = Annotated[str, Meta(pattern=_ID_PATTERN)]
+
+
+class SentCorrection(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Adds `shift_us` microseconds, which may be negative, to the `clock_time` of the events at these positions.
+
+    Both positions are included. Events that were sent with `occurred_at` keep their time. With an `id`, the request can
+    be repeated safely: the correction is applied once.
+    """
+
+    from_position: _Position
+    to_position: _Position
+    shift_us: Annotated[int, Meta(ge=-SHIFT_US_MAX, le=SHIFT_US_MAX)]
+    id: _Id | None = None
+
+
+class ShownCorrection(msgspec.Struct, frozen=True):
+    """A correction of event times."""
+
+    id: str
+    from_position: int
+    to_position: int
+    shift_us: int
+
+
+class CorrectionList(msgspec.Struct, frozen=True):
+    """The corrections of a store. Where several overlap, their shifts are added."""
+
+    corrections: list[ShownCorrection]
+
+
+async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Answer with all corrections."""
+    found = [ShownCorrection(*msgspec.structs.astuple(each)) for each in call.store.corrections.all]
+    return call.answer(CorrectionList(found))
+
+
+async def add(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Correct the `clock_time` of a range of events. Nothing else about them changes."""
+    sent = await call.decoded(SentCorrection, call.context.limits)
+    new = Correction(sent.id or uuid4().hex[:8], sent.from_position, sent.to_position, sent.shift_us)
+    await call.store.corrections.add(new)
+    return call.answer(ShownCorrection(*msgspec.structs.astuple(new)))
+
+
+async def remove(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Remove a correction. Succeeds also if it does not exist."""
+    correction = call.ids["correction"]
+    if not re.fullmatch(_ID_PATTERN, correction):
+        raise InvalidRequest(
+            "the id of a correction is 1 to 64 letters, digits, '_' or '-'", pointer="correction"
+        )
+    await call.store.corrections.take_back(correction)
+    return web.Response(status=204)
+
+
+ROUTES: Final[tuple[Route[Any], ...]] = (
+    Route(
+        "GET",
+        "/corrections",
+        listing,
+        NoQuery,
+        "read",
+        "List corrections of event times",
+        {200: Answer("The corrections", CorrectionList)},
+    ),
+    Route(
+        "POST",
+        "/corrections",
+        add,
+        NoQuery,
+        "admin",
+        "Correct the times of a range of events",
+        {200: Answer("The correction", ShownCorrection)},
+        Body(SentCorrection),
+        all_streams=True,
+    ),
+    Route(
+        "DELETE",
+        "/corrections/{correction}",
+        remove,
+        NoQuery,
+        "admin",
+        "Remove a correction of event times",
+        {204: Answer("The events have their uncorrected times again")},
+        all_streams=True,
+    ),
+)

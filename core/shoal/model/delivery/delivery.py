@@ -1,0 +1,490 @@
+"""Delivery of one subscription: which consumer gets which event, when a lease expires, and what counts as a failure.
+
+The code is pure: time is an argument. Changes that must be replicated are collected until `take_settlement` returns
+them for one command. The caller then reports with `confirm` that the command was decided, or with `revert` that it was
+not or that its outcome is unknown.
+
+A consumer processes the events that it was sent in order. So `ack_timeout_ms` runs only for the event that it is
+working on, and for events that it has skipped. When the timeout is over, other consumers may get that event and those
+sent after it. Until one of them does, the first consumer can still settle or extend the event by its lease.
+
+An event has failed when it was nacked, or when it is delivered again because its consumer was lost or took too long.
+After `max_retries` more failures it is parked. With `ordered`, an event is delivered only when the earlier events of
+its stream are settled, or together with them in one batch. When it fails, the later events of its stream are taken back
+from the consumer; when it is parked, they are parked too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from shoal.errors import InvalidRequest, LeaseExpired, NoLeader
+from shoal.model.delivery.consumers import Consumers
+from shoal.model.delivery.event_states import AHEAD_ITEMS, ENDED_THE_NODE, EventStates
+from shoal.model.delivery.lease_tokens import Lease
+from shoal.model.delivery.settlement import expired
+from shoal.model.delivery.window import LEASED, NOBODY, READY, SETTLING, WAITING, Grant, Item
+from shoal.model.machine.machine import Row
+from shoal.model.machine.subscriptions import SubscriptionState
+from shoal.types import NackAction
+
+
+class Delivery(EventStates):
+    """The delivery of a subscription on the leader, from its creation or last reset to the next reset.
+
+    `blocked` has the number of parked events for each stream of an ordered subscription. Events up to the position
+    `suspects_through` may have been in flight when this node or an earlier leader ended. Each of them is *suspect*: it
+    may have caused the crash, so its delivery is recorded durably before it is sent. `extended` maps the positions of
+    events that consumers have extended with an earlier leader to the time until which they keep them.
+    """
+
+    def __init__(
+        self,
+        state: SubscriptionState,
+        term: int,
+        *,
+        suspects_through: int = 0,
+        blocked: Mapping[str, int] | None = None,
+        extended: Mapping[int, int] | None = None,
+        consumers: Consumers | None = None,
+    ) -> None:
+        super().__init__(state, blocked, consumers)
+        self.life = state.life
+        self.delivered = 0
+        self.redeliveries = 0
+        self.blocked_by_suspect = False
+        """Whether the last `lease` returned nothing because of a suspect event. Reading more events is no use then."""
+        self._term = term
+        self._failures = dict(state.attempts)
+        self._suspects_through = self._suspect_replays_through = suspects_through
+        self._suspects = max(0, self.options.max_in_flight + AHEAD_ITEMS - len(state.settled))
+        self.last_expired: Item | None = None
+        """The last event whose lease expired, so that the caller can report it."""
+        self._isolated: Item | None = None
+        self._extended = dict(extended or {})
+        self._with_rows: list[Item] = []
+        self._highest = 0
+
+    def next_life(self, state: SubscriptionState, blocked: Mapping[str, int] | None = None) -> Delivery:
+        """The delivery after a reset of the subscription, with the same consumers and without their leases."""
+        new = Delivery(state, self._term, blocked=blocked, consumers=self.consumers.without_leases())
+        new.delivered, new.redeliveries = self.delivered, self.redeliveries
+        return new
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it can be dropped without loss: it has no consumers, unsaved changes, retries or suspect events."""
+        return not (
+            self.consumers.count
+            or self._changes
+            or self._changes.settling
+            or self._parked.skipping
+            or (self._suspects and self.scanned < self._suspects_through)
+            or any(item.taken or item.suspect or item.state == WAITING for item in self._window)
+        )
+
+    # -- taking events in ------------------------------------------------------------------------
+
+    def offer(self, rows: Iterable[Row], scanned: int) -> None:
+        """Add matching events in ascending order.
+
+        All matching events up to position `scanned` have been offered then.
+        """
+        for row in rows:
+            position = row[2]
+            if position in self._changes.early:
+                self._changes.early.discard(position)
+                self._settle(self._admit(row))
+            elif position not in self._changes.settled:
+                self._offer(row)
+        self.scanned = max(self.scanned, scanned)
+        if self._extended:
+            self._extended = {at: due_ms for at, due_ms in self._extended.items() if due_ms > self._now_ms}
+
+    def _offer(self, row: Row) -> None:
+        item = self._admit(row)
+        if self.options.ordered and self._parked.blocks(item.stream_id):
+            joins = self._parked.joins(item.stream_id)
+            self._park(item, "behind a parked event of its stream", joins=joins)
+        elif item.suspect and item.failures > self.options.max_retries:
+            self._park_stream_from(item, ENDED_THE_NODE)
+        else:
+            item.row = row
+            self._with_rows.append(item)
+            self._keep_if_extended(item)
+
+    def _keep_if_extended(self, item: Item) -> None:
+        """Do not deliver the event while a consumer that extended it with an earlier leader is still working on it."""
+        due_ms = self._extended.get(item.position, 0)
+        if item.state == READY and due_ms > self._now_ms:
+            self._pause(item, due_ms)
+
+    def _admit(self, row: Row) -> Item:
+        item = Item(row[2], row[0], row[1], self._failures.pop(row[2], 0) if self._failures else 0)
+        if self._suspects and item.position <= self._suspects_through:
+            self._suspects -= 1
+            item.suspect = True
+        self._add(item)
+        return item
+
+    def offer_parked(self, events: Iterable[tuple[int, str, int]]) -> None:
+        """Add parked events that are to be delivered again, each as (position, stream id, number of failures)."""
+        for position, stream_id, failures in events:
+            known = self._window.get(position)
+            if known is None:
+                item = Item(position, stream_id, -1, failures)
+                item.replay = True
+                item.suspect = position <= self._suspect_replays_through
+                self._add(item)
+                self._keep_if_extended(item)
+            elif known.state == SETTLING:
+                self._missed_replays = True
+
+    def replay(self) -> None:
+        """Deliver parked events again, also those of streams in which a replayed event was parked once more."""
+        self.replays_wanted = True
+        self._suspect_replays_through = 0
+        self._parked.go_on()
+
+    def forget_rows(self) -> None:
+        """Free the rows of offered events that were not leased; they are read again when they are delivered."""
+        for item in self._with_rows:
+            if item.state != LEASED:
+                item.row = None
+        self._with_rows.clear()
+
+    # -- leasing ---------------------------------------------------------------------------------
+
+    def lease(self, consumer: str, count: int, now_ms: int) -> list[Item]:
+        """Lease up to `count` ready events to a consumer. A consumer that is not registered or not active gets none."""
+        self.blocked_by_suspect = self._isolated is not None and self._isolated.state == LEASED
+        if self.blocked_by_suspect or not self.consumers.is_active(consumer, self.options):
+            return []
+        if self.is_late(consumer):
+            return []
+        self._now_ms = now_ms
+        grant = self.consumers.grant(consumer)
+        count = min(count, self.options.max_in_flight - self.in_flight, self._share(consumer))
+        taken: list[Item] = []
+        self._ready_queues.begin_call()
+        while len(taken) < count:
+            item = self._ready_queues.first(consumer)
+            if item is None:
+                break
+            if item.pending_failure and self._has_failed_for_good(item):
+                continue
+            if item.suspect and not self._may_deliver_suspect(item):
+                self.blocked_by_suspect = not taken
+                break  # later events must not overtake it
+            self._take(item, grant)
+            taken.append(item)
+            if self._isolated is item:
+                break
+        return taken
+
+    def is_late(self, consumer: str) -> bool:
+        """Whether a push consumer let a lease expire and has settled nothing since."""
+        grant = self.consumers.grant(consumer)
+        return grant.pushed and grant.late
+
+    def _share(self, consumer: str) -> int:
+        """The number of events a consumer may take, so that competing consumers get equal parts."""
+        if self.options.strategy == "single" or self.consumers.count < 2:
+            return self.options.max_in_flight
+        own, shared = self._ready_queues.ready(consumer)
+        return own - (-shared // self.consumers.count)
+
+    def _may_deliver_suspect(self, suspect: Item) -> bool:
+        """Whether the event can be sent now.
+
+        One that has failed before is sent alone, so that no other event is blamed.
+        """
+        return not (self._needs_isolation(suspect) and self.in_flight)
+
+    def _needs_isolation(self, item: Item) -> bool:
+        return item.suspect and (item.failures > 0 or not self.options.max_retries)
+
+    def _has_failed_for_good(self, item: Item) -> bool:
+        """Count the failure noted in `pending_failure`. Returns whether the event was parked for it."""
+        reason, item.pending_failure = item.pending_failure, ""
+        item.failures += 1
+        if item.failures > self.options.max_retries:
+            self._park_stream_from(item, reason)
+            return True
+        self._record(item, item.failures, reason, replaying=True)
+        return False
+
+    def _take(self, item: Item, grant: Grant) -> None:
+        item.taken = True
+        item.attempt += 1
+        if item.consumer != grant.consumer:
+            item.since = item.attempt
+        self._lease(item, grant)
+        if not item.replay and item.position > self._highest:
+            self._highest = item.position
+        if item.suspect:
+            self._record(item, item.failures + 1, ENDED_THE_NODE, replaying=False)
+            if self._needs_isolation(item):
+                self._isolated = item
+
+    def handed_out(self, items: Iterable[Item]) -> None:
+        """Count these leased events as delivered, because they are being sent to their consumer."""
+        for item in items:
+            self.delivered += 1
+            if item.sent or item.failures:
+                self.redeliveries += 1
+            item.sent = True
+
+    def must_record(self, items: Iterable[Item]) -> bool:
+        """Whether the deliveries of these leased events must be stored durably before the events are sent."""
+        return any(item.suspect for item in items)
+
+    def lease_of(self, item: Item) -> Lease:
+        """The lease under which the item is delivered."""
+        return Lease(self._term, self.life, item.position, item.attempt)
+
+    def return_leases(self, leases: Iterable[Lease]) -> None:
+        """Do what `give_back` does for those of the leases that are still held."""
+        for lease in leases:
+            item = self._window.get(lease.position)
+            if item is not None and lease == self.lease_of(item):
+                self.give_back((item,))
+
+    def drop_deleted(self, items: Iterable[Item]) -> None:
+        """Settle these leased events, because they were deleted and cannot be delivered."""
+        for item in items:
+            self._settle(item)
+
+    def leave(self, consumer: str, now_ms: int, *, lost: bool) -> None:
+        """Remove a consumer and make its leased events ready at once.
+
+        If it was `lost`, its first leased event may be the cause, and counts as failed.
+        """
+        self._now_ms = now_ms
+        found = [self._window.get(position) for position in self.consumers.leave(consumer)]
+        items = [item for item in found if item is not None]
+        if lost and items:
+            items[0].pending_failure = "its consumer was lost"
+        self.give_back(items)
+
+    def expire(self, now_ms: int) -> list[str]:
+        """End the leases, retry pauses and consumers whose time is over. Returns the names of the removed consumers."""
+        self._now_ms = now_ms
+        for item in self._window.overdue(now_ms):
+            if item.due_ms > now_ms:
+                continue  # its time was extended when another lease expired
+            if item.state == WAITING:
+                self._ready_queues.again(item)
+            elif item.state == LEASED:
+                self._expire_lease(item)
+        gone = self.consumers.timed_out(now_ms, self.options.consumer_timeout_ms)
+        for name in gone:
+            self.consumers.leave(name)  # its leases stay until they expire, as it was promised
+        return gone
+
+    def _expire_lease(self, item: Item) -> None:
+        """End the lease of an event whose timeout is over.
+
+        If the consumer has skipped the event, only this lease ends. If it is at the event but has settled or extended
+        others meanwhile, it is alive, and the timeout starts again. Otherwise the consumer may be dead, and others may
+        take everything that it was sent. An event that would be parked by this failure is the exception: it stays
+        leased as long as the consumer may still be working on it.
+        """
+        grant = item.grant
+        self.last_expired, lapsed = item, [item]
+        if item is grant.current:
+            again_ms = self.consumers.heard_ms(grant) + self.options.ack_timeout_ms
+            if again_ms > self._now_ms:
+                self._window.at(item, LEASED, again_ms)
+                return
+            if item.failures >= self.options.max_retries and self.consumers.is_latest_call(grant):
+                self._start_timeout(item)
+                lapsed.clear()
+            lapsed += [each for each in grant.ahead if each.state == LEASED and each.grant is grant]
+            grant.ahead.clear()
+            grant.lapsed += lapsed
+            self.consumers.mark_late(grant, self._now_ms)
+        if item in lapsed:
+            item.pending_failure = f"not acked in {self.options.ack_timeout_ms} ms"
+        self.give_back(lapsed)
+        self._take_back_behind(item)
+
+    def _note_activity(self, item: Item) -> None:
+        """Note that the consumer is alive and has reached this event, because it settles or extends it.
+
+        Its expired leases are renewed for events that no other consumer has taken: it still has them and will process
+        them.
+        """
+        grant = item.grant
+        if grant is NOBODY:
+            return
+        self.consumers.hear(grant, self._now_ms)
+        if grant.late and self.consumers.is_known(grant.consumer):
+            for each in grant.lapsed:
+                if each.state == READY and each.grant is grant and self._ready_queues.may_return(each):
+                    each.pending_failure = ""
+                    self._lease(each, grant)
+        grant.late, grant.lapsed = False, []
+        while item.state == LEASED and not item.reached:
+            self._start_next(grant)
+
+    def next_deadline_ms(self) -> int | None:
+        """The time at which `expire` must be called next."""
+        times = [self._window.next_due_ms(), self.consumers.next_timeout_ms(self.options.consumer_timeout_ms)]
+        return min((time for time in times if time is not None), default=None)
+
+    # -- settling --------------------------------------------------------------------------------
+
+    def ack(self, leases: Sequence[Lease], now_ms: int, head: int) -> None:
+        """Settle leased events, all or none.
+
+        Raises LeaseExpired, InvalidRequest for a lease that was never given, and NoLeader for a lease of a later
+        leader.
+        """
+        items, early = self._leased(leases, head)
+        self._now_ms = now_ms
+        self._changes.early.update(early)
+        self._settle_all(items)
+
+    def _settle_all(self, items: Iterable[Item]) -> None:
+        for item in items:
+            if item.state != SETTLING:
+                self._note_activity(item)
+                self._settle(item)
+
+    def extend(self, leases: Sequence[Lease], now_ms: int, head: int) -> None:
+        """Restart `ack_timeout_ms` for leased events, all or none. Raises the errors of `ack`.
+
+        For a lease of an earlier leader, the event is not delivered during that time, unless it was delivered again
+        already.
+        """
+        items, early = self._leased(leases, head)
+        self._now_ms = now_ms
+        due_ms = now_ms + self.options.ack_timeout_ms
+        for item in items:
+            self._note_activity(item)
+        lost = {item.position for item in items if item.state != LEASED and item.grant is not NOBODY}
+        if lost:
+            raise expired(lease for lease in leases if lease.position in lost)
+        self._extended.update(dict.fromkeys(early, due_ms))
+        for item in items:
+            if item.state == LEASED:
+                self._start_timeout(item)
+            elif not item.answered:
+                self._pause(item, due_ms)
+
+    def nack(
+        self,
+        leases: Sequence[Lease],
+        action: NackAction,
+        now_ms: int,
+        head: int,
+        *,
+        delay_ms: int | None = None,
+        reason: str = "",
+    ) -> None:
+        """Retry leased events (after `delay_ms`), park or skip them, all or none. Raises the errors of `ack`."""
+        items, early = self._leased(leases, head)
+        if action == "skip":
+            self._changes.early.update(early)
+        elif early:
+            raise expired(lease for lease in leases if lease.position in early)
+        self._now_ms = now_ms
+        for item in items:
+            self._note_activity(item)
+        for item, state in sorted([(item, item.state) for item in items]):
+            if action == "skip":
+                self._settle(item)
+            elif item.state != state or (item.answered and action == "retry"):
+                continue  # it failed with an earlier event of its stream, or this call is a repetition
+            elif action == "park":
+                item.failures += 1
+                self._park_stream_from(item, reason or "parked by its consumer")
+            else:
+                pause_ms = self._backoff_ms(item) if delay_ms is None else delay_ms
+                self._fail(item, reason or "nacked by its consumer", pause_ms)
+
+    def _backoff_ms(self, item: Item) -> int:
+        steps = self.options.backoff_ms
+        return steps[min(item.failures, len(steps) - 1)] if steps else 0
+
+    def ack_through(self, position: int) -> None:
+        """Settle all delivered events up to a position.
+
+        Raises InvalidRequest if no event was delivered there or later.
+        """
+        if position > max(self.checkpoint, self._highest):
+            raise InvalidRequest(
+                f"position {position} is beyond the last one that was delivered, {self._highest or 'none'}",
+                pointer="position",
+            )
+        aside = [item for item in self._passed.values() if item.position <= position]
+        self._settle_all(item for item in [*aside, *self._window.through(position)] if item.taken)
+
+    def ack_items(self, items: Sequence[Item]) -> None:
+        """Settle delivered events, whichever consumer has them, all or none. Raises LeaseExpired."""
+        if not all(item.taken and self._is_here(item) for item in items):
+            raise LeaseExpired("an event of the call is not delivered now; nothing was settled")
+        self._settle_all(items)
+
+    def _is_here(self, item: Item) -> bool:
+        """Whether the item belongs to this delivery: it is in the window, or was settled since."""
+        return self._window.get(item.position) is item or item.state == SETTLING
+
+    def _leased(self, leases: Sequence[Lease], head: int) -> tuple[list[Item], set[int]]:
+        """The items to settle, and the positions of events leased by an earlier leader that were not read here yet.
+
+        Events that are settled already are accepted and left out, because the answer to the first call may have been
+        lost.
+        """
+        held: dict[int, Item] = {}
+        early: set[int] = set()
+        late: list[Lease] = []
+        for lease in leases:
+            if lease.term > self._term:
+                raise NoLeader(f"lease {lease.token} is of a later leader; this node leads no more")
+            if lease.position > head:
+                raise InvalidRequest(f"lease {lease.token} was never given", pointer="leases")
+            item = self._window.get(lease.position)
+            if item is not None and item.state != SETTLING and self._is_of(lease, item):
+                held[lease.position] = item
+            elif item is None and self._is_early(lease) and len(early) < self.room():
+                early.add(lease.position)
+            elif lease.life != self.life or not self.is_settled(lease.position):
+                late.append(lease)
+        if late:
+            raise expired(late)
+        return list(held.values()), early
+
+    def _is_of(self, lease: Lease, item: Item) -> bool:
+        """Whether the lease is valid: no other consumer was given the event after it.
+
+        A lease of an earlier leader is valid as long as this leader has not delivered the event.
+        """
+        if lease.life != self.life:
+            return False
+        if lease.term == self._term:
+            return item.since <= lease.attempt <= item.attempt
+        return item.grant is NOBODY
+
+    def _is_early(self, lease: Lease) -> bool:
+        known = lease.life != self.life or lease.position <= self.scanned or self.is_settled(lease.position)
+        return lease.term < self._term and not known
+
+    # -- failing ---------------------------------------------------------------------------------
+
+    def _fail(self, item: Item, reason: str, pause_ms: int) -> None:
+        item.failures += 1
+        item.pending_failure = ""
+        item.taken = True  # it may have been delivered by an earlier leader only
+        if item.failures > self.options.max_retries:
+            self._park_stream_from(item, reason)
+            return
+        item.answered = True
+        self._record(item, item.failures, reason, replaying=True)
+        if pause_ms:
+            self._pause(item, self._now_ms + pause_ms)
+        else:
+            self._withdraw(item)
+            self._ready_queues.again(item)
+        self._take_back_behind(item)

@@ -1,0 +1,311 @@
+"""The queues of ready events in a delivery window, and which event a consumer gets next.
+
+With strategy `by_stream` or with `ordered`, each stream has a lane of its own. A lane is either in the queue that all
+consumers may take from, or in the queue of the one consumer that has leased events of the stream. So no search ever has
+to skip events that are reserved for others. Otherwise there is a single lane. Events that are delivered again come
+first, the others in the order of their positions.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from heapq import heapify, heappop, heappush
+from typing import Final
+
+from shoal.model.delivery.window import LEASED, READY, SETTLING, Item, Window
+from shoal.types import SubscriptionOptions
+
+ANYBODY: Final = ""
+"""Used in place of a consumer's name, which is never empty."""
+SPARE_PLACES: Final = 64
+
+Place = tuple[int, int, str]
+"""A lane's place in a queue: 0 if its first event is delivered again, else 1; the event's position; the lane's name."""
+
+
+class _Lane:
+    """The ready items of one stream, or of all streams. `size` counts all of its items, `ready` the ready ones."""
+
+    __slots__ = ("again", "fresh", "holders", "home", "place", "ready", "size")
+
+    def __init__(self) -> None:
+        self.again: list[Item] = []
+        self.fresh: deque[Item] = deque()
+        self.holders: dict[str, int] = {}
+        self.home: str | None = None
+        self.place: Place | None = None
+        self.ready = 0
+        self.size = 0
+
+    def first(self, *, in_order: bool = False) -> Item | None:
+        """The first ready item: by position if `in_order`, otherwise one to be delivered again before all others."""
+        again, fresh = self._first_again(), None
+        if again is None or in_order:
+            fresh = self._first_fresh()
+        if again is None or fresh is None:
+            return again or fresh
+        return min(again, fresh)
+
+    def _first_again(self) -> Item | None:
+        while self.again:
+            item = self.again[0]
+            if item.state == READY:
+                return item
+            heappop(self.again).queued = False
+        return None
+
+    def _first_fresh(self) -> Item | None:
+        while self.fresh:
+            item = self.fresh[0]
+            if item.state == READY and not item.queued:
+                return item
+            self.fresh.popleft()
+        return None
+
+    def owner(self) -> str | None:
+        """The only consumer that may take from the lane, ANYBODY if all may, or None if nobody may."""
+        if not self.holders:
+            return ANYBODY
+        return next(iter(self.holders)) if len(self.holders) == 1 else None
+
+
+class ReadyQueues:
+    """The ready items of a window.
+
+    The caller reports each change of an item's state, and leases what `first` returns.
+    """
+
+    def __init__(self, options: SubscriptionOptions) -> None:
+        self._ordered = options.ordered
+        self._by_stream = options.ordered or options.strategy == "by_stream"
+        self._lanes: dict[str, _Lane] = {}
+        self._queues: dict[str, list[Place]] = {}
+        self._ready: dict[str, int] = {}
+        self._call = 0
+
+    @classmethod
+    def of(cls, options: SubscriptionOptions, window: Window, held: set[int]) -> ReadyQueues:
+        """The queues for an existing window.
+
+        `held` has the positions of settling items whose consumers keep their streams.
+        """
+        turns = cls(options)
+        for item in window:
+            again, item.queued = item.queued or item.replay, False
+            turns.add(item)
+            if item.state == READY and again:
+                turns.again(item)
+            elif item.state == READY:
+                turns.fresh(item)
+            elif item.state == LEASED or item.position in held:
+                turns.hold(item)
+        return turns
+
+    @property
+    def keeps_streams(self) -> bool:
+        """Whether a consumer with an event of a stream may keep the rest of the stream from others."""
+        return self._by_stream
+
+    def ready(self, consumer: str) -> tuple[int, int]:
+        """How many items wait for this consumer only, and how many for any consumer.
+
+        In an ordered stream, all items behind the first ready one are counted too.
+        """
+        if not self._by_stream:
+            lane = self._lanes.get(ANYBODY)
+            return 0, 0 if lane is None else lane.ready
+        return self._ready.get(consumer, 0), self._ready.get(ANYBODY, 0)
+
+    def begin_call(self) -> None:
+        """Begin a call that leases items.
+
+        In an ordered stream, only items leased in the same call may follow each other.
+        """
+        self._call += 1
+
+    def first(self, consumer: str) -> Item | None:
+        """The item that the consumer gets next."""
+        if not self._by_stream:
+            lane = self._lanes.get(ANYBODY)
+            return None if lane is None else lane.first()
+        while True:
+            places = [place for place in (self._head(consumer), self._head(ANYBODY)) if place is not None]
+            if not places:
+                return None
+            lane = self._lanes[min(places)[2]]
+            item = lane.first(in_order=self._ordered)
+            if item is None or not self._ordered or self._follows(item):
+                return item
+            self._place(lane, None, None)  # until the items before it are settled or ready again
+
+    def may_return(self, item: Item) -> bool:
+        """Whether a ready item can be leased again to the consumer that had it, before its turn.
+
+        No other consumer may have its stream. In an ordered subscription, the unsettled item before it must have been
+        sent to the same consumer by the same call.
+        """
+        if not self._by_stream:
+            return True
+        before = item.before
+        while before is not None and before.state == SETTLING:
+            before = before.before
+        follows = before is None or (before.state == LEASED and before.grant is item.grant)
+        return follows and self._lane(item).owner() in {ANYBODY, item.consumer}
+
+    # -- changes of items ------------------------------------------------------------------------
+
+    def add(self, item: Item) -> None:
+        """Count an item that was added to the window."""
+        self._lane(item).size += 1
+
+    def remove(self, item: Item) -> None:
+        """Forget a settled item that no consumer holds."""
+        lane = self._lane(item)
+        lane.size -= 1
+        if not lane.size:
+            self._place(lane, None, None)
+            del self._lanes[self._name(item)]
+
+    def fresh(self, item: Item) -> None:
+        """Add an item that is ready for the first time. These come in the order of their positions."""
+        lane = self._lane(item)
+        lane.fresh.append(item)
+        self._count(lane, 1)
+        if lane.place is None:
+            self._update_place(item, lane)
+
+    def again(self, item: Item) -> None:
+        """Add an item that is to be delivered again, before all that were not delivered yet."""
+        item.state = READY
+        lane = self._lane(item)
+        if not item.queued:
+            item.queued = True
+            heappush(lane.again, item)
+        self._count(lane, 1)
+        self._update_place(item, lane)
+
+    def lease(self, item: Item) -> None:
+        """Take out an item that is leased now. Its consumer holds the stream."""
+        lane = self._lane(item)
+        self._count(lane, -1)
+        item.call = self._call
+        if self._by_stream:
+            lane.holders[item.consumer] = lane.holders.get(item.consumer, 0) + 1
+            self._update_place(item, lane)
+
+    def drop(self, item: Item, *, ready: bool) -> None:
+        """Take out an item that was ready or waiting, and is not leased now."""
+        lane = self._lane(item)
+        if ready:
+            self._count(lane, -1)
+        self._update_place(item, lane)
+
+    def let_pass(self, item: Item) -> None:
+        """Note that a leased item is settled, though not durably.
+
+        The next one of its stream may go to the same consumer.
+        """
+        if self._ordered:
+            self._update_place(item, self._lane(item))
+
+    def hold(self, item: Item) -> None:
+        """Count one more item by which the item's consumer holds the stream."""
+        if self._by_stream:
+            lane = self._lane(item)
+            lane.holders[item.consumer] = lane.holders.get(item.consumer, 0) + 1
+            self._update_place(item, lane)
+
+    def free(self, item: Item) -> None:
+        """Count one item less by which the item's consumer holds the stream."""
+        if self._by_stream:
+            lane = self._lane(item)
+            lane.holders[item.consumer] -= 1
+            if not lane.holders[item.consumer]:
+                del lane.holders[item.consumer]
+            self._update_place(item, lane)
+
+    # -- lanes and their places ------------------------------------------------------------------
+
+    def _name(self, item: Item) -> str:
+        return item.stream_id if self._by_stream else ANYBODY
+
+    def _lane(self, item: Item) -> _Lane:
+        name = item.stream_id if self._by_stream else ANYBODY
+        lane = self._lanes.get(name)
+        if lane is None:
+            lane = self._lanes[name] = _Lane()
+        return lane
+
+    def _count(self, lane: _Lane, more: int) -> None:
+        lane.ready += more
+        if lane.home is not None:
+            self._ready[lane.home] = self._ready.get(lane.home, 0) + more
+
+    def _update_place(self, item: Item, lane: _Lane) -> None:
+        """Move the lane to the queue and the place where it belongs now."""
+        if not self._by_stream:
+            return
+        first = lane.first(in_order=self._ordered)
+        if first is None or (self._ordered and not self._is_next(first)):
+            self._place(lane, None, None)
+        else:
+            self._place(lane, lane.owner(), (0 if first.queued else 1, first.position, item.stream_id))
+
+    def _place(self, lane: _Lane, home: str | None, place: Place | None) -> None:
+        if home is None:
+            place = None
+        if (home, place) == (lane.home, lane.place):
+            return
+        if home != lane.home:
+            self._move(lane, home)
+        lane.place = place
+        if place is not None and home is not None:
+            queue = self._queues.setdefault(home, [])
+            heappush(queue, place)
+            if len(queue) > 2 * len(self._lanes) + SPARE_PLACES:
+                self._drop_outdated(home)
+
+    def _move(self, lane: _Lane, home: str | None) -> None:
+        if lane.home is not None:
+            self._ready[lane.home] -= lane.ready
+            if not self._ready[lane.home]:  # no other lane is in that queue
+                del self._ready[lane.home]
+                self._queues.pop(lane.home, None)
+        lane.home = home
+        if home is not None:
+            self._ready[home] = self._ready.get(home, 0) + lane.ready
+
+    def _head(self, home: str) -> Place | None:
+        """The first place in the queue that is not outdated."""
+        queue = self._queues.get(home)
+        while queue:
+            if self._is_current(home, queue[0]):
+                return queue[0]
+            heappop(queue)
+        return None
+
+    def _drop_outdated(self, home: str) -> None:
+        self._queues[home] = list({place for place in self._queues[home] if self._is_current(home, place)})
+        heapify(self._queues[home])
+
+    def _is_current(self, home: str, place: Place) -> bool:
+        lane = self._lanes.get(place[2])
+        return lane is not None and lane.home == home and lane.place == place
+
+    def _is_next(self, item: Item) -> bool:
+        """Whether the item directly before it in the stream lets it be delivered.
+
+        `_follows` checks the earlier ones.
+        """
+        before = item.before
+        return before is None or before.state == SETTLING or self._is_leased_in_this_call(before)
+
+    def _follows(self, item: Item) -> bool:
+        """Whether all items before it in the stream are settled, or are leased to the same consumer by this call."""
+        before = item.before
+        while before is not None and before.state == SETTLING:
+            before = before.before
+        return before is None or self._is_leased_in_this_call(before)
+
+    def _is_leased_in_this_call(self, item: Item) -> bool:
+        return item.state == LEASED and item.call == self._call

@@ -1,0 +1,244 @@
+"""Compiles the definition of a subscription into a predicate over rows, and into what an index can select.
+
+A row is selected if it belongs to `stream_id` (if there is one), passes `selection`, and passes `residual` (if there is
+one). `matches` tests all of that in one call. Definitions must have been checked by `definitions.py`.
+
+Data matches a selector for payloads if it has every key of the selector with an equal value. The number 1 equals 1.0,
+but neither true nor "1". Numbers are compared as doubles, unless the number in the selector has more digits than a
+double holds. An object in the selector is matched in the same way against an object in the data, while lists, and
+objects inside them, must be equal as a whole. Texts are ordered by code point, and values of different kinds have no
+order.
+Every operator except `$exists: false` requires that its key exists.
+"""
+
+from __future__ import annotations
+
+import operator
+import re
+from collections.abc import Callable
+from decimal import Decimal
+from typing import Any, Final
+
+import msgspec
+
+from shoal.model.delivery.definitions import OPERATOR_PREFIX, ORDERING, round_numbers
+from shoal.model.encoding.names import SYSTEM_PREFIX
+from shoal.model.encoding.values import exact_value, plain_number
+from shoal.model.machine.commands import Definition
+from shoal.model.machine.machine import Row
+from shoal.model.machine.stored_ids import decode_tags
+from shoal.model.reads.query import compile_filter
+from shoal.types import EventFilter, decode_payload
+
+RowTest = Callable[[Row], bool]
+_Test = Callable[[Any], bool]
+
+_EVERY: Final = (("any", ""),)
+_WILD: Final = re.compile(r"[*?]")
+_NUMBERS = frozenset({int, float, Decimal})
+_COMPARISONS: dict[str, Callable[[Any, Any], bool]] = dict(
+    zip(ORDERING, (operator.gt, operator.ge, operator.lt, operator.le), strict=True)
+)
+_STREAM: Final = 0
+_TYPE: Final = 4
+_DATA: Final = 6
+_CONTENT_TYPE: Final = 7
+_TAGS: Final = 10
+
+
+class _Missing:
+    """The value of a missing key. It equals nothing and has no order."""
+
+
+_MISSING: Final = _Missing()
+
+
+class Selector(msgspec.Struct, frozen=True):
+    """A compiled definition. `matches` never raises for a stored row, whatever its payload is.
+
+    `selection` is the part that indexes can decide, and `residual` is the rest, or None. `routes` tells for which new
+    rows `matches` must be called: those whose stream, prefix of the stream id, matching pattern, type or tag is listed,
+    or all if it has "any".
+    """
+
+    matches: RowTest
+    stream_id: str | None
+    selection: EventFilter
+    residual: RowTest | None
+    routes: tuple[tuple[str, str], ...]
+
+
+def compile_selector(definition: Definition) -> Selector:
+    """Compile a definition that was made by `make_definition`."""
+    wanted: Any = exact_value(definition.selector, None)
+    match definition.type:
+        case "stream":
+            return _stream(wanted)
+        case "all":
+            return _filtered(EventFilter(), _EVERY)
+        case "event_type":
+            types = (wanted,) if isinstance(wanted, str) else tuple(wanted)
+            return _filtered(EventFilter(types=types), tuple(("type", name) for name in types))
+        case "event_pattern":
+            system = wanted.startswith(SYSTEM_PREFIX)
+            beginning = _WILD.split(wanted, 1)[0]
+            route = ("prefix", beginning) if beginning else ("pattern", wanted)
+            return _filtered(EventFilter(stream_pattern=wanted, system=system), (route,))
+        case "event_payload":
+            exact = definition != round_numbers(definition)
+            return _payload(_all_members(wanted), exact_value if exact else decode_payload)
+        case "tags":
+            return _tagged(wanted)
+
+
+def _stream(stream_id: str) -> Selector:
+    def matches(row: Row) -> bool:
+        return row[_STREAM] == stream_id
+
+    return Selector(matches, stream_id, EventFilter(system=True), None, (("stream", stream_id),))
+
+
+def _tagged(wanted: Any) -> Selector:
+    if isinstance(wanted, list):
+        return _filtered(EventFilter(tags=tuple(wanted)), tuple(("tag", tag) for tag in wanted))
+    tags = tuple(wanted["all"])
+    # The tag with the fewest events would be best. A longer one is likely to be more specific.
+    return _filtered(EventFilter(tags=tags, tags_match="all"), (("tag", max(tags, key=len)),))
+
+
+def _filtered(selection: EventFilter, routes: tuple[tuple[str, str], ...]) -> Selector:
+    selected = compile_filter(selection)
+    if selection.tags:
+
+        def matches(row: Row) -> bool:
+            raw = row[_TAGS]
+            return raw is not None and selected(row[_STREAM], row[_TYPE], decode_tags(raw))
+    else:
+
+        def matches(row: Row) -> bool:
+            return selected(row[_STREAM], row[_TYPE], ())
+
+    return Selector(matches, None, selection, None, routes)
+
+
+def _payload(test: _Test, decode: Callable[[bytes, str | None], Any]) -> Selector:
+    selection = EventFilter()
+    selected = compile_filter(selection)
+
+    def residual(row: Row) -> bool:
+        try:
+            data = decode(row[_DATA], row[_CONTENT_TYPE])
+        except MemoryError:  # says nothing about the event, which must not be skipped because of it
+            raise
+        except Exception:  # noqa: BLE001 - a payload that cannot be decoded is not an object that matches
+            return False
+        return test(data)
+
+    def matches(row: Row) -> bool:
+        return selected(row[_STREAM], row[_TYPE], ()) and residual(row)
+
+    return Selector(matches, None, selection, residual, _EVERY)
+
+
+def _all_members(wanted: dict[str, Any]) -> _Test:
+    """Tests whether a value is an object with all `wanted` members. Other members do not matter."""
+    tests = [test for key, value in wanted.items() for test in _member_tests(key, value)]
+
+    def test(value: Any) -> bool:
+        if type(value) is not dict:
+            return False
+        get = value.get
+        for key, passes in tests:  # noqa: SIM110 - a generator would take as long again as the tests
+            if not passes(get(key, _MISSING)):
+                return False
+        return True
+
+    return test
+
+
+def _member_tests(key: str, wanted: Any) -> list[tuple[str, _Test]]:
+    """The tests for the member `key`: one for a value, or one for each operator."""
+    if type(wanted) is not dict:
+        return [(key, _equal(wanted))]
+    if wanted and all(name.startswith(OPERATOR_PREFIX) for name in wanted):
+        return [(key, _operator(name, operand)) for name, operand in wanted.items()]
+    return [(key, _all_members(wanted))]
+
+
+def _operator(name: str, operand: Any) -> _Test:
+    if name in _COMPARISONS:
+        return _ordered(_COMPARISONS[name], operand)
+    if name == "$ne":
+        equal = _equal(operand)
+        return lambda value: value is not _MISSING and not equal(value)
+    if name == "$in":
+        return _one_of(operand)
+    return lambda value: (value is not _MISSING) is operand  # $exists
+
+
+def _ordered(holds: Callable[[Any, Any], bool], operand: Any) -> _Test:
+    if type(operand) is str:
+        return lambda value: type(value) is str and holds(value, operand)
+    return _compared(holds, operand)
+
+
+def _compared(holds: Callable[[Any, Any], bool], wanted: float | Decimal) -> _Test:
+    """Compares numbers as doubles, or exactly if `wanted` has more digits than a double holds."""
+
+    def exactly(value: Any) -> bool:
+        if type(value) is float:
+            value = Decimal(repr(value))
+        return type(value) in _NUMBERS and holds(value, wanted)
+
+    def as_doubles(value: Any) -> bool:
+        if type(value) is Decimal:
+            value = plain_number(value)
+            value = float(value) if type(value) is Decimal else value
+        return type(value) in _NUMBERS and holds(value, wanted)
+
+    return exactly if type(wanted) is Decimal else as_doubles
+
+
+def _one_of(operands: list[Any]) -> _Test:
+    hashed = frozenset(each for each in operands if each is not None and type(each) is not bool)
+    single = [each for each in operands if each is None or type(each) is bool]
+
+    def test(value: Any) -> bool:
+        if type(value) is Decimal:
+            return plain_number(value) in hashed or float(value) in hashed
+        if type(value) is str or type(value) in _NUMBERS:
+            return value in hashed
+        return any(value is each for each in single)
+
+    return test
+
+
+def _equal(wanted: Any) -> _Test:
+    kind = type(wanted)
+    if kind is str:
+        return lambda value: value == wanted  # a value of another kind is never equal to a text
+    if kind in _NUMBERS:
+        return _compared(operator.eq, wanted)
+    if kind is list:
+        return _equal_list([_equal(each) for each in wanted])
+    if kind is dict:
+        return _equal_object({key: _equal(each) for key, each in wanted.items()})
+    return lambda value: value is wanted  # true, false, null
+
+
+def _equal_list(tests: list[_Test]) -> _Test:
+    def test(value: Any) -> bool:
+        if type(value) is not list or len(value) != len(tests):
+            return False
+        return all(equal(each) for equal, each in zip(tests, value, strict=True))
+
+    return test
+
+
+def _equal_object(tests: dict[str, _Test]) -> _Test:
+    def test(value: Any) -> bool:
+        if type(value) is not dict or len(value) != len(tests):
+            return False
+        return all(equal(value.get(key, _MISSING)) for key, equal in tests.items())
+
+    return test

@@ -1,0 +1,135 @@
+"""Collects what a delivery has to replicate, and hands it out as one settlement at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from heapq import heappop, heappush
+from typing import Final
+
+import msgspec
+
+from shoal.errors import LeaseExpired
+from shoal.model.delivery.lease_tokens import Lease
+from shoal.model.delivery.window import LEASED, Item
+from shoal.model.machine.commands import Parked
+
+REASON_CHARS: Final = 1_000
+SETTLED_AHEAD: Final = 2_048
+"""How many events may be settled beyond the checkpoint before the checkpoint moves past unsettled ones."""
+
+
+class Settlement(msgspec.Struct, frozen=True):
+    """The content of a `Settle` command. `before` maps the position of each item to its state and due time before."""
+
+    checkpoint: int
+    settled: list[int]
+    park: list[Parked]
+    unpark: list[int]
+    attempts: list[tuple[int, int]]
+    before: dict[int, tuple[int, int]]
+
+
+class UnreplicatedChanges:
+    """The changes that are not replicated yet, and the events that are settled beyond the checkpoint.
+
+    `early` has the positions of events that were settled by leases of an earlier leader before this node has read them.
+    """
+
+    def __init__(self, checkpoint: int, settled: Iterable[int]) -> None:
+        self.checkpoint = checkpoint
+        self.settled = set(settled)
+        self.early: set[int] = set()
+        self.park: dict[int, Parked] = {}
+        self.attempts: dict[int, int] = {}
+        self._settled_order = sorted(self.settled)
+        self._pending: dict[int, tuple[int, int]] = {}
+        self._unpark: set[int] = set()
+        self._under_way: Settlement | None = None
+
+    def __len__(self) -> int:
+        """How many changes wait for the next settlement. Of the one being decided, only the `early` positions count."""
+        return len(self._pending) + len(self.park) + len(self.attempts) + len(self.early)
+
+    @property
+    def settling(self) -> int:
+        """How many items are settled on this node by commands that are not decided yet."""
+        return len(self._pending) + (len(self._under_way.before) if self._under_way else 0)
+
+    def held(self) -> set[int]:
+        """Positions of settling items that were leased.
+
+        Their consumers keep the streams until the command is decided.
+        """
+        under_way = self._under_way.before if self._under_way else {}
+        return {
+            position
+            for before in (self._pending, under_way)
+            for position, (state, _) in before.items()
+            if state == LEASED
+        }
+
+    def settle(self, item: Item, state: int, due_ms: int) -> None:
+        """Note that the item is settled. To park it, the caller adds it to `park` afterwards."""
+        self._pending[item.position] = (state, due_ms)
+        self.attempts.pop(item.position, None)
+        self.park.pop(item.position, None)
+        if item.replay or item.stored:
+            self._unpark.add(item.position)
+
+    def is_settled(self, position: int) -> bool:
+        """Whether an event that is not in the window is settled, durably or not yet."""
+        return position <= self.checkpoint or position in self.settled or position in self.early
+
+    def overflow_position(self) -> int | None:
+        """Up to where the checkpoint should pass unsettled events, if too many events are settled beyond it."""
+        return sorted(self.settled)[len(self.settled) // 2] if len(self.settled) > SETTLED_AHEAD else None
+
+    # -- one settlement at a time ----------------------------------------------------------------
+
+    def begin(self, checkpoint: int) -> Settlement:
+        """Start a settlement of all changes since the last one, which must have ended."""
+        if self._under_way is not None:
+            raise RuntimeError("the settlement before is not decided yet")
+        self._under_way = Settlement(
+            checkpoint,
+            sorted(at for at in {*self._pending, *self.early} if at > checkpoint),
+            list(self.park.values()),
+            sorted(self._unpark - self.park.keys()),
+            sorted(self.attempts.items()),
+            self._pending,
+        )
+        self._pending, self._unpark, self.park, self.attempts = {}, set(), {}, {}
+        return self._under_way
+
+    def end(self, *, decided: bool) -> Settlement:
+        """End the current settlement, and apply it to the checkpoint if it was decided."""
+        settlement, self._under_way = self._under_way, None
+        if settlement is None:
+            raise RuntimeError("no settlement is under way")
+        if decided:
+            self.checkpoint = max(self.checkpoint, settlement.checkpoint)
+            self._remember(settlement.settled)
+        return settlement
+
+    def _remember(self, settled: list[int]) -> None:
+        new = [position for position in settled if position not in self.settled]
+        self.settled.update(new)
+        self.early = {at for at in self.early.difference(settled) if at > self.checkpoint}
+        for position in new:
+            heappush(self._settled_order, position)
+        while self._settled_order and self._settled_order[0] <= self.checkpoint:
+            self.settled.discard(heappop(self._settled_order))
+
+
+def parked(item: Item, reason: str, *, failures: int, replaying: bool) -> Parked:
+    """The item as it is stored among the parked events."""
+    return Parked(item.position, item.stream_id, reason[:REASON_CHARS], failures, replaying)
+
+
+def expired(leases: Iterable[Lease]) -> LeaseExpired:
+    """The error for leases that are no longer held."""
+    tokens = [lease.token for lease in leases]
+    return LeaseExpired(
+        f"{len(tokens)} of the leases are not held any more; nothing was settled. The events come again",
+        leases=tokens,
+    )

@@ -1,0 +1,245 @@
+"""Encodes Python values for storage: as JSON, as CBOR if there are bytes inside, or as bytes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from decimal import Decimal
+from itertools import chain
+from math import isfinite
+from typing import Any
+
+import msgspec
+
+from shoal.base.decimals import as_double
+from shoal.base.decimals import exact_value as exact_value  # noqa: PLC0414 - the counterpart of encode_value
+from shoal.base.decimals import read_number as read_number  # noqa: PLC0414 - as above
+from shoal.base.tagged import Overwrite, Sum
+from shoal.errors import InvalidRequest
+from shoal.model.encoding.cbor import GREATEST_INTEGER, LEAST_INTEGER, MAX_CONTAINERS, MAX_DIGITS
+from shoal.model.encoding.strict_json import check_json
+from shoal.types import BINARY, CBOR, Limits
+
+flatten = chain.from_iterable
+
+BYTES = (bytes, bytearray, memoryview)
+"""The types that are accepted as bytes."""
+
+_TEXT = frozenset({str})
+_EXACT = frozenset({str, int, bool, type(None)})
+_FLAT = _EXACT | {float}
+_CONTAINERS = frozenset({dict, list, tuple})
+_unreadable = re.compile(rb"-[0-9]{%d}" % MAX_DIGITS).search
+"""Finds what may be a number that Python writes but the JSON reader refuses."""
+_UNREADABLE = "a number has more digits than can be read again"
+_DICT = frozenset({dict})
+_encode = msgspec.json.Encoder(decimal_format="number").encode
+_encode_lines = msgspec.json.Encoder().encode_lines
+_members = dict.values
+_null = re.compile(b"null").search  # a third faster than `in`
+
+
+def encode_value(value: Any, limits: Limits, pointer: str = "") -> tuple[bytes, str | None]:
+    """Encode a Python value. Returns the stored bytes and the content type (None: application/json).
+
+    `bytes` are stored unchanged. A value with `bytes` inside is stored as CBOR. Accepted are None, bool, int, float,
+    Decimal, str, bytes, list, tuple, mappings with text keys, Sum and Overwrite. `msgspec.Raw` is accepted as JSON that
+    is already encoded, whose numbers keep all their digits.
+    """
+    if (
+        type(value) is dict
+        and _FLAT.issuperset(map(type, value.values()))
+        and _TEXT.issuperset(map(type, value))
+    ):
+        raw = _encode_json(value, pointer)
+        if not _null(raw) or _all_finite(value.values()):
+            return raw, None
+    if isinstance(value, BYTES):
+        return bytes(value), BINARY
+    if isinstance(value, msgspec.Raw):
+        check_json(bytes(value), limits, pointer)
+        return bytes(value), None
+    if _is_plain(value, limits.depth):
+        return _encode_json(value, pointer), None
+    return _encode_rich(value, limits, pointer)
+
+
+def plain_number(written: Decimal) -> float | Decimal:
+    """The normalised number: a double if that is exact, otherwise an integer or a decimal without trailing zeros."""
+    number = as_double(written)
+    if type(number) is float:
+        return number
+    sign, digits, exponent = written.as_tuple()
+    kept = len("".join(map(str, digits)).rstrip("0"))
+    exponent = int(exponent) + len(digits) - kept
+    return int(written) if exponent >= 0 else Decimal((sign, digits[:kept], exponent))
+
+
+def encode_flat(values: list[Any]) -> list[bytes] | None:
+    """JSON for each of several flat dicts, or None if any value is not a dict of texts, numbers, booleans and nulls.
+
+    Most events have such data. Checking them together takes a third of the time of calling `encode_value` for each.
+    """
+    if not (
+        _DICT.issuperset(map(type, values))
+        and _FLAT.issuperset(map(type, flatten(map(_members, values))))
+        and _TEXT.issuperset(map(type, flatten(values)))
+    ):
+        return None
+    try:
+        lines = _encode_lines(values)
+    except ValueError:  # a lone surrogate or an int that is too long; `encode_value` reports which
+        return None
+    if _null(lines) and not _all_finite(flatten(map(_members, values))):
+        return None
+    if len(lines) > MAX_DIGITS and _unreadable(lines):
+        return None
+    encoded = lines.split(b"\n")  # JSON escapes line breaks inside texts
+    encoded.pop()
+    return encoded
+
+
+def _all_finite(members: Iterable[Any]) -> bool:
+    """Whether all numbers are finite. msgspec would write NaN and the infinities as null."""
+    return all(isfinite(member) for member in members if type(member) is float)
+
+
+def encode_metadata(
+    metadata: Mapping[str, Any] | msgspec.Raw | None, limits: Limits, pointer: str = "/metadata"
+) -> tuple[bytes | None, str | None]:
+    """Encode metadata. Returns None for the bytes if there is no metadata or the mapping is empty."""
+    if metadata is None:
+        return None, None
+    if isinstance(metadata, msgspec.Raw):
+        members = check_json(bytes(metadata), limits, pointer)
+        if not isinstance(members, dict):
+            raise InvalidRequest("metadata must be a JSON object", pointer=pointer)
+        return (bytes(metadata), None) if members else (None, None)
+    if not isinstance(metadata, Mapping):
+        raise InvalidRequest(f"metadata must be a mapping, not {type(metadata).__name__}", pointer=pointer)
+    return encode_value(metadata, limits, pointer) if metadata else (None, None)
+
+
+def _encode_json(value: Any, pointer: str) -> bytes:
+    try:
+        raw = _encode(value)
+        if len(raw) > MAX_DIGITS and _unreadable(raw):
+            msgspec.json.decode(raw)  # raises if the long number is not just part of a text
+    except UnicodeEncodeError:
+        reason = "a str with a lone surrogate is not UTF-8"
+    except ValueError:
+        reason = _UNREADABLE
+    except RecursionError:
+        reason = "nested too deeply"
+    else:
+        return raw
+    raise InvalidRequest(reason, pointer=pointer)
+
+
+def _is_plain(value: Any, depth: int) -> bool:
+    """Whether msgspec encodes the value correctly without conversion. For example, it would write NaN as null."""
+    if type(value) in _EXACT:
+        return True
+    level: list[Any] = [[value]]
+    while level:
+        below: list[Any] = []
+        for container in level:
+            members: Any = container
+            if type(container) is dict:
+                members = container.values()
+                if not _TEXT.issuperset(map(type, container)):
+                    return False
+            for member in members:
+                kind = type(member)
+                if kind in _CONTAINERS:
+                    below.append(member)
+                    # A value that contains itself twice doubles at every level.
+                    if len(below) > MAX_CONTAINERS:
+                        return False
+                elif kind not in _EXACT and not (kind is float and isfinite(member)):
+                    return False
+        if below and depth <= 0:
+            return False
+        depth -= 1
+        level = below
+    return True
+
+
+def _encode_rich(value: Any, limits: Limits, pointer: str) -> tuple[bytes, str | None]:
+    """Convert any accepted value before encoding it. This is slow, but finds exactly what is wrong and where."""
+    plain = _Plain()
+    try:
+        value = plain.of(value, limits.depth, pointer)
+    except RecursionError:
+        raise InvalidRequest("nested too deeply", pointer=pointer) from None
+    if not plain.binary:
+        return _encode_json(value, pointer), None
+    import cbor2  # rarely needed, and it would take memory on an idle board
+
+    return cbor2.dumps(value, canonical=True), CBOR
+
+
+class _Plain:
+    """Converts a value into dict, list, str, int, float, bool, None and bytes, or refuses it."""
+
+    def __init__(self) -> None:
+        self.binary = False
+        self._containers = 0
+
+    def of(self, value: Any, depth: int, pointer: str) -> Any:
+        if value is None or isinstance(value, bool):
+            return value
+        if isinstance(value, (str, int, float, Decimal)):
+            return self._scalar(value, pointer)
+        if isinstance(value, BYTES):
+            self.binary = True
+            return bytes(value)
+        self._containers += 1
+        if depth <= 0 or self._containers > MAX_CONTAINERS:
+            raise InvalidRequest("nested too deeply, or in itself", pointer=pointer[:200])
+        if isinstance(value, (list, tuple)):
+            return [self.of(item, depth - 1, f"{pointer}/{index}") for index, item in enumerate(value)]
+        if isinstance(value, (Sum, Overwrite)):
+            value = {"$sum" if isinstance(value, Sum) else "$overwrite": value.value}
+        if isinstance(value, Mapping):
+            return self._mapping(value, depth, pointer)
+        raise InvalidRequest(f"{type(value).__name__} is not a JSON value; convert it first", pointer=pointer)
+
+    def _scalar(self, value: str | float | Decimal, pointer: str) -> str | float | Decimal:
+        """The value as a plain type. A member of a str or int Enum becomes its value."""
+        if isinstance(value, str):
+            return _plain_text(value, pointer)
+        if isinstance(value, int):
+            if not LEAST_INTEGER <= value <= GREATEST_INTEGER:
+                raise InvalidRequest(_UNREADABLE, pointer=pointer)
+            return int(value)
+        if (isinstance(value, Decimal) and value.is_nan()) or not isfinite(value):
+            raise InvalidRequest(f"{value} is not a finite number", pointer=pointer)
+        if isinstance(value, float):
+            return float(value)
+        if len(value.as_tuple().digits) > MAX_DIGITS:
+            raise InvalidRequest(_UNREADABLE, pointer=pointer)
+        return Decimal(value)
+
+    def _mapping(self, value: Mapping[Any, Any], depth: int, pointer: str) -> dict[str, Any]:
+        members: dict[str, Any] = {}
+        for key, member in value.items():
+            if not isinstance(key, str):
+                raise InvalidRequest(f"the key {key!r:.80} must be a str", pointer=pointer)
+            name = _plain_text(key, pointer)
+            members[name] = self.of(member, depth - 1, f"{pointer}/{escape_key(name)}")
+        return members
+
+
+def _plain_text(value: str, pointer: str) -> str:
+    text = str.__str__(value)
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        raise InvalidRequest("a str with a lone surrogate is not UTF-8", pointer=pointer) from None
+    return text
+
+
+def escape_key(key: str) -> str:
+    """Escape a key for a JSON pointer (RFC 6901)."""
+    return key.replace("~", "~0").replace("/", "~1")

@@ -1,0 +1,440 @@
+"""Commands, which the entries of the journal carry to the state machine, and their codec.
+
+A proposal is one journal entry: the commands collected in one turn of the event loop, with the leader's clock. The
+first byte of the payload is the codec's version. The rest is msgpack, with commands as arrays whose first element is
+the number of the command.
+
+New fields are added at the end and have a default, so that older entries can be decoded. A new command gets a new
+number. Both belong to a feature level (shoal.model.machine.feature_levels). An entry with a field that this release
+does not know is refused, because ignoring the field would change the meaning of the entry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import msgspec
+
+from shoal.model.machine.removed_positions import Removed
+from shoal.model.time.corrections import Correction
+from shoal.security.tokens import Token
+from shoal.types import Beginning, Condition, RetentionPolicy, SubscriptionOptions, SubscriptionType
+
+CODEC_VERSION = 1
+
+if TYPE_CHECKING:
+    EventId = bytes | str
+else:
+    EventId = Any  # msgspec decodes no union of bytes and str by type, but msgpack itself tells them apart
+
+
+class ProposedEvent(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """An event with checked and encoded payloads: all that is stored of it except for its place and time.
+
+    `event_id` is 16 bytes for a UUID in canonical form, else text. `own_id` says that the caller gave the id, so stored
+    events must be searched for it. A content type of None means application/json.
+    """
+
+    occurred_us: ClassVar[int | None] = None
+
+    event_id: EventId
+    own_id: bool
+    event_type: str
+    data: bytes
+    content_type: str | None = None
+    metadata: bytes | None = None
+    metadata_type: str | None = None
+    tags: list[str] | None = None
+
+
+class TimedEvent(ProposedEvent, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """An event that can have a time given by its sender. It is used in `AppendAnew` only."""
+
+    occurred_us: int | None = None  # type: ignore[misc]
+
+
+class Write(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """One stream's part of an append."""
+
+    stream_id: str
+    expected_version: int
+    events: list[ProposedEvent]
+
+
+class TimedWrite(Write, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """One stream's part of an `AppendAnew`."""
+
+    events: list[TimedEvent]  # type: ignore[assignment]
+
+
+class Append(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=1):
+    """Append to one or several streams, all or nothing."""
+
+    store: str
+    writes: list[Write]
+    condition: Condition | None = None
+
+
+class AppendAnew(Append, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=14):
+    """An append with features of level 2. Only leaders at that level or a later one propose it.
+
+    Its events may have a time given by their sender, and may use the ids of deleted events again. For that, `reuse_ids`
+    has for each write the last version that the deletion removed, or None.
+    """
+
+    writes: list[TimedWrite]  # type: ignore[assignment]
+    reuse_ids: list[int | None] = []
+
+
+class AppendSkipping(AppendAnew, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=23):
+    """An append that skips the events which their streams already have. From feature level 3 on."""
+
+
+def append_command(
+    store: str,
+    writes: list[Write],
+    condition: Condition | None,
+    reuse_ids: Sequence[int | None],
+    *,
+    skip_known: bool = False,
+) -> Append:
+    """The command for an append. `reuse_ids` is empty or has one value for each write."""
+    reuses_ids = any(each is not None for each in reuse_ids)
+    if skip_known or reuses_ids or has_own_times(writes):
+        return (AppendSkipping if skip_known else AppendAnew)(
+            store, [_timed(write) for write in writes], condition, [*reuse_ids] if reuses_ids else []
+        )
+    return Append(store, writes, condition)
+
+
+def has_own_times(writes: Sequence[Write]) -> bool:
+    """Whether any event has a time given by its sender."""
+    return any(event.occurred_us is not None for write in writes for event in write.events)
+
+
+def _timed(write: Write) -> TimedWrite:
+    events = [
+        event if isinstance(event, TimedEvent) else TimedEvent(*msgspec.structs.astuple(event))
+        for event in write.events
+    ]
+    return TimedWrite(write.stream_id, write.expected_version, events)
+
+
+class DeleteStream(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=2):
+    """Delete a stream. After a `hard` delete, it can never be appended to again."""
+
+    store: str
+    stream_id: str
+    expected_version: int
+    hard: bool
+
+
+class SaveSnapshot(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=3):
+    """Save a client's snapshot."""
+
+    store: str
+    stream_id: str
+    version: int
+    data: bytes
+    content_type: str | None = None
+    metadata: bytes | None = None
+    metadata_type: str | None = None
+
+
+class AppendAndSave(
+    AppendAnew, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, kw_only=True, tag=22
+):
+    """Append events and replace a private snapshot, all or nothing. From feature level 2 on.
+
+    The only condition is that the version of `document` follows the stored one. There may be no writes, or several to
+    one stream. An `urgent` command is accepted even while the disk is full.
+    """
+
+    document: SaveSnapshot
+    urgent: bool = False
+
+
+class DeleteSnapshots(
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=4
+):
+    """Delete one snapshot of a stream, or all (`version` None)."""
+
+    store: str
+    stream_id: str
+    version: int | None = None
+
+
+class CreateStore(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=5):
+    """Create a store. Does nothing if it exists."""
+
+    store: str
+
+
+class DropStore(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=6):
+    """Drop a store with all its events. Does nothing if it does not exist."""
+
+    store: str
+
+
+class Definition(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """What a subscription selects, after validation. `selector` is JSON; `start_from` is as the caller gave it."""
+
+    type: SubscriptionType
+    selector: bytes
+    start_from: Beginning | int
+
+
+class CreateSubscription(
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=7
+):
+    """Create a subscription. Succeeds if one with the same definition and the same `given` options exists."""
+
+    store: str
+    name: str
+    definition: Definition
+    options: SubscriptionOptions
+    given: list[str]
+
+
+class ChangeSubscription(
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=8
+):
+    """Replace the `given` options of a subscription and keep the others.
+
+    `created_us`, here and in the commands below, is the creation time of the subscription that is meant. With None, it
+    is the one that has the name when the command is decided.
+    """
+
+    store: str
+    name: str
+    options: SubscriptionOptions
+    given: list[str]
+    created_us: int | None = None
+
+
+class DeleteSubscription(
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=9
+):
+    """Delete a subscription and its parked events, if it is `of_type` (None: any type)."""
+
+    store: str
+    name: str
+    of_type: SubscriptionType | None = None
+    created_us: int | None = None
+
+
+class Parked(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """An event to park after `attempts` failures. `replaying` says that it is being delivered again."""
+
+    position: int
+    stream_id: str
+    reason: str
+    attempts: int
+    replaying: bool = False
+
+
+class Settle(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=10):
+    """What the consumers of a subscription have settled in one turn of the event loop.
+
+    `checkpoint` is the new checkpoint, and `settled` has positions beyond it. `park` is added to the parked events, and
+    `unpark` is removed from them. `attempts` has (position, failures). The command counts only for the `life` that it
+    names.
+    """
+
+    store: str
+    name: str
+    life: int
+    checkpoint: int
+    settled: list[int] = []
+    park: list[Parked] = []
+    unpark: list[int] = []
+    attempts: list[tuple[int, int]] = []
+
+
+class ReplayParked(
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=11
+):
+    """Have parked events delivered again, by position."""
+
+    store: str
+    name: str
+    life: int
+    positions: list[int]
+
+
+class ResetSubscription(
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=12
+):
+    """Continue from another position, or from an end of the store, and forget the parked events after it."""
+
+    store: str
+    name: str
+    to: Beginning | int
+    created_us: int | None = None
+
+
+class ChangeTokens(
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=13
+):
+    """Add access tokens on all boards, and revoke others by id. From feature level 2 on."""
+
+    made: list[Token]
+    revoked: list[str]
+
+    @property
+    def store(self) -> str:
+        """Empty, because tokens belong to no store."""
+        return ""
+
+
+CatalogCommand = CreateStore | DropStore | ChangeTokens
+"""The commands that change the catalogue instead of the content of a store."""
+
+
+class ExtendLeases(
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=15
+):
+    """Tell every board which events consumers have extended, for the case that it leads next.
+
+    From feature level 2 on.
+    """
+
+    store: str
+    name: str
+    life: int
+    positions: list[int]
+
+
+class CutStream(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=16):
+    """Remove the events of a stream before a version. The event of that version stays. From feature level 2 on.
+
+    `removed` tells conditions what the removed events may have matched. The proposer computes it from the events.
+    """
+
+    store: str
+    stream_id: str
+    before_version: int
+    removed: Removed
+
+
+class CorrectTimes(
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=17
+):
+    """Correct when the events in a range of positions happened, or take the correction with the id `back` away.
+
+    From feature level 2 on.
+    """
+
+    store: str
+    new: Correction | None = None
+    back: str | None = None
+
+
+class SetRetention(
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=20
+):
+    """Add a retention policy, or replace the one with its name. From feature level 2 on."""
+
+    store: str
+    policy: RetentionPolicy
+
+
+class RemoveRetention(
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=21
+):
+    """Remove a retention policy. From feature level 2 on."""
+
+    store: str
+    name: str
+
+
+SubscriptionCommand = (
+    CreateSubscription
+    | ChangeSubscription
+    | DeleteSubscription
+    | Settle
+    | ReplayParked
+    | ResetSubscription
+    | ExtendLeases
+)
+Command = (
+    Append
+    | AppendAnew
+    | AppendSkipping
+    | AppendAndSave
+    | DeleteStream
+    | SaveSnapshot
+    | DeleteSnapshots
+    | CreateStore
+    | DropStore
+    | CreateSubscription
+    | ChangeSubscription
+    | DeleteSubscription
+    | Settle
+    | ReplayParked
+    | ResetSubscription
+    | ChangeTokens
+    | ExtendLeases
+    | CutStream
+    | CorrectTimes
+    | SetRetention
+    | RemoveRetention
+)
+
+
+class Origin(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """Says that the command at index `place` of an entry came from another node, where it has this number."""
+
+    place: int
+    node_id: str
+    number: int
+
+
+class StateDigest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """The digest of the leader's state after the entry `index`, which is the one before the entry that carries it."""
+
+    index: int
+    digest: int
+    form: int = 1
+    """The version of the digest's format. Nodes compare only digests of the format that their own release computes."""
+
+
+class Proposal(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """One entry: commands in order, and two times of the leader in microseconds (shoal.model.time.event_time).
+
+    `clock_us` orders events, `reading_us` says what time it is as far as is known. The first release put its unchecked
+    clock into `reading_us`. `origins` names the commands that other nodes passed on to the leader. `digest` has no
+    influence on decisions.
+    """
+
+    clock_us: int
+    reading_us: int
+    commands: list[Command]
+    origins: list[Origin] = []
+    digest: StateDigest | None = None
+
+
+_encoder = msgspec.msgpack.Encoder()
+_decoder = msgspec.msgpack.Decoder(Proposal)
+_VERSION_BYTE = bytes((CODEC_VERSION,))
+
+
+class CodecError(ValueError):
+    """The bytes are not a proposal that this release can read."""
+
+
+def encode(proposal: Proposal) -> bytes:
+    """The payload of the journal record."""
+    return _VERSION_BYTE + _encoder.encode(proposal)
+
+
+def decode(payload: bytes | memoryview) -> Proposal:
+    """The proposal in a journal record. Raises CodecError for any other input."""
+    if not payload or payload[0] != CODEC_VERSION:
+        found = payload[0] if payload else None
+        raise CodecError(f"entry has codec version {found}, this release reads {CODEC_VERSION}")
+    try:
+        return _decoder.decode(memoryview(payload)[1:])
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise CodecError(f"entry does not decode: {error}") from error

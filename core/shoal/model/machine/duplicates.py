@@ -1,0 +1,121 @@
+"""Recognises the events of an append that are already stored: all of them in a retry, or some with `skip_known`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from shoal.base.ids import unpack
+from shoal.errors import EventIdReused
+from shoal.model.machine.commands import ProposedEvent, Write
+from shoal.model.machine.feature_levels import DELETED_IDS_REFUSED, DIGITS_COMPARED
+from shoal.model.machine.stored_ids import StoredIds, digest_of
+from shoal.types import Appended, AppendedMany
+
+
+def duplicate_of(
+    writes: list[Write], stored: list[StoredIds], actual_of: Callable[[str], int], level: int
+) -> AppendedMany | None:
+    """The first answer again if all events are stored, or None if none is. Raises EventIdReused in all other cases.
+
+    `actual_of` returns the version of a stream that users see.
+    """
+    results: dict[str, Appended] = {}
+    fresh: Write | None = None
+    known: tuple[Write, ProposedEvent] | None = None
+    for write, found in zip(writes, stored, strict=True):
+        if not write.events:
+            continue
+        if not any(found):
+            fresh = write
+        else:
+            results[write.stream_id] = _same_again(write, found, level)
+            known = (write, write.events[0])
+    if known is None:
+        return None
+    if fresh is not None:
+        raise EventIdReused(known[0].stream_id, unpack(known[1].event_id))
+    position = max(result.position for result in results.values())
+    answers = [
+        results[write.stream_id]
+        if write.stream_id in results
+        else _nothing_written(write, actual_of(write.stream_id), position)
+        for write in writes
+    ]
+    return AppendedMany(position, answers, duplicate=True)
+
+
+def _nothing_written(write: Write, actual: int, position: int) -> Appended:
+    return Appended(write.stream_id, actual + 1, actual, position, duplicate=False)
+
+
+def _same_again(write: Write, found: StoredIds, level: int) -> Appended:
+    """The first answer again, if the stored events follow each other and are equal. Raises EventIdReused."""
+    first = found[0]
+    exact = level >= DIGITS_COMPARED
+    for offset, (event, stored) in enumerate(zip(write.events, found, strict=True)):
+        if (
+            stored is None
+            or first is None
+            or stored.version != first.version + offset
+            or (stored.exact if exact else stored.rounded) != digest_of(event, exact=exact)
+        ):
+            there = event
+            if stored is None and level >= DELETED_IDS_REFUSED:  # level 1 names the first event that differs
+                there = next(each for each, known in zip(write.events, found, strict=True) if known)
+            raise EventIdReused(write.stream_id, unpack(there.event_id))
+    last = found[-1]
+    if first is None or last is None:  # cannot happen after the loop; for the type checker
+        raise EventIdReused(write.stream_id, unpack(write.events[0].event_id))
+    return Appended(write.stream_id, first.version, last.version, last.position, duplicate=True)
+
+
+def without_known(writes: list[Write], stored: list[StoredIds]) -> list[Write]:
+    """The writes with only their new events. Raises EventIdReused for a known id with other content."""
+    remaining: list[Write] = []
+    for write, found in zip(writes, stored, strict=True):
+        new: list[ProposedEvent] = []
+        for event, known in zip(write.events, found, strict=True):
+            if known is None:
+                new.append(event)
+            elif known.exact != digest_of(event, exact=True):
+                raise EventIdReused(write.stream_id, unpack(event.event_id), other_content=True)
+        remaining.append(Write(write.stream_id, write.expected_version, new))
+    return remaining
+
+
+def all_skipped(writes: list[Write], stored: list[StoredIds], versions: Sequence[int]) -> AppendedMany | None:
+    """The result if every event is known, otherwise None. `versions` has the current version of each stream.
+
+    The result says where the events are, not where the stream ends. A caller that retries and then expects the
+    returned version must still get a conflict if others have appended in between.
+    """
+    if not all(map(all, stored)):
+        return None
+    known = [[*filter(None, found)] for found in stored]
+    position = max(each.position for found in known for each in found)
+    results: list[Appended] = []
+    for write, found, actual in zip(writes, known, versions, strict=True):
+        if not found:
+            results.append(_nothing_written(write, actual, position))
+            continue
+        first, last = min(each.version for each in found), max(found, key=lambda each: each.version)
+        results.append(
+            Appended(write.stream_id, first, last.version, last.position, duplicate=True, skipped=len(found))
+        )
+    return AppendedMany(position, results, duplicate=True)
+
+
+def with_skipped(result: AppendedMany, sent: list[Write], stored: list[Write]) -> AppendedMany:
+    """The result of storing a part of the events that were sent, with the number of the others."""
+    results = [
+        Appended(
+            each.stream_id,
+            each.first_version,
+            each.version,
+            each.position,
+            duplicate=False,
+            skipped=len(whole.events) - len(part.events),
+        )
+        for each, whole, part in zip(result.results, sent, stored, strict=True)
+    ]
+    return AppendedMany(result.position, results)

@@ -1,0 +1,54 @@
+"""The head of a stream."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+import msgspec
+
+from shoal.model.machine.commands import Write
+from shoal.model.machine.deleted_ids import Deletion
+from shoal.types import NO_STREAM
+
+
+class Head(msgspec.Struct, frozen=True, gc=False):
+    """The replicated state of a stream: its last version, the first one that can be read, and its tombstone.
+
+    `deletion` is None if the stream was never deleted, or was last deleted at feature level 1. All its event ids are
+    known then.
+    """
+
+    version: int
+    visible_from: int = 0
+    tombstoned: bool = False
+    deletion: Deletion | None = None
+
+    @property
+    def live(self) -> bool:
+        """Whether it has events that can be read."""
+        return self.visible_from <= self.version and not self.tombstoned
+
+    @property
+    def actual(self) -> int:
+        """The version that users see: -1 if the stream does not exist or is deleted."""
+        return self.version if self.live else NO_STREAM
+
+    @property
+    def life_from(self) -> int:
+        """The first version after the last delete. Later ones up to `visible_from` may have been removed since."""
+        removed = None if self.deletion is None else self.deletion.life_from
+        return self.visible_from if removed is None else removed
+
+    @property
+    def begins_at(self) -> int | None:
+        """The first version that can be read, if the beginning of the stream was removed, else None."""
+        return self.visible_from if self.visible_from > self.life_from else None
+
+
+def heads_in_turn(writes: Iterable[Write], heads: Iterable[Head | None]) -> Iterator[Head]:
+    """The head that each write finds if a stream is written several times. `heads` are those before all writes."""
+    moved: dict[str, Head] = {}
+    for write, before in zip(writes, heads, strict=True):
+        head = moved.get(write.stream_id) or before or Head(NO_STREAM)
+        yield head
+        moved[write.stream_id] = msgspec.structs.replace(head, version=head.version + len(write.events))

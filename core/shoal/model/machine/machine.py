@@ -1,0 +1,512 @@
+"""The deterministic state machine of a store: it decides a command from the command itself and the stored state.
+
+Nothing here reads a clock, a file or a random number, so the same entries in the same order give the same decisions on
+every member and after every restart. What a decision needs to know about the store, it asks a `View`. The caller reads
+that data while the entry is being made durable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Protocol
+
+import msgspec
+
+from shoal.base.ids import unpack
+from shoal.errors import (
+    ConditionFailed,
+    EventDeleted,
+    EventIdReused,
+    InvalidRequest,
+    StreamNotFound,
+    StreamTombstoned,
+    WrongExpectedVersion,
+)
+from shoal.model.machine.commands import (
+    Append,
+    AppendAndSave,
+    AppendAnew,
+    AppendSkipping,
+    CorrectTimes,
+    CutStream,
+    DeleteSnapshots,
+    DeleteStream,
+    RemoveRetention,
+    SaveSnapshot,
+    SetRetention,
+    SubscriptionCommand,
+    Write,
+)
+from shoal.model.machine.deleted_ids import cut, delete
+from shoal.model.machine.duplicates import all_skipped, duplicate_of, with_skipped, without_known
+from shoal.model.machine.feature_levels import DELETED_IDS_REFUSED, LATEST_LEVEL
+from shoal.model.machine.head import Head, heads_in_turn
+from shoal.model.machine.removed_positions import Removed
+from shoal.model.machine.retention_policies import with_policy, without_policy
+from shoal.model.machine.stored_ids import StoredId, StoredIds, encode_tags, removed_duplicate
+from shoal.model.machine.subscriptions import (
+    SubscriptionAnswer,
+    SubscriptionChange,
+    SubscriptionState,
+    decide_subscription,
+)
+from shoal.model.time.corrections import Corrections, with_correction, without_correction
+from shoal.model.time.event_time import happened_us
+from shoal.types import (
+    ANY_VERSION,
+    NO_STREAM,
+    STREAM_EXISTS,
+    Appended,
+    AppendedMany,
+    Condition,
+    Query,
+    RetentionPolicy,
+)
+
+_Text = str | None
+_Bytes = bytes | None
+Row = tuple[str, int, int, bytes | str, str, int, bytes, _Text, _Bytes, _Text, _Bytes, int, int | None]
+"""A recorded event: the fields of `shoal.types.Event` in their order, then two times at which it happened.
+
+The first is by the boards' clocks, the second is the one that its sender gave, or None. If there is a second, it is the
+one that users get (`happened` in shoal.model.time.timestamps).
+"""
+
+
+class View(Protocol):
+    """What a decision may ask about the store, as it is after the previous command."""
+
+    def head(self, stream_id: str) -> Head | None:
+        """The stream, or None if it never existed."""
+
+    def stored_id(self, stream_id: str, event_id: bytes | str) -> StoredId | None:
+        """The event of that id in the stream, deleted or not."""
+
+    def first_match(self, query: Query, after: int) -> int | None:
+        """Lowest position after `after` of a readable event that `query` matches."""
+
+    def removed_match(self, query: Query, after: int) -> int | None:
+        """A position after `after` up to which `query` may match events that were removed."""
+
+    def subscription(self, name: str) -> SubscriptionState | None:
+        """The subscription of that name."""
+
+    def revision(self, document_id: str) -> int:
+        """The version of a snapshot that `AppendAndSave` keeps, or 0 if there is none."""
+
+
+class StoreState(msgspec.Struct):
+    """The replicated state of a store: last position, last event time, and how many ids deleted events have left.
+
+    It also holds the corrections of event times and the retention policies, which no decision about events depends on.
+    """
+
+    position: int = 0
+    epoch_us: int = 0
+    deleted_ids: int = 0
+    corrections: Corrections = ()
+    policies: tuple[RetentionPolicy, ...] = ()
+
+
+class RowsAppended(msgspec.Struct, frozen=True, gc=False):
+    """Rows to store, and the new `heads` of their streams. `own` marks the ids that were given by callers.
+
+    `freed` has ids of deleted events, by stream, that are used again: the rows of those events must be removed first.
+    """
+
+    rows: list[Row]
+    own: list[bool]
+    heads: list[tuple[str, Head]]
+    reading_us: int
+    freed: Sequence[tuple[str, bytes | str]] = ()
+
+
+class StreamDeleted(msgspec.Struct, frozen=True, gc=False):
+    """The new head of a stream after a soft or hard delete. The snapshots of the stream are removed in both cases."""
+
+    stream_id: str
+    head: Head
+
+
+class StreamCut(msgspec.Struct, frozen=True, gc=False):
+    """A stream's head after its beginning was removed, and what conditions must know about the removed events."""
+
+    stream_id: str
+    head: Head
+    removed: Removed
+
+
+class PoliciesChanged(msgspec.Struct, frozen=True, gc=False):
+    """The retention policies that are in force now."""
+
+    policies: tuple[RetentionPolicy, ...]
+
+
+class SnapshotSaved(msgspec.Struct, frozen=True, gc=False):
+    """A snapshot to store, in place of one with the same version."""
+
+    command: SaveSnapshot
+    epoch_us: int
+
+
+class DocumentSaved(msgspec.Struct, frozen=True, gc=False):
+    """A snapshot to store in place of its previous version, and the rows that are stored with it."""
+
+    saved: SnapshotSaved
+    appended: RowsAppended | None
+
+
+class SnapshotsDeleted(msgspec.Struct, frozen=True, gc=False):
+    """Snapshots to remove."""
+
+    stream_id: str
+    version: int | None
+
+
+class TimesCorrected(msgspec.Struct, frozen=True, gc=False):
+    """The corrections of event times as they were before the command; the new ones are in the state."""
+
+    before: Corrections
+
+
+Change = (
+    RowsAppended
+    | StreamDeleted
+    | StreamCut
+    | PoliciesChanged
+    | SnapshotSaved
+    | DocumentSaved
+    | SnapshotsDeleted
+    | SubscriptionChange
+    | TimesCorrected
+)
+PolicyCommand = SetRetention | RemoveRetention
+StoreCommand = (
+    Append
+    | AppendAnew
+    | DeleteStream
+    | CutStream
+    | SaveSnapshot
+    | DeleteSnapshots
+    | CorrectTimes
+    | PolicyCommand
+    | SubscriptionCommand
+)
+
+
+def simple_changes(changes: Iterable[Change]) -> Iterator[Change]:
+    """The changes, with each `DocumentSaved` replaced by those that it consists of."""
+    for change in changes:
+        if isinstance(change, DocumentSaved):
+            if change.appended is not None:
+                yield change.appended
+            yield SnapshotsDeleted(change.saved.command.stream_id, None)
+            yield change.saved
+        else:
+            yield change
+
+
+class Decision(msgspec.Struct, frozen=True, gc=False):
+    """The change that an accepted command makes in the store, or None, and the answer to its caller."""
+
+    change: Change | None
+    result: AppendedMany | SubscriptionAnswer | None
+
+
+_NOTHING = Decision(None, None)
+
+
+def decide(
+    state: StoreState,
+    view: View,
+    command: StoreCommand,
+    clock_us: int,
+    reading_us: int,
+    *,
+    level: int = LATEST_LEVEL,
+) -> Decision:
+    """Decide one command, and update `state` if it is accepted. Raises ShoalError if it is refused.
+
+    `level` is the feature level that was in force at the command's entry. The entry is decided by its rules for ever.
+    """
+    if isinstance(command, AppendAndSave):
+        return _append_and_save(state, view, command, clock_us, reading_us)
+    if isinstance(command, Append):
+        return _append(state, view, command, clock_us, reading_us, level)
+    if isinstance(command, CutStream | PolicyCommand):
+        return _retain(state, view, command, clock_us)
+    match command:
+        case DeleteStream():
+            decision = _delete(state, view, command, clock_us, level)
+        case SaveSnapshot():
+            decision = _save_snapshot(state, view, command, clock_us)
+        case DeleteSnapshots():
+            decision = Decision(SnapshotsDeleted(command.stream_id, command.version), None)
+        case CorrectTimes():
+            decision = _correct(state, command)
+        case _:
+            decision = Decision(*decide_subscription(state, view, command, clock_us))
+    return decision
+
+
+def _correct(state: StoreState, command: CorrectTimes) -> Decision:
+    before = state.corrections
+    if command.new is not None:
+        state.corrections = with_correction(before, command.new, state.position)
+    if command.back is not None:
+        state.corrections = without_correction(state.corrections, command.back)
+    return _NOTHING if state.corrections == before else Decision(TimesCorrected(before), None)
+
+
+def next_epoch_us(state: StoreState, clock_us: int) -> int:
+    """The event time of the next entry: the leader's clock, but at least one microsecond after the previous event."""
+    return max(state.epoch_us + 1, clock_us)
+
+
+def _append(
+    state: StoreState, view: View, command: Append, clock_us: int, reading_us: int, level: int
+) -> Decision:
+    writes: list[Write] = command.writes
+    heads: list[Head | None] = []
+    own_ids = False
+    for write in writes:
+        head = view.head(write.stream_id)
+        if head is not None and head.tombstoned:
+            raise StreamTombstoned(write.stream_id)
+        heads.append(head)
+        for event in write.events:
+            if event.own_id:
+                own_ids = True
+                break
+    freed: list[tuple[str, bytes | str]] = []
+    if own_ids:
+        stored = [_stored_ids(view, write) for write in writes]
+        if level >= DELETED_IDS_REFUSED:
+            freed = _free_deleted_ids(state, command, heads, stored)
+        if isinstance(command, AppendSkipping):
+            duplicate = all_skipped(writes, stored, [*map(_actual, heads)])
+            writes = without_known(writes, stored)
+        else:
+            duplicate = duplicate_of(writes, stored, lambda stream_id: _actual(view.head(stream_id)), level)
+        if duplicate is not None:
+            return Decision(None, duplicate)
+    for write, head in zip(writes, heads):  # noqa: B905 - made together, and `strict` costs
+        if write.expected_version != ANY_VERSION:
+            _check_version(write, head)
+    if command.condition is not None:
+        _check_condition(view, command.condition)
+    decision = _record(state, writes, heads, next_epoch_us(state, clock_us), reading_us)
+    if writes is not command.writes and isinstance(decision.result, AppendedMany):
+        decision = Decision(decision.change, with_skipped(decision.result, command.writes, writes))
+    if freed and isinstance(decision.change, RowsAppended):
+        return Decision(msgspec.structs.replace(decision.change, freed=freed), decision.result)
+    return decision
+
+
+def _append_and_save(
+    state: StoreState, view: View, command: AppendAndSave, clock_us: int, reading_us: int
+) -> Decision:
+    """Store all events and the document, or refuse. An event id that is taken never counts as a duplicate."""
+    document = command.document
+    if (revision := view.revision(document.stream_id)) != document.version - 1:
+        raise WrongExpectedVersion(document.stream_id, document.version - 1, revision)
+    writes: list[Write] = [*command.writes]
+    heads = [view.head(write.stream_id) for write in writes]
+    for write, head in zip(writes, heads, strict=True):
+        if head is not None and head.tombstoned:
+            raise StreamTombstoned(write.stream_id)
+    stored = [_stored_ids(view, write) for write in writes]
+    freed = _free_deleted_ids(state, command, heads, stored)
+    for write, found in zip(writes, stored, strict=True):
+        for event, taken in zip(write.events, found, strict=True):
+            if taken is not None:
+                raise EventIdReused(write.stream_id, unpack(event.event_id))
+    epoch_us = next_epoch_us(state, clock_us)
+    rows = _record(state, writes, [*heads_in_turn(writes, heads)], epoch_us, reading_us).change
+    appended = msgspec.structs.replace(rows, freed=freed) if isinstance(rows, RowsAppended) else None
+    return Decision(DocumentSaved(SnapshotSaved(document, epoch_us), appended), None)
+
+
+def _record(
+    state: StoreState, writes: list[Write], heads: list[Head | None], epoch_us: int, reading_us: int
+) -> Decision:
+    rows: list[Row] = []
+    own: list[bool] = []
+    new_heads: list[tuple[str, Head]] = []
+    results: list[Appended] = []
+    position = state.position
+    time_us = happened_us(reading_us, epoch_us)
+    for write, head in zip(writes, heads):  # noqa: B905 - made together, and `strict` costs
+        stream_id = write.stream_id
+        if not write.events:
+            actual = NO_STREAM if head is None else head.actual
+            results.append(Appended(stream_id, actual + 1, actual, position, False))  # noqa: FBT003
+            continue
+        first = 0 if head is None else head.version + 1
+        version = first
+        for event in write.events:
+            position += 1
+            tags = event.tags
+            rows.append(
+                (
+                    stream_id,
+                    version,
+                    position,
+                    event.event_id,
+                    event.event_type,
+                    epoch_us,
+                    event.data,
+                    event.content_type,
+                    event.metadata,
+                    event.metadata_type,
+                    encode_tags(tags) if tags else None,
+                    time_us,
+                    event.occurred_us,
+                )
+            )
+            own.append(event.own_id)
+            version += 1
+        visible_from, deletion = (0, None) if head is None else (head.visible_from, head.deletion)
+        new_heads.append((stream_id, Head(version - 1, visible_from, False, deletion)))  # noqa: FBT003
+        results.append(Appended(stream_id, first, version - 1, position, False))  # noqa: FBT003
+    if not rows:
+        return Decision(None, AppendedMany(position, results))
+    state.position = position
+    state.epoch_us = epoch_us
+    return Decision(RowsAppended(rows, own, new_heads, reading_us), AppendedMany(position, results))
+
+
+def _check_version(write: Write, head: Head | None) -> None:
+    expected = write.expected_version
+    if head is not None and head.visible_from <= expected == head.version:
+        return  # the usual case; the caller has refused tombstones
+    actual = NO_STREAM if head is None else head.actual
+    if actual != expected and not (expected == STREAM_EXISTS and actual >= 0):
+        raise WrongExpectedVersion(write.stream_id, expected, actual)
+
+
+def _check_condition(view: View, condition: Condition) -> None:
+    hit = view.first_match(condition.query, condition.after)
+    if hit is not None:
+        raise ConditionFailed(hit)
+    hit = view.removed_match(condition.query, condition.after)
+    if hit is not None:
+        raise ConditionFailed(hit, removed=True)
+
+
+def _stored_ids(view: View, write: Write) -> StoredIds:
+    return [view.stored_id(write.stream_id, e.event_id) if e.own_id else None for e in write.events]
+
+
+def _free_deleted_ids(
+    state: StoreState, command: Append, heads: list[Head | None], stored: list[StoredIds]
+) -> list[tuple[str, bytes | str]]:
+    """Remove the ids that may be used again from `stored`, and return them. Raises EventDeleted for one that may not.
+
+    A repeated event that was deleted is no duplicate, because the caller would not find it; and storing it again could
+    undo the delete because of a late retry. So its id is refused until it is forgotten, unless the caller names the
+    last deletion of the stream in `reuse_ids`.
+
+    Ids of events that were removed from the beginning of a stream stay in `stored`: repeating these is an ordinary
+    duplicate.
+    """
+    reuse_ids = (isinstance(command, AppendAnew) and command.reuse_ids) or [None] * len(command.writes)
+    freed: list[tuple[str, bytes | str]] = []
+    for write, head, found, reused in zip(command.writes, heads, stored, reuse_ids, strict=True):
+        if head is None or head.visible_from == 0:
+            continue
+        known_from = _known_from(state, head)
+        for place, each in enumerate(found):
+            if each is None or each.version >= head.visible_from:
+                continue
+            event = write.events[place]
+            if each.version >= max(known_from, head.life_from):
+                found[place] = removed_duplicate(event, each)
+                continue
+            event_id = event.event_id
+            if each.version >= known_from and reused != head.life_from - 1:
+                raise EventDeleted(write.stream_id, unpack(event_id), head.life_from - 1)
+            found[place] = None
+            freed.append((write.stream_id, event_id))
+    return freed
+
+
+def _actual(head: Head | None) -> int:
+    return NO_STREAM if head is None else head.actual
+
+
+def _known_from(state: StoreState, head: Head) -> int:
+    """The version of the first event whose id is remembered. The ids of events before it may be used again."""
+    if head.deletion is None:
+        return 0
+    return head.deletion.first_known(head.visible_from, state.epoch_us, state.deleted_ids)
+
+
+def _delete(state: StoreState, view: View, command: DeleteStream, clock_us: int, level: int) -> Decision:
+    head = view.head(command.stream_id)
+    actual = _actual(head)
+    if command.expected_version != ANY_VERSION:
+        _check_version(Write(command.stream_id, command.expected_version, []), head)
+    if head is None:
+        if not command.hard:
+            return _NOTHING
+        return Decision(StreamDeleted(command.stream_id, Head(-1, 0, tombstoned=True)), None)
+    if head.tombstoned or (actual == NO_STREAM and not command.hard):
+        return _NOTHING
+    deletion = None
+    if not command.hard and level >= DELETED_IDS_REFUSED:
+        epoch_us = max(state.epoch_us, clock_us)
+        deletion = delete(_known_from(state, head), head.version + 1, epoch_us, state.deleted_ids)
+        state.deleted_ids = deletion.total
+    after = Head(head.version, head.version + 1, command.hard, deletion)
+    return Decision(StreamDeleted(command.stream_id, after), None)
+
+
+def _retain(state: StoreState, view: View, command: CutStream | PolicyCommand, clock_us: int) -> Decision:
+    """Decide a command that removes old events or changes the retention policies."""
+    if isinstance(command, CutStream):
+        return _cut(state, view, command, clock_us)
+    if isinstance(command, SetRetention):
+        state.policies = with_policy(state.policies, command.policy)
+    else:
+        state.policies = without_policy(state.policies, command.name)
+    return Decision(PoliciesChanged(state.policies), None)
+
+
+def _cut(state: StoreState, view: View, command: CutStream, clock_us: int) -> Decision:
+    """Remove the beginning of a stream, except for its last event."""
+    head = view.head(command.stream_id)
+    if head is not None and head.tombstoned:
+        raise StreamTombstoned(command.stream_id)
+    if head is None or not head.live:
+        raise StreamNotFound(command.stream_id)
+    before = command.before_version
+    if not head.visible_from < before <= head.version:
+        return _NOTHING
+    epoch_us = max(state.epoch_us, clock_us)
+    removal = cut(head.deletion, head.visible_from, head.life_from, before, epoch_us, state.deleted_ids)
+    state.deleted_ids = removal.total
+    after = Head(head.version, before, deletion=removal)
+    return Decision(StreamCut(command.stream_id, after, command.removed), None)
+
+
+def _save_snapshot(state: StoreState, view: View, command: SaveSnapshot, clock_us: int) -> Decision:
+    """Decide whether a snapshot is kept.
+
+    It may be of a stream or version that does not exist yet, but not of a deleted one.
+
+    It gets the time of the store, which all later events exceed. So it can always be told whether the event at its
+    version was stored before the snapshot.
+    """
+    head = view.head(command.stream_id)
+    if head is not None and head.tombstoned:
+        raise StreamTombstoned(command.stream_id)
+    if head is not None and not head.live:
+        raise StreamNotFound(command.stream_id)
+    if head is not None and command.version < head.life_from:
+        raise InvalidRequest(
+            f"version {command.version} was deleted, the stream begins at {head.life_from}",
+            pointer="version",
+        )
+    state.epoch_us = max(state.epoch_us, clock_us)
+    return Decision(SnapshotSaved(command, state.epoch_us), None)

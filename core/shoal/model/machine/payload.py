@@ -1,0 +1,249 @@
+"""Checks the events that callers append, and encodes them for a proposal.
+
+Whatever passes can be decoded by every reader: JSON is strict (`check_json`), CBOR is the subset that `decode_cbor`
+reads, and everything else is stored as bytes with a media type. Each refusal is an InvalidRequest with a JSON pointer
+(RFC 6901). Other packages import the functions in `__all__` from here, also those that are defined in other modules.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any, cast
+
+from shoal.base.ids import EventIds, pack
+from shoal.errors import BodyTooLarge, InvalidRequest
+from shoal.model.encoding.cbor import decode_cbor
+from shoal.model.encoding.content_digest import content_digest
+from shoal.model.encoding.names import (
+    SYSTEM_PREFIX,
+    check_event_id,
+    check_event_type,
+    check_stream_id,
+    check_tags,
+    check_writable_stream_id,
+)
+from shoal.model.encoding.strict_json import check_json
+from shoal.model.encoding.values import (
+    BYTES,
+    encode_flat,
+    encode_metadata,
+    encode_value,
+    escape_key,
+    exact_value,
+)
+from shoal.model.machine.commands import ProposedEvent, TimedEvent
+from shoal.model.time.timestamps import occurred
+from shoal.types import CBOR, JSON, Limits, NewEvent, NewEventLike
+
+__all__ = [
+    "SYSTEM_PREFIX",
+    "check_event_id",
+    "check_event_type",
+    "check_json",
+    "check_media_type",
+    "check_stream_id",
+    "check_tags",
+    "check_writable_stream_id",
+    "content_digest",
+    "decode_cbor",
+    "encode_metadata",
+    "encode_value",
+    "exact_value",
+    "prepare",
+    "prepare_all",
+    "propose",
+    "refuse_repeated_ids",
+]
+
+_RESTRICTED_NAME = r"[A-Za-z0-9!#$&^_.+-]{1,127}"
+_QUOTED = r'"[^"\\\x00-\x1f\x7f-\U0010ffff]*"'
+_PARAMETER = rf"[ \t]*;[ \t]*{_RESTRICTED_NAME}=(?:{_RESTRICTED_NAME}|{_QUOTED})"
+_MEDIA_TYPE = re.compile(rf"({_RESTRICTED_NAME}/{_RESTRICTED_NAME})(?:{_PARAMETER})*")
+_MEDIA_TYPE_LENGTH = 255
+
+
+def prepare(event: NewEventLike, limits: Limits, event_id: bytes) -> ProposedEvent:
+    """Check and encode an event. `event_id` is used if the event has no id of its own."""
+    if not isinstance(event, NewEvent):
+        event = _from_fields(event)
+    declared = event.data_content_type
+    if declared is None:
+        data, content_type = encode_value(event.data, limits, "/data")
+    else:
+        data, content_type = _encode_declared(event.data, declared, limits)
+    metadata, metadata_type = None, None
+    if event.metadata is not None:
+        metadata, metadata_type = encode_metadata(event.metadata, limits)
+    return propose(
+        event.event_type,
+        data,
+        content_type,
+        metadata,
+        metadata_type,
+        event.tags,
+        event.event_id,
+        event_id,
+        limits,
+        event.occurred_at,
+    )
+
+
+def prepare_all(
+    events: Sequence[NewEventLike], limits: Limits, ids: EventIds, pointer: str = "/events"
+) -> list[ProposedEvent]:
+    """Check and encode all events for one stream. Pointers in errors begin with `pointer` and the event's index."""
+    if not isinstance(events, (list, tuple)):
+        raise InvalidRequest(f"events must be a list, not {type(events).__name__}", pointer=pointer)
+    if len(events) > limits.events_per_append:
+        raise BodyTooLarge(
+            f"{len(events)} events in one append, {limits.events_per_append} are allowed", pointer=pointer
+        )
+    if len(events) > 1:
+        alike = _prepare_alike(events, limits, ids)
+        if alike is not None:
+            return alike
+    prepared: list[ProposedEvent] = []
+    own_ids = False
+    try:
+        for event, event_id in zip(events, ids.take(len(events)), strict=True):
+            prepared.append(prepare(event, limits, event_id))
+            own_ids = own_ids or prepared[-1].own_id
+    except InvalidRequest as error:
+        where = f"{pointer}/{len(prepared)}{error.pointer}"
+        raise type(error)(error.detail, pointer=where) from None
+    if own_ids:
+        refuse_repeated_ids(prepared, pointer)
+    return prepared
+
+
+def _from_fields(event: Any) -> NewEvent:
+    """The event with the fields of a mapping. Raises InvalidRequest for anything else."""
+    if not isinstance(event, Mapping):
+        raise InvalidRequest(
+            f"an event must be a NewEvent or a mapping of its fields, not {type(event).__name__}", pointer=""
+        )
+    known = NewEvent.__struct_fields__
+    for name in event:
+        if name not in known:
+            raise InvalidRequest(
+                f"an event has no field {name!r:.80}, only {', '.join(known)}",
+                pointer=f"/{escape_key(str(name))}",
+            )
+    for name in ("event_type", "data"):
+        if name not in event:
+            raise InvalidRequest(f"an event needs {name}", pointer=f"/{name}")
+    return NewEvent(**event)
+
+
+def _prepare_alike(
+    events: Sequence[NewEventLike], limits: Limits, ids: EventIds
+) -> list[ProposedEvent] | None:
+    """Encode events together that have only a type and a flat dict as data. Returns None if any event has more.
+
+    This is the usual case, and much faster than encoding them one by one.
+    """
+    for event in events:
+        if (
+            type(event) is not NewEvent
+            or event.event_id is not None
+            or event.metadata is not None
+            or event.tags is not None
+            or event.data_content_type is not None
+            or event.occurred_at is not None
+        ):
+            return None
+    plain = cast("Sequence[NewEvent]", events)
+    encoded = encode_flat([event.data for event in plain])
+    if encoded is None or max(map(len, encoded), default=0) > limits.event_bytes:
+        return None
+    checked_type: object = encoded  # a value that is no event's type
+    try:
+        for event in plain:
+            if event.event_type is not checked_type:
+                check_event_type(event.event_type, limits)
+                checked_type = event.event_type
+    except InvalidRequest:
+        return None  # `prepare` will find the event again, and say what is wrong with it
+    new_ids = ids.take(len(events))
+    return [
+        ProposedEvent(new_id, False, event.event_type, data)  # noqa: FBT003
+        for new_id, event, data in zip(new_ids, plain, encoded)  # noqa: B905 - made together, and `strict` costs
+    ]
+
+
+def propose(
+    event_type: str,
+    data: bytes,
+    content_type: str | None,
+    metadata: bytes | None,
+    metadata_type: str | None,
+    tags: Sequence[str] | None,
+    own_id: str | None,
+    new_id: bytes,
+    limits: Limits,
+    occurred_at: Any = None,
+) -> ProposedEvent:
+    """Make an event from encoded payloads, after checking its names, size and time."""
+    check_event_type(event_type, limits, "/event_type")
+    size = len(data) if metadata is None else len(data) + len(metadata)
+    if size > limits.event_bytes:
+        raise BodyTooLarge(
+            f"data and metadata have {size} bytes, {limits.event_bytes} are allowed", pointer="/data"
+        )
+    if tags is not None:
+        check_tags(tags, limits, "/tags")
+        tags = list(tags) or None
+    if own_id is None:
+        event_id: bytes | str = new_id
+    else:
+        check_event_id(own_id, limits, "/event_id")
+        event_id = pack(own_id)
+    fields = (event_id, own_id is not None, event_type, data, content_type, metadata, metadata_type, tags)
+    return (
+        ProposedEvent(*fields)
+        if occurred_at is None
+        else TimedEvent(*fields, occurred(occurred_at, "/occurred_at"))
+    )
+
+
+def refuse_repeated_ids(events: Sequence[ProposedEvent], pointer: str = "/events") -> None:
+    """Raise InvalidRequest if callers gave the same id to two events."""
+    seen: set[bytes | str] = set()
+    for index, event in enumerate(events):
+        if event.own_id:
+            if event.event_id in seen:
+                raise InvalidRequest(
+                    "the same event_id is twice in one request", pointer=f"{pointer}/{index}/event_id"
+                )
+            seen.add(event.event_id)
+
+
+def _encode_declared(data: Any, declared: str, limits: Limits) -> tuple[bytes, str | None]:
+    """Encode bytes whose media type was given. If it is JSON or CBOR, the bytes must be valid."""
+    if not isinstance(data, BYTES):
+        raise InvalidRequest(
+            "data_content_type goes with bytes only; leave it out otherwise", pointer="/data_content_type"
+        )
+    content_type = check_media_type(declared)
+    raw = bytes(data)
+    if len(raw) > limits.event_bytes:
+        raise BodyTooLarge(f"data has {len(raw)} bytes, {limits.event_bytes} are allowed", pointer="/data")
+    if content_type is None:
+        check_json(raw, limits, "/data")
+    elif content_type == CBOR:
+        decode_cbor(raw, limits, "/data")
+    return raw, content_type
+
+
+def check_media_type(declared: Any, pointer: str = "/data_content_type") -> str | None:
+    """The media type in its stored form: None for JSON, CBOR without parameters, any other unchanged."""
+    match = None
+    if type(declared) is str and len(declared) <= _MEDIA_TYPE_LENGTH:
+        match = _MEDIA_TYPE.fullmatch(declared)
+    if match is None:
+        raise InvalidRequest(f"{declared!r:.80} is not a media type such as image/png", pointer=pointer)
+    essence = match[1].lower()
+    if essence == JSON:
+        return None
+    return CBOR if essence == CBOR else declared

@@ -1,0 +1,92 @@
+"""The access tokens that all boards of a cluster share, as replicated state.
+
+Every board also writes them to its own `tokens.json` and checks callers by that file alone, so access does not depend
+on a leader. This module has the shared state, and the rules for merging it with the file of a board.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Final
+
+import msgspec
+
+from shoal.model.machine.commands import ChangeTokens
+from shoal.security.token_record import TokenRecord
+from shoal.security.tokens import Shared, Token
+
+SHARED_SINCE: Final = 2
+"""From this feature level on, boards share their tokens. Before, each board has its own."""
+TOKENS_BYTES_MAX: Final = 256 * 1024
+"""The limit for all shared tokens together, which is about a thousand. All boards must use the same limit."""
+REVOKED_MAX: Final = 2_048
+"""How many revoked tokens are remembered. All boards must use the same limit."""
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+class SharedTokens(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The shared tokens after entry `index`, or 0 if there was no change yet.
+
+    `revoked` has the ids of tokens that must never be valid again, the latest last. A board that was offline may still
+    have them.
+    """
+
+    index: int = 0
+    tokens: tuple[Token, ...] = ()
+    revoked: tuple[str, ...] = ()
+
+
+encode_shared: Final = _encode
+_decode: Final = msgspec.msgpack.Decoder(SharedTokens).decode
+
+
+def decode_shared(stored: bytes | None) -> SharedTokens:
+    """The shared tokens from the catalogue, or an empty state for None. Raises ValueError for invalid bytes."""
+    return SharedTokens() if stored is None else _decode(stored)
+
+
+def change(before: SharedTokens, command: ChangeTokens, index: int) -> SharedTokens:
+    """The state after entry `index`. Revoked tokens never come back, and tokens beyond the limit are left out."""
+    revoked = dict.fromkeys((*before.revoked, *command.revoked))
+    tokens = {token.id: token for token in before.tokens if token.id not in revoked}
+    new = [token for token in command.made if token.id not in revoked and token.id not in tokens]
+    tokens |= {token.id: token for token in fitting(tokens.values(), new)}
+    return SharedTokens(index, tuple(tokens.values()), tuple(revoked)[-REVOKED_MAX:])
+
+
+def fitting(tokens: Collection[Token], new: Sequence[Token]) -> list[Token]:
+    """Those of the new tokens that fit within the limit."""
+    size = sum(len(_encode(token)) for token in tokens)
+    found = []
+    for token in new:
+        size += len(_encode(token))
+        if size > TOKENS_BYTES_MAX:
+            break
+        found.append(token)
+    return found
+
+
+def merge(
+    held: Sequence[Token] | None, before: TokenRecord, shared: SharedTokens, waits_for: tuple[str, ...] = ()
+) -> Shared:
+    """Merge the token file of a board with the shared state. `held` is what the file has now, None if there is no file.
+
+    A token that was in the file `before` and is missing now was revoked on this board. If the whole file is missing,
+    that revokes nothing, except for changes that the cluster did not know yet.
+    """
+    here = {token.id for token in held or ()}
+    known = {token.id for token in shared.tokens} | set(shared.revoked)
+    had = before.unshared if held is None else before.seen
+    revoked = [each for each in had if each not in here and each not in shared.revoked]
+    made = [token for token in held or () if token.id not in known]
+    tokens = [*(token for token in shared.tokens if token.id not in revoked), *made]
+    record = TokenRecord(
+        shared=True,
+        index=shared.index,
+        seen=(*(token.id for token in tokens), *revoked),
+        unshared=(*(token.id for token in made), *revoked),
+        waits_for=waits_for,
+        incarnation=before.incarnation,
+    )
+    return Shared(None if held is None and shared.index == 0 else tokens, record, made, revoked)

@@ -1,0 +1,36 @@
+"""How many bytes an event takes in memory and in messages, including all that belongs to it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from shoal.model.machine.commands import Append, Proposal, ProposedEvent, Write, encode
+from shoal.model.machine.machine import Row
+
+EVENT_ROOM = 130
+"""Bytes that the database needs for an event in addition to its content, for indexes, times and the hash chain."""
+
+
+def row_bytes(row: Row) -> int:
+    """The size of a recorded event: data, metadata, tags, id, type and stream."""
+    size = len(row[0]) + len(row[3]) + len(row[4]) + len(row[6])
+    if row[8] is not None:
+        size += len(row[8])
+    if row[10] is not None:
+        size += len(row[10])
+    return size
+
+
+def proposed_bytes(event: ProposedEvent) -> int:
+    """The size of an event to append: data, metadata, tags, id and type. Names are counted in characters."""
+    size = len(event.event_id) + len(event.event_type) + len(event.data)
+    if event.metadata is not None:
+        size += len(event.metadata)
+    if event.tags is not None:
+        size += sum(map(len, event.tags))
+    return size
+
+
+def entry_bytes(writes: Sequence[Write]) -> int:
+    """The exact size of an append in the journal and between boards. This is slow, so use it for large appends only."""
+    return len(encode(Proposal(0, 0, [Append("", list(writes))])))

@@ -1,0 +1,77 @@
+"""Event ids that a store holds, and digests that tell whether two events with the same id are equal."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from hashlib import blake2b
+from typing import Any
+
+import msgspec
+
+from shoal.model.machine.commands import ProposedEvent
+from shoal.model.machine.payload import content_digest
+
+encode_tags = msgspec.json.encode
+decode_tags = msgspec.json.Decoder(list[str]).decode
+"""Decodes the tags of a stored row."""
+_encode_content = msgspec.msgpack.Encoder().encode
+
+
+class StoredId(msgspec.Struct, frozen=True, gc=False):
+    """The place of an event id in its stream, and digests of the event's content.
+
+    `rounded` is the digest with numbers rounded to doubles, `exact` the one with all digits. `stored` is a digest of
+    the stored bytes. It is the only one for an event that was removed from the beginning of its stream. If the stream
+    was deleted before that, only the version is known.
+    """
+
+    version: int
+    position: int = 0
+    rounded: bytes = b""
+    exact: bytes = b""
+    stored: bytes = b""
+
+
+StoredIds = list[StoredId | None]
+"""For each event of a write, the stored event with its id, or None."""
+
+
+def digest_of(event: ProposedEvent, *, exact: bool) -> bytes:
+    """Digest of an event's content. Events with equal digests are equal."""
+    return content_digest(
+        event.event_type,
+        event.data,
+        event.content_type,
+        event.metadata,
+        event.metadata_type,
+        event.tags,
+        event.occurred_us,
+        exact=exact,
+    )
+
+
+def stored_id_of(row: Sequence[Any]) -> StoredId:
+    """The id and the digests of a stored row."""
+    tags = None if row[10] is None else decode_tags(row[10])
+    content = (row[4], row[6], row[7], row[8], row[9], tags, row[12])
+    return StoredId(
+        row[1],
+        row[2],
+        content_digest(*content, exact=False),
+        content_digest(*content, exact=True),
+        stored_digest((row[4], *row[6:11], row[12])),
+    )
+
+
+def removed_duplicate(event: ProposedEvent, removed: StoredId) -> StoredId:
+    """A removed event in the form of a stored one. It has the digest of `event` if both have the same content."""
+    tags = encode_tags(event.tags) if event.tags else None
+    payload = (event.data, event.content_type, event.metadata, event.metadata_type)
+    content = (event.event_type, *payload, tags, event.occurred_us)
+    same = stored_digest(content) == removed.stored
+    return StoredId(removed.version, removed.position, exact=digest_of(event, exact=True) if same else b"")
+
+
+def stored_digest(content: Sequence[Any]) -> bytes:
+    """Digest of the stored bytes of an event without its place and id. It takes a tenth of the time of `digest_of`."""
+    return blake2b(_encode_content(content), digest_size=8).digest()

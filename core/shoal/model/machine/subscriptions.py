@@ -1,0 +1,274 @@
+"""Subscriptions as replicated state, and the decisions of commands that change them. See docs/design/delivery.md.
+
+Each creation and each reset begins a new *life* of the subscription, which has its own number. A lease of an earlier
+life settles nothing.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Protocol
+
+import msgspec
+
+from shoal.errors import AlreadyExists, NotFound
+from shoal.model.encoding.values import exact_value
+from shoal.model.machine.commands import (
+    ChangeSubscription,
+    CreateSubscription,
+    Definition,
+    DeleteSubscription,
+    ExtendLeases,
+    Parked,
+    ReplayParked,
+    ResetSubscription,
+    Settle,
+    SubscriptionCommand,
+)
+from shoal.model.reads.positions import check_reached
+from shoal.types import Beginning, Subscription, SubscriptionOptions
+
+HOLD_MS: Final = 30 * 86_400_000
+"""How long a subscription keeps unsettled events from being removed, unless its options say otherwise."""
+
+
+class SubscriptionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Replicated state of a subscription, without its parked events.
+
+    All matching events up to `checkpoint` are settled, and so are those at the positions in `settled`, which are
+    ascending and beyond the checkpoint. `attempts` has (position, failures) of unsettled events. `advanced_us` is the
+    event time at which the subscription last settled something.
+    """
+
+    name: str
+    life: int
+    definition: Definition
+    options: SubscriptionOptions
+    checkpoint: int
+    created_us: int
+    advanced_us: int
+    settled: tuple[int, ...] = ()
+    attempts: tuple[tuple[int, int], ...] = ()
+
+    @property
+    def subscription(self) -> Subscription:
+        """The subscription in the form that users get."""
+        return Subscription(
+            self.name,
+            self.definition.type,
+            exact_value(self.definition.selector, None),
+            self.definition.start_from,
+            self.options,
+            self.checkpoint,
+            self.created_us,
+        )
+
+
+class SubscriptionChanged(msgspec.Struct, frozen=True, gc=False):
+    """The new state of a subscription, and the changes of its parked events.
+
+    First, parked events beyond the position `forget_after` are removed. Events in `park` replace parked ones at the
+    same positions, those in `unpark` are removed, and those in `replay` are delivered again. `extended` has the
+    positions of events that consumers have extended; it is not part of the state, but the next leader needs it.
+    """
+
+    state: SubscriptionState
+    park: list[Parked] = []
+    unpark: list[int] = []
+    replay: list[int] = []
+    forget_after: int | None = None
+    extended: list[int] = []
+
+
+class SubscriptionDeleted(msgspec.Struct, frozen=True, gc=False):
+    """The name of a subscription that is removed together with its parked events."""
+
+    name: str
+
+
+SubscriptionChange = SubscriptionChanged | SubscriptionDeleted
+
+
+class SubscriptionAnswer(msgspec.Struct, frozen=True, gc=False):
+    """The answer to a command: the state of the subscription, and whether the command created it."""
+
+    state: SubscriptionState
+    created: bool = False
+
+
+Outcome = tuple[SubscriptionChange | None, SubscriptionAnswer]
+"""The change, or None if nothing changes, and the answer."""
+
+
+class Clocked(Protocol):
+    """The part of a store's state that these decisions read and change."""
+
+    position: int
+    epoch_us: int
+
+
+class SubscriptionView(Protocol):
+    """Gives a decision the subscriptions as they are after the previous command."""
+
+    def subscription(self, name: str) -> SubscriptionState | None:
+        """The subscription of that name."""
+
+
+def decide_subscription(
+    state: Clocked, view: SubscriptionView, command: SubscriptionCommand, clock_us: int
+) -> Outcome:
+    """Decide one command. Raises AlreadyExists, NotFound, InvalidRequest."""
+    if isinstance(command, Settle | ReplayParked | ExtendLeases):
+        return _go_on(state, _known(view, command.name, command.life), command)
+    match command:
+        case CreateSubscription():
+            return _create(state, view.subscription(command.name), command, clock_us)
+        case ChangeSubscription():
+            return _change(_require_current(view, command), command)
+        case DeleteSubscription():
+            return _delete(_require_current(view, command), command)
+        case ResetSubscription():
+            return _reset(state, _require_current(view, command), command, clock_us)
+
+
+def _go_on(
+    state: Clocked, known: SubscriptionState, command: Settle | ReplayParked | ExtendLeases
+) -> Outcome:
+    """Decide a command that belongs to one life of the subscription."""
+    if isinstance(command, Settle):
+        return _settle(state, known, command)
+    if isinstance(command, ReplayParked):
+        return SubscriptionChanged(known, replay=command.positions), SubscriptionAnswer(known)
+    return SubscriptionChanged(known, extended=command.positions), SubscriptionAnswer(known)
+
+
+def subscription_not_found(name: str) -> NotFound:
+    """The error for a name that no subscription has."""
+    return NotFound(f"subscription {name!r} does not exist", subscription=name)
+
+
+def _known(view: SubscriptionView, name: str, life: int | None = None) -> SubscriptionState:
+    found = view.subscription(name)
+    if found is None or life not in (None, found.life):
+        raise subscription_not_found(name)
+    return found
+
+
+def _require_current(
+    view: SubscriptionView, command: ChangeSubscription | DeleteSubscription | ResetSubscription
+) -> SubscriptionState:
+    """The subscription that the command names. Raises NotFound, also if it was deleted and created again since."""
+    found = _known(view, command.name)
+    if command.created_us not in (None, found.created_us):
+        raise subscription_not_found(command.name)
+    return found
+
+
+def _start(state: Clocked, start_from: Beginning | int, pointer: str) -> int:
+    if start_from == "beginning":
+        return 0
+    if start_from == "end":
+        return state.position
+    check_reached(start_from, state.position, pointer)
+    return start_from
+
+
+def _new_life(state: Clocked, clock_us: int) -> int:
+    """The number of a new life: the event time, which is increased so that no two lives have the same number."""
+    state.epoch_us = max(state.epoch_us + 1, clock_us)
+    return state.epoch_us
+
+
+def _create(
+    state: Clocked, known: SubscriptionState | None, command: CreateSubscription, clock_us: int
+) -> Outcome:
+    if known is not None:
+        _check_same(known, command)
+        return None, SubscriptionAnswer(known)
+    checkpoint = _start(state, command.definition.start_from, "/start_from")
+    life = _new_life(state, clock_us)
+    made = SubscriptionState(command.name, life, command.definition, command.options, checkpoint, life, life)
+    return SubscriptionChanged(made), SubscriptionAnswer(made, created=True)
+
+
+def _check_same(known: SubscriptionState, command: CreateSubscription) -> None:
+    mine, asked = known.definition, command.definition
+    differs = [name for name in ("type", "selector") if getattr(mine, name) != getattr(asked, name)]
+    if "start_from" in command.given and mine.start_from != asked.start_from:
+        differs.append("start_from")
+    differs += [
+        name
+        for name in command.given
+        if name != "start_from" and getattr(known.options, name) != getattr(command.options, name)
+    ]
+    if differs:
+        raise AlreadyExists(
+            f"subscription {known.name!r} exists with another {', '.join(differs)}; {_way_out(differs)}",
+            subscription=known.name,
+            differs=differs,
+        )
+
+
+def _way_out(differs: list[str]) -> str:
+    if differs[0] in ("type", "selector"):
+        return "choose another name, or delete it first"
+    if differs == ["start_from"]:
+        return "leave start_from out, and reset it if it is to begin elsewhere"
+    return "leave that out, or change its options"
+
+
+def _change(known: SubscriptionState, command: ChangeSubscription) -> Outcome:
+    given = {name: getattr(command.options, name) for name in command.given}
+    changed = msgspec.structs.replace(known, options=msgspec.structs.replace(known.options, **given))
+    return SubscriptionChanged(changed), SubscriptionAnswer(changed)
+
+
+def _delete(known: SubscriptionState, command: DeleteSubscription) -> Outcome:
+    if command.of_type not in (None, known.definition.type):
+        raise subscription_not_found(command.name)
+    return SubscriptionDeleted(command.name), SubscriptionAnswer(known)
+
+
+def _reset(state: Clocked, known: SubscriptionState, command: ResetSubscription, clock_us: int) -> Outcome:
+    to = _start(state, command.to, "/to")
+    life = _new_life(state, clock_us)
+    changed = msgspec.structs.replace(
+        known, life=life, checkpoint=to, advanced_us=life, settled=(), attempts=()
+    )
+    return SubscriptionChanged(changed, forget_after=to), SubscriptionAnswer(changed)
+
+
+def _settle(state: Clocked, known: SubscriptionState, command: Settle) -> Outcome:
+    checkpoint = min(max(known.checkpoint, command.checkpoint), state.position)
+    settled = {*known.settled, *command.settled}
+    unsettled = range(checkpoint + 1, state.position + 1)  # positions beyond the head are ignored
+    done = tuple(sorted(position for position in settled if position in unsettled))
+    failures = {**dict(known.attempts), **dict(command.attempts)}
+    attempts = tuple(
+        sorted(
+            (at, count) for at, count in failures.items() if count and at in unsettled and at not in settled
+        )
+    )
+    moved = checkpoint > known.checkpoint or done != known.settled
+    changed = msgspec.structs.replace(
+        known,
+        checkpoint=checkpoint,
+        settled=done,
+        attempts=attempts,
+        advanced_us=state.epoch_us if moved else known.advanced_us,
+    )
+    return SubscriptionChanged(changed, command.park, command.unpark), SubscriptionAnswer(changed)
+
+
+def holds(state: SubscriptionState, epoch_us: int) -> bool:
+    """Whether the subscription keeps all events that it has not settled from being removed, at the time `epoch_us`.
+
+    A subscription that has settled nothing for longer than its `retention_hold_max_ms` keeps only events younger than
+    that.
+    """
+    return epoch_us - state.advanced_us <= hold_ms(state) * 1_000
+
+
+def hold_ms(state: SubscriptionState) -> int:
+    """For how long the subscription keeps unsettled events from being removed."""
+    given = state.options.retention_hold_max_ms
+    return HOLD_MS if given is None else given

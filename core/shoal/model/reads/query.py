@@ -1,0 +1,270 @@
+"""Compiles queries, conditions and filters into predicates, and checks them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from shoal.base.wildcard import compile_wildcard
+from shoal.errors import InvalidRequest
+from shoal.model.encoding.names import SYSTEM_PREFIX, check_event_type, check_tags, check_text
+from shoal.model.time.timestamps import moment
+from shoal.types import DEFAULT_COUNT, MAX_VERSION, Condition, EventFilter, Limits, Query, QueryItem
+
+Matches = Callable[[str, str, Sequence[str]], bool]
+"""Whether an event is selected, given its stream id, event type and tags."""
+
+
+class ScopedFilter(EventFilter, frozen=True):
+    """A filter that selects only from streams that match one of `patterns`: those that a token grants."""
+
+    patterns: tuple[str, ...] = ()
+
+
+def scoped(selection: EventFilter, patterns: tuple[str, ...]) -> EventFilter:
+    """The selection, limited to the streams that match one of `patterns` if there are any."""
+    return ScopedFilter(**msgspec.structs.asdict(selection), patterns=patterns) if patterns else selection
+
+
+def scope_of(selection: EventFilter) -> tuple[str, ...]:
+    """The patterns that `scoped` has limited the selection to, or none."""
+    return selection.patterns if isinstance(selection, ScopedFilter) else ()
+
+
+def compile_filter(selection: EventFilter) -> Matches:
+    """A predicate for all parts of `selection` except its time, for which there is `span_of`."""
+    parts: list[Matches] = []
+    if not selection.system:
+        parts.append(_is_not_system)
+    if selection.types:
+        parts.append(_any_type(selection.types))
+    if selection.tags:
+        parts.append(_all_tags(selection.tags) if selection.tags_match == "all" else _any_tag(selection.tags))
+    if selection.stream_pattern is not None:
+        parts.append(_stream_pattern(selection.stream_pattern))
+    if patterns := scope_of(selection):
+        parts.append(_any_of([*map(_stream_pattern, patterns)]))
+    if selection.query is not None:
+        parts.append(compile_query(selection.query))
+    return _all_of(parts)
+
+
+def compile_query(query: Query) -> Matches:
+    """A predicate that is true if any item of `query` matches.
+
+    It runs on the event loop for every event in memory. So an item is tested only for events with the rarest of its
+    tags, or with one of its types if it has no tags.
+    """
+    items = query.items
+    if len(items) == 1 or any(not item.types and not item.tags for item in items):
+        return _any_of([_compile_item(item) for item in items])
+    types = frozenset(name for item in items if not item.tags for name in item.types)
+    counts = Counter(tag for item in items for tag in item.tags)
+    of_tag: dict[str, list[Matches]] = {}
+    for item in items:
+        if item.tags:
+            of_tag.setdefault(min(item.tags, key=counts.__getitem__), []).append(_compile_item(item))
+    each = {tag: _any_of(found) for tag, found in of_tag.items()}
+
+    def matches(stream_id: str, event_type: str, tags: Sequence[str]) -> bool:
+        if event_type in types:
+            return True
+        return any(tag in each and each[tag](stream_id, event_type, tags) for tag in tags)
+
+    return matches
+
+
+def items_of(selection: EventFilter) -> Sequence[QueryItem] | None:
+    """The selection as query items, any of which must match. None if every event matches."""
+    items: Iterable[QueryItem] = (QueryItem(),) if selection.query is None else selection.query.items
+    if selection.types:
+        items = [narrowed for item in items if (narrowed := _of_types(item, selection.types))]
+    if selection.tags and selection.tags_match == "any":
+        items = [QueryItem(item.types, (*item.tags, tag)) for item in items for tag in selection.tags]
+    elif selection.tags:
+        items = [QueryItem(item.types, (*item.tags, *selection.tags)) for item in items]
+    found = list(dict.fromkeys(items))
+    return None if any(not item.types and not item.tags for item in found) else found
+
+
+def _of_types(item: QueryItem, types: tuple[str, ...]) -> QueryItem | None:
+    """The item restricted to events of `types`, or None if it can match none of them."""
+    both = tuple(name for name in item.types if name in types) if item.types else types
+    return QueryItem(both, item.tags) if both else None
+
+
+def check_query(query: Any, limits: Limits, pointer: str = "query") -> Query:
+    """Check a query. Returns it with tuples in place of lists, and without repeated items.
+
+    Raises InvalidRequest if it is no Query, has no items or too many, or has a type or tag that no event can have.
+    """
+    if not isinstance(query, Query):
+        raise InvalidRequest(f"{pointer} must be a Query, not {type(query).__name__}", pointer=pointer)
+    items = _sequence(query.items, f"{pointer}/items")
+    if not 0 < len(items) <= limits.query_items:
+        raise InvalidRequest(
+            f"{pointer} has {len(items)} items, 1 to {limits.query_items} are allowed",
+            pointer=f"{pointer}/items",
+        )
+    checked = (_check_item(item, limits, f"{pointer}/items/{index}") for index, item in enumerate(items))
+    return Query(tuple(dict.fromkeys(checked)))
+
+
+def check_condition(condition: Any, limits: Limits, pointer: str = "/condition") -> Condition:
+    """Check a condition and its query. Raises InvalidRequest."""
+    if not isinstance(condition, Condition):
+        raise InvalidRequest(
+            f"{pointer} must be a Condition, not {type(condition).__name__}", pointer=pointer
+        )
+    after = condition.after
+    if type(after) is not int or not 0 <= after <= MAX_VERSION:
+        where = f"{pointer}/after"
+        raise InvalidRequest(f"{where} must be a whole number from 0 to {MAX_VERSION}", pointer=where)
+    return Condition(check_query(condition.query, limits, f"{pointer}/query"), after)
+
+
+def check_filter(selection: Any, limits: Limits, pointer: str = "") -> EventFilter:
+    """Check a filter. Returns it with tuples in place of lists, and with times in microseconds.
+
+    Raises InvalidRequest if any part is not valid.
+    """
+    if not isinstance(selection, EventFilter):
+        raise InvalidRequest(
+            f"selection must be an EventFilter, not {type(selection).__name__}",
+            pointer=pointer or "selection",
+        )
+    types, tags = _check_alternatives(selection.types, selection.tags, limits, pointer)
+    if selection.tags_match not in ("any", "all"):
+        raise InvalidRequest("tags_match is any or all", pointer=f"{pointer}/tags_match")
+    if type(selection.system) is not bool:
+        raise InvalidRequest("system is true or false", pointer=f"{pointer}/system")
+    if selection.stream_pattern is not None:
+        check_text(selection.stream_pattern, limits.stream_id_bytes, f"{pointer}/stream_pattern")
+    query = selection.query
+    if query is not None:
+        query = check_query(query, limits, f"{pointer}/query")
+    since, until = (
+        None if value is None else moment(value, f"{pointer}/{name}")
+        for name, value in (("since", selection.since), ("until", selection.until))
+    )
+    return msgspec.structs.replace(selection, types=types, tags=tags, query=query, since=since, until=until)
+
+
+def types_filter(types: Any, since: Any = None, until: Any = None) -> EventFilter:
+    """The filter for `read_by_event_types`. Raises InvalidRequest if there are no types."""
+    return EventFilter(types=_not_empty(types, "types"), since=since, until=until)
+
+
+def batch(count: int | Mapping[str, Any] | None, after: int | None) -> tuple[int | None, int | None]:
+    """The `after` and the count for `read_by_event_types`, which may come as a mapping. Raises InvalidRequest."""
+    if not isinstance(count, Mapping):
+        return after, count
+    options = dict(count)
+    after = options.pop("after", after)
+    counts = [options.pop(name) for name in ("count", "limit", "batch_size") if name in options]
+    if options or len(counts) > 1:
+        raise InvalidRequest("options are after and one of count, limit and batch_size", pointer="count")
+    return after, counts[0] if counts else DEFAULT_COUNT
+
+
+def tags_filter(tags: Any, match: Any, since: Any = None, until: Any = None) -> EventFilter:
+    """The filter for `read_by_tags`. Raises InvalidRequest if there are no tags."""
+    if match not in ("any", "all"):
+        raise InvalidRequest("match is any or all", pointer="match")
+    return EventFilter(tags=_not_empty(tags, "tags"), tags_match=match, since=since, until=until)
+
+
+def query_filter(query: Any, since: Any = None, until: Any = None) -> EventFilter:
+    """The filter for `query`. Raises InvalidRequest."""
+    if not isinstance(query, Query):  # None would select every event
+        raise InvalidRequest(f"query must be a Query, not {type(query).__name__}", pointer="query")
+    return EventFilter(query=query, since=since, until=until)
+
+
+def _not_empty(texts: Any, pointer: str) -> tuple[Any, ...]:
+    found = _sequence(texts, pointer)
+    if not found:
+        raise InvalidRequest(f"{pointer} must not be empty", pointer=pointer)
+    return found
+
+
+def _sequence(value: Any, pointer: str) -> tuple[Any, ...]:
+    """A list or tuple as a tuple. A str is refused, because it would be read as a list of characters."""
+    if not isinstance(value, (list, tuple)):
+        raise InvalidRequest(f"{pointer} must be a list, not {type(value).__name__}", pointer=pointer)
+    return tuple(value)
+
+
+def _check_item(item: Any, limits: Limits, pointer: str) -> QueryItem:
+    if not isinstance(item, QueryItem):
+        raise InvalidRequest(f"{pointer} must be a QueryItem, not {type(item).__name__}", pointer=pointer)
+    return QueryItem(*_check_alternatives(item.types, item.tags, limits, pointer))
+
+
+def _check_alternatives(
+    types: Any, tags: Any, limits: Limits, pointer: str
+) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    types = _sequence(types, f"{pointer}/types")
+    if len(types) > limits.query_items:
+        raise InvalidRequest(
+            f"{len(types)} types, {limits.query_items} are allowed", pointer=f"{pointer}/types"
+        )
+    for index, event_type in enumerate(types):
+        check_event_type(event_type, limits, f"{pointer}/types/{index}")
+    check_tags(tags, limits, f"{pointer}/tags")
+    return types, tuple(tags)
+
+
+def _compile_item(item: QueryItem) -> Matches:
+    parts: list[Matches] = []
+    if item.types:
+        parts.append(_any_type(item.types))
+    if item.tags:
+        parts.append(_all_tags(item.tags))
+    return _all_of(parts)
+
+
+def _any_of(parts: list[Matches]) -> Matches:
+    if len(parts) == 1:
+        return parts[0]
+    return lambda stream_id, event_type, tags: any(part(stream_id, event_type, tags) for part in parts)
+
+
+def _all_of(parts: list[Matches]) -> Matches:
+    if not parts:
+        return lambda _stream_id, _event_type, _tags: True
+    if len(parts) == 1:
+        return parts[0]
+    if len(parts) == 2:
+        first, second = parts
+        return lambda stream_id, event_type, tags: (
+            first(stream_id, event_type, tags) and second(stream_id, event_type, tags)
+        )
+    return lambda stream_id, event_type, tags: all(part(stream_id, event_type, tags) for part in parts)
+
+
+def _is_not_system(stream_id: str, _event_type: str, _tags: Sequence[str]) -> bool:
+    return not stream_id.startswith(SYSTEM_PREFIX)
+
+
+def _any_type(types: Sequence[str]) -> Matches:
+    wanted = frozenset(types)
+    return lambda _stream_id, event_type, _tags: event_type in wanted
+
+
+def _any_tag(tags: Sequence[str]) -> Matches:
+    wanted = frozenset(tags)
+    return lambda _stream_id, _event_type, tags: not wanted.isdisjoint(tags)
+
+
+def _all_tags(tags: Sequence[str]) -> Matches:
+    wanted = frozenset(tags)
+    return lambda _stream_id, _event_type, tags: wanted.issubset(tags)
+
+
+def _stream_pattern(pattern: str) -> Matches:
+    matches = compile_wildcard(pattern)
+    return lambda stream_id, _event_type, _tags: matches(stream_id)

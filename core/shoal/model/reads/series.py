@@ -1,0 +1,202 @@
+"""A numeric field of events over time: how the field is named and read, and how its values are grouped."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterable, Iterator
+from typing import Any, Final, NamedTuple
+
+from shoal.base.tagged import Sum, is_number, read_tag
+from shoal.errors import InvalidRequest
+from shoal.model.encoding.names import check_text
+from shoal.model.encoding.values import escape_key
+from shoal.model.time.timestamps import Span
+
+FIELD_BYTES: Final = 1_024
+INDEX_STEPS: Final = 4
+"""The limit of numbers in a path. Each may be a key or an array index, and so doubles the paths that SQLite tries."""
+NUMBER_CHARACTERS: Final = 64
+"""A longer string is not read as a number, which bounds the work for each event."""
+
+_INDEX: Final = re.compile(r"0|[1-9][0-9]{0,8}")
+_BAD_ESCAPE: Final = re.compile(r"~(?![01])")
+_DECIMAL: Final = re.compile(r"[+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]+)?")
+
+FieldPath = tuple[str, ...]
+
+
+class DottedPath(FieldPath):
+    """A path that was written with dots. It may also be a single key, as a logger's column `Temp. C` is."""
+
+    __slots__ = ()
+
+
+class Fields(NamedTuple):
+    """Where the data of an event has its value and, if the event is a summary, its minimum and maximum."""
+
+    value: FieldPath
+    minimum: FieldPath | None = None
+    maximum: FieldPath | None = None
+
+
+class SeriesQuery(NamedTuple):
+    """Asks for at most `points` intervals. At least one of `event_type` and `stream_id` is given."""
+
+    event_type: str | None
+    stream_id: str | None
+    fields: Fields
+    since_us: int | None
+    until_us: int | None
+    points: int
+    only_sample: bool = False
+
+    def span(self, default: Span) -> Span:
+        """The requested time, with an end that was left out taken from `default`."""
+        return Span(
+            default.since_us if self.since_us is None else self.since_us,
+            default.until_us if self.until_us is None else self.until_us,
+        )
+
+
+class Value(NamedTuple):
+    """The value of one event. Values are ordered by time, then by position."""
+
+    clock_us: int
+    position: int
+    number: float
+
+
+class Summary(NamedTuple):
+    """The values of one or more events."""
+
+    minimum: float
+    maximum: float
+    last: Value
+    events: int
+
+    def merged(self, other: Summary) -> Summary:
+        """The summary of the events of both."""
+        return Summary(
+            min(self.minimum, other.minimum),
+            max(self.maximum, other.maximum),
+            max(self.last, other.last),
+            self.events + other.events,
+        )
+
+
+class Series(NamedTuple):
+    """The intervals that have values, by their start and in order. `sampled`: not all events were read.
+
+    If there are no points, `events_without_value` were read, and the last of them has numbers in `numeric_fields`.
+    """
+
+    points: dict[int, Summary]
+    interval_us: int
+    sampled: bool
+    events_without_value: int = 0
+    numeric_fields: tuple[str, ...] = ()
+
+
+class Intervals(NamedTuple):
+    """Divides a span into equal intervals. The last includes the end, so that a round span has round intervals."""
+
+    span: Span
+    points: int
+
+    @property
+    def length_us(self) -> int:
+        """The length of each interval."""
+        return max(1, -((self.span.since_us - self.span.until_us) // self.points))
+
+    def group(self, summaries: Iterable[Summary]) -> dict[int, Summary]:
+        """Merge the summaries that lie in the same interval. See `Series.points`."""
+        since_us, length_us = self.span.since_us, self.length_us
+        found: dict[int, Summary] = {}
+        for summary in summaries:
+            index = min((summary.last.clock_us - since_us) // length_us, self.points - 1)
+            found[index] = found[index].merged(summary) if index in found else summary
+        return {since_us + index * length_us: found[index] for index in sorted(found)}
+
+
+def field_path(text: str, name: str) -> FieldPath:
+    """The steps of a dotted path, or of a JSON pointer (RFC 6901). Raises InvalidRequest for the parameter `name`."""
+    check_text(text, FIELD_BYTES, name)
+    if not text.startswith("/"):
+        steps = text.split(".")
+    elif _BAD_ESCAPE.search(text):
+        raise InvalidRequest(f"{name}: in a JSON pointer, write ~ as ~0 and a key's / as ~1", pointer=name)
+    else:
+        steps = [step.replace("~1", "/").replace("~0", "~") for step in text[1:].split("/")]
+    if sum(map(is_index, steps)) > INDEX_STEPS:
+        raise InvalidRequest(f"{name}: at most {INDEX_STEPS} steps of a path may be numbers", pointer=name)
+    return tuple(steps) if text.startswith("/") else DottedPath(steps)
+
+
+def meanings(path: FieldPath) -> tuple[FieldPath, ...]:
+    """The paths that `path` may mean. The first that leads to a value other than null counts."""
+    return (path, (".".join(path),)) if isinstance(path, DottedPath) and len(path) > 1 else (path,)
+
+
+def is_index(step: str) -> bool:
+    """Whether a step of a path can select an item of an array."""
+    return _INDEX.fullmatch(step) is not None
+
+
+def summary_of(data: Any, fields: Fields, clock_us: int, position: int) -> Summary | None:
+    """The summary of one event, or None if its data has no number in the field."""
+    value, minimum, maximum = (None if path is None else number_at(data, path) for path in fields)
+    if value is None:
+        return None
+    last = Value(clock_us, position, value)
+    return Summary(value if minimum is None else minimum, value if maximum is None else maximum, last, 1)
+
+
+def number_at(data: Any, path: FieldPath) -> float | None:
+    """The number at a path in the data of an event, or None if there is none. See `number_in`."""
+    return number_in(value_at(data, path))
+
+
+def value_at(data: Any, path: FieldPath) -> Any:
+    """The value at a path in the data of an event, or None if there is none. `{"$sum": n}` counts as n."""
+    for steps in meanings(path):
+        if (value := _follow(data, steps)) is not None:
+            tag = read_tag(value)
+            return tag.value if isinstance(tag, Sum) else value
+    return None
+
+
+def _follow(data: Any, steps: FieldPath) -> Any:
+    for step in steps:
+        if isinstance(data, dict):
+            data = data.get(step)
+        elif isinstance(data, list) and is_index(step) and int(step) < len(data):
+            data = data[int(step)]
+        else:
+            return None
+    return data
+
+
+def numeric_fields(data: Any, steps: FieldPath = ()) -> Iterator[str]:
+    """The names of the fields that hold numbers, as `field_path` reads them."""
+    if steps and number_at(data, ()) is not None:
+        plain = all(step and "." not in step and "/" not in step for step in steps)
+        yield ".".join(steps) if plain else "".join(f"/{escape_key(step)}" for step in steps)
+    elif isinstance(data, dict | list):
+        for key, value in data.items() if isinstance(data, dict) else enumerate(data):
+            yield from numeric_fields(value, (*steps, str(key)))
+
+
+def number_in(value: Any) -> float | None:
+    """The finite number that a value counts as in series and alarms, or None.
+
+    True and false are 1 and 0. A string counts if it is a decimal number in ASCII, with optional white space around
+    it. "NaN" and "inf" are no readings, and the comma in "1,500" means different things in different countries.
+    """
+    if isinstance(value, bool):
+        return float(value)
+    if isinstance(value, str):
+        if len(value) > NUMBER_CHARACTERS or not _DECIMAL.fullmatch(value.strip(" \t\r\n")):
+            return None
+        value = float(value)
+    return float(value) if is_number(value) and abs(value) <= sys.float_info.max else None

@@ -1,0 +1,87 @@
+"""Corrections of event times: the events in a range of positions happened earlier or later than the clock said.
+
+Corrections are replicated and applied when events are read; the stored events stay unchanged. Their number is limited,
+because each read compares positions with all of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+import msgspec
+
+from shoal.errors import InvalidRequest
+
+CORRECTIONS_MAX: Final = 64
+_CLOCK: Final = 11
+"""The index in a row (shoal.model.machine.machine.Row) of the time that the clocks gave to the event."""
+SHIFT_US_MAX: Final = 100 * 366 * 86_400_000_000
+
+
+class Correction(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """The events at positions `first` to `last` happened `shift_us` later than their clock said."""
+
+    id: str
+    first: int
+    last: int
+    shift_us: int
+
+
+Corrections = tuple[Correction, ...]
+
+
+def with_correction(known: Corrections, new: Correction, head: int) -> Corrections:
+    """The corrections with a new one added, or unchanged if they contain it. Raises InvalidRequest."""
+    if new in known:
+        return known
+    if any(each.id == new.id for each in known):
+        raise InvalidRequest(f"there is another correction {new.id!r}", pointer="/id")
+    if not 1 <= new.first <= new.last <= head:
+        raise InvalidRequest(
+            f"positions {new.first} to {new.last} are no stretch of events: the last event is at {head}",
+            pointer="/from_position",
+        )
+    if not 0 < abs(new.shift_us) <= SHIFT_US_MAX:
+        raise InvalidRequest("a shift is not zero, and at most 100 years", pointer="/shift_us")
+    if len(known) >= CORRECTIONS_MAX:
+        raise InvalidRequest(
+            f"a store has at most {CORRECTIONS_MAX} corrections: take one back that is not needed",
+            limit=CORRECTIONS_MAX,
+        )
+    return (*known, new)
+
+
+def without_correction(known: Corrections, correction_id: str) -> Corrections:
+    """The corrections without the one that has this id, if there is one."""
+    return tuple(each for each in known if each.id != correction_id)
+
+
+def shift_us_at(corrections: Corrections, position: int) -> int:
+    """The correction for the event at a position. Corrections that overlap add up."""
+    return sum(each.shift_us for each in corrections if each.first <= position <= each.last)
+
+
+def corrected_rows(
+    rows: Iterable[tuple[Any, ...]], before: Corrections, after: Corrections
+) -> list[tuple[Any, ...]]:
+    """Rows of events in memory with their times changed from the corrections `before` to those `after`."""
+    shifts = ((row, shift_us_at(after, row[2]) - shift_us_at(before, row[2])) for row in rows)
+    return [
+        (*row[:_CLOCK], row[_CLOCK] + shift_us, *row[_CLOCK + 1 :]) if shift_us else row
+        for row, shift_us in shifts
+    ]
+
+
+_encode: Final = msgspec.json.Encoder().encode
+_decode: Final = msgspec.json.Decoder(Corrections).decode
+
+
+def encode_corrections(corrections: Corrections) -> str:
+    """The corrections as JSON, which SQLite can read too: `[[id, first, last, shift_us], ...]`."""
+    return _encode(corrections).decode()
+
+
+def decode_corrections(text: str | None) -> Corrections:
+    """The corrections from the text of `encode_corrections`, or none for None."""
+    return () if text is None else _decode(text)

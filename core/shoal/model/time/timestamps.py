@@ -1,0 +1,148 @@
+"""Reads the times that callers give, and time spans between two of them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, NamedTuple
+
+from shoal.errors import InvalidRequest
+from shoal.types import EventFilter, timestamp
+
+EARLIEST_US: Final = -62_135_596_800_000_000
+LATEST_US: Final = 253_402_300_799_999_999
+"""The years 1 to 9999 in UTC, which are all that RFC 3339 can express."""
+
+FORMS: Final = (
+    "a time with its zone, such as 2026-12-12T18:00:00+01:00 or 2026-12-12T17:00:00Z, or a whole number of "
+    "microseconds since 1970"
+)
+YEAR_US: Final = 365 * 86_400 * 1_000_000
+"""Any date before the year 2969, counted in seconds or milliseconds, is a smaller number than this."""
+
+_LEAST_SECONDS: Final = 10**8
+"""March 1973. A smaller number is not a likely date in any unit."""
+_LEAST_MILLISECONDS: Final = 10**10
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_MICROSECOND: Final = timedelta(microseconds=1)
+_NUMBER: Final = re.compile(r"0|-?[1-9][0-9]{0,18}", re.ASCII)
+_RFC_3339: Final = re.compile(
+    r"[0-9]{4}-[0-9]{2}-[0-9]{2}[Tt ][0-9]{2}:[0-9]{2}(?::[0-9]{2}(?:\.[0-9]+)?)?(?:[Zz]|[+-][0-9]{2}:[0-9]{2})",
+    re.ASCII,
+)
+
+
+class Exact(int):
+    """Microseconds that come from a date or a calculation, so that their unit is certain however small they are."""
+
+    __slots__ = ()
+
+
+class Span(NamedTuple):
+    """A span of time in microseconds since 1970. Both ends are included."""
+
+    since_us: int = EARLIEST_US
+    until_us: int = LATEST_US
+
+    def has(self, clock_us: int) -> bool:
+        """Whether the time is within the span."""
+        return self.since_us <= clock_us <= self.until_us
+
+
+ALWAYS: Final = Span()
+
+
+def happened(row: Sequence[Any]) -> int:
+    """When a recorded event (shoal.model.machine.machine.Row) happened, as far as is known: `Event.clock_us`."""
+    at: int = row[11] if row[12] is None else row[12]
+    return at
+
+
+def moment(value: Any, pointer: str) -> int:
+    """Microseconds since 1970 from an aware datetime, an RFC 3339 text, or a number. Raises InvalidRequest."""
+    if isinstance(value, str):
+        found = _of_text(value)
+    elif isinstance(value, datetime):
+        found = None if value.tzinfo is None else _of_datetime(value)
+    else:
+        found = value if type(value) in (int, Exact) else None
+    if found is None or not EARLIEST_US <= found <= LATEST_US:
+        in_nanoseconds = found is not None and LATEST_US < found < 10**19
+        raise InvalidRequest(
+            f"{pointer.removeprefix('/')} must be {FORMS}, not {value!r:.60}"
+            + (", which looks like nanoseconds: divide it by 1000" if in_nanoseconds else ""),
+            pointer=pointer,
+        )
+    return found
+
+
+def _of_text(text: str) -> int | None:
+    if _NUMBER.fullmatch(text):
+        return int(text)
+    if not _RFC_3339.fullmatch(text):
+        return None
+    try:
+        return _of_datetime(datetime.fromisoformat(text.upper()))
+    except (ValueError, OverflowError):
+        return None
+
+
+def _of_datetime(value: datetime) -> int:
+    time_us = (value - _EPOCH) // _MICROSECOND
+    return Exact(time_us) if abs(time_us) < YEAR_US else time_us
+
+
+def occurred(value: Any, pointer: str) -> int:
+    """As `moment`, for the time of a new event: a number that looks like seconds or milliseconds is refused."""
+    time_us = moment(value, pointer)
+    if _looks_like_other_unit(time_us):
+        raise wrong_unit(time_us, pointer)
+    return int(time_us)
+
+
+def _looks_like_other_unit(time_us: int) -> bool:
+    return _LEAST_SECONDS <= abs(time_us) < YEAR_US and not isinstance(time_us, Exact)
+
+
+def is_doubtful_bound(time_us: int) -> bool:
+    """Whether a result of `moment` was given as a number, and makes sense as a bound only for events of 1970."""
+    return _looks_like_other_unit(time_us) or (0 < time_us < YEAR_US and not isinstance(time_us, Exact))
+
+
+def wrong_unit(number: int, pointer: str) -> InvalidRequest:
+    """The error for a time that looks like seconds or milliseconds."""
+    unit, factor = ("seconds", 1_000_000) if abs(number) < _LEAST_MILLISECONDS else ("milliseconds", 1_000)
+    return InvalidRequest(
+        f"the time {number} looks like {unit}, but a number is read as microseconds since 1970, which gives "
+        f"{timestamp(number)}: multiply it by {factor}, or write the time as text, such as "
+        f"{timestamp(number * factor)}",
+        pointer=pointer,
+    )
+
+
+def as_sent(time_us: int) -> int | str:
+    """A result of `moment` for a request. A node takes it as it would take the value that the caller gave."""
+    return timestamp(time_us) if isinstance(time_us, Exact) else time_us
+
+
+def between(since: Any, until: Any, pointer: str = "") -> Span | None:
+    """The span between two times, either of which may be None; None if both are. Raises InvalidRequest."""
+    if since is None and until is None:
+        return None
+    return Span(
+        EARLIEST_US if since is None else moment(since, f"{pointer}since"),
+        LATEST_US if until is None else moment(until, f"{pointer}until"),
+    )
+
+
+def span_of(selection: EventFilter) -> Span | None:
+    """The time span that a filter selects, or None if it selects events of all times. Raises InvalidRequest."""
+    return between(selection.since, selection.until)
+
+
+def beginning_of(selection: EventFilter) -> Span:
+    """The time span that a live tail selects. Raises InvalidRequest if the filter has an `until`."""
+    if selection.until is not None:
+        raise InvalidRequest("a live tail has no end, leave out until", pointer="until")
+    return span_of(selection) or ALWAYS

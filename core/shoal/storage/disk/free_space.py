@@ -1,0 +1,99 @@
+"""Maintains the disk reserve and the spare segment, and refuses appends while there is no reserve."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from pathlib import Path
+
+from shoal.errors import DiskFull
+from shoal.storage.disk.reserve import Reserve
+from shoal.storage.disk.workers import Worker
+
+RETRY_S = 2.0
+"""How often a full disk is looked at."""
+
+_log = logging.getLogger(__name__)
+
+
+class Room:
+    """Monitors one node's disk. `refuse` is called with the reason to refuse appends, or None when they resume.
+
+    Without the reserve, SQLite could hit a full disk when there is no space left to release. If no reserve is
+    configured, appends resume once `needed_bytes`, the size of a journal segment, are free.
+    """
+
+    def __init__(
+        self,
+        reserve: Reserve,
+        data_dir: Path,
+        worker: Worker,
+        *,
+        wanted_bytes: int,
+        needed_bytes: int,
+        refuse: Callable[[DiskFull | None], None],
+        failed: Callable[[BaseException], None],
+    ) -> None:
+        self._reserve = reserve
+        self._worker = worker
+        self._wanted_bytes = wanted_bytes
+        self._needed_bytes = needed_bytes
+        self._refuse = refuse
+        self._failed = failed
+        self._loop = asyncio.get_running_loop()
+        self._closed = False
+        self._timer: asyncio.TimerHandle | None = None
+        self.full: DiskFull | None = None
+        """Why appends are refused, None while they are not."""
+        wanted = wanted_bytes * 3 // 2 or needed_bytes
+        self._why = DiskFull(
+            f"the disk is full: once {wanted:,} bytes are free at {data_dir}, appends go on by themselves"
+        )
+
+    @property
+    def appends_need_bytes(self) -> int:
+        """What others must leave free beside the reserve, so that appends go on; nothing while they are refused."""
+        return 0 if self.full is not None else self._wanted_bytes // 2 + 2 * self._needed_bytes
+
+    def keep(self) -> None:
+        """Schedule allocating the reserve. If that fails, appends are refused until it succeeds."""
+        self._timer = None
+        self._worker.submit(self._hold, self._on_reserve)
+
+    def give(self) -> None:
+        """Release the reserve for an operation that frees space, on any thread. Appends wait until it is restored."""
+        self._reserve.release()
+        self._loop.call_soon_threadsafe(self.none)
+
+    def none(self) -> None:
+        """There is no room now."""
+        if self._closed:
+            return
+        if self.full is None:
+            self.full = self._why
+            self._refuse(self.full)
+            _log.warning("%s; until then they are refused, reads and deletes go on", self.full)
+        if self._timer is None:
+            self._timer = self._loop.call_later(RETRY_S, self.keep)
+
+    def close(self) -> None:
+        """Stop retrying."""
+        self._closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _hold(self) -> bool:
+        if self._wanted_bytes:
+            return self._reserve.hold()
+        return self.full is None or self._reserve.free_bytes >= self._needed_bytes
+
+    def _on_reserve(self, held: object) -> None:
+        if isinstance(held, BaseException):
+            self._failed(held)
+        elif not held:
+            self.none()
+        elif self.full is not None:
+            self.full = None
+            self._refuse(None)
+            _log.info("the disk has room again: appends go on")

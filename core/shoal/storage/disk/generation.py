@@ -1,0 +1,118 @@
+"""Generations of the databases: which one is in use, and where the files of each are.
+
+`db/CURRENT` names the generation in use. A store with its own directory keeps its file there. The first
+generation is directly in that directory, as in releases without Raft snapshots, and later ones are in
+`g<number>` below it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import msgspec
+
+from shoal.config import Config
+from shoal.errors import StorageError
+from shoal.storage.disk.files import Files
+
+CURRENT = "CURRENT"
+FIRST_GENERATION = "g1"
+NO_GENERATION = "g0"
+"""A placeholder for the generation to replace when the directory has none yet."""
+RESTORING = "restoring"
+"""The content of CURRENT until a backup is completely restored."""
+_GENERATION = re.compile("g[0-9]+")
+
+
+class Places(msgspec.Struct, frozen=True):
+    """Where a data directory keeps its databases; `store_directory` gives None for a store without its own."""
+
+    data_dir: Path
+    store_directory: Callable[[str], Path | None] = lambda _: None
+    other_directories: Sequence[Path] = ()
+    """The stores' own directories, as far as the settings name them."""
+
+    @property
+    def root(self) -> Path:
+        """The directory that contains all generations."""
+        return self.data_dir / "db"
+
+    def directory(self, generation: str) -> Path:
+        """The directory of a generation's catalogue, and of the stores without their own directory."""
+        return self.root / generation
+
+    def of_store(self, generation: str, name: str) -> Path:
+        """The directory of a store's file."""
+        own = self.store_directory(name)
+        return self.directory(generation) if own is None else _under(own, generation)
+
+    def others(self, generation: str) -> list[Path]:
+        """The stores' own directories."""
+        return [_under(each, generation) for each in self.other_directories]
+
+
+def places_of(config: Config) -> Places:
+    """The database directories according to the configuration."""
+
+    def directory_of(name: str) -> Path | None:
+        own = config.store(name).data_dir
+        return None if own == config.data_dir else own / "db"
+
+    others = dict.fromkeys(directory_of(store.name) for store in config.stores)
+    return Places(config.data_dir, directory_of, [each for each in others if each is not None])
+
+
+def _under(own: Path, generation: str) -> Path:
+    return own if generation == FIRST_GENERATION else own / generation
+
+
+def current_generation(files: Files, places: Places) -> str:
+    """The generation in use, made on first start. Raises StorageError when CURRENT does not name one."""
+    root = places.root
+    files.mkdir(root)
+    if CURRENT not in files.names(root):
+        files.mkdir(root / FIRST_GENERATION)
+        write_current(files, root, FIRST_GENERATION)
+        files.sync_dir(places.data_dir)
+    name = files.read(root / CURRENT).decode("ascii", "replace").strip()
+    require_whole(name, places.data_dir)
+    if _GENERATION.fullmatch(name) is None:
+        raise StorageError(
+            f"{root / CURRENT} does not name a generation of the database, such as {FIRST_GENERATION}: "
+            f"write the name of the directory beside it into it, or restore {places.data_dir} from a backup"
+        )
+    files.mkdir(places.directory(name))
+    return name
+
+
+def require_whole(name: str, data_dir: Path) -> None:
+    """Raises StorageError where CURRENT says that a backup is being restored."""
+    if name.startswith(RESTORING):
+        raise StorageError(
+            f"{data_dir} does not hold all of its backup yet: run the same `shoal restore` once more"
+        )
+
+
+def next_generation(name: str) -> str:
+    """The one built beside generation `name`."""
+    return f"g{int(name[1:]) + 1}"
+
+
+def write_current(files: Files, root: Path, name: str) -> None:
+    """Atomically make `name` the generation in use."""
+    write_whole(files, root / CURRENT, name.encode())
+
+
+def write_whole(files: Files, path: Path, content: bytes) -> None:
+    """Write a small file atomically and durably."""
+    temporary = path.with_name(path.name + ".new")
+    if temporary.name in files.names(path.parent):
+        files.unlink(temporary)
+    fd = files.create(temporary)
+    files.write(fd, content, 0)
+    files.sync_data(fd)
+    files.close(fd)
+    files.replace(temporary, path)
+    files.sync_dir(path.parent)

@@ -1,0 +1,495 @@
+"""The writer's side of storage: catalogue, one database per store, lazy commits, recovery, truncation.
+
+Everything in `Engine` runs on the writer thread, or without concurrency while the node opens. Two ordering
+rules make it safe: an entry is in the journal before it is applied here, and a journal segment is deleted
+only after a `wal_checkpoint` has synced the commits that cover it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import apsw
+import msgspec
+
+from shoal.errors import DatabaseCorrupt, ShoalError, StorageError
+from shoal.model.machine.commands import (
+    CatalogCommand,
+    ChangeTokens,
+    CodecError,
+    CreateStore,
+    Proposal,
+    decode,
+)
+from shoal.model.machine.feature_levels import FIRST_LEVEL
+from shoal.model.machine.machine import Change, StoreState, decide
+from shoal.model.machine.shared_tokens import SharedTokens, change, decode_shared, encode_shared
+from shoal.raft.log import Kind, feature_level_of
+from shoal.storage.disk.files import Files, make_directory
+from shoal.storage.engine.sql_view import SqlView, fetch_one
+from shoal.storage.engine.store_db import StoreDb
+from shoal.storage.journal.segment import Identity, Record
+from shoal.storage.tables.database import Database
+from shoal.storage.tables.hash_chain import row_digest
+from shoal.storage.tables.oversized import ROW_BYTES, without_oversized
+from shoal.storage.tables.schema import CATALOG_MIGRATIONS, SCHEMAS, TOKENS, level_of_catalog
+from shoal.store.common.ports import ApplyEntry, Need, ReadSet, StoreChanges
+from shoal.types import MAX_VERSION
+
+CATALOG = "catalog.db"
+STORES_DIGEST = "stores_digest"
+"""Key in the catalogue's meta table of the digest over its stores."""
+CHECKPOINT_BYTES = 16 * 1024 * 1024
+CHECKED_BYTES = 16 * 1024 * 1024
+
+
+class Settings(msgspec.Struct, frozen=True):
+    """When the open transaction is committed, and what SQLite may hold."""
+
+    commit_rows: int
+    commit_bytes: int
+    cache_bytes: int
+    wal_limit_bytes: int
+    vfs: str | None = None
+
+
+class Report(msgspec.Struct, frozen=True):
+    """The result of a commit: the last entry (`index`), each store's position, and what the journal may drop.
+
+    `free_bytes` is the free space inside the databases of the data directory, which is used before they grow.
+    """
+
+    index: int
+    positions: dict[str, int]
+    durable_index: int
+    free_bytes: int = 0
+
+
+class _Dropped(NamedTuple):
+    """The file of a dropped store, and up to where it is durable."""
+
+    path: Path
+    durable_index: int
+
+
+class Engine:
+    """The databases of a node. `report` is called (on this thread) after each commit."""
+
+    def __init__(
+        self,
+        directory: Path,
+        settings: Settings,
+        identity: Identity,
+        store_directory: Callable[[str], Path],
+        files: Files,
+    ) -> None:
+        self.directory = directory
+        self._files = files
+        self._closed = False
+        self.settings = settings
+        self.identity = identity
+        self._store_directory = store_directory
+        self.catalog = Database(
+            directory / CATALOG,
+            CATALOG_MIGRATIONS,
+            cache_bytes=64 * 1024,
+            schema=SCHEMAS[FIRST_LEVEL].catalog,
+            vfs=settings.vfs,
+        )
+        self.file_level = level_of_catalog(self.catalog.schema)
+        """Only releases that understand this feature level open the files. Never below the level in force."""
+        self.stores: dict[str, StoreDb] = {}
+        self._dropped: list[_Dropped] = []
+        self.notes: list[str] = []
+        """Messages for the operator about what opening found and repairs."""
+        try:
+            self._check_identity(self.catalog)
+            self.created = self._read_created()
+            if self.catalog.meta.get(STORES_DIGEST, self._stores_digest()) != self._stores_digest():
+                raise DatabaseCorrupt(f"{self.catalog.path}: the stores in it are not those that were made")
+            for name in self.created:
+                if not self.path_of(name).exists():
+                    self.notes.append(f"{self.path_of(name)} was missing; it is made again from the journal")
+                self.stores[name] = self._open_store(name)
+        except BaseException:
+            self.close()
+            raise
+        self.applied_index = self.oldest_applied
+        self.applied_term = self.catalog.applied_term
+        self.rows_pending = 0
+        self.bytes_pending = 0
+        self.commits = 0
+        self.copied_after = MAX_VERSION
+        """While a copy of the databases is being made or installed, it may lack the entries after this index."""
+
+    @property
+    def is_new(self) -> bool:
+        """Whether no store was ever created. Any thread may ask."""
+        return STORES_DIGEST not in self.catalog.meta
+
+    @property
+    def shared_tokens(self) -> SharedTokens:
+        """The access tokens that the cluster has agreed on by the last applied entry. Any thread may ask."""
+        return decode_shared(self.catalog.meta.get(TOKENS))
+
+    def _read_created(self) -> dict[str, int]:
+        return dict(self.catalog.connection.execute("SELECT name, created_index FROM store"))
+
+    def _stores_digest(self) -> bytes:
+        return row_digest(sorted(self.created.items()))
+
+    def is_own(self, meta: Mapping[str, Any]) -> bool:
+        """Whether a database with this `meta` table belongs to the journal, or to none yet."""
+        mine = (self.identity.cluster_id, self.identity.incarnation.hex())
+        return (meta.get("cluster_id", mine[0]), meta.get("incarnation", mine[1])) == mine
+
+    def _check_identity(self, database: Database) -> None:
+        if not self.is_own(database.meta):
+            raise StorageError(
+                f"{database.path}: the database belongs to another journal; "
+                "a data directory must be copied or restored as a whole"
+            )
+
+    def _open_store(self, name: str) -> StoreDb:
+        make_directory(self._files, self._store_directory(name))
+        store = StoreDb(
+            self.path_of(name),
+            cache_bytes=self.settings.cache_bytes,
+            schema=SCHEMAS[self.file_level].store,
+            begins_after=self.created[name] - 1,
+            vfs=self.settings.vfs,
+        )
+        try:
+            self._check_identity(store.db)
+        except BaseException:
+            store.close()
+            raise
+        return store
+
+    def path_of(self, name: str) -> Path:
+        """A store's file."""
+        return self.file_of(name, self.created[name])
+
+    def file_of(self, name: str, created_index: int) -> Path:
+        """The file of a store that entry `created_index` created. Any thread may ask."""
+        return self._store_directory(name) / store_file(name, created_index)
+
+    # -- recovery --------------------------------------------------------------------------------
+
+    @property
+    def oldest_applied(self) -> int:
+        """The entry after which the journal must be replayed."""
+        return min([self.catalog.applied_index, *(store.db.applied_index for store in self.stores.values())])
+
+    @property
+    def newest_applied(self) -> int:
+        """The last entry any database has committed."""
+        return max([self.catalog.applied_index, *(store.db.applied_index for store in self.stores.values())])
+
+    @property
+    def oldest_committed(self) -> int:
+        """The last entry that every database has committed."""
+        return min(database.applied_index for database in self._databases())
+
+    def quick_check(self, *, everything: bool) -> None:
+        """Have SQLite look at every page of small files, or of all. Raises DatabaseCorrupt.
+
+        A large file is not read whole at each start: a board must be up again at once.
+        """
+        for database in self._databases():
+            if not everything and database.path.stat().st_size > CHECKED_BYTES:
+                continue
+            for (line,) in database.connection.execute("PRAGMA quick_check(1)"):
+                if line != "ok":
+                    raise DatabaseCorrupt(f"{database.path}: {line}")
+
+    def replay(self, records: Iterable[Record], level: int = FIRST_LEVEL) -> int:
+        """Apply entries again that no commit holds, deciding each as it was decided then. Returns how many.
+
+        `level` is the feature level in force before the first of them. Raises StorageError where one is missing.
+        """
+        count = 0
+        for record in records:
+            if record.index > self.applied_index + 1:
+                raise StorageError(
+                    f"the journal lacks entry {self.applied_index + 1}; restore the data directory as a whole"
+                )
+            count += 1
+            if record.kind is Kind.NORMAL:
+                self._replay_entry(record.index, self._decode(record), level)
+            elif record.kind is Kind.CONFIGURATION:
+                level = feature_level_of(record.payload)
+                if record.index > self.catalog.applied_index:
+                    self.put_configuration(record.index, record.payload)
+            self._applied(record.index, record.term)
+            self.bytes_pending += len(record.payload)
+            self.raise_file_level(level)
+            if self.commit_due:
+                self.commit()
+        return count
+
+    def _decode(self, record: Record) -> Proposal:
+        try:
+            proposal = decode(record.payload)
+        except CodecError as error:
+            raise StorageError(
+                f"entry {record.index} of the journal: {error}. Install the release that wrote it again"
+            ) from error
+        if len(record.payload) > ROW_BYTES:
+            aside = self.directory.parent / "oversized"
+            proposal, notes = without_oversized(proposal, self._files, aside, record.index)
+            self.notes += notes
+        return proposal
+
+    def _replay_entry(self, index: int, proposal: Proposal, level: int) -> None:
+        for command in proposal.commands:
+            if isinstance(command, CatalogCommand):
+                if index > self.catalog.applied_index:
+                    self._change_catalog(index, command)
+                continue
+            store = self.stores.get(command.store)
+            if store is None or index <= store.db.applied_index:
+                continue
+            state = store.state
+            try:
+                decision = decide(
+                    state, SqlView(store), command, proposal.clock_us, proposal.reading_us, level=level
+                )
+            except ShoalError:
+                continue  # the entry was also refused originally
+            if decision.change is not None:
+                self._apply_changes(store, [decision.change], state)
+
+    # -- applying --------------------------------------------------------------------------------
+
+    def apply(self, entries: Sequence[ApplyEntry]) -> None:
+        """Put decided entries into the open transaction; what they change in a store goes in together."""
+        together: dict[str, StoreChanges] = {}
+        for entry in entries:
+            if entry.configuration is not None:
+                self.put_configuration(entry.index, entry.configuration)
+                level = feature_level_of(entry.configuration)
+                if level > self.file_level:  # the entries after this one may need the tables of that level
+                    self._apply_together(together)
+                    self._applied(entry.index, entry.term)
+                    self.raise_file_level(level)
+            if entry.catalog:
+                self._apply_together(together)
+                for command in entry.catalog:
+                    self._change_catalog(entry.index, command)
+            for part in entry.stores:
+                found = together.get(part.store)
+                if found is None:
+                    together[part.store] = StoreChanges(part.store, [*part.changes], part.state)
+                else:
+                    found.changes.extend(part.changes)
+                    found.state = part.state
+        self._apply_together(together)
+        self._applied(entries[-1].index, entries[-1].term)
+        self.bytes_pending += sum(entry.size for entry in entries)
+
+    def raise_file_level(self, level: int) -> None:
+        """Mark the files so that releases which do not understand `level` refuse them; durable when it returns.
+
+        The leader does this before it proposes the level: a release that decided entries of that level by its own rules
+        would come to another state. The catalogue is first: a start marks the stores that a power cut has left out.
+        """
+        if level <= self.file_level:
+            return
+        self.commit()
+        self.catalog.migrate_durably(SCHEMAS[level].catalog)
+        for store in self.stores.values():
+            store.db.migrate_durably(SCHEMAS[level].store)
+        self.file_level = level
+
+    def _apply_together(self, together: dict[str, StoreChanges]) -> None:
+        for part in together.values():
+            store = self.stores.get(part.store)
+            if store is not None:  # else dropped by the entry that changed it
+                self._apply_changes(store, part.changes, part.state)
+        together.clear()
+
+    def _apply_changes(self, store: StoreDb, changes: list[Change], state: StoreState) -> None:
+        before = store.rows_inserted
+        store.apply(changes, state)
+        self.rows_pending += max(1, store.rows_inserted - before)
+        if store.commit_soon:
+            store.commit_soon = False
+            self.rows_pending += self.settings.commit_rows
+
+    def _applied(self, index: int, term: int) -> None:
+        self.applied_index = index
+        self.applied_term = term
+
+    def _change_catalog(self, index: int, command: CatalogCommand) -> None:
+        self.catalog.begin()
+        self.rows_pending += 1
+        if isinstance(command, ChangeTokens):
+            self.catalog.put_meta(**{TOKENS: encode_shared(change(self.shared_tokens, command, index))})
+            return
+        name = command.store
+        if isinstance(command, CreateStore):
+            if name not in self.created:
+                self.created[name] = index
+                self.catalog.connection.execute("INSERT INTO store VALUES (?, ?)", (name, index))
+                self.stores[name] = self._open_store(name)
+        elif name in self.created:
+            self.catalog.connection.execute("DELETE FROM store WHERE name=?", (name,))
+            store = self.stores.pop(name)
+            self._dropped.append(_Dropped(self.path_of(name), store.db.durable_index))
+            store.close()
+            del self.created[name]
+        self.catalog.put_meta(**{STORES_DIGEST: self._stores_digest()})
+
+    # -- committing ------------------------------------------------------------------------------
+
+    @property
+    def commit_due(self) -> bool:
+        """Whether the open transaction has grown to a limit."""
+        return (
+            self.rows_pending >= self.settings.commit_rows or self.bytes_pending >= self.settings.commit_bytes
+        )
+
+    def commit(self) -> Report:
+        """Commit every open transaction; move WALs that have grown into their files."""
+        self._put_identity()
+        for store in self.stores.values():
+            if store.reclaiming:
+                store.reclaim()
+            if not store.reclaiming:
+                store.db.give_back()
+            store.commit(self.applied_index, self.applied_term)
+        self.catalog.commit(self.applied_index, self.applied_term)
+        self.rows_pending = self.bytes_pending = 0
+        self.commits += 1
+        self._remove_dropped()
+        for database in self._databases():
+            if database.wal_bytes() >= CHECKPOINT_BYTES or (database.shrunk and not database.shrinking):
+                database.wal_checkpoint()
+            if database.wal_bytes() >= self.settings.wal_limit_bytes:
+                database.shrink_wal()
+        return self.report()
+
+    def _remove_dropped(self) -> None:
+        """Remove the files of dropped stores, once it is durable that they are: until then a start may need them."""
+        if self._dropped and self.catalog.wal_checkpoint():
+            for dropped in self._dropped:
+                remove_database(self._files, dropped.path)
+            self._dropped.clear()
+
+    def _put_identity(self) -> None:
+        for database in self._databases():
+            if database.meta.get("incarnation") is None:
+                database.begin()
+                database.put_meta(
+                    cluster_id=self.identity.cluster_id, incarnation=self.identity.incarnation.hex()
+                )
+
+    def put_configuration(self, index: int, configuration: bytes) -> None:
+        """Remember the configuration as of an applied entry."""
+        self.catalog.begin()
+        self.catalog.put_meta(configuration=configuration, configuration_index=index)
+
+    def _databases(self) -> list[Database]:
+        return [self.catalog, *(store.db for store in self.stores.values())]
+
+    @property
+    def connections(self) -> list[apsw.Connection]:
+        """The writer's connections."""
+        return [database.connection for database in self._databases()]
+
+    def report(self) -> Report:
+        """Report how far the databases have committed."""
+        return Report(
+            self.applied_index,
+            {name: store.state.position for name, store in self.stores.items()},
+            min(
+                self.copied_after,
+                *(database.durable_index for database in self._databases()),
+                *(dropped.durable_index for dropped in self._dropped),
+            ),
+            sum(d.free_bytes for d in self._databases() if d.path.parent == self.directory),
+        )
+
+    def flush(self) -> None:
+        """Write the rows that are buffered until the commit, so that reads on the writer's connections see them."""
+        for store in self.stores.values():
+            store.flush()
+
+    def make_durable(self) -> Report:
+        """Commit, and bring everything into the files, so that the journal can be shortened."""
+        self.commit()
+        for database in self._databases():
+            database.wal_checkpoint()
+        return self.report()
+
+    def rollback(self) -> None:
+        """Back to the last commit everywhere: the caller replays the journal from `oldest_applied`."""
+        self.catalog.rollback()
+        self.created = self._read_created()
+        known = {self.path_of(name) for name in self.created}
+        self._dropped = [dropped for dropped in self._dropped if dropped.path not in known]
+        for name, store in list(self.stores.items()):
+            # This includes a store that replaced another of the same name, since the older store is back.
+            if name not in self.created or store.db.path != self.path_of(name):
+                self.stores.pop(name).close()
+        for name in self.created:
+            if name not in self.stores:
+                self.stores[name] = self._open_store(name)
+            self.stores[name].rollback()
+        self.applied_index = self.oldest_applied
+        self.rows_pending = self.bytes_pending = 0
+
+    def move_to(self, copy: Engine) -> None:
+        """Go on with a copy of the databases that has all that was committed here; those here are closed."""
+        replaced = self._databases()
+        self.directory, self._store_directory = copy.directory, copy._store_directory
+        self.catalog = copy.catalog
+        self.stores.update(copy.stores)  # in place: readers look for their store in it
+        for database in replaced:
+            database.close_replaced()
+
+    def fetch(self, needs: Iterable[Need]) -> dict[str, ReadSet]:
+        """Read sets from the writer's own connections: uncommitted rows included."""
+        return {
+            need.store: fetch_one(self.stores[need.store].connection, need)
+            for need in needs
+            if need.store in self.stores
+        }
+
+    def close(self) -> None:
+        """Close all files; open transactions are rolled back, the journal has what was in them. Safe to call twice."""
+        if not self._closed:
+            self._closed = True
+            for store in self.stores.values():
+                store.close()
+            self.catalog.close()
+
+
+def remove_database(files: Files, path: Path) -> None:
+    """Remove a database with what SQLite keeps beside it."""
+    for each in (path.with_name(path.name + suffix) for suffix in ("", "-wal", "-shm")):
+        with suppress(FileNotFoundError):  # SQLite removes what is beside a file with its last connection
+            files.unlink(each)
+
+
+def store_file(name: str, created_index: int) -> str:
+    """Name of a store's file; the number of the entry that created it keeps a dropped store's file apart."""
+    return f"{name}-{created_index}.db"
+
+
+def open_engine(
+    directory: Path,
+    settings: Settings,
+    identity: Identity,
+    store_directory: Callable[[str], Path],
+    files: Files,
+) -> Engine:
+    """Open the databases. Raises DatabaseCorrupt when SQLite finds one damaged."""
+    try:
+        return Engine(directory, settings, identity, store_directory, files)
+    except (apsw.CorruptError, apsw.NotADBError) as error:
+        raise DatabaseCorrupt(f"{directory}: {error}") from error

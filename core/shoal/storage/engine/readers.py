@@ -1,0 +1,349 @@
+"""Runs reads outside the event loop, on a pool of read-only connections per store or on the writer's connection.
+
+A read that runs longer than the store's timeout is interrupted, so that no reader pins the WAL for long.
+
+Only a few heavy reads run at once: those that take long or return many bytes. That limits their memory, and leaves
+threads to the others. Which kind a read is shows only when it runs, so while the slots for heavy reads are taken, a
+read is first tried with small limits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any, Protocol, TypeVar
+
+import apsw
+
+from shoal.base.futures import fail, resolve
+from shoal.errors import DatabaseCorrupt, NotFound, ShoalError, ShuttingDown, Timeout
+from shoal.model.machine.sizes import row_bytes
+from shoal.storage.disk.workers import Submits, Worker
+from shoal.storage.engine.sql_view import fetch_one
+from shoal.storage.engine.store_db import StoreDb, is_corrupt
+from shoal.storage.queries import queries
+from shoal.storage.tables.database import open_connection
+from shoal.store.common.ports import Bounds, Hit, Need, ReadSet, Search
+
+T = TypeVar("T")
+READER_CACHE_BYTES = 512 * 1024
+HEAVY_READS = 3
+"""The least number of slots for heavy reads. It exceeds `CONCURRENT_SCANS`, so that scans never take them all."""
+LIGHT_BYTES = 1024 * 1024
+BRIEF_MS = 25
+BRIEF_STEPS = 20_000
+"""The number of SQLite virtual machine steps between clock checks, about half a millisecond."""
+LONG_STEPS = 4_000_000
+"""The steps between checks of whether a caller still waits, about 100 ms. Each check must acquire the GIL."""
+
+
+class _Running:
+    """A query under way: its connection while it runs, so that `expire` interrupts it and no later one."""
+
+    __slots__ = ("_connection", "_lock", "expired")
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._connection: apsw.Connection | None = None
+        self.expired = False
+
+    def begin(self, connection: apsw.Connection | None) -> None:
+        """The query runs from now on, on this connection if that may be interrupted."""
+        with self._lock:
+            self._connection = connection
+            if self.expired:
+                raise apsw.InterruptError("it waited for a reader until its time was over")
+
+    def end(self) -> None:
+        """The query is over."""
+        with self._lock:
+            self._connection = None
+
+    def expire(self) -> None:
+        """End the query, now or when it begins."""
+        with self._lock:
+            self.expired = True
+            if self._connection is not None:
+                self._connection.interrupt()
+
+
+class StoreReaders:
+    """Read connections of one store, made by the threads that use them. See shoal.store.common.ports.Reader."""
+
+    def __init__(
+        self,
+        path: Path,
+        *,
+        pool: Worker,
+        pool_size: int,
+        writer: Submits,
+        store: Callable[[], StoreDb | None],
+        timeout_ms: int,
+        failed: Callable[[BaseException], None],
+        vfs: str | None = None,
+    ) -> None:
+        self._path = path
+        self._pool = pool
+        self._writer = writer
+        self._store = store
+        self._timeout_ms = timeout_ms
+        self._failed = failed
+        self._vfs = vfs
+        self._slots = asyncio.Semaphore(pool_size)
+        self._heavy = asyncio.Semaphore(max(HEAVY_READS, pool_size // 3))
+        self._idle: list[apsw.Connection] = []
+        self._lock = threading.Lock()
+        self._closed = False
+        self._loop = asyncio.get_running_loop()
+        self.reads = 0
+
+    # -- the port --------------------------------------------------------------------------------
+
+    async def run(self, query: Callable[..., T], *arguments: Any) -> T:
+        """See shoal.store.common.ports.Reader."""
+        async with self._in_time() as running:
+            if self._heavy.locked():
+                async with self._slots:
+                    found = await self._await(
+                        self._pool, partial(self._read_lightly, running, query, arguments)
+                    )
+                if found is not None:
+                    return found[0]
+            async with self._heavy, self._slots:
+                return await self._await(self._pool, partial(self._read, running, query, arguments))
+
+    async def run_briefly(
+        self, worker: Submits, budget_ms: int, query: Callable[..., T], *arguments: Any
+    ) -> T:
+        """As `run`, on a thread of `worker`. Raises apsw.InterruptError once it has run for `budget_ms`."""
+        async with self._in_time() as running:
+            return await self._await(
+                worker, partial(self._read, running, query, arguments, budget_ms=budget_ms)
+            )
+
+    async def run_on_writer(self, query: Callable[..., T], *arguments: Any) -> T:
+        """See shoal.store.common.ports.Reader."""
+        async with self._in_time() as running:
+            return await self._await(self._writer, partial(self._read_on_writer, running, query, arguments))
+
+    @asynccontextmanager
+    async def _in_time(self) -> AsyncIterator[_Running]:
+        """Run a query with a timeout that includes queueing, and abort it if its caller has left. Raises Timeout."""
+        running = _Running()
+        try:
+            async with asyncio.timeout(self._timeout_ms / 1_000):
+                yield running
+        except TimeoutError as error:
+            raise Timeout("the read took longer than the store's timeout; ask for less at a time") from error
+        finally:
+            running.expire()
+
+    async def _await(self, worker: Submits, job: Callable[[], T]) -> T:
+        self._require_open()
+        self.reads += 1
+        future: asyncio.Future[Any] = self._loop.create_future()
+        worker.submit(job, partial(_resolve_or_fail, future))
+        try:
+            result: T = await future
+        except apsw.Error as error:
+            if self._closed or self._store() is None:  # its files were removed during the read
+                raise self._gone() from error
+            if not is_corrupt(error):
+                raise
+            damaged = DatabaseCorrupt(
+                f"{self._path}: {error}. Restart the node: it rebuilds the file if it can"
+            )
+            self._failed(damaged)
+            raise damaged from error
+        else:
+            return result
+
+    def _require_open(self) -> None:
+        if self._closed:
+            raise self._gone()
+
+    def _gone(self) -> ShoalError:
+        """Why nothing can be read any more."""
+        if self._store() is None:
+            return NotFound("the store was dropped")
+        return ShuttingDown("the store is closed")
+
+    def _read(
+        self,
+        running: _Running,
+        query: Callable[..., T],
+        arguments: Sequence[Any],
+        *,
+        budget_ms: int | None = None,
+    ) -> T:
+        connection, idle = self._take()
+        try:
+            running.begin(connection)
+            with _limited(connection, running, budget_ms), _one_snapshot(connection):
+                return query(connection, *arguments)
+        finally:
+            running.end()
+            self._give(connection, idle)
+
+    def _read_lightly(
+        self, running: _Running, query: Callable[..., T], arguments: Sequence[Any]
+    ) -> tuple[T] | None:
+        """The result of a query, or None if it takes over `BRIEF_MS` or its page has more than `LIGHT_BYTES`."""
+        bounds = next(
+            (each for each in arguments if isinstance(each, Bounds) and each.max_bytes > LIGHT_BYTES), None
+        )
+        if bounds is not None:
+            arguments = [
+                bounds._replace(max_bytes=LIGHT_BYTES) if each is bounds else each for each in arguments
+            ]
+        try:
+            found = self._read(running, query, arguments, budget_ms=BRIEF_MS)
+        except apsw.InterruptError:
+            return None
+        if bounds is not None:
+            rows: Any = found[0] if isinstance(found, tuple) else found
+            if len(rows) < bounds.limit and sum(map(row_bytes, rows)) > LIGHT_BYTES:
+                return None
+        return (found,)
+
+    def _read_on_writer(self, running: _Running, query: Callable[..., T], arguments: Sequence[Any]) -> T:
+        store = self._store()
+        if store is None:
+            raise self._gone()
+        connection = (
+            store.connection
+        )  # what was kept back is written: only the read itself may be interrupted
+        # Only the progress handler ends this read. An interrupt from another thread could hit the next write.
+        running.begin(None)
+        with _limited(connection, running):
+            return query(connection, *arguments)
+
+    # -- connections -----------------------------------------------------------------------------
+
+    def _take(self) -> tuple[apsw.Connection, list[apsw.Connection]]:
+        """Take a connection, and the pool to return it to."""
+        with self._lock:
+            path, idle = self._path, self._idle
+            if idle:
+                return idle.pop(), idle
+            return open_connection(path, cache_bytes=READER_CACHE_BYTES, vfs=self._vfs, read_only=True), idle
+
+    def _give(self, connection: apsw.Connection, idle: list[apsw.Connection]) -> None:
+        with self._lock:
+            if not self._closed and idle is self._idle:
+                idle.append(connection)
+                return
+        connection.close()
+
+    def move(self, path: Path) -> None:
+        """Read from this file from now on, which holds all that was committed; reads under way end with the old one."""
+        with self._lock:
+            self._path, idle, self._idle = path, self._idle, []
+        for connection in idle:
+            connection.close()
+
+    def fetch(self, need: Need) -> ReadSet:
+        """A read set from what is committed; runs on a reader thread."""
+        connection, idle = self._take()
+        try:
+            with _one_snapshot(connection):
+                return fetch_one(connection, need)
+        finally:
+            self._give(connection, idle)
+
+    def close(self) -> None:
+        """Close the connections, those in use when their read is over."""
+        with self._lock:
+            self._closed = True
+            for connection in self._idle:
+                connection.close()
+            self._idle.clear()
+
+
+@contextmanager
+def _limited(connection: apsw.Connection, running: _Running, budget_ms: int | None = None) -> Iterator[None]:
+    """Statements inside end once nobody waits for them, or when they have run for `budget_ms` together.
+
+    `expire` alone is not enough: SQLite forgets an interrupt that comes while no statement runs.
+    """
+    end = math.inf if budget_ms is None else time.monotonic() + budget_ms / 1_000
+    connection.set_progress_handler(
+        lambda: running.expired or time.monotonic() > end, LONG_STEPS if budget_ms is None else BRIEF_STEPS
+    )
+    try:
+        yield
+    finally:
+        connection.set_progress_handler(None)
+
+
+@contextmanager
+def _one_snapshot(connection: apsw.Connection) -> Iterator[None]:
+    """All statements inside see the same commit."""
+    connection.execute("BEGIN")
+    try:
+        yield
+    finally:
+        if connection.in_transaction:
+            connection.execute("ROLLBACK")
+
+
+def _resolve_or_fail(future: asyncio.Future[Any], outcome: Any) -> None:
+    if isinstance(outcome, BaseException):
+        fail(future, outcome)
+    else:
+        resolve(future, outcome)
+
+
+class _EngineFetch(Protocol):
+    def fetch(self, needs: Sequence[Need]) -> dict[str, ReadSet]: ...
+
+
+class ReadSetFetcher:
+    """See shoal.store.common.ports.Fetcher. User reads are never queued on the threads of `pool` or `conditions`.
+
+    A condition is evaluated on the single thread of `conditions` for at most `BRIEF_MS`. A slower one moves
+    to the store's readers like any expensive read, so that quick conditions do not wait behind it.
+    """
+
+    def __init__(
+        self,
+        readers: dict[str, StoreReaders],
+        *,
+        pool: Worker,
+        conditions: Worker,
+        writer: Submits,
+        engine: _EngineFetch,
+    ) -> None:
+        self._readers = readers
+        self._pool = pool
+        self._conditions = conditions
+        self._writer = writer
+        self._engine = engine
+
+    def fetch(
+        self, needs: Sequence[Need], done: Callable[[dict[str, ReadSet] | BaseException], None]
+    ) -> None:
+        """See shoal.store.common.ports.Fetcher."""
+        if any(need.store not in self._readers for need in needs):
+            self._writer.submit(lambda: self._engine.fetch(needs), done)
+        else:
+            self._pool.submit(
+                lambda: {need.store: self._readers[need.store].fetch(need) for need in needs}, done
+            )
+
+    async def first_match(self, search: Search) -> Hit | None:
+        """See shoal.store.common.ports.Fetcher."""
+        readers = self._readers.get(search.store)
+        if readers is None:
+            raise NotFound(f"store {search.store!r} does not exist", store=search.store)
+        arguments = (search.query, search.low, search.high, search.hidden, search.removed)
+        try:
+            return await readers.run_briefly(self._conditions, BRIEF_MS, queries.first_match, *arguments)
+        except apsw.InterruptError:
+            return await readers.run(queries.first_match, *arguments)

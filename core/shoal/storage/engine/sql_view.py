@@ -1,0 +1,60 @@
+"""Reads the state that decisions need from a store's file, during replay and before new entries are decided."""
+
+from __future__ import annotations
+
+import apsw
+
+from shoal.model.machine.head import Head
+from shoal.model.machine.stored_ids import StoredId
+from shoal.model.machine.subscriptions import SubscriptionState
+from shoal.storage.engine.store_db import StoreDb
+from shoal.storage.queries import queries
+from shoal.store.common.ports import Need, ReadSet
+from shoal.types import MAX_VERSION, Query
+
+
+class SqlView:
+    """A store's state after the previous entry, read directly from the writer's connection.
+
+    Getting that connection flushes buffered rows, so it is done only when SQL is needed. Settling needs no
+    SQL.
+    """
+
+    def __init__(self, store: StoreDb) -> None:
+        self._store = store
+
+    def head(self, stream_id: str) -> Head | None:
+        return queries.head(self._store.connection, stream_id)
+
+    def stored_id(self, stream_id: str, event_id: bytes | str) -> StoredId | None:
+        return queries.stored_ids(self._store.connection, stream_id, [event_id]).get(event_id)
+
+    def first_match(self, query: Query, after: int) -> int | None:
+        hit = queries.first_match(self._store.connection, query, after + 1, MAX_VERSION)
+        return None if hit is None or hit.stream_id is None else hit.position
+
+    def removed_match(self, query: Query, after: int) -> int | None:
+        return queries.removed_match(self._store.connection, query, after)
+
+    def subscription(self, name: str) -> SubscriptionState | None:
+        return self._store.subscription(name)
+
+    def revision(self, document_id: str) -> int:
+        return _revision(self._store.connection, document_id)
+
+
+def _revision(connection: apsw.Connection, document_id: str) -> int:
+    return max(queries.snapshot_sizes(connection, document_id), default=0)
+
+
+def fetch_one(connection: apsw.Connection, need: Need) -> ReadSet:
+    """One store's read set from one connection, in one snapshot of the file."""
+    found = ReadSet()
+    for stream_id in need.heads:
+        found.heads[stream_id] = queries.head(connection, stream_id)
+    for stream_id, event_ids in need.ids.items():
+        for event_id, stored in queries.stored_ids(connection, stream_id, event_ids).items():
+            found.ids[stream_id, event_id] = stored
+    for document_id in need.revisions:
+        found.revisions[document_id] = _revision(connection, document_id)
+    return found

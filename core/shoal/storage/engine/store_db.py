@@ -1,0 +1,481 @@
+"""One store's SQLite file: applying decisions in order, and the reads of the writer's own connection.
+
+Everything here runs on the writer thread, or without concurrency during recovery. Rows are inserted with
+multi-row statements, so apsw releases the GIL once per statement instead of once per row. That determines
+throughput when the event loop is busy on the other core.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from itertools import chain as flatten
+from pathlib import Path
+from typing import Any, LiteralString
+
+import apsw
+import msgspec
+
+from shoal.errors import DatabaseCorrupt
+from shoal.model.machine.head import Head
+from shoal.model.machine.machine import (
+    Change,
+    PoliciesChanged,
+    Row,
+    RowsAppended,
+    SnapshotSaved,
+    SnapshotsDeleted,
+    StoreState,
+    StreamCut,
+    StreamDeleted,
+    TimesCorrected,
+    simple_changes,
+)
+from shoal.model.machine.sizes import EVENT_ROOM, row_bytes
+from shoal.model.machine.stored_ids import decode_tags
+from shoal.model.machine.subscriptions import SubscriptionChanged, SubscriptionDeleted, SubscriptionState
+from shoal.model.time.corrections import decode_corrections, encode_corrections
+from shoal.storage.queries import queries
+from shoal.storage.tables.database import Database
+from shoal.storage.tables.deletions_db import (
+    forget_deletion,
+    forget_id,
+    forget_oldest,
+    keep_deletion,
+    keep_ids,
+    keep_removed,
+)
+from shoal.storage.tables.hash_chain import GENESIS, link, row_digest, stream_digest
+from shoal.storage.tables.schema import CORRECTIONS, STORE_MIGRATIONS
+from shoal.storage.tables.sizes_db import BLOCK, add_sizes, forget_sizes
+from shoal.storage.tables.subscriptions_db import SubscriptionsDb
+from shoal.storage.tables.time_index import add_blocks, lacks_blocks
+from shoal.types import RetentionPolicy
+
+_EVENT_COLUMNS = (
+    "position, stream, version, type, event_id, own_id, epoch_us, reading_us, data, content_type, metadata, "
+    "metadata_type, tags, chain"
+)
+_BATCHES = (128, 64, 32, 16, 8, 4, 2, 1)
+"""Rows per statement. Any row count needs only a few statements, each of which releases and reacquires the GIL."""
+_ROW = "(" + ",".join("?" * len(_EVENT_COLUMNS.split())) + ")"
+_MANY_EVENTS = {
+    n: f"INSERT INTO event ({_EVENT_COLUMNS}) VALUES {','.join([_ROW] * n)}"  # noqa: S608 - placeholders
+    for n in _BATCHES
+}
+_STATE = ("position", "epoch_us", "deleted_ids", "policies")
+_encode_policies = msgspec.msgpack.encode
+_decode_policies = msgspec.msgpack.Decoder(tuple[RetentionPolicy, ...]).decode
+_CACHED_NAMES = 20_000
+RECLAIM_ROWS = 2_000
+
+
+class StoreDb:
+    """A store's file, open for writing."""
+
+    def __init__(
+        self,
+        path: Path,
+        *,
+        cache_bytes: int,
+        schema: int | None = None,
+        begins_after: int = 0,
+        vfs: str | None = None,
+    ) -> None:
+        self.db = Database(
+            path,
+            STORE_MIGRATIONS,
+            cache_bytes=cache_bytes,
+            schema=schema,
+            begins_after=begins_after,
+            vfs=vfs,
+        )
+        self._streams: dict[str, tuple[int, bytes]] = {}
+        self._types: dict[str, int] = {}
+        self._tags: dict[str, int] = {}
+        self._moved: dict[str, Head] = {}
+        self._type_counts: dict[int, int] = {}
+        self._tag_counts: dict[int, int] = {}
+        self._sizes: dict[tuple[int, int], int] = {}
+        self.rows_inserted = 0
+        self.commit_soon = False
+        """Whether there are changes that readers see only after the next commit."""
+        try:
+            self.reclaiming = self._one("SELECT count(*) FROM reclaim") > 0
+            self.lacks_blocks = lacks_blocks(self.db.connection, self.state.position)
+            """Whether older events are still missing from the time index (shoal.storage.tables.time_index)."""
+            self._subscriptions = SubscriptionsDb(self.db)
+        except BaseException:
+            self.db.close()
+            raise
+
+    @property
+    def state(self) -> StoreState:
+        """Last position and event time given, as stored."""
+        meta = self.db.meta
+        return StoreState(
+            int(meta.get("position", 0)),
+            int(meta.get("epoch_us", 0)),
+            int(meta.get("deleted_ids", 0)),
+            decode_corrections(meta.get(CORRECTIONS)),
+            _decode_policies(meta["policies"]) if "policies" in meta else (),
+        )
+
+    @property
+    def last_event_us(self) -> int:
+        """When the last event happened, as far as is known; 0 in an empty store."""
+        try:
+            return queries.last_event_us(self.db.connection) or self.state.epoch_us
+        except apsw.CorruptError:  # whoever reads or writes events meets the damage, and has it repaired
+            return self.state.epoch_us
+
+    def subscription(self, name: str) -> SubscriptionState | None:
+        """A subscription as applied, written already or not."""
+        return self._subscriptions.states.get(name)
+
+    def subscriptions(self) -> dict[str, SubscriptionState]:
+        """All subscriptions as applied, by name."""
+        return dict(self._subscriptions.states)
+
+    @property
+    def parked_counts(self) -> dict[str, int]:
+        """How many events each subscription has parked, as applied (none: not in it). Any thread may look."""
+        return self._subscriptions.parked_counts
+
+    # -- applying --------------------------------------------------------------------------------
+
+    def apply(self, changes: Iterable[Change], state: StoreState) -> None:
+        """Put changes into the open transaction; `state` is that after them."""
+        self.db.begin()
+        self.db.meta |= {"position": state.position, "epoch_us": state.epoch_us}
+        if state.deleted_ids:  # never at feature level 1
+            self.db.meta["deleted_ids"] = state.deleted_ids
+        appended: list[RowsAppended] = []
+        for change in simple_changes(changes):
+            if isinstance(change, RowsAppended):
+                appended.append(change)  # neighbours go in together: many small appends cost one statement
+                continue
+            self._append(appended)
+            appended = []
+            match change:
+                case StreamDeleted():
+                    self._delete(change)
+                case PoliciesChanged():
+                    self.db.meta["policies"] = _encode_policies(change.policies)
+                case StreamCut():
+                    self._cut(change)
+                case SnapshotSaved():
+                    self._save_snapshot(change)
+                case SnapshotsDeleted():
+                    self._delete_snapshots(change)
+                case TimesCorrected():
+                    self.db.put_meta(**{CORRECTIONS: encode_corrections(state.corrections)})
+                    self.commit_soon = True
+                case SubscriptionChanged() | SubscriptionDeleted():
+                    self._subscriptions.apply(change)
+        self._append(appended)
+
+    def commit(self, index: int, term: int) -> None:
+        """Commit what is open; `index` is the last entry applied to any store."""
+        self.db.begin()
+        self.flush()
+        self.lacks_blocks = add_blocks(self.db.connection, self.state.position)
+        meta = self.db.meta
+        self.db.put_meta(**{"position": 0, "epoch_us": 0} | {key: meta[key] for key in _STATE if key in meta})
+        self.db.commit(index, term)
+
+    def flush(self) -> None:
+        """Write the buffered rows. The row of a busy stream or subscription is written only once per commit."""
+        if self._moved:
+            self.db.connection.executemany(
+                "UPDATE stream SET version=?, chain=?, digest=? WHERE id=?",
+                [self._stream_row(name, head) for name, head in self._moved.items()],
+            )
+            self._moved.clear()
+        for table, counts in (("type", self._type_counts), ("tag", self._tag_counts)):
+            if counts:
+                self.db.connection.executemany(
+                    f"UPDATE {table} SET events=events+? WHERE id=?",  # noqa: S608 - our own table names
+                    [(count, number) for number, count in counts.items()],
+                )
+                counts.clear()
+        if self._sizes:
+            add_sizes(self.db.connection, self._sizes)
+            self._sizes.clear()
+        self._subscriptions.flush()
+
+    def _stream_row(self, name: str, head: Head) -> tuple[int, bytes, bytes, int]:
+        number, chain = self._streams[name]
+        digest = stream_digest(name, head.version, head.visible_from, head.tombstoned, chain)
+        return head.version, chain, digest, number
+
+    @property
+    def connection(self) -> apsw.Connection:
+        """The writer's connection, for a read that must see everything applied."""
+        self.flush()
+        return self.db.connection
+
+    def rollback(self) -> None:
+        """Drop what is open, and what was remembered of it."""
+        self.db.rollback()
+        for kept in (
+            self._streams,
+            self._types,
+            self._tags,
+            self._moved,
+            self._type_counts,
+            self._tag_counts,
+            self._sizes,
+        ):
+            kept.clear()
+        self._subscriptions.load()
+
+    def _append(self, changes: list[RowsAppended]) -> None:
+        if not changes:
+            return
+        for change in changes:
+            if change.freed:
+                self._free(change.freed)
+        appended = [row for change in changes for row in change.rows]
+        rows = self._with_chain(changes, appended)
+        start = 0
+        execute = self.db.connection.execute
+        for size in _BATCHES:
+            sql = _MANY_EVENTS[size]
+            while len(rows) - start >= size:
+                execute(sql, tuple(flatten.from_iterable(rows[start : start + size])))
+                start += size
+        own_times = [(row[12], row[2]) for row in appended if row[12] is not None]
+        if own_times:  # never at feature level 1, whose files have no such column
+            self.db.connection.executemany("UPDATE event SET occurred_us=? WHERE position=?", own_times)
+        self._index_tags(appended)
+        for row in appended:
+            place = self._streams[row[0]][0], row[1] // BLOCK
+            self._sizes[place] = self._sizes.get(place, 0) + row_bytes(row) + EVENT_ROOM
+        self.rows_inserted += len(rows)
+
+    def _with_chain(self, changes: list[RowsAppended], rows: list[Row]) -> list[tuple[Any, ...]]:
+        """Build the rows of the event table: the decided values, names replaced by numbers, and the chain values.
+
+        It works column by column, because building each row separately would dominate the writer thread's
+        time.
+        """
+        heads = dict(head for change in changes for head in change.heads)
+        known = {stream_id: self._stream(stream_id, head) for stream_id, head in heads.items()}
+        numbers = {stream_id: number for stream_id, (number, _) in known.items()}
+        chains = {stream_id: chain for stream_id, (_, chain) in known.items()}
+        links: list[bytes] = []
+        own: list[bool] = []
+        readings: list[int | None] = []
+        for change in changes:
+            reading = change.reading_us
+            own += change.own
+            for row, own_id in zip(change.rows, change.own):  # noqa: B905 - made together, and `strict` costs
+                stream_id = row[0]
+                chain = chains[stream_id] = link(chains[stream_id], row[:11], own_id, reading, row[12])
+                links.append(chain)
+                readings.append(None if reading == row[5] else reading)
+        names, versions, positions, ids, types, epochs, *payloads, tags, _, _ = zip(*rows, strict=True)
+        kinds = {name: self._type(name) for name in dict.fromkeys(types)}
+        for name, count in Counter(types).items():
+            self._type_counts[kinds[name]] = self._type_counts.get(kinds[name], 0) + count
+        for stream_id, head in heads.items():
+            self._streams[stream_id] = (numbers[stream_id], chains[stream_id])
+            self._moved[stream_id] = head
+        return list(
+            zip(
+                positions,
+                map(numbers.__getitem__, names),
+                versions,
+                map(kinds.__getitem__, types),
+                ids,
+                own,
+                epochs,
+                readings,
+                *payloads,
+                tags,
+                links,
+                strict=True,
+            )
+        )
+
+    def _index_tags(self, rows: Sequence[Row]) -> None:
+        pairs: list[tuple[int, int]] = []
+        counts = self._tag_counts
+        for row in rows:
+            if row[10] is not None:
+                for name in dict.fromkeys(decode_tags(row[10])):
+                    tag = self._tag(name)
+                    pairs.append((tag, row[2]))
+                    counts[tag] = counts.get(tag, 0) + 1
+        if pairs:
+            self.db.connection.executemany("INSERT INTO tagged VALUES (?,?)", pairs)
+
+    def _delete(self, change: StreamDeleted) -> None:
+        head = change.head
+        number, chain = self._put_head(change.stream_id, head)
+        self.db.connection.execute("DELETE FROM snapshot WHERE stream=?", (change.stream_id,))
+        self._subscriptions.forget_stream(change.stream_id)
+        if head.deletion is not None:
+            keep_deletion(self.db.connection, number, head.version, chain, head.deletion)
+            self.reclaiming |= forget_oldest(self.db.connection, self.state)
+        if head.deletion is not None or head.tombstoned:
+            self._begin_to_reclaim(number, head)
+
+    def _put_head(self, stream_id: str, head: Head) -> tuple[int, bytes]:
+        """Write the head of a stream of which events are gone; its number and chain value."""
+        self.flush()
+        number, chain = self._stream(stream_id, head)
+        digest = stream_digest(stream_id, head.version, head.visible_from, head.tombstoned, chain)
+        self.db.connection.execute(
+            "UPDATE stream SET version=?, visible_from=?, tombstoned=?, digest=? WHERE id=?",
+            (head.version, head.visible_from, head.tombstoned, digest, number),
+        )
+        forget_sizes(self.db.connection, number, head.version + 1 if head.tombstoned else head.visible_from)
+        return number, chain
+
+    def _begin_to_reclaim(self, number: int, head: Head) -> None:
+        if self._reclaim_from(number, head):
+            self.db.connection.execute("INSERT OR IGNORE INTO reclaim VALUES (?)", (number,))
+            self.reclaiming = True  # a small stream is gone at once, and needs no commit of its own
+
+    def _cut(self, change: StreamCut) -> None:
+        head = change.head
+        number, _ = self._put_head(change.stream_id, head)
+        execute = self.db.connection.execute
+        last: list[Any] = execute(
+            "SELECT position, chain FROM event WHERE stream=? AND version=?", (number, head.visible_from - 1)
+        ).fetchall()
+        for position, chain in last:
+            if head.deletion is not None:
+                keep_deletion(self.db.connection, number, head.visible_from - 1, chain, head.deletion)
+            self._subscriptions.forget_stream(change.stream_id, position)
+        execute(  # a snapshot that is older than the event of its version does not cover it
+            "DELETE FROM snapshot WHERE stream=?1 AND version < ?2 AND EXISTS (SELECT 1 FROM event e "
+            "WHERE e.stream=?3 AND e.version=snapshot.version AND e.epoch_us > snapshot.epoch_us)",
+            (change.stream_id, head.visible_from, number),
+        )
+        keep_removed(self.db.connection, change.removed)
+        self._begin_to_reclaim(number, head)
+
+    def _free(self, ids: Iterable[tuple[str, bytes | str]]) -> None:
+        """Remove what is left of deleted events whose ids come again."""
+        for stream_id, event_id in ids:
+            number = self._one("SELECT id FROM stream WHERE name=?", stream_id)
+            forget_id(self.db.connection, number, event_id)
+            self._remove("event_id=? AND stream=?", event_id, number)
+
+    def reclaim(self) -> None:
+        """Remove some rows of deleted streams, or expired ids. They are invisible, so this may be arbitrarily slow."""
+        self.db.begin()
+        found = self.db.connection.execute(
+            "SELECT s.id, s.name FROM reclaim r JOIN stream s ON s.id = r.stream LIMIT 1"
+        ).fetchone()
+        if found is None:
+            self.reclaiming = forget_oldest(self.db.connection, self.state)
+            return
+        number, name = found
+        if not self._reclaim_from(number, queries.head(self.db.connection, name)):
+            self.db.connection.execute("DELETE FROM reclaim WHERE stream=?", (number,))
+
+    def _reclaim_from(self, number: int, head: Head | None) -> bool:
+        """Remove some of a stream's deleted events, and of one deleted for ever its ids; whether more may be left."""
+        if head is None:
+            return False
+        count, last = self.db.connection.execute(
+            "SELECT count(*), max(version) FROM "
+            "(SELECT version FROM event WHERE stream=? AND version < ? ORDER BY version LIMIT ?)",
+            (number, head.version + 1 if head.tombstoned else head.visible_from, RECLAIM_ROWS),
+        ).get
+        if count and not head.tombstoned:
+            keep_ids(self.db.connection, number, head, self.state, last)
+        self._remove("stream=? AND version <= ?", number, last)
+        return count == RECLAIM_ROWS or (head.tombstoned and forget_deletion(self.db.connection, number))
+
+    def _remove(self, condition: LiteralString, *values: Any) -> None:
+        """Remove events with few statements, since Python code on this thread delays the event loop."""
+        execute, events = self.db.connection.execute, f"FROM event WHERE {condition}"
+        for kind, count in execute(f"SELECT type, count(*) {events} GROUP BY +type", values):
+            self._type_counts[kind] = self._type_counts.get(kind, 0) - count
+        for position, tags in list(execute(f"SELECT position, tags {events} AND tags NOT NULL", values)):
+            for name in dict.fromkeys(decode_tags(tags)):
+                tag = self._tag(name)
+                execute("DELETE FROM tagged WHERE tag=? AND position=?", (tag, position))
+                self._tag_counts[tag] = self._tag_counts.get(tag, 0) - 1
+        execute(f"DELETE {events}", values)
+
+    def _save_snapshot(self, change: SnapshotSaved) -> None:
+        command = change.command
+        fields = (
+            command.stream_id,
+            command.version,
+            change.epoch_us,
+            command.data,
+            command.content_type,
+            command.metadata,
+            command.metadata_type,
+        )
+        self.db.connection.execute(
+            "INSERT OR REPLACE INTO snapshot VALUES (?,?,?,?,?,?,?,?)", (*fields, row_digest(fields))
+        )
+
+    def _delete_snapshots(self, change: SnapshotsDeleted) -> None:
+        if change.version is None:
+            self.db.connection.execute("DELETE FROM snapshot WHERE stream=?", (change.stream_id,))
+        else:
+            self.db.connection.execute(
+                "DELETE FROM snapshot WHERE stream=? AND version=?", (change.stream_id, change.version)
+            )
+
+    # -- names -----------------------------------------------------------------------------------
+
+    def _stream(self, stream_id: str, head: Head) -> tuple[int, bytes]:
+        known = self._streams.get(stream_id)
+        if known is not None:
+            return known
+        found = self.db.connection.execute(
+            "SELECT id, chain FROM stream WHERE name=?", (stream_id,)
+        ).fetchone()
+        if found is None:
+            digest = stream_digest(stream_id, head.version, head.visible_from, head.tombstoned, GENESIS)
+            self.db.connection.execute(
+                "INSERT INTO stream (name, version, visible_from, tombstoned, chain, digest) VALUES (?,?,?,?,?,?)",
+                (stream_id, head.version, head.visible_from, head.tombstoned, GENESIS, digest),
+            )
+            found = (self.db.connection.last_insert_rowid(), GENESIS)
+        if len(self._streams) >= _CACHED_NAMES:
+            self.flush()
+            self._streams.clear()
+        self._streams[stream_id] = (found[0], found[1])
+        return self._streams[stream_id]
+
+    def _type(self, name: str) -> int:
+        return self._number(self._types, "type", name)
+
+    def _tag(self, name: str) -> int:
+        return self._number(self._tags, "tag", name)
+
+    def _number(self, cache: dict[str, int], table: str, name: str) -> int:
+        number = cache.get(name)
+        if number is None:
+            number = self._one(f"SELECT id FROM {table} WHERE name=?", name)  # noqa: S608 - our own table names
+            if number == 0:
+                self.db.connection.execute(f"INSERT INTO {table} (name, events) VALUES (?, 0)", (name,))  # noqa: S608
+                number = self.db.connection.last_insert_rowid()
+            if len(cache) >= _CACHED_NAMES:
+                cache.clear()
+            cache[name] = number
+        return number
+
+    def _one(self, sql: str, *arguments: Any) -> int:
+        found = self.db.connection.execute(sql, arguments).fetchone()
+        return 0 if found is None else int(found[0])
+
+    def close(self) -> None:
+        """Close the file; an open transaction is rolled back."""
+        self.db.close()
+
+
+def is_corrupt(error: BaseException) -> bool:
+    """Whether SQLite says that the file itself is damaged."""
+    return isinstance(error, apsw.CorruptError | apsw.NotADBError | DatabaseCorrupt)

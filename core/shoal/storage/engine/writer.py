@@ -1,0 +1,265 @@
+"""The writer's queue, which applies decided entries to SQLite in the background and commits when due."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from shoal import telemetry
+from shoal.errors import DiskFull, StorageError
+from shoal.model.machine.machine import StreamCut, StreamDeleted
+from shoal.raft.log import level_at
+from shoal.storage.disk.no_room import is_disk_full
+from shoal.storage.disk.workers import Worker, run_job
+from shoal.storage.engine.engine import Engine, Report
+from shoal.storage.engine.vacuum import empty_logs, falls_behind, frees_much, has_long_logs, is_unfinished
+from shoal.storage.journal.journal import Journal
+from shoal.store.common.ports import ApplyEntry
+
+BACKLOG_LOW = 2_000
+ROW_BYTES = 1024
+STEP_PAUSE_S = 0.05
+"""The pause between two steps that remove deleted rows or release their space."""
+BUSY_FACTOR = 6
+"""The pause is this much longer while entries come, because each step competes with the journal for the disk."""
+QUIET_S = 30.0
+"""After this long without an applied entry the WALs are truncated; otherwise they would keep their space for ever."""
+
+
+class Writer:
+    """Owns the writer thread's queue. See shoal.store.common.ports.Applier.
+
+    `committed` gets a report on the loop after each commit, `resumed` is called there when a large
+    backlog has gone down, `failed` when the databases cannot go on, `full` when the disk filled up and the
+    journal was replayed with the reserve's room.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        journal: Journal,
+        worker: Worker,
+        *,
+        commit_interval_ms: int,
+        committed: Callable[[Report], None],
+        resumed: Callable[[], None],
+        failed: Callable[[BaseException], None],
+        full: Callable[[], None],
+        release_reserve: Callable[[], None],
+    ) -> None:
+        self._engine = engine
+        self._journal = journal
+        self._worker = worker
+        self._loop = asyncio.get_running_loop()
+        self._commit_interval_ms = commit_interval_ms
+        self._committed = committed
+        self._resumed = resumed
+        self._failed = failed
+        self._full = full
+        self._release_reserve = release_reserve
+        self._taken = 0
+        self._last_index = 0
+        self._tidied_index = 0
+        self._done = 0
+        self._timer: asyncio.TimerHandle | None = None
+        self._tidying: asyncio.TimerHandle | None = None
+        self._broken: BaseException | None = None
+        self._stopped = False
+        worker.submit(self._go_on_tidying)  # resume the work of the previous process
+
+    @property
+    def backlog(self) -> int:
+        """The rows queued but not yet in the transaction. Large rows count as several, because all are in memory."""
+        return self._taken - self._done
+
+    def apply(self, entries: Sequence[ApplyEntry]) -> None:
+        """See shoal.store.common.ports.Applier."""
+        rows = sum(map(_rows_of, entries))
+        self._taken += rows
+        self._last_index = entries[-1].index
+        if self._timer is None:
+            self._timer = self._loop.call_later(self._commit_interval_ms / 1_000, self.commit)
+        self._worker.submit(partial(self._apply, entries, rows))
+
+    def commit(self) -> None:
+        """Commit soon, on the writer's thread."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if not self._stopped:
+            self._worker.submit(self._commit)
+
+    def make_durable(self, done: Callable[[Report], None]) -> None:
+        """Commit soon and bring everything into the files, so that the journal can be shortened."""
+        self._worker.submit(partial(self._make_durable, done))
+
+    async def commit_and(self, job: Callable[[], object]) -> None:
+        """Commit, then run `job` on the writer's thread before anything else is applied; raises as the job."""
+        await run_job(self._worker, partial(self._commit_and, job))
+
+    async def raise_file_level(self, level: int) -> None:
+        """See Engine.raise_file_level. Raises DiskFull, StorageError when the databases have failed."""
+        await run_job(self._worker, partial(self._raise_file_level, level))
+
+    def submit(self, job: Callable[[], object], done: Callable[[Any], None]) -> None:
+        """Run a read on the writer's thread; its connection sees everything applied."""
+        self._worker.submit(partial(self._read, job), done)
+
+    def stop(self) -> None:
+        """Take the timer down; nothing is committed from now on."""
+        self._stopped = True
+        for timer in (self._timer, self._tidying):
+            if timer is not None:
+                timer.cancel()
+        self._timer = self._tidying = None
+
+    # -- on the writer's thread ------------------------------------------------------------------
+
+    def _apply(self, entries: Sequence[ApplyEntry], rows: int) -> None:
+        if self._broken is not None:
+            return
+        before = self.backlog
+        self._guarded(lambda: self._engine.apply(entries), entries[-1].index)
+        self._done += rows
+        if before > BACKLOG_LOW >= self.backlog:
+            self._call(self._resumed)
+        if self._engine.commit_due:
+            self._commit()
+        elif falls_behind(self._engine) or (any(map(_deletes, entries)) and frees_much(self._engine)):
+            # the space may be needed now
+            self._call(partial(self._later, STEP_PAUSE_S, self.commit))
+
+    def _commit(self) -> None:
+        if self._broken is not None:
+            return
+        rows = self._engine.rows_pending
+        started = time.perf_counter_ns()
+        if not self._guarded(self._engine.commit, self._engine.applied_index):
+            return
+        telemetry.emit(
+            telemetry.DATABASE_COMMITTED,
+            {"duration": time.perf_counter_ns() - started, "row_count": rows},
+            {"store_id": "*"},
+        )
+        self._call(partial(self._on_committed, self._engine.report()))
+        self._go_on_tidying()
+
+    def _make_durable(self, done: Callable[[Report], None]) -> None:
+        if self._broken is None and self._guarded(self._engine.make_durable, self._engine.applied_index):
+            self._call(partial(done, self._engine.report()))
+
+    def _commit_and(self, job: Callable[[], object]) -> object:
+        self._commit()
+        return self._unless_broken(job)
+
+    def _raise_file_level(self, level: int) -> None:
+        self._commit()
+        if self._broken is None:
+            self._guarded(partial(self._engine.raise_file_level, level), self._engine.applied_index)
+        if self._unless_broken(lambda: self._engine.file_level) != level:
+            raise DiskFull(
+                "the disk has no room for a change of the databases: free some space, then try again"
+            )
+
+    def _read(self, job: Callable[[], object]) -> object:
+        """Run a read after flushing the buffered rows, and handle a full disk during that flush."""
+        if self._broken is None:
+            self._guarded(self._engine.flush, self._engine.applied_index)
+        return self._unless_broken(job)
+
+    def _unless_broken(self, job: Callable[[], object]) -> object:
+        if self._broken is not None:
+            raise StorageError(f"the database failed, restart the node: {self._broken}")
+        return job()
+
+    def _guarded(self, job: Callable[[], object], index: int) -> bool:
+        """Run a job for entry `index`. If the disk is full, release the reserve and replay from the journal.
+
+        Returns False if the databases cannot continue.
+        """
+        try:
+            job()
+        except Exception as error:  # noqa: BLE001 - told to the node, which ends
+            if not is_disk_full(error, self._engine.connections):
+                self._break(error)
+                return False
+            try:
+                self._replay(index)
+            except Exception as again:  # noqa: BLE001 - told to the node, which ends
+                self._break(again)
+                return False
+        return True
+
+    def _replay(self, index: int) -> None:
+        self._release_reserve()
+        self._call(self._full)
+        self._engine.rollback()
+        applied = self._engine.oldest_applied
+        records = self._journal.read(applied)
+        self._engine.replay(
+            (r for r in records if r.index <= index), level_at(self._journal.configurations, applied)
+        )
+        self._engine.commit()
+
+    def _break(self, error: BaseException) -> None:
+        self._broken = error
+        self._call(partial(self._failed, error))
+
+    def _call(self, callback: Callable[[], object]) -> None:
+        self._loop.call_soon_threadsafe(callback)
+
+    def _go_on_tidying(self) -> None:
+        pause_s = STEP_PAUSE_S * (1 if self._tidied_index == self._last_index else BUSY_FACTOR)
+        self._tidied_index = self._last_index
+        if is_unfinished(self._engine):
+            self._call(partial(self._later, pause_s, self.commit))
+        elif has_long_logs(self._engine):
+            self._call(partial(self._later, QUIET_S, partial(self._empty_logs_if_quiet, self._last_index)))
+
+    def _empty_logs(self) -> None:
+        if self._broken is None and self._guarded(
+            partial(empty_logs, self._engine), self._engine.applied_index
+        ):
+            self._call(partial(self._on_committed, self._engine.report()))
+            self._go_on_tidying()
+
+    # -- on the loop -----------------------------------------------------------------------------
+
+    def _later(self, pause_s: float, step: Callable[[], None]) -> None:
+        """Tidy up after a pause. There is one timer for that, and the earlier time counts."""
+        if self._tidying is not None:
+            if self._tidying.when() <= self._loop.time() + pause_s:
+                return
+            self._tidying.cancel()
+        self._tidying = None if self._stopped else self._loop.call_later(pause_s, self._tidy, step)
+
+    def _tidy(self, step: Callable[[], None]) -> None:
+        self._tidying = None
+        step()
+
+    def _empty_logs_if_quiet(self, index: int) -> None:
+        if self._last_index == index:
+            self._worker.submit(self._empty_logs)
+        else:
+            self._later(QUIET_S, partial(self._empty_logs_if_quiet, self._last_index))
+
+    def _on_committed(self, report: Report) -> None:
+        if self._timer is not None and report.index >= self._last_index:
+            self._timer.cancel()
+            self._timer = None
+        self._committed(report)
+
+
+def _deletes(entry: ApplyEntry) -> bool:
+    return any(
+        isinstance(change, StreamDeleted | StreamCut) for part in entry.stores for change in part.changes
+    )
+
+
+def _rows_of(entry: ApplyEntry) -> int:
+    """Rows of an entry, or how many small ones would take as much memory."""
+    rows = sum(len(getattr(change, "rows", ())) for part in entry.stores for change in part.changes)
+    return max(rows, entry.size // ROW_BYTES)

@@ -1,0 +1,151 @@
+"""The files of the journal: creates, reads, repairs and removes segments so that a power cut may come at any moment.
+
+Their format is in `shoal.storage.journal.segment`, and what their records mean for the log in
+`shoal.storage.journal.journal`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from shoal.errors import DiskFull, JournalCorrupt
+from shoal.storage.disk.files import NO_ROOM, Files
+from shoal.storage.journal.segment import (
+    Record,
+    Scan,
+    SegmentError,
+    SegmentHead,
+    encode_head,
+    scan,
+)
+
+SUFFIX = ".seg"
+SPARE = "spare"
+DISK_FULL = "the disk is full: free some space, then appends go on by themselves"
+
+
+class SegmentFiles:
+    """The segments in one directory, and the spare: a file that is allocated in advance to become the next segment."""
+
+    def __init__(self, files: Files, directory: Path) -> None:
+        self._files = files
+        self._directory = directory
+
+    def paths(self) -> list[Path]:
+        """All segments, oldest first."""
+        return [
+            self._directory / name for name in self._files.names(self._directory) if name.endswith(SUFFIX)
+        ]
+
+    def check(self, path: Path, *, last: bool) -> Scan:
+        """Read a whole segment when the journal is opened. Raises JournalCorrupt."""
+        try:
+            found = scan(self._files.read(path), last=last)
+        except SegmentError as error:
+            raise JournalCorrupt(f"{path}: {error}. Restore the data directory from a backup") from error
+        if found.corrupt_at is not None:
+            raise _corrupt(path, found.corrupt_at)
+        return found
+
+    def read(self, path: Path, end: int, *, last: bool) -> list[Record]:
+        """The records before byte `end`. Raises JournalCorrupt."""
+        found = scan(self._files.read(path)[:end], last=last)
+        if found.corrupt_at is not None:
+            raise _corrupt(path, found.corrupt_at)
+        return found.records
+
+    def repair_end(self, path: Path, fd: int, found: Scan) -> list[str]:
+        """Cut a torn record off the last segment, and restore its size. Returns sentences for the operator."""
+        notes: list[str] = []
+        missing = found.head.size - self._files.size(path)
+        if missing > 0:
+            notes.append(
+                f"{path} is {missing:,} bytes shorter than it was made, and a power cut does not shorten it: "
+                "acknowledged events may be missing, compare with a backup"
+            )
+        if found.torn:
+            notes.append(
+                f"the last record of {path}, at byte {found.end}, was not written whole and was cut off; "
+                "after a power cut that is one whose sender had no answer yet"
+            )
+        if missing > 0 or found.torn:
+            self._files.truncate(fd, found.end)
+            self._files.allocate(fd, found.head.size)
+            self._files.sync_data(fd)
+        return notes
+
+    def has_room(self, size: int) -> bool:
+        """Whether so many bytes are free on the disk."""
+        return self._files.free_bytes(self._directory) >= size
+
+    def has_spare(self) -> bool:
+        """Whether the spare exists."""
+        return SPARE in self._files.names(self._directory)
+
+    def prepare_spare(self, size: int, floor_bytes: int) -> None:
+        """Allocate the spare, unless it exists or fewer than `floor_bytes` would stay free."""
+        path = self._directory / SPARE
+        if self.has_spare() or not self.has_room(size + floor_bytes):
+            return
+        with suppress(DiskFull), _full_named():
+            fd = self._files.create(path)
+            try:
+                self._files.allocate(fd, size)
+            except OSError:
+                self._files.unlink(path)
+                raise
+            finally:
+                self._files.close(fd)
+
+    def create(self, head: SegmentHead, *, spare: bool) -> tuple[Path, int, int]:
+        """Create a segment durably, from the spare if `spare` is set. Returns its path, open descriptor and salt.
+
+        Raises DiskFull (there is no new segment) or OSError (the node must end).
+        """
+        size = head.size
+        temporary = self._directory / SPARE
+        if not spare and self.has_spare():
+            self._files.unlink(temporary)
+        with _full_named():
+            fd = self._files.open(temporary) if spare else self._files.create(temporary)
+        block, salt = encode_head(head)
+        path = self._directory / f"{head.sequence:016d}{SUFFIX}"
+        try:
+            with _full_named():
+                self._files.allocate(fd, size)
+                self._files.write(fd, block, 0)
+        except DiskFull:
+            self._files.close(fd)
+            self._files.unlink(temporary)
+            raise
+        self._files.sync_data(fd)
+        self._files.replace(temporary, path)
+        self._files.sync_dir(self._directory)
+        return path, fd, salt
+
+    def remove(self, path: Path) -> None:
+        """Remove a segment durably."""
+        self._files.unlink(path)
+        self._files.sync_dir(self._directory)  # each by itself: a gap must not survive a power cut
+
+
+@contextmanager
+def _full_named() -> Iterator[None]:
+    """Raises DiskFull where the file system has no room; other errors of it pass."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in NO_ROOM:
+            raise
+        raise DiskFull(DISK_FULL) from error
+
+
+def _corrupt(path: Path, offset: int) -> JournalCorrupt:
+    return JournalCorrupt(
+        f"{path}: the record at byte {offset} was durable and is damaged; acknowledged events would be lost. "
+        "Restore the data directory from a backup",
+        path=str(path),
+        offset=offset,
+    )

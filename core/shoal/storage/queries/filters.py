@@ -1,0 +1,186 @@
+"""Translates a read's filter to SQL. One index range drives each statement, whatever the size of the store."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import apsw
+
+from shoal.model.machine.machine import Row
+from shoal.model.reads.query import items_of, scope_of
+from shoal.model.time.timestamps import Span, span_of
+from shoal.storage.tables.time_index import CLOCK_US, HAPPENED_US, has_times
+from shoal.store.common.pages import take
+from shoal.store.common.ports import Bounds
+from shoal.types import EventFilter, QueryItem
+
+READABLE = "e.version >= s.visible_from AND s.tombstoned = 0"
+JOINS = "JOIN stream s ON s.id = e.stream JOIN type t ON t.id = e.type"
+EVERYTHING = f"event e {JOINS} WHERE 1"
+_FIELDS = (
+    "e.version, e.position, e.event_id, t.name, e.epoch_us, e.data, e.content_type, "
+    f"e.metadata, e.metadata_type, e.tags, {CLOCK_US}"
+)
+_JOINED_TAGS = 8
+
+Branch = tuple[str, tuple[Any, ...]]
+
+
+def in_order(bounds: Bounds) -> str:
+    """The SQL keyword for the requested order."""
+    return "DESC" if bounds.direction == "backward" else "ASC"
+
+
+def fields(connection: apsw.Connection) -> str:
+    """The columns of a row, after the name of its stream (shoal.model.machine.machine.Row)."""
+    return f"{_FIELDS}, {'e.occurred_us' if has_times(connection) else 'NULL'}"
+
+
+def happened_at(connection: apsw.Connection) -> str:
+    """SQL for an event's `clock_time`, in microseconds."""
+    return HAPPENED_US if has_times(connection) else CLOCK_US
+
+
+def happened_in(connection: apsw.Connection, span: Span | None) -> tuple[str, tuple[int, ...]]:
+    """The condition on an event's time, and its arguments."""
+    if span is None:
+        return "", ()
+    return f" AND {happened_at(connection)} BETWEEN ? AND ?", span
+
+
+def all_branches(connection: apsw.Connection, selection: EventFilter) -> list[Branch]:
+    """What `_branches` gives for each item, without repetitions; one over all events when every event matches."""
+    items = items_of(selection)
+    if items is None:
+        return [(EVERYTHING, ())]
+    return list(dict.fromkeys(branch for item in items for branch in _branches(connection, item)))
+
+
+def _branches(connection: apsw.Connection, item: QueryItem) -> list[Branch]:
+    """FROM clauses, each led by one index range: the rarest of the item's tags, or its types."""
+    types = _numbers(connection, "type", item.types)
+    tags = _numbers(connection, "tag", item.tags)
+    if len(tags) < len(set(item.tags)) or (item.types and not types):
+        return []
+    tags.sort(key=lambda numbered: numbered[1])
+    if tags and (not types or tags[0][1] <= sum(events for _, events in types)):
+        joins, where, arguments = _having_tags("a", [tag for tag, _ in tags[1:]])
+        sql = f"tagged a JOIN event e ON e.position = a.position{joins} {JOINS} WHERE a.tag = ?{where}"
+        arguments = (*arguments[:_JOINED_TAGS], tags[0][0], *arguments[_JOINED_TAGS:])
+        if types:
+            sql += f" AND e.type IN ({_marks(types)})"
+            arguments += tuple(number for number, _ in types)
+        return [(sql, arguments)]
+    joins, where, arguments = _having_tags("e", [tag for tag, _ in tags])
+    sql = f"event e INDEXED BY event_by_type{joins} {JOINS} WHERE e.type = ?{where}"
+    return [(sql, (*arguments[:_JOINED_TAGS], number, *arguments[_JOINED_TAGS:])) for number, _ in types]
+
+
+def _having_tags(driver: str, tags: Sequence[int]) -> tuple[str, str, tuple[int, ...]]:
+    """Joins, and a condition after them, for events that carry all of `tags`; arguments in that order.
+
+    The rarest are joined, one look-up each; the rest is counted, because SQLite joins at most 64 tables.
+    """
+    joined, counted = tags[:_JOINED_TAGS], tags[_JOINED_TAGS:]
+    joins = "".join(
+        f" JOIN tagged b{i} ON b{i}.tag = ? AND b{i}.position = {driver}.position" for i in range(len(joined))
+    )
+    where = ""
+    if counted:
+        where = (
+            f" AND (SELECT count(*) FROM tagged c WHERE c.tag IN ({_marks(counted)}) "  # noqa: S608 - constants
+            f"AND c.position = {driver}.position) = {len(counted)}"
+        )
+    return joins, where, (*joined, *counted)
+
+
+def _marks(values: Sequence[object]) -> str:
+    return ",".join("?" * len(values))
+
+
+def _numbers(connection: apsw.Connection, table: str, names: Sequence[str]) -> list[tuple[int, int]]:
+    """(number, events) of each name the store knows."""
+    found: list[tuple[int, int]] = []
+    for name in dict.fromkeys(names):
+        row = connection.execute(f"SELECT id, events FROM {table} WHERE name=?", (name,)).fetchone()  # noqa: S608
+        if row is not None:
+            found.append((row[0], row[1]))
+    return found
+
+
+def select(
+    connection: apsw.Connection,
+    columns: str,
+    source: str,
+    arguments: tuple[Any, ...],
+    selection: EventFilter,
+    bounds: Bounds,
+) -> tuple[str, tuple[Any, ...]]:
+    """One statement over a branch, bounded by position and by what may be read."""
+    driver = "a.position" if source.startswith("tagged") else "e.position"
+    sql = f"SELECT {columns} FROM {source} AND {driver} BETWEEN ? AND ? AND {READABLE}"  # noqa: S608
+    extra: tuple[Any, ...] = (bounds.low, bounds.high)
+    if not selection.system:
+        sql += " AND substr(s.name, 1, 1) <> '$'"
+    if selection.stream_pattern is not None:
+        sql += " AND s.name GLOB ?"
+        extra += (glob(selection.stream_pattern),)
+    if patterns := scope_of(selection):
+        sql += f" AND {in_scope('?')}"
+        extra += (globs(patterns),)
+    when, times = happened_in(connection, span_of(selection))
+    sql, extra = sql + when, extra + times
+    return f"{sql} ORDER BY {driver} {in_order(bounds)} LIMIT ?", (*arguments, *extra, bounds.limit)
+
+
+def version_after(connection: apsw.Connection, stream_id: str, position: int) -> int | None:
+    """Version of the stream's first event past a position, or its next one; None for an unknown stream.
+
+    By bisection: versions grow with positions.
+    """
+    found = connection.execute("SELECT id, version FROM stream WHERE name = ?", (stream_id,)).fetchone()
+    if found is None:
+        return None
+    number, last = found
+    low, high = 0, last + 1
+    while low < high:
+        middle = (low + high) // 2
+        row = connection.execute(
+            "SELECT version, position FROM event WHERE stream = ? AND version >= ? ORDER BY version LIMIT 1",
+            (number, middle),
+        ).fetchone()
+        if row is None or row[1] > position:
+            high = middle
+        else:
+            low = row[0] + 1
+    return low
+
+
+def page_of(rows: Iterable[Any], bounds: Bounds) -> tuple[list[Row], int]:
+    """One page of rows, and the position up to which the page is complete."""
+    taken, full = take(rows, bounds.max_bytes)
+    if full or len(taken) == bounds.limit:
+        return taken, taken[-1][2]
+    return taken, bounds.low if bounds.direction == "backward" else bounds.high
+
+
+def glob_literal(text: str) -> str:
+    """Text as a GLOB pattern that matches only itself."""
+    return "".join(f"[{c}]" if c in "*?[" else c for c in text)
+
+
+def glob(pattern: str) -> str:
+    """Our wildcards (`*`, `?`) as GLOB, in which `[` is special too."""
+    return pattern.replace("[", "[[]")
+
+
+def globs(patterns: Iterable[str]) -> str:
+    """Patterns as the argument of `in_scope`."""
+    return json.dumps([*map(glob, patterns)])
+
+
+def in_scope(parameter: str) -> str:
+    """SQL for whether the stream `s` matches one of the patterns in a parameter."""
+    return f"EXISTS (SELECT 1 FROM json_each({parameter}) WHERE s.name GLOB value)"  # noqa: S608 - constants

@@ -1,0 +1,466 @@
+"""Queries on a store's SQLite file. Each is an index range scan, whatever the size of the store.
+
+Every function takes a connection, and bounds that delimit the part of the store that SQLite serves. The
+in-memory tail serves the rest. Rows have the field order of `shoal.types.Event`.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from types import MappingProxyType
+from typing import Any
+
+import apsw
+
+from shoal.model.machine.head import Head
+from shoal.model.machine.machine import Row
+from shoal.model.machine.removed_positions import NOTHING_REMOVED, Removed, last_match
+from shoal.model.machine.sizes import EVENT_ROOM
+from shoal.model.machine.stored_ids import StoredId, stored_id_of
+from shoal.model.reads.query import items_of, scope_of
+from shoal.model.time.timestamps import Span, span_of
+from shoal.storage.queries.filters import (
+    EVERYTHING,
+    JOINS,
+    READABLE,
+    Branch,
+    all_branches,
+    fields,
+    glob,
+    glob_literal,
+    globs,
+    happened_in,
+    in_order,
+    in_scope,
+    page_of,
+    select,
+)
+from shoal.storage.queries.filters import version_after as version_after  # noqa: PLC0414 - a part of Queries
+from shoal.storage.queries.lag import matching_positions as matching_positions  # noqa: PLC0414 - a part of Queries
+from shoal.storage.queries.related import related_rows as related_rows  # noqa: PLC0414 - a part of Queries
+from shoal.storage.queries.series import series as series  # noqa: PLC0414 - a part of Queries
+from shoal.storage.tables.deletions_db import deletion_of, has_deletions, last_removed, removed_event
+from shoal.storage.tables.sizes_db import surplus as surplus  # noqa: PLC0414 - a part of shoal.store.common.ports.Queries
+from shoal.storage.tables.time_index import CLOCK_US, read_within
+from shoal.store.common.pages import take
+from shoal.store.common.ports import Bounds, Hit, Removable
+from shoal.types import MAX_VERSION, EventFilter, Query, Snapshot, StreamInfo
+
+_SIZE = (  # as shoal.model.machine.sizes.row_bytes, but for the stream's name
+    f"{EVENT_ROOM} + length(e.event_id) + length(t.name) + length(e.data) + "
+    "ifnull(length(e.metadata), 0) + ifnull(length(e.tags), 0)"
+)
+_SNAPSHOT = "n.stream, n.version, n.epoch_us, n.data, n.content_type, n.metadata, n.metadata_type"
+FIRST_RANGE = 4_096
+"""Positions that `first_match` looks at first."""
+SCAN_ROWS = 20_000
+"""Rows looked at per page when only a stream pattern selects: `next` moves on past them."""
+SCOPED_POSITIONS = 100_000
+"""Positions searched per page for types or tags in some streams, because the indexes also list those of all others.
+
+Counting index entries instead would let `next` reveal how many events of the other streams match."""
+
+
+def head(connection: apsw.Connection, stream_id: str) -> Head | None:
+    """A stream's head as committed."""
+    found = connection.execute(
+        "SELECT id, version, visible_from, tombstoned FROM stream WHERE name=?", (stream_id,)
+    ).fetchone()
+    if found is None:
+        return None
+    number, version, visible_from, tombstoned = found
+    deletion = deletion_of(connection, number) if visible_from and not tombstoned else None
+    return Head(version, visible_from, bool(tombstoned), deletion)
+
+
+def last_event_us(connection: apsw.Connection) -> int | None:
+    """When the event at the last position was recorded, as far as is known; None without events."""
+    row = connection.execute(
+        f"SELECT {CLOCK_US} FROM event e ORDER BY e.position DESC LIMIT 1"  # noqa: S608 - a constant
+    ).fetchone()
+    return None if row is None else int(row[0])
+
+
+def stored_ids(
+    connection: apsw.Connection, stream_id: str, event_ids: Sequence[bytes | str]
+) -> dict[bytes | str, StoredId]:
+    """Which of the ids the stream holds, and which were those of events that were removed with it."""
+    stream = connection.execute("SELECT id, visible_from FROM stream WHERE name=?", (stream_id,)).fetchone()
+    if stream is None:
+        return {}
+    number, visible_from = stream
+    found: dict[bytes | str, StoredId] = {}
+    sql = f"SELECT ?, {fields(connection)} FROM event e JOIN type t ON t.id = e.type WHERE e.event_id=? AND e.stream=?"  # noqa: S608
+    for event_id in event_ids:
+        row = connection.execute(sql, (stream_id, event_id, number)).fetchone()
+        if row is not None:
+            found[event_id] = stored_id_of(row)
+        elif visible_from and (removed := removed_event(connection, number, event_id)) is not None:
+            found[event_id] = removed
+    return found
+
+
+def stream_rows(
+    connection: apsw.Connection, stream_id: str, low: int, high: int, bounds: Bounds
+) -> list[Row]:
+    """Events of one stream with versions `low` to `high`; `bounds` gives order, count and bytes."""
+    return _stream_rows(connection, stream_id, low, high, bounds, None)[0]
+
+
+def _stream_rows(
+    connection: apsw.Connection, stream_id: str, low: int, high: int, bounds: Bounds, span: Span | None
+) -> tuple[list[Row], bool]:
+    """Like `stream_rows`, filtered by time. Also returns whether the byte limit cut the result short."""
+    when, times = happened_in(connection, span)
+    rows = connection.execute(
+        f"SELECT ?, {fields(connection)} FROM event e JOIN type t ON t.id = e.type "  # noqa: S608 - constants
+        f"WHERE e.stream = (SELECT id FROM stream WHERE name=?) AND e.version BETWEEN ? AND ?{when} "
+        f"ORDER BY e.version {in_order(bounds)} LIMIT ?",
+        (stream_id, stream_id, low, high, *times, bounds.limit),
+    )
+    return take(rows, bounds.max_bytes)
+
+
+def stream_rows_within(
+    connection: apsw.Connection, stream_id: str, low: int, high: int, bounds: Bounds, span: Span
+) -> tuple[list[Row], int | None]:
+    """Like `stream_rows`, filtered by `span`. Also returns the version to continue from, or None at the end."""
+    backward = bounds.direction == "backward"
+    # Each page scans a limited number of positions, so it must begin where the previous one ended.
+    start = connection.execute(
+        "SELECT position FROM event WHERE stream = (SELECT id FROM stream WHERE name = ?) "  # noqa: S608 - constants
+        f"AND version BETWEEN ? AND ? ORDER BY version {in_order(bounds)} LIMIT 1",
+        (stream_id, low, high),
+    ).get
+    if start is None:
+        return [], None
+    bounds = bounds._replace(high=min(bounds.high, start)) if backward else bounds._replace(low=start)
+
+    def after(position: int) -> int:
+        return version_after(connection, stream_id, position) or 0
+
+    def read(part: Bounds) -> tuple[list[Row], int]:
+        first, last = max(low, after(part.low - 1)), min(high, after(part.high) - 1)
+        rows, full = _stream_rows(connection, stream_id, first, last, part, span)
+        if full or len(rows) == part.limit:
+            return rows, rows[-1][2]
+        return rows, part.low if backward else part.high
+
+    rows, reached = read_within(connection, span, bounds, read)
+    if not backward and reached >= bounds.high:
+        return rows, None
+    following = after(reached - 1) - 1 if backward else after(reached)
+    return rows, following if low <= following <= high else None
+
+
+def removable(connection: apsw.Connection, stream_id: str, low: int, high: int) -> Removable:
+    """What is to be known of the events with versions `low` to `high` before they are removed."""
+    chosen = "e.stream = (SELECT id FROM stream WHERE name = ?) AND e.version BETWEEN ? AND ?"
+    arguments = (stream_id, low, high)
+    types: list[tuple[str, int, int]] = [
+        *connection.execute(
+            f"SELECT t.name, max(e.position), sum({_SIZE}) FROM event e JOIN type t ON t.id = e.type "  # noqa: S608 - constants
+            f"WHERE {chosen} GROUP BY t.id",
+            arguments,
+        )
+    ]
+    tags: dict[str, int] = dict(
+        connection.execute(
+            "SELECT j.value, max(e.position) FROM event e, json_each(CAST(e.tags AS TEXT)) j "  # noqa: S608 - constants
+            f"WHERE {chosen} AND e.tags IS NOT NULL GROUP BY j.value",
+            arguments,
+        )
+    )
+    last = max((position for _, position, _ in types), default=0)
+    removed = Removed(last, {name: position for name, position, _ in types}, tags)
+    return Removable(sum(size for *_, size in types), removed)
+
+
+def event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> tuple[list[Row], int]:
+    """Readable events that match, in position order, and the last position that was looked at, in that order."""
+    span = span_of(selection)
+    if span is not None:
+        return read_within(connection, span, bounds, partial(_event_rows, connection, selection))
+    return _event_rows(connection, selection, bounds)
+
+
+def _event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> tuple[list[Row], int]:
+    if items_of(selection) is None:
+        return _scan(connection, selection, bounds)
+    if scope_of(selection):
+        bounds = bounds.first(SCOPED_POSITIONS)
+    branches = all_branches(connection, selection)
+    if len(branches) == 1:
+        sql, arguments = branches[0]
+        rows = connection.execute(
+            *select(connection, f"s.name, {fields(connection)}", sql, arguments, selection, bounds)
+        )
+        return page_of(rows, bounds)
+    positions: set[int] = set()
+    for sql, arguments in branches:
+        found = connection.execute(*select(connection, "e.position", sql, arguments, selection, bounds))
+        positions.update(position for (position,) in found)
+    chosen = sorted(positions, reverse=bounds.direction == "backward")[: bounds.limit]
+    rows = connection.execute(
+        f"SELECT s.name, {fields(connection)} FROM json_each(?) j JOIN event e ON e.position = j.value {JOINS} "  # noqa: S608
+        "ORDER BY j.key",
+        (json.dumps(chosen),),
+    )
+    return page_of(rows, bounds)
+
+
+def _scan(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> tuple[list[Row], int]:
+    """All events in position order; with a pattern, at most SCAN_ROWS of them per page."""
+    if selection.stream_pattern is not None or scope_of(selection):
+        bounds = bounds.first(SCAN_ROWS)
+    rows = connection.execute(
+        *select(connection, f"s.name, {fields(connection)}", EVERYTHING, (), selection, bounds)
+    )
+    return page_of(rows, bounds)
+
+
+def first_match(
+    connection: apsw.Connection,
+    query: Query,
+    low: int,
+    high: int,
+    hidden: Mapping[str, int] = MappingProxyType({}),
+    removed: Removed = NOTHING_REMOVED,
+) -> Hit | None:
+    """The readable event of the lowest position from `low` to `high` that the query matches.
+
+    `hidden` gives the first readable version of streams whose deletes are not in the file yet. The search
+    covers ever wider ranges of positions, so for each query item the cost depends on the distance to the
+    match. If no readable event matches, a removed one may be returned; `removed` describes removals that are
+    not in the file.
+    """
+    selection = EventFilter(query=query, system=True)
+    (last,) = connection.execute("SELECT max(position) FROM event").fetchone() or (None,)
+    high = min(high, last or 0)
+    branches = all_branches(connection, selection)
+    start, width = low, FIRST_RANGE
+    while start <= high:
+        bounds = Bounds(start, min(high, start + width - 1), "forward", -1, 0)
+        found = _first_in(connection, branches, selection, bounds, hidden)
+        if found is not None:
+            return found
+        start += width
+        width *= 8
+    position = removed_match(connection, query, low - 1, removed)
+    return None if position is None else Hit(position, None, 0)
+
+
+def removed_match(
+    connection: apsw.Connection, query: Query, after: int, more: Removed = NOTHING_REMOVED
+) -> int | None:
+    """See shoal.model.machine.machine.View; `more` is what is not in the file."""
+    if not has_deletions(connection):
+        return None
+    position = last_match(
+        query, lambda kind, name: max(last_removed(connection, kind, name), more.last_of(kind, name))
+    )
+    return position if position > after else None
+
+
+def _first_in(
+    connection: apsw.Connection,
+    branches: Iterable[Branch],
+    selection: EventFilter,
+    bounds: Bounds,
+    hidden: Mapping[str, int],
+) -> Hit | None:
+    best: Hit | None = None
+    for sql, arguments in branches:
+        if bounds.high < bounds.low:
+            break
+        rows = connection.execute(
+            *select(connection, "e.position, s.name, e.version", sql, arguments, selection, bounds)
+        )
+        best = next((Hit(*row) for row in rows if row[2] >= hidden.get(row[1], 0)), best)
+        if best is not None:
+            bounds = bounds._replace(high=best.position - 1)  # only an earlier one is of interest now
+    return best
+
+
+def events_of_id(
+    connection: apsw.Connection, event_id: bytes | str, stream_id: str | None, patterns: Sequence[str] = ()
+) -> list[Row]:
+    """Readable events of that id, in any stream or in one. With `patterns`, only in streams that match one."""
+    sql = f"SELECT s.name, {fields(connection)} FROM event e {JOINS} WHERE e.event_id = ? AND {READABLE}"  # noqa: S608
+    arguments: tuple[Any, ...] = (event_id,)
+    if stream_id is not None:
+        sql += " AND s.name = ?"
+        arguments += (stream_id,)
+    if patterns:
+        sql += f" AND {in_scope('?')}"
+        arguments += (globs(patterns),)
+    found: list[Row] = [*connection.execute(f"{sql} LIMIT 100", arguments)]
+    return found
+
+
+def streams(
+    connection: apsw.Connection,
+    prefix: str,
+    pattern: str | None,
+    after: str | None,
+    count: int,
+    system: bool,  # noqa: FBT001 - called through a queue, by position
+) -> list[StreamInfo]:
+    """Readable streams sorted by id."""
+    sql = "SELECT name, version FROM stream WHERE version >= visible_from AND tombstoned = 0"
+    # SQLite does not derive a range of the index from a GLOB argument. No UTF-8 text has the byte FF.
+    start = max(prefix, re.split(r"[*?]", pattern or "")[0], key=len)
+    sql += " AND name >= max(?1, ?2) AND name < ?1 || x'ff' AND name <> ?2 AND name GLOB ?3"
+    arguments = [start, after or "", glob_literal(prefix) + "*"]
+    if pattern is not None:
+        sql += " AND name GLOB ?"
+        arguments.append(glob(pattern))
+    if not system and not prefix.startswith("$"):
+        sql += " AND substr(name, 1, 1) <> '$'"
+    rows = connection.execute(f"{sql} ORDER BY name LIMIT ?", (*arguments, count))
+    return [StreamInfo(name, version) for name, version in rows]
+
+
+def snapshots(
+    connection: apsw.Connection,
+    stream_id: str,
+    version: int | None,
+    latest: bool,  # noqa: FBT001 - called through a queue, by position
+) -> list[Snapshot]:
+    """The snapshots since a stream was last created, ascending: all, the one at a version, or the latest up to it."""
+    found = head(connection, stream_id)
+    if found is not None and not found.live:
+        return []
+    sql = f"SELECT {_SNAPSHOT} FROM snapshot n WHERE stream = ? AND version >= ?"  # noqa: S608 - constants
+    arguments: list[Any] = [stream_id, 0 if found is None else found.life_from]
+    if version is not None:
+        sql += " AND version <= ?" if latest else " AND version = ?"
+        arguments.append(version)
+    sql += " ORDER BY version DESC LIMIT 1" if latest else " ORDER BY version"
+    return [Snapshot(*row) for row in connection.execute(sql, arguments)]
+
+
+def snapshot_sizes(connection: apsw.Connection, stream_id: str) -> dict[int, int]:
+    """The bytes of each usable snapshot, by version, ascending; none of them is read for it."""
+    found = head(connection, stream_id)
+    if found is not None and not found.live:
+        return {}
+    rows = connection.execute(
+        "SELECT version, length(data) + ifnull(length(metadata), 0) FROM snapshot "
+        "WHERE stream = ? AND version >= ? ORDER BY version",
+        (stream_id, 0 if found is None else found.life_from),
+    )
+    return dict(rows)
+
+
+def covering_snapshot(connection: apsw.Connection, stream_id: str, last: int) -> Snapshot | None:
+    """The latest snapshot of at most version `last` that was saved when the event of its version was there.
+
+    An event is later than all snapshots saved before it (`model.machine`).
+    """
+    found = head(connection, stream_id)
+    if found is None or not found.live:
+        return None
+    row = connection.execute(
+        f"SELECT {_SNAPSHOT} FROM snapshot n WHERE n.stream = ? AND n.version BETWEEN ? AND ? "  # noqa: S608 - constants
+        "AND NOT EXISTS (SELECT 1 FROM event e WHERE e.stream = (SELECT id FROM stream WHERE name = ?) "
+        "AND e.version = n.version AND e.epoch_us > n.epoch_us) ORDER BY n.version DESC LIMIT 1",
+        (stream_id, found.life_from, min(last, found.version), stream_id),
+    ).fetchone()
+    return None if row is None else Snapshot(*row)
+
+
+def parked_rows(
+    connection: apsw.Connection, name: str, after: int, count: int, max_bytes: int
+) -> tuple[list[tuple[Row, str, int, bool]], bool]:
+    """A subscription's readable parked events after a position, with reason, failure count and replay flag.
+
+    Also returns whether there may be more.
+    """
+    rows = connection.execute(
+        f"SELECT s.name, {fields(connection)}, p.reason, p.attempts, p.replaying "  # noqa: S608 - constants
+        f"FROM parked p JOIN event e ON e.position = p.position {JOINS} "
+        f"WHERE p.subscription = ? AND p.position > ? AND {READABLE} ORDER BY p.position LIMIT ?",
+        (name, after, count),
+    )
+    found, full = take(rows, max_bytes)
+    taken: list[tuple[Any, ...]] = [*found]
+    return [(row[:-3], row[-3], row[-2], bool(row[-1])) for row in taken], full or len(taken) == count
+
+
+def parked_positions(
+    connection: apsw.Connection, name: str, after: int, count: int, through: int = MAX_VERSION
+) -> list[int]:
+    """The positions of `parked_in_range`."""
+    return [*parked_in_range(connection, name, after, through, count)]
+
+
+def parked_in_range(
+    connection: apsw.Connection, name: str, after: int, through: int, count: int
+) -> dict[int, str]:
+    """The streams, by ascending position, of what a subscription has parked in a range and is not being replayed."""
+    rows = connection.execute(
+        "SELECT position, stream FROM parked WHERE subscription = ? AND position > ? AND position <= ? "
+        "AND NOT replaying ORDER BY position LIMIT ?",
+        (name, after, through, count),
+    )
+    return dict(rows)
+
+
+def parked_before(connection: apsw.Connection, name: str, position: int) -> int | None:
+    """The first earlier position that is parked, and not being replayed, in the stream of a parked event."""
+    first: int | None = connection.execute(
+        "SELECT min(position) FROM parked WHERE subscription = ?1 AND position < ?2 AND NOT replaying "
+        "AND stream = (SELECT stream FROM parked WHERE subscription = ?1 AND position = ?2)",
+        (name, position),
+    ).get
+    return first
+
+
+def replaying(connection: apsw.Connection, name: str, after: int, count: int) -> list[tuple[int, str, int]]:
+    """(position, stream, failures) of what a subscription has parked after `after` and that is being replayed."""
+    rows: list[tuple[int, str, int]] = [
+        *connection.execute(
+            "SELECT position, stream, attempts FROM parked INDEXED BY parked_replaying "
+            "WHERE subscription = ? AND position > ? AND replaying ORDER BY position LIMIT ?",
+            (name, after, count),
+        )
+    ]
+    return rows
+
+
+def parked_count(connection: apsw.Connection, name: str) -> int:
+    """How many events a subscription has parked."""
+    (count,) = connection.execute(
+        "SELECT count(*) FROM parked WHERE subscription = ?", (name,)
+    ).fetchone() or (0,)
+    return int(count)
+
+
+def parked_streams(connection: apsw.Connection, name: str) -> dict[str, int]:
+    """How many events of each stream a subscription has parked."""
+    return Counter(
+        stream
+        for (stream,) in connection.execute("SELECT stream FROM parked WHERE subscription = ?", (name,))
+    )
+
+
+def events_at(
+    connection: apsw.Connection, positions: Iterable[int], max_bytes: int
+) -> tuple[list[Row], int | None]:
+    """Those of the events at `positions` that can be read, ascending, and the last one looked at (None: all were).
+
+    Beyond `max_bytes` no more are read; at least one is.
+    """
+    # A cross join keeps the order of the list; SQLite would copy the rows into a table to sort them.
+    rows = connection.execute(
+        f"SELECT s.name, {fields(connection)} FROM json_each(?) j CROSS JOIN event e ON e.position = j.value {JOINS} "  # noqa: S608 - constants
+        f"WHERE {READABLE}",
+        (json.dumps(sorted(positions)),),
+    )
+    found, full = take(rows, max_bytes)
+    return found, found[-1][2] if full else None

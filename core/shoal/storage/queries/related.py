@@ -1,0 +1,69 @@
+"""Finds events by a value in their metadata. No index has it, so a page scans a limited range of positions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+from itertools import chain, islice
+from typing import Final
+
+import apsw
+
+from shoal.model.machine.machine import Row
+from shoal.storage.queries.filters import JOINS, fields, globs, in_order, in_scope, page_of
+from shoal.storage.queries.scanning import COST, VISIBLE, scalar, visible_arguments
+from shoal.store.common.ports import Bounds, Relation, ScanView
+from shoal.types import decode_payload
+
+SCAN_POSITIONS: Final = 50_000
+SCAN_BYTES: Final = 32 * 1024 * 1024
+
+_WITH_METADATA: Final = "e.position BETWEEN :low AND :high AND e.metadata IS NOT NULL"
+_IN_SCOPE: Final = f"(:globs = '[]' OR (SELECT {in_scope(':globs')} FROM stream s WHERE s.id = e.stream))"  # noqa: S608 - constants
+
+
+def related_rows(
+    connection: apsw.Connection, view: ScanView, relation: Relation, bounds: Bounds
+) -> tuple[list[Row], int]:
+    """See shoal.store.common.ports.Queries."""
+    bounds = _limited(connection, view, bounds)
+    stored = _likely_rows(connection, view, relation, bounds)
+    in_tail = [row for row in view.tail if bounds.low <= row[2] <= bounds.high]
+    rows = chain(reversed(in_tail), stored) if bounds.direction == "backward" else chain(stored, in_tail)
+    return page_of(islice((row for row in rows if _is_related(row, relation)), bounds.limit), bounds)
+
+
+def _limited(connection: apsw.Connection, view: ScanView, bounds: Bounds) -> Bounds:
+    """The first positions of `bounds`, as many as one page may scan, and at least one.
+
+    Events outside the scope are not read and do not count, so that `next` says nothing about their sizes.
+    """
+    sql = f"SELECT total({COST}) FROM event e WHERE {_WITH_METADATA} AND {_IN_SCOPE}"  # noqa: S608 - constants
+    cost = partial(scalar, connection, sql, globs=globs(view.scope.patterns))
+    count = SCAN_POSITIONS
+    while True:
+        part = bounds.first(count)
+        if count == 1 or cost(low=part.low, high=part.high) <= SCAN_BYTES:
+            return part
+        count //= 2
+
+
+def _likely_rows(
+    connection: apsw.Connection, view: ScanView, relation: Relation, bounds: Bounds
+) -> Iterable[Row]:
+    """The stored rows that may be related. Of CBOR, SQLite can tell only whether it contains the value somewhere."""
+    rows: Iterable[Row] = connection.execute(
+        f"SELECT s.name, {fields(connection)} FROM event e NOT INDEXED {JOINS} WHERE {_WITH_METADATA} "  # noqa: S608 - constants
+        f"AND CASE WHEN NOT {_IN_SCOPE} THEN 0 "
+        "WHEN e.metadata_type IS NULL THEN CAST(e.metadata AS TEXT) ->> :key = :value "
+        f"ELSE instr(e.metadata, CAST(:value AS BLOB)) END AND {VISIBLE} ORDER BY e.position {in_order(bounds)}",
+        {"low": bounds.low, "high": min(bounds.high, view.base)}
+        | relation._asdict()
+        | visible_arguments(view),
+    )
+    return rows
+
+
+def _is_related(row: Row, relation: Relation) -> bool:
+    metadata = None if row[8] is None else decode_payload(row[8], row[9])
+    return isinstance(metadata, dict) and metadata.get(relation.key) == relation.value

@@ -1,0 +1,172 @@
+"""Computes a series. SQLite extracts and groups the values of JSON; Python does so for CBOR and the tail in memory."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from itertools import chain, islice, product
+from typing import Any, Final, NamedTuple
+
+import apsw
+
+from shoal.model.reads.series import (
+    FIELD_BYTES,
+    NUMBER_CHARACTERS,
+    FieldPath,
+    Fields,
+    Intervals,
+    Series,
+    SeriesQuery,
+    Summary,
+    Value,
+    is_index,
+    meanings,
+    numeric_fields,
+    summary_of,
+)
+from shoal.model.time.timestamps import Span, happened
+from shoal.storage.queries.filters import happened_at
+from shoal.storage.queries.series_candidates import LISTED, candidates, matching
+from shoal.store.common.ports import ScanView
+from shoal.types import CBOR, decode_payload
+
+_INFINITY: Final = "9e999"
+SUGGESTED_FIELDS: Final = 20
+SUGGESTING_BYTES: Final = 64 * 1024
+"""Fields are not suggested from larger data, which would take long to search."""
+
+
+class _Events(NamedTuple):
+    """The stored events of a series: the SQL after FROM, its arguments, and the SQL for the time of an event."""
+
+    source: str
+    arguments: dict[str, Any]
+    time: str
+
+
+def series(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> Series:
+    """See shoal.store.common.ports.Queries."""
+    positions, sampled = candidates(connection, view, query)
+    condition, arguments = matching(connection, view, query)
+    arguments["positions"] = json.dumps(positions)
+    events = _Events(f"{LISTED} {condition}", arguments, happened_at(connection))
+    intervals = Intervals(_span(connection, events, view, query), query.points)
+    summaries = chain(
+        _grouped_json(connection, events, query.fields, intervals),
+        _decoded(connection, events, view, query.fields),
+    )
+    found = Series(intervals.group(summaries), intervals.length_us, sampled)
+    return found if found.points else _explained(connection, events, view, found)
+
+
+def _explained(connection: apsw.Connection, events: _Events, view: ScanView, empty: Series) -> Series:
+    """A series without points, with what tells a wrong field from a time without events."""
+    sql = f"SELECT count(*), max(e.position) FROM {events.source}"  # noqa: S608 - constants
+    count, position = connection.execute(sql, events.arguments).get
+    sql = "SELECT data, content_type FROM event WHERE position = ?"
+    last = view.tail[-1][6:8] if view.tail else connection.execute(sql, (position,)).fetchone()
+    data = decode_payload(*last) if last and len(last[0]) <= SUGGESTING_BYTES else None
+    names = (name for name in islice(numeric_fields(data), SUGGESTED_FIELDS) if len(name) <= FIELD_BYTES)
+    return empty._replace(events_without_value=count + len(view.tail), numeric_fields=tuple(names))
+
+
+def _span(connection: apsw.Connection, events: _Events, view: ScanView, query: SeriesQuery) -> Span:
+    """The requested time. An end that was left out is the time of the first or the last event."""
+    times = [time for time in (query.since_us, query.until_us) if time is not None]
+    if len(times) < 2:
+        sql = f"SELECT min({events.time}), max({events.time}) FROM {events.source}"  # noqa: S608 - constants
+        times += (time for time in connection.execute(sql, events.arguments).get if time is not None)
+        times += map(happened, view.tail)
+    return Span(min(times, default=0), max(times, default=0))
+
+
+def _decoded(
+    connection: apsw.Connection, events: _Events, view: ScanView, fields: Fields
+) -> Iterator[Summary]:
+    """A summary for each event that SQLite cannot look into."""
+    stored = connection.execute(
+        f"SELECT e.data, e.content_type, {events.time}, e.position FROM {events.source} "  # noqa: S608 - constants
+        f"AND e.content_type = '{CBOR}'",
+        events.arguments,
+    )
+    in_tail = ((row[6], row[7], happened(row), row[2]) for row in view.tail)
+    for data, content_type, clock_us, position in chain(stored, in_tail):
+        summary = summary_of(decode_payload(data, content_type), fields, clock_us, position)
+        if summary is not None:
+            yield summary
+
+
+def _grouped_json(
+    connection: apsw.Connection, events: _Events, fields: Fields, intervals: Intervals
+) -> Iterator[Summary]:
+    """A summary of the JSON events of each interval."""
+    paths = {name: _json_paths(name, path) for name, path in fields._asdict().items()}
+    texts = ", ".join(f"{_text_at(each)} AS {name}" for name, each in paths.items())
+    numbers = ", ".join(f"{_number_in(name)} AS {name}" for name in paths)
+    # OFFSET keeps SQLite from merging the subqueries, which would extract a value again at each use.
+    # `last` is a text that sorts like a `Value`, because max() takes no tuples.
+    sql = f"""
+        WITH texts AS (
+            SELECT {events.time} - :start_us AS offset_us, e.position, {texts}
+            FROM {events.source} AND e.content_type IS NULL LIMIT -1 OFFSET 0
+        ), numbers AS (SELECT offset_us, position, {numbers} FROM texts LIMIT -1 OFFSET 0)
+        SELECT min(ifnull(minimum, value)), max(ifnull(maximum, value)), count(*),
+            max(printf('%019d %019d %s', offset_us, position, quote(value))) AS last
+        FROM numbers WHERE value IS NOT NULL GROUP BY min(offset_us / :length_us, :points - 1)
+    """  # noqa: S608 - constants
+    start_us = intervals.span.since_us
+    arguments = events.arguments | {
+        "start_us": start_us,
+        "length_us": intervals.length_us,
+        "points": intervals.points,
+    }
+    for each in paths.values():
+        arguments |= each
+    for minimum, maximum, count, last in connection.execute(sql, arguments):
+        offset_us, position, number = last.split()
+        yield Summary(minimum, maximum, Value(start_us + int(offset_us), int(position), float(number)), count)
+
+
+def _json_paths(name: str, path: FieldPath | None) -> dict[str, str]:
+    """The paths in SQLite's notation that `path` may mean, as named arguments. A number is a key or an array index."""
+    if path is None:
+        return {}
+    tried = chain.from_iterable(product(*map(_json_steps, steps)) for steps in meanings(path))
+    return {f"{name}_{index}": "$" + "".join(each) for index, each in enumerate(tried)}
+
+
+def _json_steps(step: str) -> tuple[str, ...]:
+    return (f'."{step}"', f"[{step}]") if is_index(step) else (f".{json.dumps(step)}",)
+
+
+def _text_at(paths: dict[str, str]) -> str:
+    """SQL for the JSON text at the one of the paths that an event's data has."""
+    tried = ", ".join(f"nullif(CAST(e.data AS TEXT) -> :{name}, 'null')" for name in paths)
+    return f"coalesce({tried}, NULL)" if paths else "NULL"
+
+
+def _number_in(text: str) -> str:
+    """SQL for what `number_at` makes of a JSON text, which is plain or `{"$sum": n}`. NULL if that is no number."""
+    summed = f"({text} -> '$.$sum')"
+    number = (
+        f"CASE WHEN {text} < '{{' THEN {_digits(text)} "
+        f"WHEN {summed} IS NOT NULL AND json_remove({text}, '$.$sum') = '{{}}' THEN {_digits(summed)} END"
+    )
+    return f"nullif(nullif(CAST({number} AS REAL), {_INFINITY}), -{_INFINITY})"
+
+
+def _digits(text: str) -> str:
+    """SQL for the digits of the number that a JSON text counts as. It follows `shoal.model.reads.series.number_in`."""
+    # Calling that function would acquire the GIL for each row, and SQLite has no regular expressions.
+    decimal = (
+        "(ltrim(word, '+-') GLOB '[0-9]*' OR ltrim(word, '+-') GLOB '.[0-9]*') AND word GLOB '*[0-9.]' "
+        "AND word NOT GLOB '*[^0-9.eE+-]*' AND word NOT GLOB '*[^eE][+-]*' "
+        "AND word NOT GLOB '*[.eE]*.*' AND word NOT GLOB '*[eE]*[eE]*'"
+    )
+    # The first character tells the kind of a JSON text much faster than json_type(). GLOB would stop at a NUL.
+    return (
+        f"CASE WHEN {text} BETWEEN '-' AND ':' THEN {text} WHEN {text} = 'true' THEN 1 WHEN {text} = 'false' THEN 0 "  # noqa: S608 - constants
+        f"WHEN {text} < '#' AND length({text} ->> '$') <= {NUMBER_CHARACTERS} AND NOT instr({text}, '\\u0000') THEN "
+        f"(SELECT word FROM (SELECT trim({text} ->> '$', char(9, 10, 13, 32)) AS word LIMIT -1 OFFSET 0) "
+        f"WHERE {decimal}) END"
+    )

@@ -1,0 +1,172 @@
+"""Finds the positions that a series reads: all that may match if they are few and small enough, otherwise a sample.
+
+Lists of positions go to and from SQLite as JSON, because each row that is returned has to acquire the GIL.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from itertools import islice, pairwise
+from typing import Any, Final, NamedTuple
+
+import apsw
+
+from shoal.model.reads.sampling import spread, spread_over_time
+from shoal.model.reads.series import SeriesQuery
+from shoal.model.time.timestamps import ALWAYS, Span
+from shoal.storage.queries.filters import JOINS, happened_at, version_after
+from shoal.storage.queries.scanning import COST, VISIBLE, scalar, visible_arguments
+from shoal.storage.queries.token_scope import own_streams
+from shoal.storage.tables.time_index import stretches
+from shoal.store.common.ports import ScanView
+
+EXACT_ROWS: Final = 100_000
+EXACT_BYTES: Final = 128 * 1024 * 1024
+SURVEY_ROWS: Final = 2_000
+"""The rows of a sample that are spread over the index. Their times show where the others have to be."""
+SAMPLE_ROWS: Final = 6_000
+SAMPLE_BYTES: Final = 32 * 1024 * 1024
+STRETCHES: Final = 256
+"""How many stretches of clock blocks are told apart. All positions before them count as one more."""
+
+LISTED: Final = "json_each(:positions) j CROSS JOIN event e ON e.position = j.value"
+
+
+class _IndexPart(NamedTuple):
+    """The entries of the type or stream with the id `number`, whose `key` is in one of the descending `ranges`."""
+
+    column: str
+    number: int | None
+    key: str
+    ranges: list[range]
+    only: str = ""
+    """A further condition, which leaves out the entries of streams outside the caller's scope."""
+
+    def newest_first(self, condition: str) -> str:
+        """SQL for the positions of the entries whose key meets a condition."""
+        return (
+            f"SELECT position FROM event INDEXED BY event_by_{self.column} "  # noqa: S608 - constants
+            f"WHERE {self.column} = :number AND {self.key} {condition}{self.only} ORDER BY {self.key} DESC"
+        )
+
+
+def matching(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> tuple[str, dict[str, Any]]:
+    """The joins and the condition for an event `e` to belong to the series, and their arguments."""
+    sql = (
+        f"{JOINS} WHERE (:type IS NULL OR t.name = :type) AND (:stream IS NULL OR s.name = :stream) "
+        f"AND {VISIBLE} AND {happened_at(connection)} BETWEEN :since_us AND :until_us"
+    )
+    names = {"type": query.event_type, "stream": query.stream_id}
+    return sql, names | query.span(ALWAYS)._asdict() | visible_arguments(view)
+
+
+def candidates(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> tuple[list[int], bool]:
+    """The positions to read, and whether they are only a sample."""
+    span = query.span(ALWAYS)
+    ranges = _position_ranges(connection, span, view.base)
+    most = SURVEY_ROWS if query.only_sample else EXACT_ROWS
+    own = own_streams(connection, view.scope, query.stream_id)
+    if own is not None and own.events <= EXACT_ROWS:
+        positions = own.positions(connection, query.event_type, ranges)
+        if len(positions) <= most and _cost(connection, positions) <= EXACT_BYTES:
+            return positions, False
+    parts = _index_parts(connection, query, ranges, "" if own is None else own.condition)
+    part, positions = min(
+        ((each, _listed(connection, each)) for each in parts), key=lambda both: len(both[1])
+    )
+    if len(positions) <= most and _cost(connection, positions) <= EXACT_BYTES:
+        return positions, False
+    return sorted({*_sample(connection, part, span), *_newest(connection, view, query, positions)}), True
+
+
+def _position_ranges(connection: apsw.Connection, span: Span, base: int) -> list[range]:
+    """The positions up to `base` that may have events of the span, the latest range first."""
+    ranges: list[range] = []
+    found = islice(stretches(connection, span, 1, base, backward=True), STRETCHES + 1)
+    for index, (low, high, _) in enumerate(found):
+        stop = ranges.pop().stop if ranges and ranges[-1].start == high + 1 else high + 1
+        ranges.append(range(low if index < STRETCHES else 1, stop))
+    return ranges
+
+
+def _index_parts(
+    connection: apsw.Connection, query: SeriesQuery, ranges: list[range], only: str
+) -> list[_IndexPart]:
+    """The parts of the stream index and of the type index, either of which has all events of the series."""
+    parts = []
+    if query.stream_id is not None:
+        number = scalar(connection, "SELECT id FROM stream WHERE name = :name", name=query.stream_id)
+        versions = [_versions(connection, query.stream_id, positions) for positions in ranges]
+        parts.append(_IndexPart("stream", number, "version", [*filter(None, versions)]))
+        if (
+            only and query.only_sample
+        ):  # skipping the other streams in the type index may be what took too long
+            return parts
+    if query.event_type is not None:
+        number = scalar(connection, "SELECT id FROM type WHERE name = :name", name=query.event_type)
+        parts.append(_IndexPart("type", number, "position", ranges, only))
+    return parts
+
+
+def _versions(connection: apsw.Connection, stream_id: str, positions: range) -> range:
+    ends = (positions.start - 1, positions.stop - 1)
+    return range(*(version_after(connection, stream_id, end) or 0 for end in ends))
+
+
+def _listed(connection: apsw.Connection, part: _IndexPart) -> list[int]:
+    """The positions, descending, and at most one more than `EXACT_ROWS`. Only the index is read."""
+    sql = (
+        f"SELECT json_group_array(position) FROM ({part.newest_first('BETWEEN :low AND :high')} LIMIT :left)"  # noqa: S608 - constants
+    )
+    found: list[int] = []
+    for keys in part.ranges:
+        left = EXACT_ROWS + 1 - len(found)
+        found += json.loads(
+            scalar(connection, sql, number=part.number, low=keys[0], high=keys[-1], left=left)
+        )
+    return found
+
+
+def _cost(connection: apsw.Connection, positions: Sequence[int]) -> int:
+    return int(scalar(connection, f"SELECT total({COST}) FROM {LISTED}", positions=json.dumps(positions)))  # noqa: S608 - constants
+
+
+def _sample(connection: apsw.Connection, part: _IndexPart, span: Span) -> list[int]:
+    """Positions that are spread over the index, and more between them where much of the span has passed."""
+    sql = (
+        f"SELECT min({part.key}) FROM event INDEXED BY event_by_{part.column} "  # noqa: S608 - constants
+        f"WHERE {part.column} = :number AND {part.key} >= :low{part.only}"
+    )
+    first = scalar(connection, sql, number=part.number, low=part.ranges[-1].start)
+    ranges = [range(max(first, keys.start), keys.stop) for keys in part.ranges]
+    keys = [first, *spread(ranges, [*map(len, ranges)], SURVEY_ROWS), ranges[0][-1]]
+    survey = _probe(connection, part, keys)
+    sql = f"SELECT json_group_array(json_array(e.{part.key}, {happened_at(connection)})) FROM {LISTED}"  # noqa: S608 - constants
+    times = sorted(json.loads(scalar(connection, sql, positions=json.dumps(survey))))
+    return survey + _probe(connection, part, spread_over_time(times, span, SAMPLE_ROWS))
+
+
+def _probe(connection: apsw.Connection, part: _IndexPart, keys: Sequence[int]) -> list[int]:
+    """The position of the entry at or before each key, thinned out evenly until they fit in `SAMPLE_BYTES`."""
+    # Each search ends at the key before it, so that entries which `only` leaves out are passed once.
+    newest = part.newest_first("BETWEEN j.value ->> 0 AND j.value ->> 1")
+    sql = f"SELECT json_group_array(({newest} LIMIT 1)) FROM json_each(:gaps) j"  # noqa: S608 - constants
+    gaps = json.dumps([*pairwise([0, *sorted(keys)])])
+    positions = sorted({*json.loads(scalar(connection, sql, number=part.number, gaps=gaps))} - {None})
+    while len(positions) > 1 and _cost(connection, positions) > SAMPLE_BYTES:
+        positions = positions[::2]
+    return positions
+
+
+def _newest(
+    connection: apsw.Connection, view: ScanView, query: SeriesQuery, positions: Sequence[int]
+) -> list[int]:
+    """The first of the descending positions that belongs to the series, if it is found within `EXACT_BYTES`."""
+    condition, arguments = matching(connection, view, query)
+    rows = connection.execute(
+        f"SELECT e.position FROM (SELECT e.position, sum({COST}) OVER (ROWS UNBOUNDED PRECEDING) - {COST} AS spent "  # noqa: S608 - constants
+        f"FROM {LISTED}) n CROSS JOIN event e ON n.spent <= :budget AND e.position = n.position {condition} LIMIT 1",
+        arguments | {"positions": json.dumps(positions), "budget": EXACT_BYTES},
+    )
+    return [position for (position,) in rows]

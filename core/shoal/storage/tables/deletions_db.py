@@ -1,0 +1,211 @@
+"""The tables for streams that were soft-deleted or whose beginning was removed.
+
+The events of such streams are removed gradually. What remains is the value from which the stream's hash chain
+continues and, for a while, the event ids (shoal.model.machine.deleted_ids). A file of feature level 1 has none of these
+tables and removes nothing.
+"""
+
+from __future__ import annotations
+
+import itertools
+from hashlib import blake2b
+from typing import Any, Final
+
+import apsw
+
+from shoal.model.machine.deleted_ids import Deletion
+from shoal.model.machine.head import Head
+from shoal.model.machine.machine import StoreState
+from shoal.model.machine.removed_positions import Kind, Removed
+from shoal.model.machine.stored_ids import StoredId, stored_digest
+from shoal.storage.tables.hash_chain import row_digest
+from shoal.storage.tables.schema import schema_of
+
+SINCE: Final = 3
+"""The migration that made the tables."""
+NO_DELETIONS: Final = "(SELECT NULL AS stream, NULL AS version, NULL AS chain WHERE 0)"
+DELETION_COLUMNS: Final = "epoch_us, total, known_from, life_from, uncounted"
+"""The fields of a Deletion, in their order."""
+FORGET_IDS: Final = 5_000
+"""Ids removed at once."""
+_BATCH_IDS: Final = 50
+"""Ids inserted at once. The event loop gets the GIL during such a statement; that for a single row is too short."""
+_FOR_EVER: Final = 2**62
+_SHORT_BYTES: Final = 16
+
+
+def deletion_table(connection: apsw.Connection) -> str:
+    """The table of deletions, for a statement: in a file that has none, an empty one."""
+    return "deletion" if has_deletions(connection) else NO_DELETIONS
+
+
+def has_deletions(connection: apsw.Connection) -> bool:
+    """Whether the file has the tables."""
+    return schema_of(connection) >= SINCE
+
+
+def deletion_of(connection: apsw.Connection, stream: int) -> Deletion | None:
+    """The last deletion of a stream, by its number."""
+    if not has_deletions(connection):
+        return None
+    found = connection.execute(
+        f"SELECT {DELETION_COLUMNS} FROM deletion WHERE stream = ?",  # noqa: S608 - constants
+        (stream,),
+    ).fetchone()
+    return None if found is None else Deletion(*found)
+
+
+def removed_event(connection: apsw.Connection, stream: int, event_id: bytes | str) -> StoredId | None:
+    """What is known of an event of that id that was removed."""
+    if not has_deletions(connection):
+        return None
+    found = connection.execute(
+        "SELECT version, position, stored FROM deleted_id WHERE stream = ? AND event_id = ?",
+        (stream, _short(event_id)),
+    ).fetchone()
+    return None if found is None else StoredId(found[0], found[1] or 0, stored=found[2] or b"")
+
+
+def _short(event_id: bytes | str) -> bytes | str:
+    """The stored form of an id. Long ids are replaced by their digest."""
+    if len(event_id) <= _SHORT_BYTES:
+        return event_id
+    raw = event_id.encode("utf-8", "surrogatepass") if isinstance(event_id, str) else event_id
+    return blake2b(raw, digest_size=_SHORT_BYTES).digest()
+
+
+def keep_deletion(
+    connection: apsw.Connection, stream: int, version: int, chain: bytes, deletion: Deletion
+) -> None:
+    """Keep the deletion of a stream up to a version, with the chain value of its event."""
+    fields = (
+        stream,
+        version,
+        chain,
+        deletion.known_from,
+        deletion.epoch_us,
+        deletion.total,
+        deletion.life_from,
+        deletion.uncounted,
+    )
+    connection.execute(
+        "INSERT OR REPLACE INTO deletion VALUES (?,?,?,?,?,?,?,?,?)", (*fields, row_digest(fields))
+    )
+
+
+def keep_ids(
+    connection: apsw.Connection, stream: int, head: Head | None, state: StoreState, through: int
+) -> None:
+    """Keep the ids of the events up to a version, which are about to be removed, as far as they are known."""
+    known_from, life_from = 0, None
+    if head is not None and head.deletion is not None:
+        known_from = head.deletion.first_known(head.visible_from, state.epoch_us, state.deleted_ids)
+        life_from = head.deletion.life_from
+    deleted_before = through + 1 if life_from is None else min(life_from, through + 1)
+    deleted = (
+        (stream, _short(event_id), version, None, None)
+        for event_id, version in connection.execute(
+            "SELECT event_id, version FROM event WHERE stream = ? AND version >= ? AND version < ?",
+            (stream, known_from, deleted_before),
+        )
+    )
+    cut = (
+        (stream, _short(event_id), version, position, stored_digest(content))
+        for event_id, version, position, *content in connection.execute(
+            "SELECT e.event_id, e.version, e.position, t.name, e.data, e.content_type, e.metadata, e.metadata_type, "
+            "e.tags, e.occurred_us FROM event e JOIN type t ON t.id = e.type "
+            "WHERE e.stream = ? AND e.version BETWEEN ? AND ?",
+            (stream, max(known_from, deleted_before), through),
+        )
+    )
+    ids = itertools.chain(deleted, cut)
+    while batch := list(itertools.islice(ids, _BATCH_IDS)):
+        connection.execute(
+            f"INSERT INTO deleted_id VALUES {','.join(['(?,?,?,?,?)'] * len(batch))} "  # noqa: S608 - placeholders
+            "ON CONFLICT DO UPDATE SET version = excluded.version, position = excluded.position, "
+            "stored = excluded.stored WHERE excluded.version > version",
+            [value for row in batch for value in row],
+        )
+    if life_from is not None and known_from > 0:  # this reads all ids of the stream
+        _forget_ids_of(connection, stream, known_from)
+
+
+def forget_id(connection: apsw.Connection, stream: int, event_id: bytes | str) -> None:
+    """Forget a deleted event's id, because another event now uses it.
+
+    The first time in a stream that was deleted at feature level 1, this is recorded, since it has gaps from
+    then on.
+    """
+    connection.execute("DELETE FROM deleted_id WHERE stream = ? AND event_id = ?", (stream, _short(event_id)))
+    if deletion_of(connection, stream) is None:
+        last: list[Any] = connection.execute(
+            "SELECT e.version, e.chain FROM event e JOIN stream s ON s.id = e.stream "
+            "WHERE s.id = ? AND e.version = s.visible_from - 1",
+            (stream,),
+        ).fetchall()
+        for version, chain in last:
+            keep_deletion(connection, stream, version, chain, Deletion(_FOR_EVER, _FOR_EVER, 0))
+
+
+def forget_deletion(connection: apsw.Connection, stream: int) -> bool:
+    """Remove some ids of a tombstoned stream, and finally its deletion row. Returns whether more are left."""
+    if not has_deletions(connection):
+        return False
+    if _forget_ids_of(connection, stream):
+        return True
+    connection.execute("DELETE FROM deletion WHERE stream = ?", (stream,))
+    return False
+
+
+def _forget_ids_of(connection: apsw.Connection, stream: int, before: int = _FOR_EVER) -> bool:
+    """Remove some ids of events before a version; whether more may be left."""
+    connection.execute(
+        "DELETE FROM deleted_id WHERE stream = ?1 AND event_id IN "
+        "(SELECT event_id FROM deleted_id WHERE stream = ?1 AND version < ?2 LIMIT ?3)",
+        (stream, before, FORGET_IDS),
+    )
+    return connection.changes() == FORGET_IDS
+
+
+def forget_oldest(connection: apsw.Connection, state: StoreState) -> bool:
+    """Remove ids of the oldest deletion if all of them have expired. Returns whether more of them are left.
+
+    A stream's ids are removed together, so the table may hold twice as many as are still valid.
+    """
+    if not has_deletions(connection):
+        return False
+    found = connection.execute(
+        f"SELECT stream, version, chain, {DELETION_COLUMNS} FROM deletion "  # noqa: S608 - constants
+        "WHERE known_from <= version ORDER BY total LIMIT 1"
+    ).fetchone()
+    if found is None:
+        return False
+    stream, version, chain, *kept = found
+    deletion = Deletion(*kept)
+    if deletion.first_known(version + 1, state.epoch_us, state.deleted_ids) <= version:
+        return False
+    if _forget_ids_of(connection, stream):
+        return True
+    nothing_known = Deletion(deletion.epoch_us, deletion.total, version + 1, deletion.life_from)
+    keep_deletion(connection, stream, version, chain, nothing_known)
+    return False
+
+
+def keep_removed(connection: apsw.Connection, removed: Removed) -> None:
+    """Keep what conditions must know of events that are removed."""
+    lasts = [("any", "", removed.position)]
+    lasts += [("type", name, position) for name, position in removed.types.items()]
+    lasts += [("tag", name, position) for name, position in removed.tags.items()]
+    connection.executemany(
+        "INSERT INTO removed VALUES (?,?,?,?) ON CONFLICT DO UPDATE SET position = excluded.position, "
+        "digest = excluded.digest WHERE excluded.position > position",
+        [(*last, row_digest(last)) for last in lasts],
+    )
+
+
+def last_removed(connection: apsw.Connection, kind: Kind, name: str) -> int:
+    """See shoal.model.machine.removed_positions.LastOf."""
+    found = connection.execute(
+        "SELECT position FROM removed WHERE kind = ? AND name = ?", (kind, name)
+    ).fetchone()
+    return 0 if found is None else int(found[0])

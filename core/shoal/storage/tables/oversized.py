@@ -1,0 +1,88 @@
+"""Handles payloads that exceed SQLite's row limit of 1,000,000,000 bytes.
+
+With limits configured above that, earlier releases acknowledged such events and then could not start again.
+The limits are now capped at what can be stored. An oversized payload that is already in a journal is moved to
+a file next to the databases, and the event names that file. The event keeps its position, so later events
+also keep the positions that were acknowledged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Final, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from shoal.model.machine.commands import Append, Command, Proposal, ProposedEvent, SaveSnapshot
+from shoal.storage.disk.files import Files, make_directory
+from shoal.storage.disk.generation import write_whole
+from shoal.types import Limits
+
+MOST_BYTES: Final = 512 * 1024 * 1024
+"""The largest append or snapshot. It leaves space in a row for escaped names and tags under any configuration."""
+ROW_BYTES: Final = 999_000_000
+"""What the payloads of a row may have: the rest of the row is small."""
+
+Payload = TypeVar("Payload", ProposedEvent, SaveSnapshot)
+Keep = Callable[[bytes], bytes]
+"""Saves a payload elsewhere and returns the placeholder to store instead."""
+
+
+def storable(limits: Limits) -> Limits:
+    """The limits, capped at what can be stored."""
+    return replace(
+        limits,
+        body_bytes=min(limits.body_bytes, MOST_BYTES),
+        event_bytes=min(limits.event_bytes, MOST_BYTES),
+    )
+
+
+def notes_of(limits: Limits) -> list[str]:
+    """Sentences for the operator about limits that are set too high."""
+    if storable(limits) == limits:
+        return []
+    return [
+        f"limits.body_bytes and limits.event_bytes count up to {MOST_BYTES:,}: the database cannot hold what is larger"
+    ]
+
+
+def without_oversized(
+    proposal: Proposal, files: Files, directory: Path, index: int
+) -> tuple[Proposal, list[str]]:
+    """Make a journal entry storable by moving its oversized payloads to files below `directory`.
+
+    Also returns messages for the operator. It is idempotent, because entry `index` always gets the same file
+    names.
+    """
+    notes: list[str] = []
+
+    def keep(payload: bytes) -> bytes:
+        make_directory(files, directory)
+        path = directory / f"{index}-{len(notes) + 1}"
+        write_whole(files, path, payload)
+        notes.append(f"the database cannot hold a payload of {len(payload):,} bytes: it is in {path}")
+        return msgspec.json.encode({"kept_in": path.name, "bytes": len(payload)})
+
+    return replace(proposal, commands=[_command(command, keep) for command in proposal.commands]), notes
+
+
+def _command(command: Command, keep: Keep) -> Command:
+    if isinstance(command, SaveSnapshot):
+        return _smaller(command, keep)
+    if isinstance(command, Append):
+        shrink = partial(_smaller, keep=keep)
+        writes = [replace(write, events=[*map(shrink, write.events)]) for write in command.writes]
+        return replace(command, writes=writes)
+    return command
+
+
+def _smaller(holder: Payload, keep: Keep) -> Payload:
+    metadata = holder.metadata or b""
+    if len(holder.data) + len(metadata) <= ROW_BYTES:
+        return holder
+    if len(metadata) > len(holder.data):
+        return replace(holder, metadata=keep(metadata), metadata_type=None)
+    return replace(holder, data=keep(holder.data), content_type=None)

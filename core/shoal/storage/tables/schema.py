@@ -1,0 +1,210 @@
+"""The SQLite schema, as numbered migrations, and which of them belong to which feature level.
+
+`user_version` is the number of the last migration applied; each runs in a transaction of its own. A release refuses a
+file with more migrations than it knows, so the number also says which is the oldest release that can read the file.
+A file therefore gets the migrations of the level that is in force and no further ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+import apsw
+
+from shoal.errors import StorageError
+
+STORE_MIGRATIONS: tuple[str, ...] = (
+    """
+    CREATE TABLE meta (key TEXT PRIMARY KEY, value) WITHOUT ROWID;
+    CREATE TABLE stream (
+        id INTEGER PRIMARY KEY,
+        name TEXT NOT NULL UNIQUE,
+        version INTEGER NOT NULL,
+        visible_from INTEGER NOT NULL,
+        tombstoned INTEGER NOT NULL,
+        chain BLOB NOT NULL,
+        digest BLOB NOT NULL
+    );
+    CREATE TABLE type (id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE, events INTEGER NOT NULL);
+    CREATE TABLE tag (id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE, events INTEGER NOT NULL);
+    CREATE TABLE event (
+        position INTEGER PRIMARY KEY,
+        stream INTEGER NOT NULL,
+        version INTEGER NOT NULL,
+        type INTEGER NOT NULL,
+        event_id NOT NULL,
+        own_id INTEGER NOT NULL,
+        epoch_us INTEGER NOT NULL,
+        reading_us INTEGER,
+        data BLOB NOT NULL,
+        content_type TEXT,
+        metadata BLOB,
+        metadata_type TEXT,
+        tags BLOB,
+        chain BLOB NOT NULL
+    );
+    CREATE UNIQUE INDEX event_by_stream ON event (stream, version);
+    CREATE UNIQUE INDEX event_by_id ON event (event_id, stream);
+    CREATE INDEX event_by_type ON event (type, position);
+    CREATE TABLE tagged (tag INTEGER, position INTEGER, PRIMARY KEY (tag, position)) WITHOUT ROWID;
+    CREATE TABLE snapshot (
+        stream TEXT NOT NULL,
+        version INTEGER NOT NULL,
+        epoch_us INTEGER NOT NULL,
+        data BLOB NOT NULL,
+        content_type TEXT,
+        metadata BLOB,
+        metadata_type TEXT,
+        digest BLOB NOT NULL,
+        PRIMARY KEY (stream, version)
+    ) WITHOUT ROWID;
+    CREATE TABLE reclaim (stream INTEGER PRIMARY KEY)
+    """,
+    """
+    CREATE TABLE subscription (
+        name TEXT PRIMARY KEY,
+        life INTEGER NOT NULL,
+        type TEXT NOT NULL,
+        selector TEXT NOT NULL,
+        start_from NOT NULL,
+        options TEXT NOT NULL,
+        checkpoint INTEGER NOT NULL,
+        settled BLOB NOT NULL,
+        attempts BLOB NOT NULL,
+        created_us INTEGER NOT NULL,
+        advanced_us INTEGER NOT NULL,
+        digest BLOB NOT NULL
+    ) WITHOUT ROWID;
+    CREATE TABLE parked (
+        subscription TEXT NOT NULL,
+        position INTEGER NOT NULL,
+        stream TEXT NOT NULL,
+        reason TEXT NOT NULL,
+        attempts INTEGER NOT NULL,
+        replaying INTEGER NOT NULL,
+        digest BLOB NOT NULL,
+        PRIMARY KEY (subscription, position)
+    ) WITHOUT ROWID;
+    CREATE INDEX parked_replaying ON parked (subscription, position) WHERE replaying;
+    CREATE INDEX parked_by_stream ON parked (stream)
+    """,
+    """
+    CREATE TABLE deletion (
+        stream INTEGER PRIMARY KEY,
+        version INTEGER NOT NULL,
+        chain BLOB NOT NULL,
+        known_from INTEGER NOT NULL,
+        epoch_us INTEGER NOT NULL,
+        total INTEGER NOT NULL,
+        life_from INTEGER,
+        uncounted INTEGER,
+        digest BLOB NOT NULL
+    );
+    CREATE INDEX deletion_by_total ON deletion (total) WHERE known_from <= version;
+    CREATE TABLE deleted_id (
+        stream INTEGER NOT NULL,
+        event_id NOT NULL,
+        version INTEGER NOT NULL,
+        position INTEGER,
+        stored BLOB,
+        PRIMARY KEY (stream, event_id)
+    ) WITHOUT ROWID;
+    CREATE INDEX deleted_id_by_version ON deleted_id (stream, version);
+    CREATE TABLE removed (
+        kind TEXT NOT NULL,
+        name TEXT NOT NULL,
+        position INTEGER NOT NULL,
+        digest BLOB NOT NULL,
+        PRIMARY KEY (kind, name)
+    ) WITHOUT ROWID;
+    CREATE TABLE stream_size (
+        stream INTEGER NOT NULL,
+        block INTEGER NOT NULL,
+        bytes INTEGER NOT NULL,
+        PRIMARY KEY (stream, block)
+    ) WITHOUT ROWID
+    """,
+    """
+    CREATE TABLE clock_block (block INTEGER PRIMARY KEY, lowest_us INTEGER, highest_us INTEGER);
+    ALTER TABLE event ADD COLUMN occurred_us INTEGER
+    """,
+)
+"""`digest` columns cover the other columns of their row (shoal.storage.tables.hash_chain), `stream.chain` is the chain
+value of its last event, `reclaim` lists deleted streams with rows left. Of a subscription, `selector` and `options` are
+JSON, `settled` and `attempts` msgpack. `deletion` has the last version that was deleted of a stream, or removed from
+its beginning, the chain value of its event, and how long the ids in `deleted_id` are known
+(shoal.model.machine.deleted_ids). `removed` is what conditions must know of events that were removed
+(shoal.model.machine.removed_positions). `stream_size` has the bytes of each 1,024 versions of a stream
+(shoal.storage.tables.sizes_db). `clock_block` says when the events of a block of positions happened
+(shoal.storage.tables.time_index), `occurred_us` when its sender says that an event did.
+"""
+
+SUBSCRIPTIONS_SINCE = 2
+"""The migration that made the tables of subscriptions."""
+
+CATALOG_MIGRATIONS: tuple[str, ...] = (
+    """
+    CREATE TABLE meta (key TEXT PRIMARY KEY, value) WITHOUT ROWID;
+    CREATE TABLE store (name TEXT PRIMARY KEY, created_index INTEGER NOT NULL) WITHOUT ROWID
+    """,
+    "",  # level 2 changes no table here, but releases that know only level 1 must not decide its entries
+    "",  # the same holds for level 3 and releases that know only level 2
+)
+
+TOKENS: Final = "tokens"
+"""Key in the catalogue's meta table of the access tokens that the cluster shares (shoal.model.machine.shared_tokens).
+"""
+
+
+CORRECTIONS: Final = "corrections"
+"""Key in a store's meta table of the corrections of event times (shoal.model.time.corrections)."""
+
+
+class Schemas(NamedTuple):
+    """How many migrations the catalogue and the stores have."""
+
+    catalog: int
+    store: int
+
+
+SCHEMAS: Final[Mapping[int, Schemas]] = {1: Schemas(1, 2), 2: Schemas(2, 4), 3: Schemas(3, 4)}
+"""The migration counts for each feature level."""
+
+
+def schema_of(connection: apsw.Connection) -> int:
+    """How many migrations the file has. Many reads ask, and a statement is kept prepared, unlike `pragma()`."""
+    (number,) = connection.execute("PRAGMA user_version").fetchone() or (0,)
+    return int(number)
+
+
+def level_of_catalog(schema: int) -> int:
+    """The feature level whose files the catalogue belongs to."""
+    return max(
+        (level for level, schemas in SCHEMAS.items() if schemas.catalog <= schema), default=min(SCHEMAS)
+    )
+
+
+def migrate(
+    connection: apsw.Connection, migrations: tuple[str, ...], name: str, through: int | None = None
+) -> None:
+    """Apply the migrations up to number `through` (None: all) that the file lacks.
+
+    Raises StorageError for a file of a later release.
+    """
+    (done,) = connection.execute("PRAGMA user_version").fetchone() or (0,)
+    if done > len(migrations):
+        raise StorageError(
+            f"{name}: written by a later release (schema {done}, this one knows {len(migrations)}). "
+            "Install that release again"
+        )
+    for number, script in enumerate(migrations[done:through], start=done + 1):
+        connection.execute("BEGIN IMMEDIATE")
+        try:
+            connection.execute(script)
+            connection.execute(f"PRAGMA user_version = {number}")
+            connection.execute("COMMIT")
+        except BaseException:
+            if connection.in_transaction:  # after some errors SQLite has rolled back by itself
+                connection.execute("ROLLBACK")
+            raise

@@ -1,0 +1,127 @@
+"""The sizes of a stream's events, summed per block of versions, so that retention need not read events.
+
+From feature level 2 on, the sums are updated as events are stored. Older blocks have no sum and are estimated
+from the file's average.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+import apsw
+
+from shoal.storage.tables.deletions_db import has_deletions
+from shoal.store.common.ports import Surplus
+
+BLOCK: Final = 1_024
+
+
+def add_sizes(connection: apsw.Connection, more: Mapping[tuple[int, int], int]) -> None:
+    """Add the bytes of stored events, by stream and block."""
+    if has_deletions(connection):
+        connection.executemany(
+            "INSERT INTO stream_size VALUES (?,?,?) ON CONFLICT DO UPDATE SET bytes = bytes + excluded.bytes",
+            [(*place, size) for place, size in more.items()],
+        )
+
+
+def forget_sizes(connection: apsw.Connection, stream: int, before_version: int) -> None:
+    """The events before a version are gone."""
+    if has_deletions(connection):
+        connection.execute(
+            "DELETE FROM stream_size WHERE stream = ? AND block < ?", (stream, before_version // BLOCK)
+        )
+
+
+def surplus(
+    connection: apsw.Connection,
+    stream_id: str,
+    max_count: int | None,
+    before_us: int | None,
+    max_bytes: int | None,
+    before_version: int = 0,
+) -> Surplus:
+    """See shoal.store.common.ports.Queries."""
+    found = connection.execute(
+        "SELECT id, version, visible_from FROM stream WHERE name = ? AND tombstoned = 0 AND version >= visible_from",
+        (stream_id,),
+    ).fetchone()
+    if found is None:
+        return Surplus(0, 0, 0, 0)
+    number, version, first = (int(value) for value in found)
+    end = max(first, before_version)
+    if max_count is not None:
+        end = max(end, version + 1 - max_count)
+    if before_us is not None:
+        end = max(end, _first_since(connection, number, end, version, before_us))
+    sizes = _Sizes(connection, number, first, version)
+    if max_bytes is not None:
+        end = max(end, sizes.last_within(max_bytes))
+    end = min(end, version)
+    return Surplus(first, end, version, sizes.before(end))
+
+
+def _first_since(connection: apsw.Connection, stream: int, low: int, high: int, since_us: int) -> int:
+    """The first version from `low` to `high` that is not older; by bisection, since order times grow with versions."""
+    while low < high:
+        middle = (low + high) // 2
+        epochs: list[tuple[int]] = [
+            *connection.execute(
+                "SELECT epoch_us FROM event WHERE stream = ? AND version = ?", (stream, middle)
+            )
+        ]
+        if epochs and epochs[0][0] < since_us:
+            low = middle + 1
+        else:
+            high = middle
+    return low
+
+
+class _Sizes:
+    """The sizes of a stream's events with versions `first` to `last`. Events in one block count as equal in size."""
+
+    def __init__(self, connection: apsw.Connection, stream: int, first: int, last: int) -> None:
+        self._first, self._last = first, last
+        self._sums: dict[int, int] = dict(
+            connection.execute(
+                "SELECT block, bytes FROM stream_size WHERE stream = ? AND block BETWEEN ? AND ?",
+                (stream, first // BLOCK, last // BLOCK),
+            )
+        )
+        self._blocks = range(first // BLOCK, last // BLOCK + 1)
+        lacks = len(self._sums) < len(self._blocks)
+        self._average = _average(connection) if lacks else 0.0
+
+    def _of_one(self, block: int) -> float:
+        """The bytes of an event of that block."""
+        size = self._sums.get(block)
+        return self._average if size is None else size / (min(self._last + 1 - block * BLOCK, BLOCK))
+
+    def last_within(self, max_bytes: int) -> int:
+        """The first version of the last events that have at most so many bytes together."""
+        left = float(max_bytes)
+        for block in reversed(self._blocks):
+            begin, end = max(self._first, block * BLOCK), min(self._last + 1, (block + 1) * BLOCK)
+            size = self._of_one(block)
+            if size * (end - begin) > left:
+                return end - int(left / size)
+            left -= size * (end - begin)
+        return self._first
+
+    def before(self, version: int) -> int:
+        """The bytes of the events before a version."""
+        total = 0.0
+        for block in self._blocks:
+            begin, end = max(self._first, block * BLOCK), min(version, (block + 1) * BLOCK)
+            if begin >= end:
+                break
+            total += self._of_one(block) * (end - begin)
+        return int(total)
+
+
+def _average(connection: apsw.Connection) -> float:
+    """The bytes of the file per event."""
+    (events,) = connection.execute("SELECT sum(events) FROM type").fetchone() or (None,)
+    pages = int(connection.pragma("page_count")) - int(connection.pragma("freelist_count"))
+    return pages * int(connection.pragma("page_size")) / max(1, int(events or 0))

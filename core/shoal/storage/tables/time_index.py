@@ -1,0 +1,188 @@
+"""A block range index on event times, which answers `since` and `until` without an index entry per event.
+
+Clock times mostly grow with positions and rarely jump. The table `clock_block` therefore stores the lowest
+and highest clock time of each block of 1,024 positions, and a read scans only the blocks that can match. A
+block gets its row when it is full. Blocks without a row (the latest block, files of feature level 1, and
+older blocks just after the level was raised) are scanned event by event, with a limit per page.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
+
+import apsw
+
+from shoal.model.machine.machine import Row
+from shoal.model.machine.sizes import row_bytes
+from shoal.model.time.event_time import FIRST_US, LAST_US
+from shoal.model.time.timestamps import Span
+from shoal.storage.tables.schema import CORRECTIONS, schema_of
+from shoal.store.common.ports import Bounds
+
+SINCE: Final = 4
+"""The migration that made the table, and the column for the time that a sender gives."""
+BLOCK: Final = 1_024
+STEP_BLOCKS: Final = 8
+"""How many older blocks are indexed per commit. They take a few milliseconds on the writer thread."""
+SCAN_POSITIONS: Final = 20_000
+"""How many positions a page scans in blocks that match only partly. `next` then points past them."""
+
+_READING_US: Final = (  # as shoal.model.time.event_time.happened_us
+    f"CASE WHEN e.reading_us BETWEEN {FIRST_US} AND {LAST_US} THEN e.reading_us ELSE e.epoch_us END"
+)
+_RECORDED_US: Final = f"coalesce(e.occurred_us, {_READING_US})"
+_CORRECTIONS: Final = f"(SELECT value FROM meta WHERE key = '{CORRECTIONS}')"  # noqa: S608 - a constant
+
+
+def _corrected(time_us: str, shift_us: str, first: str, last: str) -> str:
+    """SQL for a time with the corrections of positions `first` to `last`. A statement checks once whether any exist."""
+    return (
+        f"({time_us} + CASE WHEN {_CORRECTIONS} IS NULL THEN 0 ELSE (SELECT ifnull(sum({shift_us}), 0) "  # noqa: S608
+        f"FROM json_each({_CORRECTIONS}) c WHERE c.value ->> 1 <= {last} AND c.value ->> 2 >= {first}) END)"
+    )
+
+
+CLOCK_US: Final = _corrected(f"({_READING_US})", "c.value ->> 3", "e.position", "e.position")
+"""When an event happened, as far as the boards know today."""
+HAPPENED_US: Final = f"coalesce(e.occurred_us, {CLOCK_US})"
+"""The time given by the sender, or otherwise `CLOCK_US`. Valid only for files that have the column."""
+
+# A block stores the recorded times. Corrected times may lie anywhere between these and their shifted values.
+_ENDS: Final = (f"block * {BLOCK}", f"block * {BLOCK} + {BLOCK - 1}")
+_LOWEST_US: Final = _corrected("lowest_us", "min(c.value ->> 3, 0)", *_ENDS)
+_HIGHEST_US: Final = _corrected("highest_us", "max(c.value ->> 3, 0)", *_ENDS)
+_MAY_HAVE: Final = f"{_HIGHEST_US} >= :since AND {_LOWEST_US} <= :until"
+_LIES_IN: Final = f"{_LOWEST_US} >= :since AND {_HIGHEST_US} <= :until"
+
+_OF_BLOCK: Final = (
+    f"FROM event e WHERE e.position BETWEEN b.block * {BLOCK} AND b.block * {BLOCK} + {BLOCK - 1}"
+)
+COMPARED_BLOCKS: Final = (
+    f"SELECT b.*, (SELECT min({_RECORDED_US}) {_OF_BLOCK}), (SELECT max({_RECORDED_US}) {_OF_BLOCK}) "  # noqa: S608
+    "FROM clock_block b WHERE b.block > ? ORDER BY b.block LIMIT 10"
+)
+"""Some blocks after a given one, with the times that were recorded of their events."""
+
+
+class Stretch(NamedTuple):
+    """Positions `low` to `high`. `whole` means that all their events lie in the requested time range."""
+
+    low: int
+    high: int
+    whole: bool = False
+
+
+# -- writing -----------------------------------------------------------------------------------------
+
+
+def add_blocks(connection: apsw.Connection, position: int) -> bool:
+    """Index the newly filled blocks and some missing older ones. Returns whether more are missing."""
+    if not has_times(connection):
+        return False
+    full = (position + 1) // BLOCK
+    first, last = _known(connection) or (full, full - 1)
+    older = range(first - 1, max(-1, first - 1 - STEP_BLOCKS), -1)
+    for block in (*range(last + 1, full), *older):
+        connection.execute(
+            f"INSERT INTO clock_block SELECT ?, min({_RECORDED_US}), max({_RECORDED_US}) "  # noqa: S608 - constants
+            "FROM event e WHERE e.position BETWEEN ? AND ?",
+            (block, block * BLOCK, block * BLOCK + BLOCK - 1),
+        )
+    return first > len(older)
+
+
+def lacks_blocks(connection: apsw.Connection, position: int) -> bool:
+    """Whether blocks are missing that are full."""
+    if not has_times(connection):
+        return False
+    known = _known(connection)
+    return position >= BLOCK - 1 if known is None else known[0] > 0
+
+
+def has_times(connection: apsw.Connection) -> bool:
+    """Whether the file has the table and the column."""
+    return schema_of(connection) >= SINCE
+
+
+def _known(connection: apsw.Connection) -> tuple[int, int] | None:
+    """The first and the last block in the table, which has all between them."""
+    first, last = connection.execute(
+        "SELECT (SELECT min(block) FROM clock_block), (SELECT max(block) FROM clock_block)"
+    ).fetchone() or (None, None)
+    return None if first is None or last is None else (int(first), int(last))
+
+
+# -- reading -----------------------------------------------------------------------------------------
+
+
+def read_within(
+    connection: apsw.Connection,
+    span: Span,
+    bounds: Bounds,
+    read: Callable[[Bounds], tuple[list[Row], int]],
+) -> tuple[list[Row], int]:
+    """Call `read` on the positions that may lie in `span`. Returns its rows and the last position scanned.
+
+    `read` itself compares the time of each event.
+    """
+    backward = bounds.direction == "backward"
+    found: list[Row] = []
+    left, left_bytes = SCAN_POSITIONS, bounds.max_bytes
+    for stretch in stretches(connection, span, bounds.low, bounds.high, backward=backward):
+        low, high, whole = stretch
+        if not whole:
+            low, high = (max(low, high - left + 1), high) if backward else (low, min(high, low + left - 1))
+            left -= high - low + 1
+        part = Bounds(low, high, bounds.direction, bounds.limit - len(found), left_bytes)
+        rows, reached = read(part)
+        found += rows
+        left_bytes -= sum(map(row_bytes, rows))
+        is_full = len(found) >= bounds.limit or left_bytes <= 0 or left <= 0
+        if is_full or reached != (low if backward else high):
+            return found, reached
+    return found, bounds.low if backward else bounds.high
+
+
+def stretches(
+    connection: apsw.Connection, span: Span, low: int, high: int, *, backward: bool
+) -> Iterator[Stretch]:
+    """Where among positions `low` to `high` events of the time `span` can be, in the order asked for."""
+    known = _known(connection) if has_times(connection) else None
+    if known is None:
+        yield from _between(low, high)
+        return
+    first, last = known[0] * BLOCK, (known[1] + 1) * BLOCK - 1
+    before, after = _between(low, min(high, first - 1)), _between(max(low, last + 1), high)
+    blocks = _of_blocks(connection, span, max(low, first), min(high, last), backward=backward)
+    for part in (after, blocks, before) if backward else (before, blocks, after):
+        yield from part
+
+
+def _between(low: int, high: int) -> list[Stretch]:
+    return [Stretch(low, high)] if low <= high else []
+
+
+def _of_blocks(
+    connection: apsw.Connection, span: Span, low: int, high: int, *, backward: bool
+) -> Iterator[Stretch]:
+    """Like `stretches`, for positions whose blocks are indexed. Blocks that match completely are merged."""
+    order = "DESC" if backward else "ASC"
+    sql = f"SELECT block, {_LIES_IN} FROM clock_block WHERE block BETWEEN :first AND :last AND "  # noqa: S608
+    first, last = low // BLOCK, high // BLOCK
+    while low <= high and first <= last:
+        asked = {"since": span.since_us, "until": span.until_us, "first": first, "last": last}
+        found = connection.execute(f"{sql} {_MAY_HAVE} ORDER BY block {order} LIMIT 1", asked).fetchone()
+        if found is None:
+            return
+        near = far = int(found[0])
+        if found[1]:
+            asked |= {"last": near - 1} if backward else {"first": near + 1}
+            other = connection.execute(
+                f"{sql} NOT ({_LIES_IN}) ORDER BY block {order} LIMIT 1", asked
+            ).fetchone()
+            end = first if backward else last
+            far = end if other is None else int(other[0]) + (1 if backward else -1)
+        begin, end = min(near, far), max(near, far)
+        yield Stretch(max(low, begin * BLOCK), min(high, end * BLOCK + BLOCK - 1), bool(found[1]))
+        first, last = (first, far - 1) if backward else (far + 1, last)

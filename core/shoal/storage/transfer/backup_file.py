@@ -1,0 +1,247 @@
+"""The format of a backup file. This module uses neither the network nor a database.
+
+    "SHOALBAK", format            8 bytes, u32
+    length, Head                  u32, msgpack
+    length, chunk ...             u32, a chunk of a transfer (shoal.storage.transfer.chunk_format)
+    0, length, Foot               u32, u32, msgpack
+    digest                        32 bytes: SHA-256 of everything before
+
+Numbers are little-endian. An incremental backup has the same format, and its transfer begins where the
+previous file ended. Its header names that file by its digest, so a chain of backups can only be restored in
+its original order.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+import struct
+from collections.abc import Callable, Iterator, Sequence
+from hashlib import sha256
+from pathlib import Path
+from typing import BinaryIO, Final, TypeVar
+
+import msgspec
+
+from shoal.errors import InvalidRequest, StorageError
+from shoal.storage.transfer.chunk_format import StoreAt
+
+MAGIC: Final = b"SHOALBAK"
+FORMAT: Final = 1
+DIGEST_BYTES: Final = 32
+NAME_CHARACTERS: Final = 255
+SINCE_CHARACTERS: Final = 7_500
+"""Many proxies refuse a request line of more than 8 KB."""
+_LEAD: Final = struct.Struct("<8sI")
+_LENGTH: Final = struct.Struct("<I")
+_PIECE_BYTES: Final = 1024 * 1024
+
+T = TypeVar("T")
+
+
+class BackupHead(msgspec.Struct, frozen=True, array_like=True):
+    """The header of a backup file.
+
+    `history` distinguishes boards or clusters whose positions cannot be compared. `base` is the digest of the
+    file that an incremental backup continues, and `base_name` is that file's name. Both are empty in a full
+    backup.
+    """
+
+    release: str
+    made_us: int
+    history: str
+    base: bytes = b""
+    base_name: str = ""
+
+
+class Foot(msgspec.Struct, frozen=True, array_like=True):
+    """The footer of a backup file: the last log entry included, and where the next increment starts in each store."""
+
+    index: int
+    stores: tuple[StoreAt, ...]
+
+
+class Since(msgspec.Struct, frozen=True, array_like=True):
+    """The starting point of an incremental backup, which the client sends to the board."""
+
+    history: str
+    base: bytes
+    base_name: str
+    index: int
+    stores: tuple[StoreAt, ...]
+
+
+_since_decoder = msgspec.msgpack.Decoder(Since)
+
+
+def encode_since(since: Since) -> str:
+    """Encode the starting point as a URL parameter.
+
+    If there are too many stores to fit, the smallest are left out and will be backed up in full again.
+    """
+    stores = sorted(since.stores, key=lambda store: store.after, reverse=True)
+    while True:
+        content = msgspec.msgpack.encode(msgspec.structs.replace(since, stores=tuple(stores)))
+        text = base64.urlsafe_b64encode(content).rstrip(b"=").decode()
+        if len(text) <= SINCE_CHARACTERS:
+            return text
+        del stores[len(stores) * 9 // 10 :]
+
+
+def decode_since(text: str) -> Since:
+    """The inverse of `encode_since`. Raises InvalidRequest."""
+    try:
+        return _since_decoder.decode(base64.urlsafe_b64decode(text + "=" * (-len(text) % 4)))
+    except ValueError as error:
+        raise InvalidRequest(
+            "since is not what `shoal backup --after FILE` sends: leave it out for a whole backup",
+            pointer="since",
+        ) from error
+
+
+class BackupWriter:
+    """Makes the parts of one file, in order: `head`, `chunk` any number of times, `foot`."""
+
+    def __init__(self) -> None:
+        self._sum = sha256()
+
+    def head(self, head: BackupHead) -> bytes:
+        """What the file begins with."""
+        return self._counted(_LEAD.pack(MAGIC, FORMAT) + _framed(msgspec.msgpack.encode(head)))
+
+    def chunk(self, chunk: bytes) -> bytes:
+        """A chunk of the transfer."""
+        return self._counted(_framed(chunk))
+
+    def foot(self, foot: Foot) -> bytes:
+        """What the file ends with."""
+        end = self._counted(_LENGTH.pack(0) + _framed(msgspec.msgpack.encode(foot)))
+        return end + self._sum.digest()
+
+    def _counted(self, part: bytes) -> bytes:
+        self._sum.update(part)
+        return part
+
+
+class TrailingDigest:
+    """Checks the digest at the end of a file that comes in pieces."""
+
+    def __init__(self) -> None:
+        self._sum = sha256()
+        self.value = b""
+        """The last bytes received. At the end of the file they are the digest."""
+
+    def update(self, piece: bytes) -> None:
+        """Take the next piece."""
+        held = self.value + piece
+        self._sum.update(held[:-DIGEST_BYTES])
+        self.value = held[-DIGEST_BYTES:]
+
+    @property
+    def matches(self) -> bool:
+        """Whether the last bytes received are the digest of everything before them."""
+        return self.value == self._sum.digest()
+
+
+def _framed(content: bytes) -> bytes:
+    return _LENGTH.pack(len(content)) + content
+
+
+class BackupFile:
+    """A backup file that is complete and undamaged. The constructor reads the whole file to verify that.
+
+    `progress` is told the number of bytes read after each piece. Raises InvalidRequest if the file is not a
+    backup and StorageError if it is damaged or from a later release; both name the file. May also raise
+    OSError.
+    """
+
+    def __init__(self, path: Path, progress: Callable[[int], None] = lambda _: None) -> None:
+        self.path = path
+        self._size = path.stat().st_size
+        with path.open("rb") as file:
+            self._require_known(file.read(_LEAD.size))
+            self.digest = self._verified(file, progress)
+            file.seek(_LEAD.size)
+            self.head = self._decoded(file, BackupHead)
+            self._first_chunk_at = file.tell()
+            while length := self._length(file):
+                file.seek(length, os.SEEK_CUR)
+            self.foot = self._decoded(file, Foot)
+
+    def chunks(self) -> Iterator[bytes]:
+        """The chunks of its transfer."""
+        with self.path.open("rb") as file:
+            file.seek(self._first_chunk_at)
+            while chunk := self._content(file):
+                yield chunk
+
+    @property
+    def since(self) -> Since:
+        """What a board is told of this file when it makes an increment on top of it."""
+        name = self.path.name[:NAME_CHARACTERS]
+        return Since(self.head.history, self.digest, name, self.foot.index, self.foot.stores)
+
+    def _require_known(self, lead: bytes) -> None:
+        if len(lead) < _LEAD.size or not lead.startswith(MAGIC):
+            raise InvalidRequest(f"{self.path} is no backup made by `shoal backup`", pointer="FILE")
+        _, version = _LEAD.unpack(lead)
+        if version != FORMAT:
+            raise StorageError(
+                f"{self.path} is a backup of format {version}, and this release of shoal reads format {FORMAT}: "
+                "install the release that made it, or a later one"
+            )
+
+    def _verified(self, file: BinaryIO, progress: Callable[[int], None]) -> bytes:
+        """Check the digest at the end of the file against everything before it, and return it."""
+        file.seek(0)
+        digest = TrailingDigest()
+        while piece := file.read(_PIECE_BYTES):
+            digest.update(piece)
+            progress(len(piece))
+        if not digest.matches:
+            raise self._damaged()
+        return digest.value
+
+    def _decoded(self, file: BinaryIO, kind: type[T]) -> T:
+        try:
+            return msgspec.msgpack.decode(self._content(file), type=kind)
+        except msgspec.MsgspecError as error:
+            raise self._damaged() from error
+
+    def _content(self, file: BinaryIO) -> bytes:
+        return file.read(self._length(file))
+
+    def _length(self, file: BinaryIO) -> int:
+        """Read the length of the next part."""
+        prefix = file.read(_LENGTH.size)
+        length = _LENGTH.unpack(prefix)[0] if len(prefix) == _LENGTH.size else self._size
+        if file.tell() + length > self._size - DIGEST_BYTES:
+            raise self._damaged()
+        return int(length)
+
+    def _damaged(self) -> StorageError:
+        return StorageError(
+            f"{self.path} is damaged, or was not copied whole: its content does not have the digest that it ends with. "
+            "Use another copy of it"
+        )
+
+
+def require_chain(files: Sequence[BackupFile]) -> None:
+    """Raises InvalidRequest unless a whole backup comes first and each other file continues the one before it."""
+    given = {file.digest: file for file in files}
+    before = b""
+    for file in files:
+        base = file.head.base
+        if base == before:
+            before = file.digest
+            continue
+        if not base:
+            why = "is a whole backup, and only the first file can be one"
+        elif base in given:
+            why = f"continues {given[base].path}: name it right after that file"
+        else:
+            why = (
+                f"is an increment that continues the backup {file.head.base_name!r} (SHA-256 {base.hex()}), which is "
+                "missing: name that file right before it"
+            )
+        raise InvalidRequest(f"{file.path} {why}", pointer="FILE")

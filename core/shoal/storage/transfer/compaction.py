@@ -1,0 +1,131 @@
+"""Compaction of databases created by the first release, whose files cannot shrink.
+
+When much of one file is free, all databases are copied to files that can shrink. The copy becomes the next
+generation and is made while appends continue. It catches up from the journal, so the writer thread only has
+to replay the last few entries and switch over. After `leave_word` the copy is authoritative, even if power
+fails (shoal.storage.transfer.install).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Callable
+from functools import partial
+
+from shoal.storage.disk.files import Files
+from shoal.storage.disk.free_space import Room
+from shoal.storage.disk.generation import Places
+from shoal.storage.disk.workers import Worker, run_job
+from shoal.storage.engine.engine import Engine
+from shoal.storage.engine.readers import StoreReaders
+from shoal.storage.engine.vacuum import is_unfinished
+from shoal.storage.engine.writer import Writer
+from shoal.storage.journal.journal import Journal
+from shoal.storage.tables.database import Database
+from shoal.storage.transfer.live_copy import Copy, CopyStopped
+
+LEAST_BYTES = 1024 * 1024
+"""A file with less free space than this does not trigger compaction."""
+FREE_SHARE = 4
+"""At least 1 / FREE_SHARE of a file must be free."""
+AGAIN_S = 60.0
+"""The delay before a failed copy is retried."""
+
+_log = logging.getLogger("shoal.node")
+
+
+class Compaction:
+    """Compacts one node's databases when needed. Hold `undisturbed` to keep the files from being replaced."""
+
+    def __init__(
+        self,
+        files: Files,
+        places: Places,
+        engine: Engine,
+        journal: Journal,
+        writer: Writer,
+        readers: dict[str, StoreReaders],
+        room: Room,
+        *,
+        undisturbed: asyncio.Lock,
+        make_worker: Callable[[], Worker],
+        failed: Callable[[BaseException], None],
+    ) -> None:
+        self._engine = engine
+        self._writer = writer
+        self._readers = readers
+        self._room = room
+        self._undisturbed = undisturbed
+        self._make_worker = make_worker
+        self._failed = failed
+        self._stopping = self._gave_way = False
+        self._make_copy = partial(Copy, files, places, engine, journal, stopping=lambda: self._stopping)
+        self._loop = asyncio.get_running_loop()
+        self._task: asyncio.Task[None] | None = None
+        self._again: asyncio.TimerHandle | None = None
+        self._next_generation = threading.Lock()
+
+    def committed(self) -> None:
+        """Called after a commit, which may have freed much space."""
+        if self._task is not None or self._again is not None or self._stopping:
+            return
+        stores = tuple(self._engine.stores.values())
+        if any(_is_worth_copying(store.db) for store in stores) and not is_unfinished(self._engine):
+            self._task = self._loop.create_task(self._run())
+
+    def stop_for_install(self) -> None:
+        """Stop copying, because another node's databases will be the next generation. Blocks until stopped."""
+        self._stopping = True
+        if not self._gave_way:
+            self._next_generation.acquire()
+            self._gave_way = True
+
+    async def close(self) -> None:
+        """End what is under way."""
+        self._stopping = True
+        if self._again is not None:
+            self._again.cancel()
+        if self._task is not None:
+            await asyncio.wait({self._task})
+
+    async def _run(self) -> None:
+        worker = self._make_worker()
+        try:
+            async with self._undisturbed:
+                await self._copy(worker)
+        except CopyStopped as reason:
+            _log.info("deleted events keep their room for now, the databases are copied later: %s", reason)
+            if not self._stopping:
+                self._again = self._loop.call_later(AGAIN_S, self._try_again)
+        except Exception as error:  # noqa: BLE001 - told to the node, which ends
+            self._failed(error)
+        finally:
+            self._task = None
+            await asyncio.to_thread(worker.close)
+
+    def _try_again(self) -> None:
+        self._again = None
+        self.committed()
+
+    async def _copy(self, worker: Worker) -> None:
+        if not self._next_generation.acquire(blocking=False):
+            return
+        if self._room.full is not None:
+            self._room.give()  # appends are refused anyway, and this is what frees space
+        copy = self._make_copy(appends_need_bytes=self._room.appends_need_bytes)
+        try:
+            await self._writer.commit_and(copy.begin)
+            await run_job(worker, copy.make)
+            await self._writer.commit_and(partial(copy.take_over, self._readers))
+            await run_job(worker, copy.remove_old)
+            _log.info("the databases were copied to files that give room back to the disk")
+        finally:
+            await run_job(worker, copy.close)
+            self._next_generation.release()
+
+
+def _is_worth_copying(database: Database) -> bool:
+    least = max(LEAST_BYTES, database.size_bytes // FREE_SHARE)
+    return not database.can_shrink and database.free_bytes >= least

@@ -1,0 +1,290 @@
+"""Sends a Raft snapshot: reads the databases as chunks, without a dump file and without blocking the writer.
+
+Events are immutable, so they are sent in position order, in short reads, while the node keeps working. The
+rest must reflect a single log entry. For that, `hold` runs on the writer thread directly after a commit
+(`Writer.commit_and`) and opens a read transaction on each database before anything else can commit. This
+gives a consistent view of all files, and the writer continues immediately.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import apsw
+import msgspec
+
+from shoal.errors import StorageError, TooBusy
+from shoal.model.encoding.names import PRIVATE_PREFIX
+from shoal.raft.log import Configuration
+from shoal.storage.engine.engine import Engine
+from shoal.storage.tables.database import open_connection
+from shoal.storage.tables.hash_chain import row_digest
+from shoal.storage.tables.schema import SCHEMAS
+from shoal.storage.transfer.chunk_format import (
+    CATALOG_STORE,
+    CHUNK_BYTES,
+    FORMAT,
+    IDENTITY_KEYS,
+    MEMBERS_KEYS,
+    ChunkWriter,
+    End,
+    Events,
+    Manifest,
+    Rows,
+    StoreAt,
+    TableDigest,
+    TableEnd,
+    TransferState,
+    decode_cursor,
+    encode_row,
+    mark_of,
+    other_tables,
+    rows_of,
+    whole_digest,
+)
+
+CACHE_BYTES = 512 * 1024
+_CATALOG = (CATALOG_STORE, 0)
+CAUGHT_UP_EVENTS = 5_000
+"""After a pass with at most this many events, the remainder is small enough for the read transactions."""
+
+
+class Exporter:
+    """One transfer to one receiver: `begin`, `events`, `hold`, `rest`, `close`, in that order.
+
+    All methods except `hold` run on a worker thread, one call at a time, and the caller pulls the chunks.
+    After `hold`, the WALs cannot be truncated until `rest` finishes or `close` is called. The caller must
+    therefore call `close` if the receiver stalls for some seconds; the receiver later resumes from its
+    cursor.
+
+    An `anonymous` transfer is for a backup. It names neither the cluster, nor the node, nor the members, and it
+    leaves out the secrets of private documents (shoal.store.documents).
+    """
+
+    def __init__(self, engine: Engine, *, anonymous: bool = False) -> None:
+        self._engine = engine
+        self._anonymous = anonymous
+        self._connections: dict[Path, apsw.Connection] = {}
+        self._sent: dict[tuple[str, int], int] = {}
+        self._marks: dict[tuple[str, int], bytes] = {}
+        self._writer = ChunkWriter()
+        self._manifest: Manifest | None = None
+        self._state: TransferState | None = None
+        self._held_files: dict[tuple[str, int], Path] = {}
+
+    def begin(self, cursor: bytes | None) -> Manifest:
+        """Plan the transfer from the receiver's cursor. Raises TransferRefused if the cursor is invalid."""
+        there = decode_cursor(cursor)
+        catalog = self._connection(self._engine.catalog.path)
+        meta = dict(catalog.execute("SELECT key, value FROM meta"))
+        stores = [self._plan(*found, there) for found in self._stores()]
+        self._sent = {store.key: store.after for store in stores}
+        self._marks = {store.key: there[store.key].mark for store in stores if store.after}
+        identity = self._engine.identity
+        configuration, configuration_index = self._configuration(meta)
+        self._manifest = Manifest(
+            FORMAT,
+            "" if self._anonymous else identity.cluster_id,
+            "" if self._anonymous else identity.node_id,
+            int(meta.get("applied_index", 0)),
+            int(meta.get("applied_term", 0)),
+            configuration,
+            SCHEMAS[self._engine.file_level],
+            _size(catalog),
+            tuple(stores),
+            configuration_index,
+        )
+        return self._manifest
+
+    def events(self) -> Iterator[bytes]:
+        """The manifest, then what is committed of the events, in reads of one chunk each."""
+        manifest = self.manifest
+        yield self._writer.write(manifest)
+        sent = CAUGHT_UP_EVENTS + 1
+        while sent > CAUGHT_UP_EVENTS:
+            sent = 0
+            for store in manifest.stores:
+                for count, chunk in self._events_of(store):
+                    sent += count
+                    yield chunk
+
+    def hold(self) -> None:
+        """Hold the state just committed for `rest`; on the writer's thread, where nothing is applied meanwhile.
+
+        Raises StorageError when a database was not committed, TooBusy when its tables are not those of the manifest.
+        """
+        engine = self._engine
+        if engine.oldest_committed != engine.applied_index:
+            raise StorageError("commit first: the databases are not of one entry")
+        if SCHEMAS[engine.file_level] != self.manifest.schemas:
+            raise TooBusy("a later feature level was confirmed while the databases were read: begin again")
+        stores = tuple(StoreAt(name, index) for name, index in sorted(engine.created.items()))
+        self._held_files = {store.key: self._file(store) for store in stores}
+        self._held_files[_CATALOG] = engine.catalog.path
+        for path in self._held_files.values():
+            connection = self._connection(path)
+            connection.execute("BEGIN")
+            connection.execute("SELECT 1 FROM meta LIMIT 1").fetchall()
+        configuration, index = self._configuration(engine.catalog.meta)
+        self._state = TransferState(engine.applied_index, engine.applied_term, configuration, index, stores)
+
+    def rest(self) -> Iterator[bytes]:
+        """Yield the state pinned by `hold`. Raises TooBusy if it prevents WAL truncation for too long."""
+        state = self._held
+        yield self._writer.write(state)
+        ends: list[TableEnd] = []
+        for store in state.stores:
+            path = self._file(store)
+            for _, chunk in self._events_of(store):
+                self._look_at_wal(path)
+                yield chunk
+            yield from self._tables(path, store.name, ends)
+            self._release(path)
+        yield from self._tables(self._held_files[_CATALOG], CATALOG_STORE, ends)
+        self.close()
+        yield self._writer.write(End(whole_digest(state, ends)))
+
+    @property
+    def index(self) -> int:
+        """The log entry that the transfer reflects."""
+        return self._held.index
+
+    @property
+    def cursor(self) -> tuple[StoreAt, ...]:
+        """The receiver's progress in the existing stores after `rest`. A later transfer can start from it."""
+        keys = [store.key for store in self._held.stores]
+        return tuple(StoreAt(*key, self._sent.get(key, 0), self._marks.get(key, b"")) for key in keys)
+
+    @property
+    def manifest(self) -> Manifest:
+        """The manifest produced by `begin`."""
+        if self._manifest is None:
+            raise StorageError("begin the transfer first")
+        return self._manifest
+
+    @property
+    def _held(self) -> TransferState:
+        if self._state is None:
+            raise StorageError("hold the state first")
+        return self._state
+
+    def close(self) -> None:
+        """Release all resources. An unfinished transfer can be resumed with another exporter."""
+        for connection in self._connections.values():
+            connection.close()
+        self._connections.clear()
+
+    # -- parts -----------------------------------------------------------------------------------
+
+    def _stores(self) -> list[tuple[str, int]]:
+        catalog = self._connection(self._engine.catalog.path)
+        return list(catalog.execute("SELECT name, created_index FROM store ORDER BY name"))
+
+    def _plan(self, name: str, created_index: int, there: dict[tuple[str, int], StoreAt]) -> StoreAt:
+        """Choose where to start: after the receiver's last event, unless that event differs from ours.
+
+        If we no longer have that event, it was removed with its stream, which does not invalidate the others.
+        """
+        connection = self._connection(self._engine.file_of(name, created_index))
+        had = there.get((name, created_index), StoreAt(name, created_index))
+        row = connection.execute("SELECT * FROM event WHERE position = ?", (had.after,)).fetchone()
+        after = had.after if row is None or mark_of(row) == had.mark else 0
+        return StoreAt(name, created_index, after, size_bytes=_size(connection))
+
+    def _events_of(self, store: StoreAt) -> Iterator[tuple[int, bytes]]:
+        """Yield each chunk with its event count, until no committed events remain."""
+        connection = self._connection(self._file(store))
+        sql = "SELECT * FROM event WHERE position > ? ORDER BY position"
+        while True:
+            after = self._sent.get(store.key, 0)
+            with closing(connection.execute(sql, (after,))) as found:
+                last, rows = _packed(found)
+            if last is None:
+                return
+            self._sent[store.key] = int(last[0])
+            self._marks[store.key] = mark_of(last)
+            yield len(rows), self._writer.write(Events(store.name, store.created_index, after, rows))
+
+    def _tables(self, path: Path, store: str, ends: list[TableEnd]) -> Iterator[bytes]:
+        connection = self._connection(path)
+        left_out = (*IDENTITY_KEYS, *MEMBERS_KEYS) if self._anonymous else IDENTITY_KEYS
+        for table in other_tables(connection):
+            digest = TableDigest()
+            found = rows_of(connection, table, left_out)
+            if self._anonymous and table == "snapshot":
+                found = map(_without_secrets, found)
+            while True:
+                _, rows = _packed(found)
+                if not rows:
+                    break
+                for row in rows:
+                    digest.add(bytes(row))
+                self._look_at_wal(path)
+                yield self._writer.write(Rows(store, table, rows))
+            ends.append(TableEnd(store, table, digest.value))
+            yield self._writer.write(ends[-1])
+
+    def _look_at_wal(self, path: Path) -> None:
+        limit = self._engine.settings.wal_limit_bytes
+        wal = path.with_name(path.name + "-wal")
+        if wal.exists() and wal.stat().st_size > limit:
+            self.close()
+            raise TooBusy(
+                f"{path.name} has grown by more than {limit:,} bytes while a raft_snapshot of it was read; "
+                "the receiver goes on from its cursor"
+            )
+
+    def _configuration(self, meta: dict[str, Any]) -> tuple[Configuration, int]:
+        """The configuration at the last applied entry. It has no members if none was applied."""
+        stored = meta.get("configuration")
+        if stored is None:
+            return Configuration(), 0
+        configuration = msgspec.msgpack.decode(stored, type=Configuration)
+        if self._anonymous:
+            configuration = msgspec.structs.replace(configuration, members=(), retired_keys=b"")
+        return configuration, int(meta["configuration_index"])
+
+    def _file(self, store: StoreAt) -> Path:
+        """The file that is held, which may not be the one in use any more."""
+        return self._held_files.get(store.key) or self._engine.file_of(*store.key)
+
+    def _connection(self, path: Path) -> apsw.Connection:
+        found = self._connections.get(path)
+        if found is None:
+            found = self._connections[path] = open_connection(
+                path, cache_bytes=CACHE_BYTES, vfs=self._engine.settings.vfs, read_only=True
+            )
+        return found
+
+    def _release(self, path: Path) -> None:
+        self._connections.pop(path).close()
+
+
+def _without_secrets(row: tuple[Any, ...]) -> tuple[Any, ...]:
+    """A row of the table of snapshots; that of a private one without its metadata."""
+    stream_id, *kept, _metadata, _metadata_type, _digest = row
+    if not stream_id.startswith(PRIVATE_PREFIX):
+        return row
+    fields = (stream_id, *kept, None, None)
+    return (*fields, row_digest(fields))
+
+
+def _packed(found: Iterable[tuple[Any, ...]]) -> tuple[tuple[Any, ...] | None, list[msgspec.Raw]]:
+    """Rows for one chunk, encoded, and the last of them."""
+    rows: list[msgspec.Raw] = []
+    size = 0
+    row = None
+    for row in found:
+        encoded = encode_row(row)
+        rows.append(msgspec.Raw(encoded))
+        size += len(encoded)
+        if size >= CHUNK_BYTES - 512:
+            break
+    return row, rows
+
+
+def _size(connection: apsw.Connection) -> int:
+    return int(connection.pragma("page_count")) * int(connection.pragma("page_size"))

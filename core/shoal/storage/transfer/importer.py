@@ -1,0 +1,282 @@
+"""Receives a Raft snapshot and builds the next generation of databases from its chunks.
+
+The generation in use is not touched meanwhile. After a crash the transfer resumes from what the new
+generation holds: events are kept, and all other tables are sent again. `finish` installs it
+(shoal.storage.transfer.install).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import apsw
+
+from shoal.errors import DiskFull, TransferRefused
+from shoal.storage.disk.files import Files
+from shoal.storage.disk.generation import Places, current_generation
+from shoal.storage.disk.no_room import is_disk_full
+from shoal.storage.journal.journal import Journal
+from shoal.storage.journal.segment import Identity
+from shoal.storage.tables.schema import CATALOG_MIGRATIONS, STORE_MIGRATIONS
+from shoal.storage.tables.verify_store import Verification
+from shoal.storage.transfer.chunk_format import (
+    CATALOG_STORE,
+    FORMAT,
+    Body,
+    ChunkReader,
+    End,
+    Events,
+    Manifest,
+    Rows,
+    TableEnd,
+    TransferState,
+    encode_cursor,
+    refused,
+    whole_digest,
+)
+from shoal.storage.transfer.incoming_generation import COMMIT_BYTES, Building
+from shoal.storage.transfer.install import Install, complete, leave_word
+
+
+class Importer:
+    """One incoming transfer, which may span reconnects and restarts. Use it from one thread at a time.
+
+    `feed` and `finish` raise TransferRefused if the sender must start again from `cursor`, and DiskFull if
+    there is no space. Both leave the state in use unchanged. After any other error the node must stop.
+
+    `replaces` is the generation in use, if the caller knows it. A directory that is being filled has none.
+    """
+
+    def __init__(
+        self,
+        files: Files,
+        places: Places,
+        identity: Identity,
+        *,
+        vfs: str | None = None,
+        replaces: str | None = None,
+    ) -> None:
+        self._files = files
+        self._places = places
+        self._identity = identity
+        with self._refusing():
+            self._building = Building(files, places, replaces or current_generation(files, places), vfs=vfs)
+        self._reader = ChunkReader()
+        self._store_schema = 0
+        self._state: TransferState | None = None
+        self._ends: list[TableEnd] = []
+        self._complete = False
+        self._uncommitted_bytes = 0
+
+    @property
+    def cursor(self) -> bytes:
+        """The point from which a sender resumes. Everything before it is committed. Raises DiskFull."""
+        with self._refusing():
+            return encode_cursor(self._building.cursor())
+
+    @property
+    def complete(self) -> bool:
+        """Whether everything has come: time to `finish`."""
+        return self._complete
+
+    def close(self) -> None:
+        """Stop; what is committed stays for another importer to go on with."""
+        self._state, self._complete = None, False
+        self._building.close()
+
+    def abandon(self) -> None:
+        """Stop and remove the received data, because log entries from the leader are sufficient."""
+        self.close()
+        self._building.abandon()
+
+    # -- taking chunks ---------------------------------------------------------------------------
+
+    def feed(self, chunk: bytes, *, events_only: bool = False) -> None:
+        """Process the next chunk. After an error, only the first chunk of a transfer is accepted.
+
+        `events_only` skips the other tables and the end marker. It is for a transfer that a later one
+        continues.
+        """
+        try:
+            with self._refusing():
+                body = self._reader.read(chunk)
+                if not (events_only and isinstance(body, Rows | TableEnd | End)):
+                    self._take(body, len(chunk))
+        except BaseException:
+            self._reader = ChunkReader()
+            self._state, self._complete = None, False
+            raise
+
+    def _take(self, body: Body, size: int) -> None:
+        match body:
+            case Manifest():
+                self._begin(body)
+            case Events():
+                self._building.store((body.name, body.created_index)).append(body.after, body.rows)
+            case TransferState():
+                self._begin_state(body)
+            case Rows():
+                self._require_state()
+                self._building.database(body.store).insert(body.table, body.rows)
+            case TableEnd():
+                self._end_table(body)
+            case End():
+                self._end(body)
+        self._uncommitted_bytes += size
+        if self._uncommitted_bytes >= COMMIT_BYTES:
+            self._building.commit_stores()
+            self._uncommitted_bytes = 0
+
+    @contextmanager
+    def _refusing(self) -> Iterator[None]:
+        """Translate disk errors and invalid rows into errors that say what to do."""
+        try:
+            yield
+        except (apsw.Error, OSError) as error:
+            causes = (error, error.__context__)  # SQLite may have ended the transaction that was to be undone
+            if any(cause is not None and is_disk_full(cause) for cause in causes):
+                raise self._full() from error
+            if isinstance(error, apsw.ConstraintError | apsw.MismatchError):
+                raise refused(f"a row does not fit: {error}") from error
+            raise
+        except (TypeError, ValueError, OverflowError) as error:
+            raise refused(f"a row is none: {error}") from error
+
+    def _full(self, needed: str = "") -> DiskFull:
+        free = self._files.free_bytes(self._places.root)
+        return DiskFull(
+            f"the disk has no room for a copy of the leader's databases: {needed or f'{free:,} bytes are free'}; "
+            "free some space, then the copying goes on by itself"
+        )
+
+    def _begin(self, manifest: Manifest) -> None:
+        self._state, self._complete = None, False
+        if not understands(manifest):
+            raise TransferRefused(
+                f"node {manifest.node_id} sends format {manifest.format} with schemas {manifest.schemas}, which this "
+                "release does not know: install the release of that node here"
+            )
+        if manifest.cluster_id not in ("", self._identity.cluster_id):
+            raise TransferRefused(
+                f"node {manifest.node_id} is of cluster {manifest.cluster_id}, this one of "
+                f"{self._identity.cluster_id}: correct the addresses of the peers"
+            )
+        for directory, missing in self._building.missing_bytes(manifest).items():
+            free = self._files.free_bytes(directory)
+            if free < missing:
+                raise self._full(f"{missing:,} bytes are needed at {directory}, {free:,} are free")
+        self._store_schema = manifest.schemas[1]
+        self._building.begin(manifest)
+
+    def _begin_state(self, state: TransferState) -> None:
+        """Prepare to receive everything but events again, and remove stores that were dropped in the meantime."""
+        building = self._building
+        keys = [store.key for store in state.stores]
+        if len({name for name, _ in keys}) != len(keys):
+            raise refused("two stores have the same name")
+        for key in [key for key in building.stores if key not in keys]:
+            building.remove_store(key)
+        for key in keys:
+            building.open_store(key, self._store_schema).clear()
+        building.catalog.clear()
+        self._state, self._ends, self._complete = state, [], False
+
+    def _end_table(self, end: TableEnd) -> None:
+        self._require_state()
+        if self._building.database(end.store).digest_of(end.table) != end.digest:
+            raise refused(f"table {end.table!r} of store {end.store!r} is not what was sent")
+        self._ends.append(end)
+
+    def _end(self, end: End) -> None:
+        state = self._require_state()
+        names = [*(store.name for store in state.stores), CATALOG_STORE]
+        wanted = [(name, table) for name in names for table in self._building.database(name).tables]
+        told = [(each.store, each.table) for each in self._ends]
+        if sorted(told) != sorted(wanted) or end.digest != whole_digest(state, self._ends):
+            raise refused("what has come is not all that was to come")
+        if self._building.catalog.stores() != sorted(store.key for store in state.stores):
+            raise refused("the stores in the catalogue are not those that came")
+        self._complete = True
+
+    def _require_state(self) -> TransferState:
+        if self._state is None or self._complete:
+            raise refused("rows came where none are due")
+        return self._state
+
+    # -- the end ---------------------------------------------------------------------------------
+
+    def finish(self, journal: Journal) -> tuple[int, int]:
+        """Verify, sync and install the new generation. Returns the index and term of its last entry.
+
+        The engine of the old generation must be closed; its uncommitted changes are no longer needed.
+        Afterwards the journal begins after that entry, or keeps the entries that follow it. After DiskFull or
+        TransferRefused the old engine can be reopened unchanged.
+        """
+        state = self._require_complete()
+        if state.index < journal.first_index - 1:
+            raise TransferRefused(
+                f"the raft_snapshot is of entry {state.index}, and the journal begins at {journal.first_index}: "
+                "ask for a newer one"
+            )
+        if not journal.has_room_to_reset():
+            raise self._full()
+        building = self._building
+        with self._refusing():
+            old_stores = building.old_stores()
+        self.seal()
+        install = Install(
+            state.index,
+            state.term,
+            state.configuration,
+            state.configuration_index,
+            building.generation,
+            building.replaces,
+            old_stores,
+        )
+        leave_word(self._files, self._places, install)
+        complete(self._files, self._places, journal, install)
+        return state.index, state.term
+
+    def seal(self) -> TransferState:
+        """Verify, sync and close the generation, and return which state it reflects.
+
+        Raises TransferRefused, DiskFull.
+        """
+        state = self._require_complete()
+        with self._refusing():
+            self._verify(state)
+            self._building.make_durable()
+        self.close()
+        return state
+
+    def _require_complete(self) -> TransferState:
+        if self._state is None or not self._complete:
+            raise refused("it is not complete")
+        return self._state
+
+    def _verify(self, state: TransferState) -> None:
+        """The chains in the stream tables cover each event. A copy that is not right is begun anew."""
+        found = Verification()
+        building = self._building
+        for store in building.stores.values():
+            store.derive()
+        for database in building.databases():
+            database.put_identity(self._identity.cluster_id, self._identity.incarnation)
+            database.verify(found)
+            if database.applied != (state.index, state.term):
+                found.add(database.path.name, f"it is as of entry {database.applied[0]}, not {state.index}")
+        if not found.ok:
+            self.abandon()
+            problem = found.problems[0]
+            raise refused(f"the copy is not right, and was removed: {problem.where}: {problem.what}")
+
+
+def understands(manifest: Manifest) -> bool:
+    """Whether this release supports the format of the announced transfer."""
+    catalog_schema, store_schema = manifest.schemas
+    return (
+        manifest.format == FORMAT
+        and 0 < catalog_schema <= len(CATALOG_MIGRATIONS)
+        and 0 < store_schema <= len(STORE_MIGRATIONS)
+    )

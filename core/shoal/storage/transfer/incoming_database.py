@@ -1,0 +1,252 @@
+"""A database that is filled from a Raft snapshot, then completed and verified. Nothing else has it open."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import apsw
+
+from shoal.model.machine.machine import StoreState
+from shoal.model.machine.stored_ids import decode_tags
+from shoal.storage.engine.engine import CHECKPOINT_BYTES
+from shoal.storage.queries.queries import head
+from shoal.storage.tables.database import meta_digest, open_connection
+from shoal.storage.tables.deletions_db import has_deletions, keep_ids
+from shoal.storage.tables.schema import migrate
+from shoal.storage.tables.verify_store import StoreVerifier, Verification, check_meta
+from shoal.storage.transfer.chunk_format import columns, digest_of, mark_of, other_tables, refused
+
+CACHE_BYTES = 8 * 1024 * 1024
+SLICE_ROWS = 10_000
+
+
+class Incoming:
+    """One incoming database file. Uncommitted rows are lost when the process ends."""
+
+    def __init__(self, path: Path, migrations: tuple[str, ...], *, vfs: str | None) -> None:
+        self.path = path
+        self.connection = open_connection(path, cache_bytes=CACHE_BYTES, vfs=vfs)
+        try:
+            self.migrate(migrations)
+        except BaseException:
+            self.connection.close()
+            raise
+
+    def migrate(self, migrations: tuple[str, ...]) -> None:
+        """Apply the given migrations, unless the file already has at least as many."""
+        if self.schema < len(migrations):
+            self.commit()
+            migrate(self.connection, migrations, self.path.name)
+        self.tables = other_tables(self.connection)
+        self._columns = {table: columns(self.connection, table) for table in (*self.tables, "event")}
+
+    @property
+    def schema(self) -> int:
+        """Migrations that the file has."""
+        return int(self.connection.pragma("user_version"))
+
+    @property
+    def applied(self) -> tuple[int, int]:
+        """The index and term of the last entry that the file reflects."""
+        meta = self._meta()
+        return int(meta.get("applied_index", 0)), int(meta.get("applied_term", 0))
+
+    def clear(self) -> None:
+        """Delete all rows except events."""
+        self._begin()
+        for table in self.tables:
+            self.connection.execute(f'DELETE FROM "{table}"')  # noqa: S608 - names of our own schema
+
+    def insert(self, table: str, rows: Sequence[Any]) -> None:
+        """Put rows in. Raises TransferRefused for those that do not fit."""
+        if table not in self.tables:
+            raise refused(f"there is no table {table!r} to be filled")
+        self._check(table, rows)
+        self._insert(table, rows)
+
+    def _check(self, table: str, rows: Sequence[Any]) -> None:
+        width = self._columns[table]
+        if any(not isinstance(row, list | tuple) or len(row) != width for row in rows):
+            raise refused(f"a row of table {table!r} has not the columns it must have")
+
+    def _insert(self, table: str, rows: Sequence[Any]) -> None:
+        self._begin()
+        marks = ",".join("?" * self._columns[table])
+        # An event may reuse the id of a deleted event that was sent earlier, which it then replaces.
+        sql = f'INSERT OR {"REPLACE" if table == "event" else "ABORT"} INTO "{table}" VALUES ({marks})'  # noqa: S608 - names of our own schema
+        with self.connection:  # all of them or none
+            self.connection.executemany(sql, rows)
+
+    def digest_of(self, table: str) -> bytes:
+        """The digest of a table's stored rows. Raises TransferRefused for an unknown table."""
+        if table not in self.tables:
+            raise refused(f"there is no table {table!r} to be filled")
+        return digest_of(self.connection, table)
+
+    def put_identity(self, cluster_id: str, incarnation: bytes) -> None:
+        """Record which node owns the file, since the sender does not include that."""
+        self._begin()
+        own = {"cluster_id": cluster_id, "incarnation": incarnation.hex()}
+        digest = meta_digest({**self._meta(), **own})
+        self.connection.executemany(
+            "INSERT OR REPLACE INTO meta VALUES (?, ?)", [*own.items(), ("digest", digest)]
+        )
+        self.commit()
+
+    def _meta(self) -> dict[str, Any]:
+        return dict(self.connection.execute("SELECT key, value FROM meta"))
+
+    def verify(self, found: Verification) -> None:
+        """Look at every row, adding to `found`."""
+        check_meta(self.connection, self.path.name, found)
+
+    def _begin(self) -> None:
+        if not self.connection.in_transaction:
+            self.connection.execute("BEGIN IMMEDIATE")
+
+    def commit(self) -> None:
+        """Commit what is open; move a WAL that has grown into the file."""
+        if self.connection.in_transaction:
+            self.connection.execute("COMMIT")
+        wal = self.path.with_name(self.path.name + "-wal")
+        if wal.exists() and wal.stat().st_size >= CHECKPOINT_BYTES:
+            self.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+
+    def rollback(self) -> None:
+        """Forget what is open."""
+        if self.connection.in_transaction:
+            self.connection.execute("ROLLBACK")
+
+    def make_durable(self) -> None:
+        """Commit, checkpoint and sync the file."""
+        self.commit()
+        self.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+
+    def close(self) -> None:
+        """Close the file; what is open is rolled back."""
+        self.rollback()
+        self.connection.close()
+
+
+class IncomingCatalog(Incoming):
+    """The catalogue. While it is built it names the stores whose files have been begun."""
+
+    def stores(self) -> list[tuple[str, int]]:
+        """Names and creating entries of the stores, sorted."""
+        return sorted(
+            (str(name), int(index))
+            for name, index in self.connection.execute("SELECT name, created_index FROM store")
+        )
+
+    def add_store(self, name: str, created_index: int) -> None:
+        """A store's file is begun."""
+        self._begin()
+        self.connection.execute("INSERT OR REPLACE INTO store VALUES (?, ?)", (name, created_index))
+        self.make_durable()
+
+    def remove_store(self, name: str, created_index: int) -> None:
+        """A store's file is about to go."""
+        self._begin()
+        self.connection.execute(
+            "DELETE FROM store WHERE name = ? AND created_index = ?", (name, created_index)
+        )
+        self.make_durable()
+
+
+class IncomingStore(Incoming):
+    """A store's file."""
+
+    def __init__(self, path: Path, migrations: tuple[str, ...], *, vfs: str | None) -> None:
+        super().__init__(path, migrations, vfs=vfs)
+        self._last = self.last()[0]
+
+    def last(self) -> tuple[int, bytes]:
+        """Position and digest of the last event."""
+        row = self.connection.execute("SELECT * FROM event ORDER BY position DESC LIMIT 1").fetchone()
+        return (0, b"") if row is None else (int(row[0]), mark_of(row))
+
+    def begin_after(self, after: int) -> None:
+        """The next event comes after this position: the last one, or 0 to begin anew."""
+        self._last = self.last()[0]
+        if after == 0 and self._last:
+            self._begin()
+            self.connection.execute("DELETE FROM event")
+            self._last = 0
+        self._require(after)
+
+    def append(self, after: int, rows: Sequence[Any]) -> None:
+        """Put events in, which come after position `after`. Raises TransferRefused."""
+        self._require(after)
+        self._check("event", rows)
+        for row in rows:
+            if row[0] <= after:
+                raise refused(f"position {row[0]!r} came after position {after}")
+            after = row[0]
+        self._insert("event", rows)
+        self._last = after
+
+    def _require(self, after: int) -> None:
+        if after != self._last:
+            raise refused(
+                f"{self.path.name} has the events up to {self._last}, those after {after} were sent"
+            )
+
+    def derive(self) -> None:
+        """Rebuild the derived data: remove deleted rows, index the tags and count the names."""
+        self._begin()
+        execute = self.connection.execute
+        execute(
+            "DELETE FROM event WHERE stream IN (SELECT id FROM stream WHERE tombstoned) "
+            "OR position > coalesce((SELECT value FROM meta WHERE key = 'position'), 0)"
+        )
+        if has_deletions(self.connection):
+            self._remove_deleted()
+        execute("DELETE FROM reclaim")
+        execute("DELETE FROM tagged")
+        self._index_tags()
+        execute("UPDATE type SET events = (SELECT count(*) FROM event WHERE type = type.id)")
+        execute("UPDATE tag SET events = (SELECT count(*) FROM tagged WHERE tag = tag.id)")
+        self.commit()
+
+    def _remove_deleted(self) -> None:
+        """Remove events that were deleted since they were sent, and keep their ids as the sender does."""
+        meta = self._meta()
+        state = StoreState(0, int(meta.get("epoch_us", 0)), int(meta.get("deleted_ids", 0)))
+        execute = self.connection.execute
+        with_rows = "SELECT 1 FROM event e WHERE e.stream = d.stream AND e.version <= d.version"
+        streams: list[Any] = execute(
+            "SELECT d.stream, d.version, s.name FROM deletion d JOIN stream s ON s.id = d.stream "  # noqa: S608 - constants
+            f"WHERE EXISTS ({with_rows})"
+        ).fetchall()
+        for number, through, name in streams:
+            deleted = head(self.connection, name)
+            sql = "SELECT version FROM event WHERE stream = ? AND version <= ? ORDER BY version LIMIT ?"
+            while True:
+                rows: list[Any] = execute(sql, (number, through, SLICE_ROWS)).fetchall()
+                if not rows:
+                    break
+                keep_ids(self.connection, number, deleted, state, rows[-1][0])
+                execute("DELETE FROM event WHERE stream = ? AND version <= ?", (number, rows[-1][0]))
+                self.commit()  # limits the WAL; a crash between commits starts over
+                self._begin()
+
+    def verify(self, found: Verification) -> None:
+        """See Incoming: chains, digests, tags and counts."""
+        StoreVerifier(self.connection, self.path.name, found, lambda: None).verify(structure=False)
+
+    def _index_tags(self) -> None:
+        execute = self.connection.execute
+        numbers = dict(execute("SELECT name, id FROM tag"))
+        sql = "SELECT position, tags FROM event WHERE position > ? AND tags IS NOT NULL ORDER BY position LIMIT ?"
+        after = 0
+        while True:
+            rows: list[Any] = execute(sql, (after, SLICE_ROWS)).fetchall()
+            if not rows:
+                return
+            pairs = [(numbers.get(tag), position) for position, raw in rows for tag in set(decode_tags(raw))]
+            self.connection.executemany("INSERT INTO tagged VALUES (?, ?)", pairs)
+            after = rows[-1][0]
+            self.commit()  # limits the WAL; a crash between commits starts over
+            self._begin()

@@ -1,0 +1,198 @@
+"""The generation of databases that is built from a Raft snapshot, and resumed after a restart."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import apsw
+
+from shoal.config import valid_store_name
+from shoal.errors import StorageError
+from shoal.storage.disk.files import Files
+from shoal.storage.disk.generation import Places, next_generation
+from shoal.storage.disk.no_room import is_disk_full
+from shoal.storage.engine.engine import CATALOG, CHECKPOINT_BYTES, store_file
+from shoal.storage.tables.schema import CATALOG_MIGRATIONS, STORE_MIGRATIONS
+from shoal.storage.transfer.chunk_format import CATALOG_STORE, Manifest, StoreAt, refused
+from shoal.storage.transfer.incoming_database import Incoming, IncomingCatalog, IncomingStore
+from shoal.storage.transfer.install import empty
+
+COMMIT_BYTES = 8 * 1024 * 1024
+ROOM_BYTES = CHECKPOINT_BYTES + COMMIT_BYTES
+"""The space needed in addition to the databases, for the WAL of the one being written."""
+
+StoreKey = tuple[str, int]
+
+
+class Building:
+    """The files of the generation being built.
+
+    Committed events survive a crash, and the catalogue lists the files that have been started.
+    """
+
+    def __init__(self, files: Files, places: Places, replaces: str, *, vfs: str | None) -> None:
+        self._files = files
+        self._places = places
+        self._vfs = vfs
+        self.replaces = replaces
+        self.generation = next_generation(replaces)
+        self.directory = places.directory(self.generation)
+        self._catalog: IncomingCatalog | None = None
+        self.stores: dict[StoreKey, IncomingStore] = {}
+        self._resume()
+
+    def _resume(self) -> None:
+        """Resume the work of an earlier process, or start again if its files cannot be read."""
+        if not (self.directory / CATALOG).exists():
+            self.abandon()
+            return
+        try:
+            self._catalog = self._open_catalog(0)
+            for key in self._catalog.stores():
+                self.stores[key] = IncomingStore(self.path_of(key), (), vfs=self._vfs)
+        except (apsw.Error, StorageError) as error:
+            if is_disk_full(error):
+                raise
+            self.abandon()
+
+    # -- the databases ---------------------------------------------------------------------------
+
+    @property
+    def catalog(self) -> IncomingCatalog:
+        """The catalogue. Raises TransferRefused before `begin`."""
+        if self._catalog is None:
+            raise refused("it does not begin with a manifest")
+        return self._catalog
+
+    def begin(self, manifest: Manifest) -> None:
+        """Make the files that are not there, and go on with the others."""
+        catalog_schema, store_schema = manifest.schemas
+        if self._catalog is not None:
+            self._catalog.rollback()
+            if self._catalog.schema > catalog_schema or any(
+                store.schema > store_schema for store in self.stores.values()
+            ):
+                self.abandon()
+        if self._catalog is not None:
+            self._catalog.migrate(CATALOG_MIGRATIONS[:catalog_schema])
+            for store in self.stores.values():
+                store.migrate(STORE_MIGRATIONS[:store_schema])
+        if self._catalog is None:
+            self._files.mkdir(self.directory)
+            self._catalog = self._open_catalog(catalog_schema)
+        for plan in manifest.stores:
+            self.open_store(plan.key, store_schema).begin_after(plan.after)
+
+    def _open_catalog(self, schema: int) -> IncomingCatalog:
+        return IncomingCatalog(self.directory / CATALOG, CATALOG_MIGRATIONS[:schema], vfs=self._vfs)
+
+    def open_store(self, key: StoreKey, schema: int) -> IncomingStore:
+        """A store's file, made with that many migrations if it is not there. Raises TransferRefused for a bad name."""
+        found = self.stores.get(key)
+        if found is None:
+            if not valid_store_name(key[0]) or key[1] < 1:
+                raise refused(f"{key[0]!r} is no name of a store")
+            path = self.path_of(key)
+            self._files.mkdir(path.parent)
+            found = IncomingStore(path, STORE_MIGRATIONS[:schema], vfs=self._vfs)
+            self.stores[key] = found
+            found.make_durable()
+            self.catalog.add_store(*key)  # last, so that every listed file exists and is readable
+        return found
+
+    def remove_store(self, key: StoreKey) -> None:
+        """A store was dropped meanwhile."""
+        path = self.path_of(key)
+        self.catalog.remove_store(*key)
+        self.stores.pop(key).close()
+        for name in self._files.names(path.parent):
+            if name.startswith(path.name):
+                self._files.unlink(path.parent / name)
+
+    def store(self, key: StoreKey) -> IncomingStore:
+        """A store. Raises TransferRefused if there is none."""
+        if key not in self.stores:
+            raise refused(f"there is no store {key[0]!r} of entry {key[1]}")
+        return self.stores[key]
+
+    def database(self, name: str) -> Incoming:
+        """A store by its name, or the catalogue. Raises TransferRefused if there is none."""
+        if name == CATALOG_STORE:
+            return self.catalog
+        for (each, _), store in self.stores.items():
+            if each == name:
+                return store
+        raise refused(f"there is no store {name!r}")
+
+    def databases(self) -> list[Incoming]:
+        """All databases of this generation."""
+        return [*self.stores.values(), self.catalog]
+
+    def cursor(self) -> list[StoreAt]:
+        """The progress of each store. Everything that it covers is committed."""
+        self.commit_stores()
+        return [StoreAt(*key, *store.last()) for key, store in sorted(self.stores.items())]
+
+    def commit_stores(self) -> None:
+        """Commit the stores; the catalogue is committed when all of it has come."""
+        for store in self.stores.values():
+            store.commit()
+
+    # -- files -----------------------------------------------------------------------------------
+
+    def path_of(self, key: StoreKey) -> Path:
+        """A store's file."""
+        return self._places.of_store(self.generation, key[0]) / store_file(*key)
+
+    def missing_bytes(self, manifest: Manifest) -> dict[Path, int]:
+        """The bytes still to be written to each disk. A disk is identified by a directory on it."""
+        planned = [(self.directory / CATALOG, manifest.catalog_bytes)]
+        planned += [(self.path_of(plan.key), plan.size_bytes) for plan in manifest.stores]
+        disks: dict[int, Path] = {}
+        missing: dict[Path, int] = {}
+        for path, size in planned:
+            directory = next(each for each in path.parents if each.exists())
+            disk = disks.setdefault(directory.stat().st_dev, directory)
+            here = path.stat().st_size if path.exists() else 0
+            missing[disk] = missing.get(disk, ROOM_BYTES) + max(0, size - here)
+        return missing
+
+    def make_durable(self) -> None:
+        """Write everything to the database files, close them, and sync them and their directories."""
+        paths = [database.path for database in self.databases()]
+        for database in self.databases():
+            database.make_durable()
+        self.close()
+        for path in paths:
+            fd = self._files.open(path)
+            self._files.sync_data(fd)
+            self._files.close(fd)
+        for directory in dict.fromkeys(path.parent for path in paths):
+            for each in (directory, directory.parent, directory.parent.parent):
+                self._files.sync_dir(each)
+
+    def old_stores(self) -> list[StoreKey]:
+        """The stores of the generation in use, which is closed, and those whose creation it had not committed."""
+        path = self._places.directory(self.replaces) / CATALOG
+        if not path.exists():
+            return []
+        old = IncomingCatalog(path, (), vfs=self._vfs)
+        try:
+            return sorted({*old.stores(), *self.stores})
+        finally:
+            old.close()
+
+    def abandon(self) -> None:
+        """Discard the received data and remove its files."""
+        self.close()
+        for directory in (self.directory, *self._places.others(self.generation)):
+            empty(self._files, directory)
+
+    def close(self) -> None:
+        """Close the files; what is committed stays."""
+        for store in self.stores.values():
+            store.close()
+        self.stores.clear()
+        if self._catalog is not None:
+            self._catalog.close()
+            self._catalog = None

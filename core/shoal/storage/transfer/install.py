@@ -1,0 +1,109 @@
+"""Replaces the old generation of databases with a complete new one, and adjusts the journal to it.
+
+Several files change, so an intent record is first written to `db/INSTALL`, atomically and durably. That is
+the commit point between the old state and the new. Every later step is idempotent, and a start after a power
+cut repeats all of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+
+from shoal.errors import StorageError
+from shoal.raft.log import Configuration
+from shoal.storage.disk.files import Files
+from shoal.storage.disk.generation import Places, write_current, write_whole
+from shoal.storage.engine.engine import store_file
+from shoal.storage.journal.journal import Journal
+
+INSTALL = "INSTALL"
+HOLLOW = "HOLLOW"
+"""The databases were set aside, and the board has none until a copy of the leader's is installed."""
+
+
+class Install(msgspec.Struct, frozen=True, array_like=True):
+    """The intent record: `generation`, which is durable up to entry `index`, supersedes `replaces`.
+
+    `old_stores` lists the stores whose old files may be in their own directories.
+    """
+
+    index: int
+    term: int
+    configuration: Configuration
+    configuration_index: int
+    generation: str
+    replaces: str
+    old_stores: Sequence[tuple[str, int]]
+
+
+def leave_word(files: Files, places: Places, install: Install) -> None:
+    """Write the intent record, after which the install completes even if power fails.
+
+    The new generation must already be durable, including its directory entries.
+    """
+    write_whole(files, places.root / INSTALL, msgspec.msgpack.encode(install))
+
+
+def pending_install(files: Files, places: Places) -> Install | None:
+    """An install that was begun and is not over."""
+    path = places.root / INSTALL
+    if not path.exists():
+        return None
+    try:
+        return msgspec.msgpack.decode(files.read(path), type=Install)
+    except msgspec.MsgspecError as error:
+        raise StorageError(
+            f"{path} is damaged ({error}): restore the data directory from a backup, "
+            "or remove this board and add it again"
+        ) from error
+
+
+def complete(files: Files, places: Places, journal: Journal, install: Install) -> None:
+    """Carry out `db/INSTALL`, wherever it was interrupted. The old generation must be closed.
+
+    Raises DiskFull or OSError, in which case the next start resumes the install.
+    """
+    journal.reset_to(install.index, install.term, install.configuration, install.configuration_index)
+    write_current(files, places.root, install.generation)
+    remove_replaced(files, places, install)
+
+
+def remove_replaced(files: Files, places: Places, install: Install) -> None:
+    """Remove the replaced generation, and then the intent record."""
+    root = places.root
+    for name, created_index in install.old_stores:
+        _remove_database(files, places.of_store(install.replaces, name) / store_file(name, created_index))
+    empty(files, places.directory(install.replaces))
+    _remove_directory(files, places.directory(install.replaces))
+    if HOLLOW in files.names(root):
+        files.unlink(root / HOLLOW)
+    files.unlink(root / INSTALL)
+    files.sync_dir(root)
+
+
+def empty(files: Files, directory: Path) -> None:
+    """Remove all files of a directory that is ours alone."""
+    if directory.exists():
+        for name in files.names(directory):
+            files.unlink(directory / name)
+
+
+def _remove_database(files: Files, path: Path) -> None:
+    """Remove a database with what SQLite keeps beside it, and its directory when that is empty."""
+    if not path.parent.exists():
+        return
+    names = files.names(path.parent)
+    for suffix in ("", "-wal", "-shm"):
+        if path.name + suffix in names:
+            files.unlink(path.with_name(path.name + suffix))
+    files.sync_dir(path.parent)
+    _remove_directory(files, path.parent)
+
+
+def _remove_directory(files: Files, directory: Path) -> None:
+    if directory.exists() and not files.names(directory):
+        files.rmdir(directory)
+        files.sync_dir(directory.parent)

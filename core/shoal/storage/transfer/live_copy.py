@@ -1,0 +1,252 @@
+"""Copies a node's databases while the node keeps running, and then switches to the copy."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager
+from itertools import takewhile
+from pathlib import Path
+
+import apsw
+
+from shoal.raft.log import Configuration, level_at
+from shoal.storage.disk.files import Files, make_directory
+from shoal.storage.disk.generation import Places, current_generation, next_generation, write_current
+from shoal.storage.disk.no_room import is_disk_full
+from shoal.storage.engine.engine import CATALOG, Engine, open_engine, store_file
+from shoal.storage.engine.readers import StoreReaders
+from shoal.storage.journal.journal import Journal
+from shoal.storage.journal.segment import Record
+from shoal.storage.tables.database import open_connection
+from shoal.storage.transfer.install import INSTALL, Install, empty, leave_word, remove_replaced
+from shoal.types import MAX_VERSION
+
+MARGIN_BYTES = 4 * 1024 * 1024
+"""The disk space that the copy must leave free, in addition to what appends need."""
+CACHE_BYTES = 2 * 1024 * 1024
+STEPS = 50_000
+"""The number of SQLite virtual machine steps between checks of whether copying may continue."""
+LAST_ENTRIES = 200
+"""How many entries may be left for the writer thread to replay."""
+ROUNDS = 20
+
+
+class CopyStopped(Exception):
+    """The copy cannot be made now; says why."""
+
+
+class Copy:
+    """One copy. Call `begin`, `make`, `take_over` and `remove_old` in that order, and always `close`.
+
+    `begin` and `take_over` run on the writer thread directly after a commit, the others on another thread.
+    Each may raise CopyStopped, which leaves the databases in use unchanged. After any other error the node
+    must stop.
+    """
+
+    def __init__(
+        self,
+        files: Files,
+        places: Places,
+        engine: Engine,
+        journal: Journal,
+        *,
+        stopping: Callable[[], bool],
+        appends_need_bytes: int,
+    ) -> None:
+        self._files = files
+        self._places = places
+        self._engine = engine
+        self._journal = journal
+        self._stopping = stopping
+        self._spared_bytes = MARGIN_BYTES + appends_need_bytes
+        self._copied: Engine | None = None
+        self._install: Install | None = None
+        self._stores: dict[str, int] = {}
+
+    def begin(self) -> None:
+        """From now on the journal keeps what the copy will lack."""
+        after = self._engine.applied_index
+        self._stores = dict(self._engine.created)
+        replaces = current_generation(self._files, self._places)
+        index, configuration = max(
+            (known for known in self._journal.configurations if known[0] <= after),
+            default=(0, Configuration()),
+            key=lambda known: known[0],
+        )
+        term = self._journal.term_at(after)
+        if term is None:
+            raise CopyStopped("the journal does not hold the last entry any more")
+        stores = sorted(self._stores.items())
+        self._install = Install(
+            after, term, configuration, index, next_generation(replaces), replaces, stores
+        )
+        self._engine.copied_after = after
+
+    # -- beside the writer -----------------------------------------------------------------------
+
+    def make(self) -> None:
+        """Copy all files, make them durable, and apply what has come meanwhile."""
+        with self._or_stopped():
+            self._make()
+
+    def _make(self) -> None:
+        generation = self._planned.generation
+        files = {
+            self._engine.file_of(*store): self._places.of_store(generation, store[0]) / store_file(*store)
+            for store in self._stores.items()
+        }
+        # The catalogue is copied last, because a partial copy without one is ignored after a power cut.
+        files[self._engine.catalog.path] = self._places.directory(generation) / CATALOG
+        self._clear()
+        self._require_room(files)
+        for source, target in files.items():
+            make_directory(self._files, target.parent)
+            self._copy(source, target)
+        for directory in dict.fromkeys(target.parent for target in files.values()):
+            self._files.sync_dir(directory)
+        engine = self._engine
+        self._copied = open_engine(
+            self._places.directory(generation),
+            engine.settings,
+            engine.identity,
+            lambda name: self._places.of_store(generation, name),
+            self._files,
+        )
+        for _ in range(ROUNDS):
+            if engine.applied_index - self._copied.applied_index <= LAST_ENTRIES:
+                return
+            self._apply_again(self._copied)
+        raise CopyStopped("too much is appended")
+
+    def _require_room(self, files: Mapping[Path, Path]) -> None:
+        needed: dict[int, int] = {}
+        vfs = self._engine.settings.vfs
+        for source, target in files.items():
+            make_directory(self._files, target.parent)
+            disk = target.parent.stat().st_dev
+            with closing(open_connection(source, cache_bytes=0, vfs=vfs, read_only=True)) as connection:
+                pages = connection.pragma("page_count") - connection.pragma("freelist_count")
+                needed[disk] = needed.get(disk, self._spared_bytes) + pages * connection.pragma("page_size")
+            free = self._files.free_bytes(target.parent)
+            if free < needed[disk]:
+                raise CopyStopped(f"{needed[disk]:,} bytes are needed at {target.parent}, {free:,} are free")
+
+    def _copy(self, source: Path, target: Path) -> None:
+        """Copy and sync one file as of its last commit. SQLite leaves out the free pages."""
+        vfs = self._engine.settings.vfs
+        with closing(open_connection(source, cache_bytes=CACHE_BYTES, vfs=vfs, read_only=True)) as connection:
+            if connection.pragma("auto_vacuum") == 0:
+                connection.execute(
+                    "PRAGMA auto_vacuum=INCREMENTAL"
+                )  # of the copy; a newer file hands its own on
+            connection.set_progress_handler(lambda: self._why_not(source) is not None, STEPS)
+            try:
+                connection.execute("VACUUM INTO ?", (str(target),))
+            except apsw.InterruptError as error:
+                raise CopyStopped(self._why_not(source) or "it was interrupted") from error
+            except (apsw.Error, OSError) as error:
+                if is_disk_full(error, [connection]):
+                    raise CopyStopped("the disk has no room for it") from error
+                raise
+        self._sync(target)
+
+    def _sync(self, target: Path) -> None:
+        fd = self._files.open(target)
+        try:
+            self._files.sync_data(fd)
+        finally:
+            self._files.close(fd)
+
+    def _why_not(self, source: Path) -> str | None:
+        """The reason to stop copying, if any. A file's WAL cannot be truncated while the file is being read."""
+        wal = source.with_name(source.name + "-wal")
+        if self._stopping():
+            return "the node is closing, or gets the databases of another"
+        if wal.exists() and wal.stat().st_size > self._engine.settings.wal_limit_bytes // 2:
+            return "too much is appended"
+        if self._files.free_bytes(source.parent) < self._spared_bytes // 2:
+            return "the disk fills up"
+        return None
+
+    def _apply_again(self, copied: Engine) -> None:
+        """Apply what the databases in use have and the copy lacks."""
+        after, through = copied.oldest_applied, self._engine.applied_index
+
+        def wanted(record: Record) -> bool:
+            if self._stopping():
+                raise CopyStopped("the node is closing, or gets the databases of another")
+            return record.index <= through
+
+        records: Iterator[Record] = takewhile(wanted, self._journal.read(after))
+        copied.replay(records, level_at(self._journal.configurations, after))
+        copied.commit()
+
+    # -- changing over ---------------------------------------------------------------------------
+
+    def take_over(self, readers: Mapping[str, StoreReaders]) -> None:
+        """Use the copy from now on, for reads too."""
+        engine, copied = self._engine, self._copied
+        if copied is None:
+            raise CopyStopped("it was not made")
+        self._require_same_stores()
+        with self._or_stopped():
+            copied.raise_file_level(engine.file_level)
+            self._apply_again(copied)
+            leave_word(self._files, self._places, self._planned)
+        write_current(self._files, self._places.root, self._planned.generation)
+        engine.move_to(copied)
+        self._copied = None
+        for name, each in tuple(readers.items()):
+            each.move(engine.path_of(name))
+
+    def remove_old(self) -> None:
+        """Remove the files that nobody uses any more.
+
+        Until `db/INSTALL` is removed too, a restart replays the entries after the copy, so the journal keeps
+        them.
+        """
+        install, self._install = self._planned, None  # what is in use now must not be removed, whatever fails
+        remove_replaced(self._files, self._places, install)
+        self._engine.copied_after = MAX_VERSION
+
+    def close(self) -> None:
+        """Remove the copy, unless it is in use."""
+        if self._copied is not None:
+            self._copied.close()
+        if self._install is not None and not self._has_word:
+            self._engine.copied_after = MAX_VERSION
+            self._clear()
+
+    @contextmanager
+    def _or_stopped(self) -> Iterator[None]:
+        """Treat a full disk or a store's missing files as a reason to stop and copy later."""
+        try:
+            yield
+        except (apsw.Error, OSError) as error:
+            connections = [] if self._copied is None else self._copied.connections
+            if self._has_word:
+                raise
+            self._require_same_stores()
+            if not is_disk_full(error, connections):
+                raise
+            raise CopyStopped("the disk has no room for it") from error
+
+    def _require_same_stores(self) -> None:
+        if self._engine.created != self._stores:
+            raise CopyStopped("stores were made or dropped meanwhile")
+
+    def _clear(self) -> None:
+        generation = self._planned.generation
+        for directory in (self._places.directory(generation), *self._places.others(generation)):
+            empty(self._files, directory)
+
+    @property
+    def _has_word(self) -> bool:
+        """Whether the copy is what the next start uses."""
+        return INSTALL in self._files.names(self._places.root)
+
+    @property
+    def _planned(self) -> Install:
+        if self._install is None:
+            raise CopyStopped("it was not begun")
+        return self._install

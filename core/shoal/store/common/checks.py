@@ -1,0 +1,76 @@
+"""Checks of arguments that the parts of a local store share."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from shoal.errors import InvalidRequest
+from shoal.model.encoding.names import check_stream_id
+from shoal.types import ANY_VERSION, MAX_VERSION, NO_STREAM, STREAM_EXISTS, Appended, Limits
+
+
+def check_expected_version(value: Any) -> None:
+    """Accept -1, -2, -4 or an exact version. Raises InvalidRequest."""
+    if type(value) is not int or (value < 0 and value not in (NO_STREAM, ANY_VERSION, STREAM_EXISTS)):
+        raise InvalidRequest(
+            "expected_version is -1 (no stream), -2 (any), -4 (stream exists) or a version",
+            pointer="expected_version",
+        )
+    if value > MAX_VERSION:
+        raise InvalidRequest(f"expected_version is at most {MAX_VERSION}", pointer="expected_version")
+
+
+def check_range(name: str, value: Any, low: int, high: int) -> None:
+    """Refuse a number that is out of range. `name` is the name of the parameter. Raises InvalidRequest."""
+    if type(value) is not int or not low <= value <= high:
+        raise InvalidRequest(f"{name} must be a whole number from {low} to {high}", pointer=name)
+
+
+def check_flag(name: str, value: object) -> None:
+    """Refuse anything but a bool, because a text such as "false" would count as true. Raises InvalidRequest."""
+    if type(value) is not bool:
+        raise InvalidRequest(f"{name} must be True or False, not {value!r:.40}", pointer=name)
+
+
+def page_size(name: str, asked: Any, limits: Limits) -> int:
+    """The size of a page: as many as were asked for, but at most the limit of the board.
+
+    Raises InvalidRequest if the argument is not a positive number.
+    """
+    check_range(name, asked, 1, MAX_VERSION)
+    return min(int(asked), limits.page_events)
+
+
+def check_each(values: Any, kind: type | tuple[type, ...], pointer: str) -> None:
+    """Accept a list or tuple whose items are all of one of the types in `kind`. Raises InvalidRequest."""
+    if not isinstance(values, (list, tuple)):
+        raise InvalidRequest(f"{pointer} must be a list, not {type(values).__name__}", pointer=pointer)
+    for index, value in enumerate(values):
+        if not isinstance(value, kind):
+            where = f"{pointer}/{index}"
+            wanted = " or ".join(each.__name__ for each in (kind if isinstance(kind, tuple) else (kind,)))
+            raise InvalidRequest(f"{where} must be a {wanted}, not {type(value).__name__}", pointer=where)
+
+
+def check_events(events: Any, limits: Limits) -> None:
+    """Accept a list or tuple of pairs (stream id, version). Raises InvalidRequest."""
+    check_each(events, (list, tuple), "/events")
+    for index, event in enumerate(events):
+        where = f"/events/{index}"
+        if len(event) != 2:
+            raise InvalidRequest(f"{where} must be a stream id and a version", pointer=where)
+        stream_id, version = event
+        check_stream_id(stream_id, limits, where)
+        check_range(where, version, 0, MAX_VERSION)
+
+
+def is_backward(direction: Any) -> bool:
+    """Whether the direction is backward. Raises InvalidRequest unless it is forward or backward."""
+    if direction not in ("forward", "backward"):
+        raise InvalidRequest("direction is forward or backward", pointer="direction")
+    return bool(direction == "backward")
+
+
+def plain_version(value: int) -> int:
+    """A version as a plain int. Callers may pass the result of an append as the next expected version."""
+    return value.version if isinstance(value, Appended) else value

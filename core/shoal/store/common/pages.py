@@ -1,0 +1,83 @@
+"""Pages of results: their size, and how to continue after one.
+
+Their size is limited in bytes too, because ten thousand events of 4 MiB would not fit in the memory of a board.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import aclosing
+from typing import Any, Final, TypeVar
+
+from shoal.base.caller_warnings import warn_caller
+from shoal.errors import TruncatedReadWarning
+from shoal.model.machine.machine import Row
+from shoal.model.machine.sizes import row_bytes
+from shoal.types import CaughtUp, DefaultCount, Direction, Event, EventsPage
+
+T = TypeVar("T")
+At = TypeVar("At")
+
+PAGE_OF_ALL: Final = 10_000
+"""The page size for reading everything. Nodes with the first release refuse more."""
+
+
+async def follow(
+    read: Callable[[At, int], Awaitable[tuple[list[T], At | None]]], start: At, count: int | None
+) -> list[T]:
+    """Collect up to `count` items (None: all) from several pages, because a page may have fewer than were asked for.
+
+    `read` gets a place and a count, and returns a page and the place of the next one, or None at the end. If `count` is
+    a DefaultCount and items are left out, the caller gets a TruncatedReadWarning.
+    """
+    is_default = isinstance(count, DefaultCount)
+    if count is not None and is_default:
+        count = int(count)
+    found, at = await read(start, PAGE_OF_ALL if count is None else count)
+    while at is not None and (count is None or len(found) < count):
+        before = at
+        more, at = await read(before, PAGE_OF_ALL if count is None else count - len(found))
+        found += more
+        if at == before:  # no progress, so asking again would never end
+            return found
+    # With a filter, a next page does not prove that another item matches.
+    if is_default and at is not None and await follow(read, at, 1):
+        warn_caller(
+            TruncatedReadWarning(
+                f"this read has no count, so it returned only {count} events and left out the others: pass "
+                "count=None (batch_size=None in shoal.gateway) to read all, or the number that you want"
+            )
+        )
+    return found
+
+
+def following(page: EventsPage, direction: Direction) -> int | None:
+    """The `after` for the next page over all streams, or None at the end."""
+    done = page.next <= 1 if direction == "backward" else page.next >= page.head
+    return None if done else page.next
+
+
+async def events_of(
+    pages: AsyncGenerator[tuple[list[Event], int | None], None],
+) -> AsyncIterator[Event | CaughtUp]:
+    """The events in the pages of a tail, and CaughtUp after the first page that comes with the store's head."""
+    caught_up = False
+    async with aclosing(pages):
+        async for page, head in pages:
+            for event in page:
+                yield event
+            if head is not None and not caught_up:
+                caught_up = True
+                yield CaughtUp(head)
+
+
+def take(rows: Iterable[Any], max_bytes: int) -> tuple[list[Row], bool]:
+    """Take rows until their size exceeds `max_bytes`, but at least one. Returns whether it was exceeded."""
+    taken: list[Row] = []
+    size = 0
+    for row in rows:
+        taken.append(row)
+        size += row_bytes(row)
+        if size > max_bytes:
+            return taken, True
+    return taken, False

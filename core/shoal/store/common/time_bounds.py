@@ -1,0 +1,58 @@
+"""Refuses the bounds of a query by time if they are numbers in the wrong unit, which would select nothing or all."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Protocol
+
+from shoal.model.reads.query import scoped
+from shoal.model.time.timestamps import YEAR_US, is_doubtful_bound, moment, wrong_unit
+from shoal.store.common.pages import follow, following
+from shoal.types import Consistency, Direction, Event, EventFilter, EventsPage, Moment
+
+
+class ReadsEvents(Protocol):
+    """The read that finds out whether a store has events of 1970."""
+
+    async def read_events(
+        self,
+        selection: EventFilter,
+        after: int | None = None,
+        count: int = 100,
+        direction: Direction = "forward",
+        *,
+        consistency: Consistency | None = None,
+        history: str | None = None,
+    ) -> EventsPage:
+        """See shoal.store.api.Streams."""
+        ...
+
+
+async def check_bounds(
+    streams: ReadsEvents,
+    bounds: Mapping[str, Moment | None],
+    consistency: Consistency | None,
+    patterns: tuple[str, ...] = (),
+) -> None:
+    """Raise InvalidRequest for a number that means a time around 1970, unless the store has events of that time.
+
+    `bounds` has the times by the names of their parameters. With `patterns`, only matching streams count, so that the
+    refusal reveals nothing about the others.
+    """
+    for name, value in bounds.items():
+        if value is not None and is_doubtful_bound(time_us := moment(value, name)):
+            if await _has_events_of_1970(streams, consistency, patterns):
+                return
+            raise wrong_unit(time_us, name)
+
+
+async def _has_events_of_1970(
+    streams: ReadsEvents, consistency: Consistency | None, patterns: tuple[str, ...]
+) -> bool:
+    selection = scoped(EventFilter(system=True, since=-YEAR_US, until=YEAR_US), patterns)
+
+    async def read(after: int, count: int) -> tuple[list[Event], int | None]:
+        page = await streams.read_events(selection, after, count, consistency=consistency)
+        return page.events, following(page, "forward")
+
+    return bool(await follow(read, 0, 1))

@@ -1,0 +1,409 @@
+"""A consumer of a subscription, built on `pull` and `ack`. Embedded and remote stores share it."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import socket
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Literal, Self, TypeVar
+
+from shoal.errors import LeaseExpired, NotFound, ShoalError, ShuttingDown
+from shoal.store.api import MAX_WORK_MS, Subscriptions
+from shoal.store.consumer.worker_pool import Handler, Pool, reason_of
+from shoal.types import Delivered, NackAction, Subscription, SubscriptionOptions
+
+WAIT_MS = 10_000
+"""How long one pull waits for the first event. Another pull follows."""
+FIRST_BATCH = 32
+LARGEST_BATCH = 1_000
+WAITING_ACKS = 256
+ACK_AFTER_MS = 100
+
+Endure = Callable[[ShoalError | None], Awaitable[None]]
+"""Called with an error that may be temporary, it waits before the next attempt. Called with None after a success."""
+Attend = Callable[[str, str], Coroutine[Any, Any, None]]
+"""Signals to the board that a consumer is alive, until it is cancelled. Gets the names of subscription and consumer."""
+T = TypeVar("T")
+_LEFT = "this consumer was left; call subscribe for another"
+
+
+def own_name() -> str:
+    """A unique name for a consumer, which begins with the name of its host."""
+    return f"{socket.gethostname()[:64]}-{secrets.token_hex(4)}"
+
+
+class Pace:
+    """Decides how many events to ask for, so that they are processed long before their leases expire."""
+
+    def __init__(self, options: SubscriptionOptions, least: int = 1) -> None:
+        self._lease_ms = options.ack_timeout_ms
+        # A consumer that makes no call for longer than `consumer_timeout_ms` counts as gone.
+        self._allowed_ms = min(options.ack_timeout_ms, options.consumer_timeout_ms)
+        self._most = min(LARGEST_BATCH, options.max_in_flight)
+        self.least = least
+        self.count = min(FIRST_BATCH, self._most)
+        self._fetched_ms = 0
+        self._heard_ms = 0
+        self._got = 0
+
+    def fetched(self, got: int, now_ms: int) -> None:
+        """Note that `got` events were leased at `now_ms`."""
+        self._got, self._fetched_ms = got, now_ms
+        self.heard(now_ms)
+
+    def heard(self, now_ms: int) -> None:
+        """Note that the store has settled or extended leases, which restarts the timeout of the remaining events."""
+        self._heard_ms = now_ms
+
+    def run_out(self, now_ms: int) -> bool:
+        """Whether the remaining leases may have expired, so that others may have the events."""
+        return now_ms - self._heard_ms >= self._lease_ms
+
+    def consumed(self, now_ms: int) -> None:
+        """Adapt the batch size, because the last batch is processed. A small batch that took long is scaled up."""
+        if not self._got:
+            return
+        took_ms = now_ms - self._fetched_ms
+        if took_ms * max(1, self.count / self._got) > self._allowed_ms / 4:
+            self.count = max(self.count // 2, min(self.least, self._most))
+        elif self._got >= self.count and took_ms <= self._allowed_ms / 10:
+            self.count = min(self.count * 2, self._most)
+        self._got = 0
+
+
+class Acks:
+    """Collects acks and sends them together. Acks that could not be sent are kept, because repeating them is safe."""
+
+    def __init__(self, send: Callable[[list[str]], Awaitable[object]], now_ms: Callable[[], int]) -> None:
+        self._settle = send
+        self._now_ms = now_ms
+        self._waiting: dict[str, None] = {}
+        self._dead: list[str] = []
+        self._idle_ms = now_ms()
+        self._sending = asyncio.Lock()
+
+    def idle(self) -> None:
+        """Restart the waiting time, because no acks are waiting."""
+        self._idle_ms = self._now_ms()
+
+    def add(self, lease: str) -> None:
+        """Add an ack, to be sent later."""
+        self._waiting[lease] = None
+
+    def due(self) -> bool:
+        """Whether to send the waiting acks now, because there are many or the first has waited long enough."""
+        return bool(self._waiting) and (
+            len(self._waiting) >= WAITING_ACKS or self._now_ms() - self._idle_ms >= ACK_AFTER_MS
+        )
+
+    async def flush(self) -> None:
+        """Send all waiting acks.
+
+        If some leases have expired, settles the others and then raises LeaseExpired for these.
+        """
+        async with self._sending:
+            while leases := list(self._waiting):
+                await self._send(leases)
+            self.idle()
+            dead, self._dead = self._dead, []
+        if dead:
+            raise LeaseExpired(
+                f"{len(dead)} acked events were not leased any more, and come again", leases=dead
+            )
+
+    async def _send(self, leases: list[str]) -> None:
+        """Settle all leases.
+
+        If some have expired, only these are removed, and the others are sent by the next attempt.
+        """
+        try:
+            await self._settle(leases)
+        except LeaseExpired as error:
+            named = set(error.facts.get("leases") or ())
+            leases = [lease for lease in leases if lease in named] or leases
+            self._dead += leases
+        for lease in leases:
+            self._waiting.pop(lease, None)
+
+
+class PullingConsumer:
+    """Implements `shoal.store.api.Consumer`. One task may iterate, and any task may ack.
+
+    Errors of the store are raised unchanged, and iterating can continue after them: events that were leased and not
+    yielded stay in the buffer or are delivered again. With `endure`, temporary errors are not raised, and calls are
+    repeated until the board is back. `attend` runs while the consumer is entered. Wrong use raises RuntimeError:
+    entering twice, iterating outside of `async with`, or iterating in two tasks.
+    """
+
+    def __init__(
+        self,
+        subscriptions: Subscriptions,
+        create: Callable[[], Awaitable[Subscription]],
+        name: str,
+        consumer: str,
+        *,
+        store_id: str,
+        now_ms: Callable[[], int],
+        endure: Endure | None = None,
+        attend: Attend | None = None,
+    ) -> None:
+        self.name = name
+        self.consumer = consumer
+        self._subscriptions = subscriptions
+        self._create = create
+        self._store_id = store_id
+        self._now_ms = now_ms
+        self._options = SubscriptionOptions()
+        self._pace = Pace(self._options)
+        self._endure = endure
+        self._attend = attend
+        self._attending: asyncio.Task[None] | None = None
+        self._acks = Acks(self._ack_leases, now_ms)
+        self._state: Literal["new", "entered", "left"] = "new"
+        self._iterating = False
+        self._buffer: deque[Delivered] = deque()
+        self._handed: Delivered | None = None
+        self._last_lease = ""
+        self._pulling: asyncio.Task[tuple[list[Delivered], int]] | None = None
+
+    # -- beginning and end -----------------------------------------------------------------------
+
+    def __await__(self) -> Generator[Any, None, str]:
+        yield from self._create().__await__()
+        return self.name
+
+    async def __aenter__(self) -> Self:
+        if self._state != "new":
+            raise RuntimeError("a consumer can be entered once; call subscribe for another")
+        self._options = (await self._create()).options
+        self._pace = Pace(self._options)
+        self._state = "entered"
+        if self._attend is not None:
+            attending = self._attend(self.name, self.consumer)
+            self._attending = asyncio.create_task(attending, name=f"attend {self.name}")
+        return self
+
+    async def __aexit__(self, *exc: object) -> None:
+        self._state = "left"
+        error = exc[1] if len(exc) > 1 else None
+        try:
+            await self._leave(error if isinstance(error, Exception) else None)
+        except Exception:
+            # The exception that ended the block is more useful than errors that followed from it.
+            if error is None:
+                raise
+
+    async def _leave(self, failure: Exception | None) -> None:
+        """End the consumer.
+
+        Every step is tried even if an earlier one failed, and each is limited by the store's timeouts.
+        """
+        try:
+            if self._pulling is not None:
+                self._pulling.cancel()
+                await asyncio.gather(self._pulling, return_exceptions=True)
+        finally:
+            try:
+                await _unless_gone(self.flush())
+                if failure is not None and self._handed is not None:  # the block has failed on this event
+                    lease, reason = self._handed.lease, reason_of(failure)
+                    await _unless_gone(self._subscriptions.nack(self.name, [lease], "retry", None, reason))
+            finally:
+                try:
+                    await _unless_gone(self._subscriptions.leave(self.name, self.consumer))
+                finally:
+                    # Last, because without it the board counts the consumer as lost.
+                    if self._attending is not None:
+                        self._attending.cancel()
+                        await asyncio.gather(self._attending, return_exceptions=True)
+
+    # -- iterating -------------------------------------------------------------------------------
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Delivered:
+        self._begin_iterating()
+        try:
+            if self._acks.due():
+                await self.flush()
+            await self._fill()
+            self._handed = self._buffer.popleft()
+            return self._handed
+        finally:
+            self._iterating = False
+
+    def _begin_iterating(self) -> None:
+        if self._state != "entered":
+            raise RuntimeError(
+                _LEFT
+                if self._state == "left"
+                else "enter the consumer first: `async with store.subscriptions.subscribe(...) as consumer`"
+            )
+        if self._iterating:
+            raise RuntimeError("another task iterates over this consumer; subscribe once for each task")
+        self._iterating = True
+
+    async def _fill(self) -> None:
+        """Wait until the buffer has events that no other consumer has."""
+        if self._buffer and self.is_overdue:
+            leases = [event.lease for event in self._buffer]
+            try:
+                lost = await self.keep(leases)
+            except NotFound:
+                # An older board has no route for this; or the subscription is gone, which the next pull will report.
+                lost = set(leases)
+            self._buffer = deque(event for event in self._buffer if event.lease not in lost)
+        while not self._buffer:
+            await self.flush()
+            await self._fetch()
+
+    async def _fetch(self) -> None:
+        """Wait for the current pull.
+
+        If the caller is cancelled, the pull continues and its events go to the next call.
+        """
+        if self._pulling is None:
+            self._pace.consumed(self._now_ms())
+            self._pulling = asyncio.create_task(self._pull(), name=f"pull {self.name}")
+        await asyncio.wait([self._pulling])
+        done, self._pulling = self._pulling, None
+        if done.cancelled():  # by another task that has left the consumer
+            raise RuntimeError(_LEFT)
+        events, fetched_ms = done.result()
+        if events:
+            self._buffer.extend(events)
+            self._last_lease = events[-1].lease
+            self._pace.fetched(len(events), fetched_ms)
+        self._acks.idle()
+
+    async def _pull(self) -> tuple[list[Delivered], int]:
+        pull = partial(self._subscriptions.pull, self.name, self._pace.count, WAIT_MS, self.consumer)
+        return await self._through(pull), self._now_ms()
+
+    async def _through(self, call: Callable[[], Awaitable[T]]) -> T:
+        """Make a call and repeat it while errors are temporary. When the consumer is being left, try only once."""
+        while True:
+            try:
+                result = await call()
+            except ShoalError as error:
+                if self._endure is None or not error.retryable or self._state == "left":
+                    raise
+                await self._endure(error)
+            else:
+                if self._endure is not None:
+                    await self._endure(None)
+                return result
+
+    async def _ack_leases(self, leases: list[str]) -> int:
+        checkpoint = await self._through(partial(self._subscriptions.ack_leases, self.name, leases))
+        self._pace.heard(self._now_ms())
+        return checkpoint
+
+    # -- settling --------------------------------------------------------------------------------
+
+    async def ack(self, event: Delivered) -> None:
+        """See shoal.store.api.Consumer.
+
+        LeaseExpired may also name earlier events. All named ones are delivered again.
+        """
+        self._check_not_left()
+        self._handed = None
+        self._acks.add(event.lease)
+        # A redelivered event may crash the consumer, so the acks of earlier events must be sent before. And while a
+        # pull is waiting, the next ack may be far away.
+        if (
+            event.attempt > 1
+            or event.lease == self._last_lease
+            or self._pulling is not None
+            or self._acks.due()
+        ):
+            await self.flush()
+
+    async def nack(
+        self, event: Delivered, action: NackAction = "retry", delay_ms: int | None = None, reason: str = ""
+    ) -> None:
+        """See shoal.store.api.Consumer. Earlier acks are sent first, so LeaseExpired may name these."""
+        self._check_not_left()
+        self._handed = None
+        expired: LeaseExpired | None = None
+        try:
+            await self.flush()
+        except LeaseExpired as error:
+            expired = error
+        await self._through(
+            partial(self._subscriptions.nack, self.name, [event.lease], action, delay_ms, reason)
+        )
+        if expired is not None:
+            raise expired
+
+    async def extend(self, event: Delivered) -> None:
+        """See shoal.store.api.Consumer."""
+        self._check_not_left()
+        if await self.keep([event.lease]):
+            raise LeaseExpired(
+                f"event {event.version} of {event.stream_id!r} was delivered again", leases=[event.lease]
+            )
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the leases may have expired, because the store has received no sign of life in time."""
+        return self._pace.run_out(self._now_ms())
+
+    async def keep(self, leases: Sequence[str]) -> set[str]:
+        """Extend leases. Returns those that have expired and whose events others have."""
+        kept, lost = list(leases), set[str]()
+        while kept:
+            try:
+                await self._through(partial(self._subscriptions.extend, self.name, kept))
+            except LeaseExpired as error:
+                lost |= set(error.facts.get("leases") or kept)
+                kept = [lease for lease in kept if lease not in lost]
+            else:
+                break
+        self._pace.heard(self._now_ms())
+        return lost
+
+    async def flush(self) -> None:
+        """See shoal.store.api.Consumer. Acks stay queued if they fail for another reason than LeaseExpired."""
+        await self._acks.flush()
+
+    def _check_not_left(self) -> None:
+        if self._state == "left":
+            raise RuntimeError("this consumer was left: what it had leased is given back")
+
+    # -- a pool of workers -----------------------------------------------------------------------
+
+    async def run(self, handler: Handler, *, max_work_ms: int = MAX_WORK_MS) -> None:
+        """See shoal.store.api.Consumer. Each batch is fetched when the previous one is done.
+
+        So no more events are leased than are being processed, and a slow handler gets smaller batches. `run` ends only
+        when it is cancelled or the store raises an error. Events that are not acked are then delivered again once the
+        consumer is left.
+        """
+        self._begin_iterating()
+        try:
+            pool = Pool(self, handler, self._options, max_work_ms, self._now_ms, self._store_id)
+            self._pace.least = self._options.pool_size
+            while True:
+                # Others have these events already, and no caller waits for the acks.
+                with suppress(LeaseExpired):
+                    await self._fill()
+                events = list(self._buffer)
+                self._buffer.clear()
+                await pool.handle(events)
+        finally:
+            self._pace.least = 1
+            self._iterating = False
+
+
+async def _unless_gone(call: Awaitable[object]) -> None:
+    """Make a final call, and ignore that the subscription was deleted or the store is closing."""
+    try:
+        await call
+    except (NotFound, ShuttingDown):
+        return

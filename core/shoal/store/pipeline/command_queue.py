@@ -1,0 +1,132 @@
+"""The commands that the sequencer has accepted and that are in no entry yet.
+
+A leader takes them from here for its next entry, and a follower passes them on to the leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from shoal.base.clock import Clock
+from shoal.errors import (
+    NoLeader,
+    ShoalError,
+    ShuttingDown,
+    Timeout,
+    TooBusy,
+)
+from shoal.model.machine.commands import (
+    Append,
+    Settle,
+)
+from shoal.store.common.ports import Consensus
+from shoal.store.pipeline.conditions import Conditions
+from shoal.store.pipeline.decider import Counters
+from shoal.store.pipeline.forwarding import Forwarding, Refused
+from shoal.store.pipeline.lanes import Lanes, Pending
+
+SWEEP_MS = 50
+"""How often deadlines are checked, and commands that could not be passed on are tried again."""
+
+_LEADERS = (Settle,)
+"""Commands about the leader's own deliveries. They mean nothing to another leader."""
+
+
+class CommandQueue:
+    """Holds commands until they are in an entry or too late. `wake` asks the sequencer to call `take` soon."""
+
+    def __init__(
+        self,
+        consensus: Consensus,
+        clock: Clock,
+        lanes: Lanes,
+        conditions: Conditions,
+        forwarding: Forwarding,
+        counters: Counters,
+        wake: Callable[[], None],
+    ) -> None:
+        self._consensus = consensus
+        self._clock = clock
+        self.lanes = lanes
+        self._conditions = conditions
+        self._forwarding = forwarding
+        self._counters = counters
+        self._wake = wake
+        self._loop = asyncio.get_running_loop()
+
+    def put(self, pending: Pending, lane_limit: int) -> None:
+        """Queue a command. Raises TooBusy."""
+        command = pending.command
+        try:
+            if isinstance(command, Append) and command.condition is not None:
+                self._conditions.enqueue(pending, lane_limit)
+            else:
+                self.lanes.put(pending, lane_limit)
+        except TooBusy:
+            self._counters.refused += 1
+            raise
+        self._wake()
+
+    def take(self) -> list[Pending]:
+        """Take commands for the next entry. A follower passes them on to the leader instead, and returns none."""
+        consensus = self._consensus
+        if consensus.serves:
+            taken, term = self.lanes.take(self._conditions.is_current), consensus.term
+            # Commands that a follower passed on in an earlier term are dropped, because it will repeat them if needed.
+            return [pending for pending in taken if pending.origin is None or pending.origin.term == term]
+        leader = consensus.leader if consensus.role != "leader" else None  # a new leader waits
+        if leader is not None and self._forwarding.may_pass_on(consensus.term):
+            batch = self._own_only(self.lanes.take(None))
+            if batch:
+                self._pass_on(batch, leader)
+        return []
+
+    def _own_only(self, batch: list[Pending]) -> list[Pending]:
+        """The commands that were given to this node and may be passed on to another."""
+        for pending in batch:
+            if isinstance(pending.command, _LEADERS):
+                pending.fail(NoLeader("this node no longer leads"))
+        return [p for p in batch if p.origin is None and not isinstance(p.command, _LEADERS)]
+
+    def _pass_on(self, batch: list[Pending], leader: str) -> None:
+        now_ms = self._clock.monotonic_ms()
+        if not self._forwarding.pass_on(batch, leader, self._consensus.term, now_ms):
+            self.lanes.put_back(batch)
+            self._loop.call_later(SWEEP_MS / 1_000, self._wake)
+        elif self.lanes.waiting:
+            self._wake()  # there were more than fit in one entry
+
+    def hear_refusal(self, refused: Refused) -> None:
+        """Answer a command that the leader has refused, or queue it again for the next leader."""
+        pending = self._forwarding.refused(refused)
+        if pending is not None:
+            self.lanes.put_back([pending])
+            self._loop.call_later(SWEEP_MS / 1_000, self._wake)
+
+    def retry(self, now: int) -> None:
+        """Repeat commands that may not have reached the leader, and have queued ones taken."""
+        if self._consensus.leader is not None:
+            self._forwarding.resend(self._consensus.leader, self._consensus.term, now)
+        if self.lanes.waiting:
+            self._wake()  # commands that blocked the others may have expired
+
+    def expire(self, now: float) -> None:
+        """Answer commands whose deadline was before `now`. Those that were passed on may still be applied."""
+        self._forwarding.expire(now, unknown_outcome)
+        self.lanes.expire(now, self._late)
+
+    def _late(self) -> ShoalError:
+        if self._consensus.serves or self._consensus.leader is not None:
+            return Timeout("the store was too busy to take the command in time")
+        return NoLeader("no leader was elected in time: too few boards of the cluster can reach each other")
+
+    def fail_all(self, error: BaseException) -> None:
+        """Answer all commands with an error, because the storage has failed."""
+        self._forwarding.fail_all(lambda: Timeout(f"the storage failed: {error}", outcome="unknown"))
+        self.lanes.fail_all(ShuttingDown(f"the storage failed: {error}"))
+
+
+def unknown_outcome() -> ShoalError:
+    """The error for a command that is too late and may still be applied."""
+    return Timeout("neither the disk nor a quorum of boards answered in time", outcome="unknown")

@@ -1,0 +1,170 @@
+"""Looks up conditions in the database before their appends are proposed, so that no search delays a log entry.
+
+If the search finds nothing up to a position, no match can appear there later: each position is given only once, and
+deletes only hide events. So the proposed condition begins after that position, and only newer events remain to be
+checked, in memory. This also keeps replay fast. If the search finds a match, the match counts unless a delete hides it
+before the append is decided.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
+
+from msgspec import structs
+
+from shoal.errors import InternalError, NotFound, ShoalError, Timeout
+from shoal.model.machine.commands import Append, Command
+from shoal.model.reads.positions import check_reached
+from shoal.store.common.ports import Consensus, Fetcher, Search
+from shoal.store.pipeline.lanes import Checked, Lanes, Pending
+from shoal.store.state.memory import StoreMemory
+from shoal.types import Condition
+
+AGAIN_S = 0.01
+DECIDE_MS = 5_000
+"""How long a condition with a position that is unknown here waits until committed entries have been decided."""
+_NO_STORE = -1
+
+_log = logging.getLogger(__name__)
+
+
+class Conditions:
+    """Searches matches for appends in `lanes`. `wake` is called when an append is queued or answered.
+
+    `until_applied` waits until an entry is applied, for a number of milliseconds at most. Only the proposing node
+    searches, because on a follower the store may have been dropped and created again by the time of the proposal.
+    """
+
+    def __init__(
+        self,
+        consensus: Consensus,
+        stores: Mapping[str, StoreMemory],
+        fetcher: Fetcher,
+        lanes: Lanes,
+        wake: Callable[[], None],
+        until_applied: Callable[[int, int], Awaitable[None]],
+    ) -> None:
+        self._consensus = consensus
+        self._stores = stores
+        self._fetcher = fetcher
+        self._lanes = lanes
+        self._wake = wake
+        self._until_applied = until_applied
+        self._loop = asyncio.get_running_loop()
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def enqueue(self, pending: Pending, limit: int) -> None:
+        """Queue an append with a condition. It is proposed only after the search in the database. Raises TooBusy."""
+        memory = self._stores.get(pending.command.store)
+        after = _condition(pending).after
+        if memory is None or not self._consensus.serves:
+            # By the time of the proposal, the store may exist here and this node may lead.
+            pending.checked = Checked(None, 0, after, _NO_STORE)
+            self._lanes.put(pending, limit)
+        elif memory.base <= after <= memory.state.position:  # only events in memory can match
+            pending.checked = Checked(None, memory.deletes, after, memory.since)
+            self._lanes.put(pending, limit)
+        else:
+            self._lanes.hold(pending, limit)
+            self._search(pending)
+
+    def is_current(self, pending: Pending) -> bool:
+        """Whether the result of the search is still valid for an entry that is proposed now. If not, search again."""
+        memory = self._stores.get(pending.command.store)
+        checked = pending.checked
+        if memory is None or checked is None:
+            return True
+        if checked.since != memory.since:
+            holds = False
+        elif checked.hit is None:
+            holds = checked.after >= memory.base
+        elif checked.hit.stream_id is None:
+            holds = True  # removed events never come back
+        else:
+            holds = memory.is_readable(checked.hit.stream_id, checked.hit.version, checked.deletes)
+        if not holds:
+            self._search(pending)
+        return holds
+
+    def _search(self, pending: Pending) -> None:
+        task = self._loop.create_task(self._look_up(pending))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+        def answered(_future: asyncio.Future[Any]) -> None:
+            self._lanes.drop(pending)
+            if task.cancel():  # the caller has stopped waiting
+                self._wake()
+
+        pending.future.add_done_callback(answered)
+
+    async def _look_up(self, pending: Pending) -> None:
+        try:
+            await self._check(pending)
+        except ShoalError as error:
+            pending.fail(error)
+        except Exception as error:  # noqa: BLE001 - reported to the caller
+            pending.fail(InternalError(f"the condition cannot be looked up: {error!r}"))
+            _log.exception("a condition cannot be looked up")
+        else:
+            self._lanes.release(pending)
+        finally:
+            self._lanes.drop(pending)
+            self._wake()
+
+    async def _check(self, pending: Pending) -> None:
+        command, condition = pending.command, _condition(pending)
+        memory = self._stores.get(command.store)
+        if memory is not None and condition.after > memory.state.position:
+            # A follower may have decided an entry, and told clients its position, before this leader has decided it.
+            index = await self._consensus.read_index(confirmed=True)
+            await self._until_applied(index, DECIDE_MS)
+            memory = self._stores.get(command.store)
+        if memory is None:  # the store was dropped, and the append was answered
+            return
+        check_reached(condition.after, memory.state.position, "/condition/after")
+        checked = pending.checked
+        same = checked is not None and checked.since == memory.since
+        after = checked.after if checked is not None and same else condition.after
+        base, deletes = memory.base, memory.deletes
+        if after >= base:
+            pending.checked = Checked(None, deletes, after, memory.since)
+            return
+        hit = await self._fetcher.first_match(
+            Search(command.store, condition.query, after + 1, base, memory.hidden(), memory.removed)
+        )
+        pending.checked = Checked(hit, deletes, base if hit is None else hit.position - 1, memory.since)
+
+
+def proposed_command(pending: Pending) -> Command:
+    """The command to propose, with a condition that begins after the events that were searched."""
+    command, checked = pending.command, pending.checked
+    if checked is None or not isinstance(command, Append) or command.condition is None:
+        return command
+    return structs.replace(command, condition=Condition(command.condition.query, checked.after))
+
+
+async def look_up(stores: Mapping[str, StoreMemory], fetcher: Fetcher, command: Append) -> Checked | None:
+    """Search matches for the condition of a committed append. The result is needed, so this retries without limit."""
+    condition = command.condition
+    while condition is not None and (memory := stores.get(command.store)) is not None:
+        if condition.after >= memory.base:
+            break
+        first = condition.after + 1
+        search = Search(command.store, condition.query, first, memory.base, memory.hidden(), memory.removed)
+        try:
+            hit = await fetcher.first_match(search)
+            return Checked(hit, memory.deletes, condition.after, memory.since)
+        except (Timeout, NotFound):  # the disk is slow, or the readers of a new store are not ready yet
+            await asyncio.sleep(AGAIN_S)
+    return None
+
+
+def _condition(pending: Pending) -> Condition:
+    command = pending.command
+    if not isinstance(command, Append) or command.condition is None:
+        raise TypeError(f"{type(command).__name__} without a condition")
+    return command.condition

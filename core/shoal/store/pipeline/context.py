@@ -1,0 +1,303 @@
+"""What the parts of one store share: submitting commands, and waiting until this node has applied enough entries."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Protocol, TypeVar, get_args
+
+from shoal.accel.hash import partition_hash
+from shoal.base.ids import EventIds
+from shoal.base.processes import not_ours, own
+from shoal.errors import InvalidRequest, NoLeader, NotFound, OtherHistory, ShoalError, ShuttingDown, Timeout
+from shoal.model.machine.commands import Command
+from shoal.model.reads.positions import check_reached
+from shoal.model.time.steady_time import ClockState
+from shoal.store.common.ports import Queries, Reader
+from shoal.store.common.scan_limiter import Turns
+from shoal.store.pipeline.sequencer import Sequencer
+from shoal.store.state.memory import StoreMemory
+from shoal.types import Consistency, Limits
+
+T = TypeVar("T")
+ASK_AGAIN_S = 0.02
+CONCURRENT_FOLDS = 2
+WAITING_FOLDS = 4096
+
+
+class Leadership(Protocol):
+    """What a store must know about the cluster that replicates it."""
+
+    @property
+    def term(self) -> int:
+        """The current term."""
+
+    @property
+    def feature_level(self) -> int:
+        """The feature level that will be in force for commands proposed now."""
+
+    @property
+    def has_others(self) -> bool:
+        """Whether another board could become the leader."""
+
+    @property
+    def serves(self) -> bool:
+        """Whether this node leads and accepts commands."""
+
+    @property
+    def has_decided_all(self) -> bool:
+        """Whether this node leads, accepts commands, and has decided every entry that it knows to be committed."""
+
+    @property
+    def leader(self) -> str | None:
+        """The id of the leader, if one is known."""
+
+    def require_leader(self) -> None:
+        """Raise NoLeader, NoQuorum or Unavailable if there has been no leader for some time."""
+
+    async def read_index(self, *, confirmed: bool) -> int:
+        """The index of the entry that must be applied before a read. Raises NoLeader."""
+
+
+_CONSISTENCIES: tuple[str, ...] = get_args(Consistency)
+
+
+class StoreContext:
+    """The resources of one store.
+
+    Waiting appends are in `writer_partitions` queues, chosen by a hash of the stream id.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        sequencer: Sequencer,
+        reader: Reader,
+        queries: Queries,
+        ids: EventIds,
+        limits: Limits,
+        timeout_ms: int,
+        writer_partitions: int,
+        queue_limit: int,
+        now_ms: Callable[[], int],
+        leadership: Leadership,
+        parked: Callable[[], Mapping[str, int]],
+        history: Callable[[], str],
+        clock_state: Callable[[], ClockState] = ClockState,
+    ) -> None:
+        self.name = name
+        self.sequencer = sequencer
+        self.reader = reader
+        self.queries = queries
+        self.ids = ids
+        self.limits = limits
+        self.now_ms = now_ms
+        """Monotonic time in milliseconds."""
+        self.leadership = leadership
+        self.parked = parked
+        """The number of parked events of each subscription that are in the database."""
+        self.history = history
+        """Returns the id of the history that the store's positions belong to."""
+        self.clock_state = clock_state
+        """Reads the board's clock, and says how far it is trusted."""
+        self.folds = Turns(
+            "aggregates", running=CONCURRENT_FOLDS, waiting=WAITING_FOLDS, timeout_ms=timeout_ms
+        )
+        """An aggregate takes a turn for each page, so few pages are in memory and long ones let short ones pass."""
+        self.timeout_ms = timeout_ms
+        self._partitions = writer_partitions
+        self._queue_limit = queue_limit
+        self._closed = self._dropped = False
+        self.is_inherited = False
+        """Whether this process was forked from the one that opened the store."""
+        self._keeps_up = True
+        """Whether everything that the last read had to see was already applied."""
+        self._moved = asyncio.Event()
+        sequencer.listeners[name] = self._wake
+        own(self)
+
+    @property
+    def memory(self) -> StoreMemory:
+        """The state of the store in memory. Raises ShuttingDown if the store is closed, NotFound if it was dropped."""
+        memory = self.sequencer.stores.get(self.name)
+        if memory is None or self._closed:
+            raise self.over()
+        return memory
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the store can be used."""
+        return not self._closed and self.name in self.sequencer.stores
+
+    def steady_us(self) -> int | None:
+        """The current time if it is reliable enough to remove events by age, else None."""
+        return self.clock_state().steady_us
+
+    def _require_open(self) -> None:
+        if self._closed:
+            raise self.over()
+
+    def over(self) -> ShoalError:
+        """The error for calls to a store that is closed or was dropped."""
+        if self.is_inherited:
+            return not_ours(f"store {self.name!r}")
+        if self._dropped or self.name not in self.sequencer.stores:
+            return NotFound(f"store {self.name!r} does not exist", store=self.name)
+        return ShuttingDown(f"store {self.name!r} is closed")
+
+    def submit(self, command: Command, stream_id: str, size: int) -> asyncio.Future[Any]:
+        """Queue a command in the partition of its stream.
+
+        Raises the errors of Sequencer.submit and `require_leader`.
+        """
+        self._require_open()
+        self.leadership.require_leader()
+        lane = partition_hash(stream_id.encode(), self._partitions)
+        return self.sequencer.submit(
+            command, size, lane=lane, lane_limit=self._queue_limit, timeout_ms=self.timeout_ms
+        )
+
+    async def read_applied(self, query: Callable[..., T], *arguments: Any) -> T:
+        """Run a query on the writer's connection, which sees everything decided so far.
+
+        Raises the errors of `memory`.
+        """
+        self._require_open()
+        self.sequencer.hand_over()
+        return await self.reader.run_on_writer(query, *arguments)
+
+    async def read_barrier(self, consistency: Consistency | None) -> None:
+        """Wait until this node has applied what a read of this consistency must see.
+
+        For `local` that is nothing. For `leader` it is everything that the leader knows to be committed. For
+        `linearizable`, which None stands for, a quorum must also confirm the leader, because one that was cut off may
+        not know that another was elected. Raises NoLeader, Timeout and InvalidRequest.
+        """
+        if self._needs_no_barrier(consistency):
+            return
+        deadline_ms = self.now_ms() + self.timeout_ms
+        had = self.sequencer.applied_index
+        index = await self._read_index(consistency, deadline_ms)
+        self._keeps_up = index <= had
+        await self.sequencer.wait_applied(index, max(1, deadline_ms - self.now_ms()))
+
+    async def read_consistently(
+        self, consistency: Consistency | None, read: Callable[[], Awaitable[T]], *, in_memory: bool = False
+    ) -> T:
+        """Make a read with the given consistency. Raises the errors of `read_barrier` and of `read`.
+
+        The read is made while the leader and the quorum are asked. Its result is used if no more entries had to be
+        applied. If the last read had to wait for entries, this one waits before it reads, so that it does not read
+        twice. So does a read from memory, which takes no time.
+        """
+        if self._needs_no_barrier(consistency):
+            return await read()
+        if in_memory or not self._keeps_up:
+            await self.read_barrier(consistency)
+            return await read()
+        had = self.sequencer.applied_index
+        deadline_ms = self.now_ms() + self.timeout_ms
+        asking = asyncio.ensure_future(self._read_index(consistency, deadline_ms))
+        try:
+            found = await _outcome(read())
+            index = await asking
+        finally:
+            asking.cancel()
+        self._keeps_up = index <= had
+        if not self._keeps_up:
+            await self.sequencer.wait_applied(index, max(1, deadline_ms - self.now_ms()))
+            return await read()
+        if isinstance(found, Exception):
+            raise found
+        return found
+
+    def _needs_no_barrier(self, consistency: Consistency | None) -> bool:
+        """Whether a read can begin without waiting.
+
+        Raises InvalidRequest, and the error of `over` for a closed store.
+        """
+        self._require_open()
+        if consistency is not None and consistency not in _CONSISTENCIES:
+            raise InvalidRequest(
+                f"consistency is {', '.join(_CONSISTENCIES[:-1])} or {_CONSISTENCIES[-1]}",
+                pointer="consistency",
+            )
+        if consistency == "local":
+            return True
+        believed = consistency == "leader" or not self.leadership.has_others
+        return believed and self.leadership.has_decided_all
+
+    async def _read_index(self, consistency: Consistency | None, deadline_ms: int) -> int:
+        """Ask for the read index, and repeat that while there is no leader.
+
+        Raises NoLeader and errors of `require_leader`.
+        """
+        while True:
+            self.leadership.require_leader()
+            try:
+                return await self.leadership.read_index(confirmed=consistency != "leader")
+            except NoLeader:
+                if self._closed or self.now_ms() >= deadline_ms:
+                    raise
+                await asyncio.sleep(ASK_AGAIN_S)
+
+    async def require_history(self, history: str) -> None:
+        """Raise OtherHistory if positions of that history do not belong to this store.
+
+        Raises errors of `read_barrier`.
+        """
+        if history == self.history():
+            return
+        # This board may be behind the one that the client asked before.
+        await self.read_barrier("linearizable")
+        self._require_open()
+        if history != self.history():
+            raise OtherHistory(history, self.history())
+
+    async def require_reached(self, position: int, pointer: str) -> None:
+        """Raise InvalidRequest for a position that the store has not reached. Raises the errors of `read_barrier`."""
+        if position > self.memory.state.position:
+            # This board may be behind the one that returned the position.
+            await self.read_barrier("linearizable")
+            check_reached(position, self.memory.state.position, pointer)
+
+    def _wake(self) -> None:
+        self._moved.set()
+
+    async def wait_beyond(self, position: int, deletes: int | None = None) -> None:
+        """Wait until the head is past `position`, or until there were more than `deletes` deletes (None: any change).
+
+        Raises the errors of `memory` if the store closes or is dropped.
+        """
+        while self.memory.state.position <= position and deletes in (None, self.memory.deletes):
+            self._moved.clear()
+            await self._moved.wait()
+
+    async def wait_for(self, position: int, timeout_ms: int) -> None:
+        """Wait until the head is at `position` or past it. Raises Timeout."""
+        try:
+            async with asyncio.timeout(timeout_ms / 1_000):
+                await self.wait_beyond(position - 1)
+        except TimeoutError as error:
+            raise Timeout(f"position {position} was not reached in {timeout_ms} ms") from error
+
+    def inherited(self) -> None:
+        """Called in a forked child process. See shoal.base.processes."""
+        self._closed = self.is_inherited = True
+
+    def close(self, *, dropped: bool = False) -> None:
+        """End all waits and refuse new calls.
+
+        A store that was `dropped` stays unusable even if the name is used again.
+        """
+        self._closed, self._dropped = True, dropped
+        self._moved.set()
+
+
+async def _outcome(work: Awaitable[T]) -> T | Exception:
+    """The result of the work, or the exception that it raised."""
+    try:
+        return await work
+    except Exception as error:  # noqa: BLE001 - the caller raises it if the result is needed
+        return error

@@ -1,0 +1,350 @@
+"""Decides entries in the order of the log, and collects the results for the database.
+
+Every member makes the same decisions, because they depend only on the entry, the state in memory, and the *read set*,
+which is the data that was read from the database for the entry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from shoal.base.futures import fail, resolve
+from shoal.errors import NotFound, ShoalError
+from shoal.model.machine.commands import (
+    Append,
+    AppendAndSave,
+    CatalogCommand,
+    ChangeTokens,
+    Command,
+    CreateStore,
+    CutStream,
+    DeleteStream,
+    DropStore,
+    Origin,
+    Proposal,
+    SaveSnapshot,
+    decode,
+)
+from shoal.model.machine.feature_levels import FIRST_LEVEL, understood
+from shoal.model.machine.head import Head
+from shoal.model.machine.machine import Change, StoreState, decide
+from shoal.model.machine.stored_ids import StoredId
+from shoal.model.machine.subscriptions import SubscriptionState
+from shoal.model.time.event_time import happened_us
+from shoal.raft.log import Kind, feature_level_of
+from shoal.raft.messages import Entry
+from shoal.store.common.ports import Applier, ApplyEntry, Need, Proposed, ReadSet, StoreChanges
+from shoal.store.pipeline.lanes import Checked, Pending
+from shoal.store.pipeline.state_digest import check
+from shoal.store.state.memory import StoreMemory
+from shoal.types import Query
+
+HELD_COMMANDS = 512
+HELD_BYTES = 256 * 1024
+
+_CATALOGUE = (CreateStore, DropStore, ChangeTokens)
+
+Answer = tuple[asyncio.Future[Any], Any]
+
+
+class Counters(msgspec.Struct):
+    """Counters since the start of the process."""
+
+    entries: int = 0
+    commands: int = 0
+    conflicts: int = 0
+    refused: int = 0
+
+
+class Decidable(msgspec.Struct, gc=False, eq=False):
+    """An entry with what its decision needs. `futures` has those of local callers, by command; `size` is in bytes."""
+
+    proposal: Proposal
+    size: int
+    futures: Sequence[asyncio.Future[Any] | None]
+    checked: list[Checked | None]
+    configuration: bytes | None = None
+
+
+def committed_entry(
+    entry: Entry, answered: Callable[[Sequence[Origin]], Mapping[int, Pending]]
+) -> tuple[Decidable, Sequence[Pending]]:
+    """An entry that was committed by a leader, and the local callers that wait for it. Raises CodecError."""
+    proposal = decode(entry.data) if entry.kind == Kind.NORMAL else Proposal(0, 0, [])
+    waiting = answered(proposal.origins) if proposal.origins else {}
+    places = range(len(proposal.commands))
+    futures = [waiting[place].future if place in waiting else None for place in places]
+    configuration = entry.data if entry.kind == Kind.CONFIGURATION else None
+    decidable = Decidable(proposal, len(entry.data), futures, [None] * len(places), configuration)
+    return decidable, list(waiting.values())
+
+
+class _View:
+    """A store as it is after the previous command: from memory, or else from the read set."""
+
+    __slots__ = ("_fetched", "_memory", "checked")
+
+    def __init__(self, memory: StoreMemory, fetched: ReadSet) -> None:
+        self._memory = memory
+        self._fetched = fetched
+        self.checked: Checked | None = None
+        """The result of the search for the condition of the current command."""
+
+    def head(self, stream_id: str) -> Head | None:
+        try:
+            return self._memory.head(stream_id)
+        except KeyError:
+            head = self._fetched.heads[stream_id]
+            self._memory.learn(stream_id, head)
+            return head
+
+    def stored_id(self, stream_id: str, event_id: bytes | str) -> StoredId | None:
+        return self._memory.stored_id(stream_id, event_id) or self._fetched.ids.get((stream_id, event_id))
+
+    def first_match(self, query: Query, after: int) -> int | None:
+        hit = None if self.checked is None else self.checked.hit
+        if hit is None:
+            return self._memory.first_match(query, after)
+        return None if hit.stream_id is None else hit.position
+
+    def removed_match(self, query: Query, after: int) -> int | None:
+        hit = None if self.checked is None else self.checked.hit
+        return self._memory.removed_match(query, after) if hit is None else hit.position
+
+    def subscription(self, name: str) -> SubscriptionState | None:
+        return self._memory.subscriptions.get(name)
+
+    def revision(self, document_id: str) -> int:
+        return self._memory.revisions.get(document_id) or self._fetched.revisions[document_id]
+
+
+class Decider:
+    """Decides entries and holds the stores in memory. `catalog_changed` is called for each change of the catalogue."""
+
+    def __init__(self, applier: Applier) -> None:
+        self._applier = applier
+        self._decided: list[ApplyEntry] = []
+        self._held_commands = 0
+        self._held_bytes = 0
+        self.stores: dict[str, StoreMemory] = {}
+        self.listeners: dict[str, Callable[[], None]] = {}
+        self.catalog_changed: Callable[[CatalogCommand], None] = _ignore
+        self.counters = Counters()
+        self.applied_index = 0
+        self.applied_term = 0
+        self.level = FIRST_LEVEL
+        """The feature level in force for the next entry."""
+        self.digested_index = 0
+        """The last entry whose state was compared with the leader's, or the first entry if there was none yet."""
+        self.time_us = 0
+        """When the last entry was proposed, as far as is known.
+
+        Before the first entry, when the last event happened.
+        """
+        self.committed: tuple[int, dict[str, int]] | None = None
+        """The last entry that is in the database, and the positions of the stores at that entry."""
+
+    def begin_after(self, index: int, term: int, level: int, time_us: int) -> None:
+        """Continue after entry `index`, which the database has. `time_us` is when the last event happened."""
+        self.time_us = time_us
+        self.applied_index = self.digested_index = index
+        self.applied_term = term
+        self.level = level
+
+    def forget(self) -> None:
+        """Free memory for what is in the database.
+
+        Must not be called between the read set of an entry and its decision.
+        """
+        for memory in self.stores.values():
+            memory.trim()
+        if self.committed is None:
+            return
+        index, positions = self.committed
+        self.committed = None
+        for name, position in positions.items():
+            found = self.stores.get(name)
+            # Otherwise the store was dropped and created again.
+            if found is not None and index >= found.since:
+                found.forget(index, position)
+
+    # -- read sets -------------------------------------------------------------------------------
+
+    def needs(self, commands: Sequence[Command]) -> list[Need]:
+        """What must be read from the database before these commands can be decided."""
+        needs: dict[str, Need] = {}
+        for command in commands:
+            memory = self.stores.get(command.store)
+            if memory is None:
+                continue
+            need = needs.get(command.store)
+            if need is None:
+                need = needs[command.store] = Need(command.store)
+            if isinstance(command, Append):
+                _need_of_append(need, memory, command)
+            elif isinstance(command, DeleteStream | CutStream | SaveSnapshot) and not memory.knows(
+                command.stream_id
+            ):
+                need.heads.add(command.stream_id)
+        return [need for need in needs.values() if need]
+
+    # -- deciding --------------------------------------------------------------------------------
+
+    def decide(
+        self, proposed: Proposed, entry: Decidable, fetched: Mapping[str, ReadSet], *, own: bool = False
+    ) -> None:
+        """Decide the commands of an entry in order, and answer the local callers. Raises StateDiverged."""
+        proposal = entry.proposal
+        if proposal.digest is not None and proposal.digest.index == self.applied_index:
+            if not own:
+                check(proposal.digest, self.stores)
+            self.digested_index = proposed.index
+        changes: dict[str, list[Change]] = {}
+        catalog: list[CatalogCommand] = []
+        views: dict[str, _View] = {}
+        answers: list[Answer] = []
+        for command, future, checked in zip(proposal.commands, entry.futures, entry.checked, strict=True):
+            if isinstance(command, _CATALOGUE):
+                self._decide_catalog(command, proposed.index)
+                catalog.append(command)
+                result: Any = proposed.index
+            else:
+                result = self._decide_command(
+                    command, checked, proposal, views, fetched, proposed.index, changes
+                )
+            if future is not None:
+                answers.append((future, result))
+        if entry.configuration is not None:
+            self.level = understood(feature_level_of(entry.configuration))
+        self.applied_index, self.applied_term = proposed.index, proposed.term
+        if proposal.commands:
+            self.time_us = happened_us(proposal.reading_us, proposal.clock_us)
+        self.counters.entries += 1
+        self.counters.commands += len(proposal.commands)
+        self._hold(proposed, entry, changes, catalog)
+        for name in changes:
+            if name in self.stores:
+                self.stores[name].report_rows()
+        for command in catalog:
+            self.catalog_changed(command)
+        _answer(answers)
+        for name in changes:
+            self.listeners[name]()
+
+    def _decide_command(
+        self,
+        command: Any,
+        checked: Checked | None,
+        proposal: Proposal,
+        views: dict[str, _View],
+        fetched: Mapping[str, ReadSet],
+        index: int,
+        changes: dict[str, list[Change]],
+    ) -> Any:
+        store = command.store
+        memory = self.stores.get(store)
+        if memory is None:
+            return NotFound(f"store {store!r} does not exist", store=store)
+        view = views.get(store)
+        if view is None:
+            view = views[store] = _View(memory, fetched.get(store) or ReadSet())
+        view.checked = checked
+        try:
+            decision = decide(
+                memory.state, view, command, proposal.clock_us, proposal.reading_us, level=self.level
+            )
+        except ShoalError as error:
+            self.counters.conflicts += 1
+            return error
+        change = decision.change
+        if change is not None:
+            memory.apply(index, change)
+            if store in changes:
+                changes[store].append(change)
+            else:
+                changes[store] = [change]
+        return decision.result
+
+    def _decide_catalog(self, command: CatalogCommand, index: int) -> None:
+        store = command.store
+        if isinstance(command, DropStore):
+            self.stores.pop(store, None)
+        elif isinstance(command, CreateStore) and store not in self.stores:
+            self.stores[store] = StoreMemory(StoreState(), since=index)
+            self.listeners.setdefault(store, _ignore_change)
+
+    # -- results for the database ----------------------------------------------------------------
+
+    def _hold(
+        self,
+        proposed: Proposed,
+        entry: Decidable,
+        changes: dict[str, list[Change]],
+        catalog: list[CatalogCommand],
+    ) -> None:
+        stores = [
+            StoreChanges(name, found, _copy(self.stores[name].state))
+            for name, found in changes.items()
+            if name in self.stores
+        ]
+        self._decided.append(
+            ApplyEntry(proposed.index, proposed.term, stores, catalog, entry.size, entry.configuration)
+        )
+        self._held_commands += len(entry.proposal.commands)
+        self._held_bytes += entry.size
+
+    @property
+    def holds_many(self) -> bool:
+        """Whether there are enough collected entries to wake the writer thread."""
+        return self._held_commands >= HELD_COMMANDS or self._held_bytes >= HELD_BYTES
+
+    def hand_over(self) -> None:
+        """Give the decided entries to the writer thread.
+
+        This happens after the next proposal, so that the writer works while the disk syncs, and not while callers
+        process their answers. Many small entries are given together: waking the writer for each of them cost a single
+        caller a fifth of its latency, and inserting rows by the hundred takes a quarter of the time for each. It must
+        be called before reading on the writer's connection.
+        """
+        if self._decided:
+            self._applier.apply(self._decided)
+            self._decided = []
+            self._held_commands = self._held_bytes = 0
+
+
+def _answer(answers: Sequence[Answer]) -> None:
+    for future, answer in answers:
+        if isinstance(answer, ShoalError):
+            fail(future, answer)
+        else:
+            resolve(future, answer)
+
+
+def _need_of_append(need: Need, memory: StoreMemory, command: Append) -> None:
+    if isinstance(command, AppendAndSave) and command.document.stream_id not in memory.revisions:
+        need.revisions += (command.document.stream_id,)
+    for write in command.writes:
+        stream_id = write.stream_id
+        known = memory.knows(stream_id)
+        if not known:
+            need.heads.add(stream_id)
+        if not known or memory.head(stream_id) is not None:
+            for event in write.events:
+                if event.own_id:
+                    need.ids.setdefault(stream_id, []).append(event.event_id)
+
+
+def _copy(state: StoreState) -> StoreState:
+    return msgspec.structs.replace(state)
+
+
+def _ignore(_: object) -> None:
+    """The default for `catalog_changed`."""
+
+
+def _ignore_change() -> None:
+    """The default listener of a new store."""

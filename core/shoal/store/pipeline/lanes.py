@@ -1,0 +1,240 @@
+"""Queues for commands that wait for an entry. A busy lane does not delay the others, and the total is limited."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import msgspec
+
+from shoal.base.futures import fail
+from shoal.errors import NotFound, ShoalError, Timeout, TooBusy
+from shoal.model.machine.commands import Append, Command, CreateStore, DeleteStream, DropStore
+from shoal.store.common.ports import Hit
+
+ENTRY_COMMANDS = 4_096
+ENTRY_BYTES = 256 * 1024
+"""An entry is closed when it has reached this size.
+
+Later entries wait for its sync, and memory holds it several times. A single larger append gets an entry of its own.
+"""
+QUEUED_BYTES = 64 * 1024 * 1024
+
+
+class Checked(msgspec.Struct, frozen=True, gc=False):
+    """The result of the search for a condition in the database: the first match, or None.
+
+    The search was made after `deletes` deletes, in the store that the entry `since` created. Nothing up to the position
+    `after` matches.
+    """
+
+    hit: Hit | None
+    deletes: int
+    after: int
+    since: int
+
+
+class PassedOn(msgspec.Struct, frozen=True, gc=False):
+    """The follower that a command came from, its number there, and the term in which it was accepted."""
+
+    node_id: str
+    number: int
+    term: int
+
+
+class Pending(msgspec.Struct, gc=False, eq=False):
+    """A command that waits for its decision. `deadline_ms` is monotonic; `checked` is set for conditions only.
+
+    `place` is the order in which commands were queued on this node.
+    """
+
+    command: Command
+    size: int
+    deadline_ms: int
+    future: asyncio.Future[Any]
+    lane: int = 0
+    checked: Checked | None = None
+    origin: PassedOn | None = None
+    place: int = 0
+
+    def fail(self, error: ShoalError) -> None:
+        """Answer with an error, unless the caller has stopped waiting."""
+        fail(self.future, error)
+
+    @property
+    def key(self) -> tuple[str, int]:
+        """Identifies the lane of the command."""
+        return (self.command.store, self.lane)
+
+
+class Lanes:
+    """The queues of all stores. A lane is identified by its store and a number.
+
+    A command that is *held* also counts in its lane, but is not taken, and later commands overtake it.
+    """
+
+    def __init__(self) -> None:
+        self._queues: dict[tuple[str, int], deque[Pending]] = {}
+        self._held: dict[tuple[str, int], dict[Pending, None]] = {}
+        self._bytes = 0
+        self._placed = 0
+
+    @property
+    def waiting(self) -> int:
+        """How many commands are queued or held."""
+        return sum(map(len, self._queues.values())) + sum(map(len, self._held.values()))
+
+    def put(self, pending: Pending, limit: int) -> None:
+        """Add a command at the end of its lane. Raises TooBusy."""
+        key = (pending.command.store, pending.lane)
+        queue = self._queues.get(key)
+        if queue is None:
+            queue = self._queues[key] = deque()
+        waiting = len(queue)
+        if self._held:
+            waiting += len(self._held.get(key, ()))
+        if waiting >= limit or (self._bytes and self._bytes + pending.size > QUEUED_BYTES):
+            raise TooBusy(
+                f"{waiting} appends wait in this writer partition; try again later", retry_after_ms=1_000
+            )
+        self._bytes += pending.size
+        self._append(queue, pending)
+
+    def _append(self, queue: deque[Pending], pending: Pending) -> None:
+        self._placed += 1
+        pending.place = self._placed
+        queue.append(pending)
+
+    def hold(self, pending: Pending, limit: int) -> None:
+        """Add a command that is not taken until it is released. Raises TooBusy."""
+        self.put(pending, limit)
+        self._queues[pending.key].pop()
+        self._hold(pending)
+
+    def _hold(self, pending: Pending) -> None:
+        self._held.setdefault(pending.key, {})[pending] = None
+
+    def release(self, pending: Pending) -> None:
+        """Queue a command that was held."""
+        if self.drop(pending):
+            self._bytes += pending.size
+            self._append(self._queues.setdefault(pending.key, deque()), pending)
+
+    def drop(self, pending: Pending) -> bool:
+        """Remove a command that was held. Returns false if it is not there any more."""
+        held = self._held.get(pending.key, {})
+        if pending not in held:
+            return False
+        del held[pending]
+        if not held:
+            del self._held[pending.key]
+        self._bytes -= pending.size
+        return True
+
+    def take(self, is_current: Callable[[Pending], bool] | None) -> list[Pending]:
+        """Take commands for the next entry from every lane in turn.
+
+        If `is_current` returns false for a command with a condition, the command is held again. With None, all commands
+        are taken.
+        """
+        batch: list[Pending] = []
+        size = 0
+        deleting: set[str] = set()
+        remade: set[str] = set()
+        queues = [queue for queue in self._queues.values() if queue]
+        while queues and len(batch) < ENTRY_COMMANDS and size < ENTRY_BYTES:
+            share = max(1, (ENTRY_COMMANDS - len(batch)) // len(queues))
+            for queue in queues:
+                for _ in range(min(share, len(queue))):
+                    if (deleting or remade) and _must_wait(queue[0].command, deleting, remade):
+                        break
+                    pending = queue.popleft()
+                    self._bytes -= pending.size
+                    if pending.future.done():
+                        continue
+                    if is_current is not None and pending.checked is not None and not is_current(pending):
+                        self._bytes += pending.size
+                        self._hold(pending)
+                        continue
+                    if isinstance(pending.command, DeleteStream):
+                        deleting.add(pending.command.store)
+                    elif isinstance(pending.command, CreateStore | DropStore):
+                        remade.add(pending.command.store)
+                    batch.append(pending)
+                    size += pending.size
+                    if size >= ENTRY_BYTES:
+                        break
+                if size >= ENTRY_BYTES:
+                    break
+            queues = [
+                queue for queue in queues if queue and not _must_wait(queue[0].command, deleting, remade)
+            ]
+        return batch
+
+    def put_back(self, batch: Sequence[Pending]) -> None:
+        """Queue commands again in their original order."""
+        mixed: set[tuple[str, int]] = set()
+        for pending in reversed(batch):
+            queue = self._queues.setdefault(pending.key, deque())
+            if queue and queue[0].place < pending.place:  # an earlier one was put back before
+                mixed.add(pending.key)
+            queue.appendleft(pending)
+            self._bytes += pending.size
+        for key in mixed:
+            self._queues[key] = deque(sorted(self._queues[key], key=lambda pending: pending.place))
+
+    def expire(self, now_ms: float, late: Callable[[], ShoalError]) -> None:
+        """Answer the commands that have waited too long with the error from `late`. They were not applied."""
+        for key, queue in self._queues.items():
+            overdue = [pending for pending in queue if pending.deadline_ms <= now_ms]
+            if overdue:
+                self._queues[key] = deque(pending for pending in queue if pending.deadline_ms > now_ms)
+            for pending in overdue:  # commands that were held are not sorted by deadline, so all were checked
+                self._bytes -= pending.size
+                pending.fail(late())
+        for pending in [each for held in self._held.values() for each in held]:
+            if pending.deadline_ms <= now_ms:
+                self.drop(pending)
+                pending.fail(Timeout("looking up the condition took too long; name rarer types or tags"))
+
+    def drop_store(self, store: str) -> None:
+        """Answer the commands for a dropped store, so that none of them reaches a new store with its name."""
+        gone = NotFound(f"store {store!r} does not exist", store=store)
+        for key in [key for key in self._queues if key[0] == store]:
+            queue = self._queues.pop(key)
+            kept = deque(pending for pending in queue if isinstance(pending.command, CreateStore | DropStore))
+            if kept:
+                self._queues[key] = kept
+            for pending in queue:
+                if pending not in kept:
+                    self._bytes -= pending.size
+                    pending.fail(gone)
+        for pending in [each for key, held in self._held.items() if key[0] == store for each in held]:
+            self.drop(pending)
+            pending.fail(gone)
+
+    def fail_all(self, error: ShoalError) -> None:
+        """Answer all waiting commands with an error."""
+        for queue in self._queues.values():
+            for pending in queue:
+                pending.fail(error)
+            queue.clear()
+        for held in self._held.values():
+            for pending in held:
+                pending.fail(error)
+        self._held.clear()
+        self._bytes = 0
+
+
+def _must_wait(command: Command, deleting: set[str], remade: set[str]) -> bool:
+    """Whether a command must not be in the same entry as those already taken, and waits for the next one.
+
+    A condition must not follow a delete of the same store: its match was found before, and the delete could hide it.
+    And no command may follow the creation or drop of its store, because the read set is from the store as it was before
+    the entry. Otherwise replay, which decides from the database, could come to another result.
+    """
+    if command.store in remade:
+        return True
+    return isinstance(command, Append) and command.condition is not None and command.store in deleting

@@ -1,0 +1,126 @@
+"""Makes the proposals of a leader: collected commands, the time, and sometimes a digest of the leader's state."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+import msgspec
+
+from shoal.base.clock import Clock
+from shoal.errors import InternalError
+from shoal.model.encoding.names import PRIVATE_PREFIX, SYSTEM_PREFIX
+from shoal.model.machine.commands import (
+    Append,
+    AppendAndSave,
+    Command,
+    CreateStore,
+    CreateSubscription,
+    Origin,
+    Proposal,
+    SaveSnapshot,
+    StateDigest,
+    encode,
+)
+from shoal.model.time.event_time import Disagreement, EventTime, Times, disagreement
+from shoal.store.common.ports import Proposed, ReadSet
+from shoal.store.pipeline.conditions import proposed_command
+from shoal.store.pipeline.decider import Decidable, Decider
+from shoal.store.pipeline.lanes import Pending
+from shoal.store.pipeline.state_digest import FORM, digest_of
+from shoal.types import timestamp
+
+_log = logging.getLogger("shoal.store")
+
+DIGEST_ENTRIES = 1_000
+"""After this many entries, one carries the digest of the state before it."""
+
+
+class UnderWay(msgspec.Struct, eq=False):
+    """The entry being processed.
+
+    `waiting` has the local callers. If this node proposed it (`own`), these are its commands.
+    """
+
+    entry: Decidable
+    waiting: Sequence[Pending]
+    own: bool
+    proposed: Proposed | BaseException | None = None
+    fetched: dict[str, ReadSet] | BaseException | None = None
+    searching: bool = False
+
+
+def needs_room(command: Command) -> bool:
+    """Whether the command is refused while the disk is full. All others free space, or settle events that use it.
+
+    An append to a system stream is part of a removal, which frees more space than the append takes. A private
+    snapshot replaces the one before it, and alarms need it to report that the disk is full.
+    """
+    if isinstance(command, AppendAndSave):
+        return not command.urgent
+    if isinstance(command, Append):
+        return not command.writes[0].stream_id.startswith(SYSTEM_PREFIX)
+    if isinstance(command, SaveSnapshot):
+        return not command.stream_id.startswith(PRIVATE_PREFIX)
+    return isinstance(command, CreateStore | CreateSubscription)
+
+
+def make_proposal(
+    batch: Sequence[Pending], decider: Decider, clock: Clock, event_time: EventTime
+) -> Proposal:
+    """The next entry. All decided entries come directly before it, unless the membership changes in between."""
+    times = _times(decider, clock, event_time)
+    origins = [
+        Origin(place, pending.origin.node_id, pending.origin.number)
+        for place, pending in enumerate(batch)
+        if pending.origin is not None
+    ]
+    digest = None
+    if decider.applied_index - decider.digested_index >= DIGEST_ENTRIES - 1:
+        digest = StateDigest(decider.applied_index, digest_of(decider.stores), FORM)
+    commands = [proposed_command(pending) for pending in batch]
+    return Proposal(times.order_us, times.time_us, commands, origins, digest)
+
+
+def _times(decider: Decider, clock: Clock, event_time: EventTime) -> Times:
+    """The times for an entry that is proposed now. Logs when clocks begin to disagree, and when they agree again."""
+    reading_us = (reading := clock.wall()).epoch_us
+    latest_us = max((memory.state.epoch_us for memory in decider.stores.values()), default=0)
+    times = event_time.stamp(reading, clock.monotonic_ms(), decider.time_us)
+    found = disagreement(times, reading_us, latest_us)
+    if found != event_time.disagreement:
+        event_time.disagreement = found
+        if found is None:
+            _log.info("the clock and the times of events agree again")
+        else:
+            now, clocks, latest = map(timestamp, (times.time_us, reading_us, latest_us))
+            _log.warning(_DISAGREEMENTS[found].format(now=now, clock=clocks, latest=latest))
+    return times
+
+
+_DISAGREEMENTS: Final[Mapping[Disagreement, str]] = {
+    "order-ahead": (
+        "the latest event has the timestamp {latest}, and it is {now}: a clock was wrong. Timestamps go on from there, "
+        "since they keep the order of events; clock_time says when an event happened"
+    ),
+    "clock-not-believed": (
+        "this board's clock says {clock}, which is not believed: events get {now} as their time. Have the clock "
+        "synchronised (chrony, systemd-timesyncd), or tell the board the time: shoal cluster time --now"
+    ),
+}
+
+
+def storable(batch: Sequence[Pending], decider: Decider) -> list[Pending]:
+    """The commands that can be stored. The others should have been refused before, and are answered with an error."""
+    good: list[Pending] = []
+    for pending in batch:
+        try:
+            encode(Proposal(0, 0, [pending.command]))
+            decider.needs([pending.command])
+        except Exception as error:  # noqa: BLE001 - reported to the caller
+            pending.fail(InternalError(f"the command cannot be stored: {error!r}"))
+            _log.exception("a command cannot be stored")
+        else:
+            good.append(pending)
+    return good

@@ -1,0 +1,433 @@
+"""The sequencer puts all commands of one turn of the event loop into one entry, and decides entries in log order.
+
+Only one entry is processed at a time, and the next one is collected while its sync runs (group commit). This also keeps
+the read set simple: when an entry is proposed, all entries before it are decided. Entries that other nodes proposed
+arrive committed and are decided in the same way. On a follower, commands are passed on to the leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from shoal.base.clock import Clock
+from shoal.errors import (
+    DiskFull,
+    NotFound,
+    ShuttingDown,
+    StateDiverged,
+    Timeout,
+)
+from shoal.model.machine.commands import (
+    Append,
+    CatalogCommand,
+    CodecError,
+    Command,
+    DropStore,
+    Proposal,
+    encode,
+)
+from shoal.model.time.event_time import EventTime
+from shoal.raft.messages import Entry
+from shoal.store.common.ports import Applier, Consensus, Fetcher, Proposed, ReadSet, Superseded
+from shoal.store.pipeline.command_queue import SWEEP_MS, CommandQueue, unknown_outcome
+from shoal.store.pipeline.committed import Committed
+from shoal.store.pipeline.conditions import Conditions, look_up
+from shoal.store.pipeline.decider import Counters, Decidable, Decider, committed_entry
+from shoal.store.pipeline.forwarding import Forwarding, Refused
+from shoal.store.pipeline.from_followers import FromFollowers
+from shoal.store.pipeline.lanes import Lanes, Pending
+from shoal.store.pipeline.proposal import UnderWay, make_proposal, needs_room, storable
+from shoal.store.state.memory import StoreMemory
+
+BACKLOG_HIGH = 4_000
+LANE_LIMIT = 1_000_000
+
+
+class Sequencer:
+    """Accepts commands on the event loop, and answers them in the order of the log."""
+
+    def __init__(
+        self,
+        *,
+        consensus: Consensus,
+        applier: Applier,
+        fetcher: Fetcher,
+        clock: Clock,
+        event_time: EventTime,
+        forwarding: Forwarding,
+        failed: Callable[[BaseException], None],
+    ) -> None:
+        self._consensus = consensus
+        self._applier = applier
+        self._fetcher = fetcher
+        self._clock = clock
+        self._event_time = event_time
+        self._forwarding = forwarding
+        self._failed = failed
+        self._loop = asyncio.get_running_loop()
+        self._decider = Decider(applier)
+        self._turn_set = self._sweeping = False
+        self.committed_entries = Committed()
+        self._under_way: UnderWay | None = None
+        self._closing = self._broken = False
+        self._idle = asyncio.Event()
+        self._idle.set()
+        self._moved = asyncio.Event()
+        self._tasks: set[asyncio.Task[None]] = set()
+        lanes = Lanes()
+        conditions = Conditions(consensus, self.stores, fetcher, lanes, self._wake, self.wait_applied)
+        self._queue = CommandQueue(consensus, clock, lanes, conditions, forwarding, self.counters, self._wake)
+        self.followers = FromFollowers(consensus, clock, self._queue_passed_on)
+        """Accepts the commands that followers pass on."""
+        self._decider.catalog_changed = self._on_catalog
+        self.catalog_changed: Callable[[CatalogCommand], None] = _ignore
+        """Called for each decided command that changes the catalogue."""
+        self.term_began: Callable[[], None] = _ignore
+        """Called when the first entry of a term has been decided."""
+        self.disk_full: DiskFull | None = None
+        """While this is set, appends are refused with it."""
+
+    @property
+    def stores(self) -> dict[str, StoreMemory]:
+        """The stores in memory, by name."""
+        return self._decider.stores
+
+    @property
+    def listeners(self) -> dict[str, Callable[[], None]]:
+        """By store name, the functions to call when a store has changed."""
+        return self._decider.listeners
+
+    @property
+    def counters(self) -> Counters:
+        """Counters since the start of the process."""
+        return self._decider.counters
+
+    @property
+    def applied_index(self) -> int:
+        """The index of the last decided entry."""
+        return self._decider.applied_index
+
+    @property
+    def applied_term(self) -> int:
+        """The term of the last decided entry."""
+        return self._decider.applied_term
+
+    def begin_after(self, index: int, term: int, level: int, time_us: int) -> None:
+        """See Decider.begin_after."""
+        self._decider.begin_after(index, term, level, time_us)
+
+    def _on_catalog(self, command: CatalogCommand) -> None:
+        if isinstance(command, DropStore):
+            self._queue.lanes.drop_store(command.store)
+        self.catalog_changed(command)
+
+    # -- accepting commands ----------------------------------------------------------------------
+
+    def submit(
+        self,
+        command: Command,
+        size: int,
+        *,
+        lane: int = 0,
+        lane_limit: int = LANE_LIMIT,
+        timeout_ms: int = 5_000,
+    ) -> asyncio.Future[Any]:
+        """Queue a command. The future gets its answer. Raises TooBusy, ShuttingDown, NotFound, DiskFull."""
+        if self._closing:
+            raise ShuttingDown("the store is closing")
+        store = command.store
+        if store not in self.stores and not isinstance(command, CatalogCommand):
+            raise NotFound(f"store {store!r} does not exist", store=store)
+        if self.disk_full is not None and self._consensus.serves:
+            self._require_room(command)
+        future: asyncio.Future[Any] = self._loop.create_future()
+        self._queue.put(
+            Pending(command, size, self._clock.monotonic_ms() + timeout_ms, future, lane), lane_limit
+        )
+        self._keep_sweeping()
+        return future
+
+    def _require_room(self, command: Command) -> None:
+        if self.disk_full is not None and needs_room(command):
+            self.counters.refused += 1
+            raise DiskFull(self.disk_full.detail)
+
+    @property
+    def waiting(self) -> int:
+        """How many commands are queued, including those whose condition is being looked up."""
+        return self._queue.lanes.waiting
+
+    @property
+    def _busy(self) -> bool:
+        """Whether an entry is being decided, or any caller is waiting for an answer."""
+        under_way = self._under_way
+        deciding = under_way is not None and not (
+            under_way.own and all(pending.future.done() for pending in under_way.waiting)
+        )
+        return deciding or self.waiting > 0 or self._forwarding.waiting > 0
+
+    def _wake(self) -> None:
+        if not self._turn_set and self._under_way is None:
+            self._turn_set = True
+            self._loop.call_soon(self._turn)
+
+    def resume(self) -> None:
+        """Continue after the writer thread has caught up or the leader may have changed."""
+        self._wake()
+
+    def _keep_sweeping(self) -> None:
+        if not self._sweeping:
+            self._sweeping = True
+            self._loop.call_later(SWEEP_MS / 1_000, self._sweep)
+
+    def expire(self, now: float) -> None:
+        """Answer commands whose deadline was before `now`. Queued ones were not applied, proposed ones may still be."""
+        for pending in () if self._under_way is None else self._under_way.waiting:
+            if pending.deadline_ms <= now:
+                pending.fail(unknown_outcome())
+        self._queue.expire(now)
+
+    def _sweep(self) -> None:
+        self.expire(now := self._clock.monotonic_ms())
+        self._queue.retry(now)
+        self._sweeping = self._busy
+        if self._sweeping:
+            self._loop.call_later(SWEEP_MS / 1_000, self._sweep)
+        else:
+            self._idle.set()
+
+    # -- one turn of the event loop --------------------------------------------------------------
+
+    def _turn(self) -> None:
+        self._turn_set = False
+        if self._under_way is not None or self._broken:
+            return
+        if self._applier.backlog > BACKLOG_HIGH:
+            self.hand_over()
+            return
+        if self.committed_entries:
+            self._begin(self.committed_entries.take())
+            return
+        batch = self._queue.take()
+        if batch:
+            self._idle.clear()
+            self._propose(batch, use_reserve=False)
+        elif not self._busy:
+            self._idle.set()
+        if not batch or self._decider.holds_many:
+            self.hand_over()
+
+    def _propose(self, batch: list[Pending], *, use_reserve: bool) -> None:
+        proposal = make_proposal(batch, self._decider, self._clock, self._event_time)
+        try:
+            payload = encode(proposal)
+            needs = self._decider.needs(proposal.commands)
+        except Exception:  # noqa: BLE001 - a defect; `storable` finds the command that caused it
+            self._propose_storable(batch, use_reserve=use_reserve)
+            return
+        entry = Decidable(proposal, len(payload), [p.future for p in batch], [p.checked for p in batch])
+        under_way = self._under_way = UnderWay(entry, batch, own=True, fetched=None if needs else {})
+        self._consensus.propose(payload, partial(self._on_proposed, under_way), use_reserve=use_reserve)
+        if needs:
+            self._fetcher.fetch(needs, partial(self._on_fetched, under_way))
+
+    def _propose_storable(self, batch: list[Pending], *, use_reserve: bool) -> None:
+        """Propose the batch without the commands that cannot be stored, so that the others are not affected."""
+        good = storable(batch, self._decider)
+        if len(good) == len(batch):  # the error is not in a single command, so the node cannot continue
+            self._under_way = UnderWay(Decidable(Proposal(0, 0, []), 0, [], []), batch, own=True)
+            self._break(RuntimeError("an entry cannot be proposed, though each of its commands can"))
+        elif good:
+            self._propose(good, use_reserve=use_reserve)
+        else:
+            self._wake()
+
+    # -- committed entries of other nodes --------------------------------------------------------
+
+    def take(self, entries: Sequence[Entry]) -> None:
+        """Accept committed entries that other nodes proposed, in the order of the log."""
+        self.committed_entries.add(entries)
+        self._idle.clear()
+        self._wake()
+
+    def _begin(self, entry: Entry) -> None:
+        """Start to decide a committed entry. It is decided when its read set has arrived."""
+        try:
+            decidable, waiting = committed_entry(entry, self._forwarding.answered)
+        except CodecError as error:
+            self._break(RuntimeError(f"entry {entry.index}: {error}. Install the release that wrote it"))
+            return
+        needs = self._decider.needs(decidable.proposal.commands)
+        under_way = self._under_way = UnderWay(decidable, waiting, own=False, fetched=None if needs else {})
+        under_way.proposed = Proposed(entry.index, entry.term)
+        if any(
+            isinstance(command, Append) and command.condition is not None
+            for command in decidable.proposal.commands
+        ):
+            under_way.searching = True
+            task = self._loop.create_task(self._search(under_way))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+        if needs:
+            self._fetcher.fetch(needs, partial(self._on_fetched, under_way))
+        self._decide_when_ready(under_way)
+
+    async def _search(self, under_way: UnderWay) -> None:
+        """Search matches for the conditions of an entry, in the state before it."""
+        try:
+            for place, command in enumerate(under_way.entry.proposal.commands):
+                if isinstance(command, Append) and command.condition is not None:
+                    under_way.entry.checked[place] = await look_up(self.stores, self._fetcher, command)
+        except Exception as error:  # noqa: BLE001 - a member that cannot decide a committed entry must end
+            self._break(error)
+            return
+        under_way.searching = False
+        self._decide_when_ready(under_way)
+
+    # -- between nodes ---------------------------------------------------------------------------
+
+    def _queue_passed_on(self, pending: Pending) -> None:
+        if self._closing:
+            raise ShuttingDown("the leader is closing")
+        self._require_room(pending.command)
+        self._queue.put(pending, LANE_LIMIT)
+        self._keep_sweeping()
+
+    def connection_broke(self) -> None:
+        """Repeat commands that were passed on, because they may be lost."""
+        self._forwarding.connection_broke()
+
+    def hear_refusal(self, refused: Refused) -> None:
+        """Handle the leader's refusal of a command from this node."""
+        self._queue.hear_refusal(refused)
+
+    # -- deciding --------------------------------------------------------------------------------
+
+    def _on_proposed(self, under_way: UnderWay, outcome: Proposed | BaseException) -> None:
+        under_way.proposed = outcome
+        self._decide_when_ready(under_way)
+
+    def _on_fetched(self, under_way: UnderWay, outcome: dict[str, ReadSet] | BaseException) -> None:
+        under_way.fetched = outcome
+        self._decide_when_ready(under_way)
+
+    def _decide_when_ready(self, under_way: UnderWay) -> None:
+        proposed, fetched = under_way.proposed, under_way.fetched
+        if proposed is None or fetched is None or under_way.searching or self._broken:
+            return
+        if isinstance(proposed, DiskFull | Superseded):
+            self._under_way = None
+            self._take_back(list(under_way.waiting), proposed)
+            return
+        broken = next((x for x in (proposed, fetched) if isinstance(x, BaseException)), None)
+        if broken is not None or isinstance(proposed, BaseException) or isinstance(fetched, BaseException):
+            self._break(broken or RuntimeError("unreachable"))
+            return
+        later_term = proposed.term > self._decider.applied_term
+        try:
+            self._decide_those_before(proposed.index)
+            self._decider.decide(proposed, under_way.entry, fetched, own=under_way.own)
+        except Exception as error:  # a defect; nothing may continue from a state that is only partly changed
+            self._break(error)
+            if isinstance(error, StateDiverged):
+                return
+            raise
+        self._under_way = None
+        if later_term:
+            self._queue.lanes.put_back(self._forwarding.take_unapplied(proposed.term))
+            self.term_began()
+        self._moved.set()
+        self._decider.forget()
+        self._wake()
+
+    def _decide_those_before(self, index: int) -> None:
+        """Decide committed entries before `index`, such as a membership change that overtook the current entry."""
+        while self.committed_entries and self.committed_entries.next_index < index:
+            entry = self.committed_entries.take()
+            decidable, _ = committed_entry(entry, self._forwarding.answered)
+            self._decider.decide(Proposed(entry.index, entry.term), decidable, {})
+
+    def _take_back(self, batch: list[Pending], why: DiskFull | Superseded) -> None:
+        if isinstance(why, DiskFull):
+            self._disk_full(batch, why)
+            return
+        self._queue.lanes.put_back(batch)  # it will never be applied, so the next leader can have it
+        self._wake()
+
+    def hand_over(self) -> None:
+        """Give decided entries to the writer thread. See Decider.hand_over."""
+        self._decider.hand_over()
+
+    def _break(self, error: BaseException) -> None:
+        self.give_up(error)
+        self._failed(error)
+
+    def give_up(self, error: BaseException) -> None:
+        """Stop and answer all callers with an error, because the log or the database has failed."""
+        self._closing = self._broken = True
+        for pending in () if self._under_way is None else self._under_way.waiting:
+            pending.fail(Timeout(f"the storage failed: {error}", outcome="unknown"))
+        self._queue.fail_all(error)
+        self._idle.set()
+        self._moved.set()
+
+    def _disk_full(self, batch: list[Pending], error: DiskFull) -> None:
+        """Refuse appends. Commands that free space are proposed once more, and may use the reserve."""
+        again: list[Pending] = []
+        for pending in batch:
+            if needs_room(pending.command) or pending.size < 0:
+                pending.fail(DiskFull(error.detail))
+                self.counters.refused += 1
+            else:
+                pending.size = -1
+                again.append(pending)
+        if again and self._may_propose_again(again):
+            self._propose(again, use_reserve=True)
+        else:
+            self._queue.lanes.put_back(again)
+            self._wake()
+
+    def _may_propose_again(self, batch: list[Pending]) -> bool:
+        """Whether the leadership and the log are unchanged since these commands were taken from their lanes."""
+        term = self._consensus.term
+        same_term = all(pending.origin is None or pending.origin.term == term for pending in batch)
+        return self._consensus.serves and same_term and not self.committed_entries
+
+    async def wait_applied(self, index: int, timeout_ms: int) -> None:
+        """Wait until entry `index` is decided on this node. Raises Timeout, ShuttingDown."""
+        if self.applied_index >= index:
+            return
+        try:
+            async with asyncio.timeout(timeout_ms / 1_000):
+                while self.applied_index < index:
+                    if self._closing:
+                        raise ShuttingDown("the store is closing")
+                    self._moved.clear()
+                    await self._moved.wait()
+        except TimeoutError as error:
+            raise Timeout(f"entry {index} was not applied in {timeout_ms} ms") from error
+
+    # -- commits of the database -----------------------------------------------------------------
+
+    def committed(self, index: int, positions: dict[str, int]) -> None:
+        """Note that SQLite has committed entries up to `index`. Memory for them is freed when no entry is undecided."""
+        self._decider.committed = (index, positions)
+        if self._under_way is None:
+            self._decider.forget()
+
+    async def close(self) -> None:
+        """Refuse new commands, and wait until all accepted ones are answered."""
+        self._closing = True
+        while not self._broken and self._busy:
+            self._idle.clear()
+            self._wake()
+            self._keep_sweeping()
+            await self._idle.wait()
+        self.hand_over()
+
+
+def _ignore(*_: object) -> None:
+    """The default for callbacks that are not set."""

@@ -1,0 +1,256 @@
+"""The state of a store in memory: heads of streams, and the tail of events that SQLite has not committed yet.
+
+SQLite commits rarely. So a read takes positions up to `base` from SQLite and later ones from the tail, whatever the
+writer thread has done meanwhile. Nothing is removed from the tail while an entry is undecided, because its read set may
+come from an older state of the file.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from typing import Protocol
+
+from shoal.model.machine.head import Head
+from shoal.model.machine.machine import (
+    Change,
+    DocumentSaved,
+    Row,
+    RowsAppended,
+    StoreState,
+    StreamCut,
+    StreamDeleted,
+    TimesCorrected,
+)
+from shoal.model.machine.removed_positions import NOTHING_REMOVED, Removed, last_match, together
+from shoal.model.machine.stored_ids import StoredId, decode_tags, stored_id_of
+from shoal.model.machine.subscriptions import (
+    SubscriptionChange,
+    SubscriptionChanged,
+    SubscriptionDeleted,
+    SubscriptionState,
+)
+from shoal.model.reads.query import compile_filter
+from shoal.model.time.timestamps import happened, span_of
+from shoal.store.state.tail import MemoryTail
+from shoal.types import EventFilter, Query
+
+HEADS_CACHED = 10_000
+_NEVER = 2**63 - 1
+
+
+def _all_of(rows: list[Row]) -> list[Row]:
+    return rows
+
+
+class Feed(Protocol):
+    """Is informed about decided changes on the event loop, before the callers are answered."""
+
+    def appended(self, rows: list[Row]) -> None:
+        """The rows of an entry were appended. All other changes of the entry were reported before."""
+
+    def deleted(self, stream_id: str) -> None:
+        """A stream was deleted, or its beginning was removed."""
+
+    def changed(self, change: SubscriptionChange) -> None:
+        """A subscription was changed or deleted."""
+
+
+class StoreMemory:
+    """The memory of one store. SQLite has positions up to `base`, and the store was created by the entry `since`."""
+
+    def __init__(
+        self, state: StoreState, since: int = 0, subscriptions: dict[str, SubscriptionState] | None = None
+    ) -> None:
+        self.state = state
+        self.subscriptions: dict[str, SubscriptionState] = subscriptions or {}
+        self.feed: Feed | None = None
+        self._unreported: list[Row] = []
+        self.since = since
+        self.base = state.position
+        self.events_appended = 0
+        self.bytes_appended = 0
+        self.tail = MemoryTail()
+        """The rows that SQLite has not committed, including those that a delete hides."""
+        self._heads: dict[str, Head | None] = {}
+        self.times_trimmed = 0
+        self._deletes: deque[tuple[int, str]] = deque()
+        self._deleted: dict[str, int] = {}
+        self._hidden: dict[str, int] = {}
+        self.deletes = 0
+        """How many deletes were decided since the start, including removals of the beginning of a stream."""
+        self._cuts: deque[tuple[int, Removed]] = deque()
+        self.removed = NOTHING_REMOVED
+        """What conditions must know about removed events, as far as SQLite has not committed it."""
+        self.revisions: dict[str, int] = {}
+        """The revisions of the documents that were saved since the start (shoal.store.revised_documents)."""
+
+    # -- heads -----------------------------------------------------------------------------------
+
+    def knows(self, stream_id: str) -> bool:
+        """Whether the stream's head is in memory."""
+        return stream_id in self._heads
+
+    def head(self, stream_id: str) -> Head | None:
+        """The head of a stream. Raises KeyError if it is not in memory."""
+        return self._heads[stream_id]
+
+    def learn(self, stream_id: str, head: Head | None) -> None:
+        """Keep a head that was read for an entry.
+
+        Only the sequencer may call this, because its reads are never outdated.
+        """
+        self._heads.setdefault(stream_id, head)
+
+    def learn_from_read(self, stream_id: str, head: Head | None, times_trimmed: int) -> None:
+        """Keep a head that a read of a user has found, if less than half of the room is used.
+
+        `times_trimmed` is the value from before the read. If it has changed, the head may be outdated: it may have been
+        changed, and then removed from memory, during the read.
+        """
+        if times_trimmed == self.times_trimmed and len(self._heads) < HEADS_CACHED // 2:
+            self._heads.setdefault(stream_id, head)
+
+    def trim(self) -> None:
+        """Remove heads that can be read from SQLite again. Must not be called while an entry is undecided."""
+        if len(self._heads) > HEADS_CACHED:
+            self.times_trimmed += 1
+            self._heads = {
+                name: known
+                for name, known in self._heads.items()
+                if name in self.tail or name in self._deleted
+            }
+
+    # -- the tail --------------------------------------------------------------------------------
+
+    def apply(self, index: int, change: Change) -> None:
+        """Apply an accepted change of entry `index`."""
+        if isinstance(change, RowsAppended):
+            self._append(change)
+        elif isinstance(change, StreamDeleted | StreamCut):
+            self.deletes += 1
+            if isinstance(change, StreamCut):
+                self._cuts.append((index, change.removed))
+                self.removed = together((self.removed, change.removed))
+            self._heads[change.stream_id] = change.head
+            self._deletes.append((index, change.stream_id))
+            self._deleted[change.stream_id] = self._deleted.get(change.stream_id, 0) + 1
+            self._hidden[change.stream_id] = _NEVER if change.head.tombstoned else change.head.visible_from
+            if self.feed is not None:
+                self.feed.deleted(change.stream_id)
+        elif isinstance(change, DocumentSaved):
+            self.revisions[change.saved.command.stream_id] = change.saved.command.version
+            if change.appended is not None:
+                self._append(change.appended)
+        elif isinstance(change, TimesCorrected):
+            self.tail.correct(change.before, self.state.corrections)
+        elif isinstance(change, SubscriptionChanged | SubscriptionDeleted):
+            self._change_subscription(change)
+
+    def report_rows(self) -> None:
+        """Report the rows of an entry to the feed together.
+
+        Reporting them one by one would double the cost of an append.
+        """
+        if self._unreported and self.feed is not None:
+            rows, self._unreported = self._unreported, []
+            self.feed.appended(rows)
+
+    def _change_subscription(self, change: SubscriptionChange) -> None:
+        if isinstance(change, SubscriptionChanged):
+            self.subscriptions[change.state.name] = change.state
+        else:
+            del self.subscriptions[change.name]
+        if self.feed is not None:
+            self.feed.changed(change)
+
+    def _append(self, change: RowsAppended) -> None:
+        self._heads.update(change.heads)
+        self.tail.extend(change.rows)
+        self.events_appended += len(change.rows)
+        self.bytes_appended += sum(len(row[6]) + len(row[8] or b"") for row in change.rows)
+        if self.feed is not None:
+            self._unreported.extend(change.rows)
+
+    def forget(self, index: int, position: int) -> None:
+        """Remove what SQLite has committed: entries up to `index`, and positions up to `position`."""
+        self.tail.forget(position)
+        if self._deletes and self._deletes[0][0] <= index:
+            self._forget_deletes(index)
+        if self._cuts and self._cuts[0][0] <= index:
+            while self._cuts and self._cuts[0][0] <= index:
+                self._cuts.popleft()
+            self.removed = together(removed for _, removed in self._cuts)
+        self.base = max(self.base, position)
+
+    def _forget_deletes(self, index: int) -> None:
+        """Remove committed deletes.
+
+        The mapping is replaced, because current reads of an older file still need the old one.
+        """
+        while self._deletes and self._deletes[0][0] <= index:
+            _, stream_id = self._deletes.popleft()
+            self._deleted[stream_id] -= 1
+            if not self._deleted[stream_id]:
+                del self._deleted[stream_id]
+        self._hidden = {stream_id: self._hidden[stream_id] for stream_id in self._deleted}
+
+    def stored_id(self, stream_id: str, event_id: bytes | str) -> StoredId | None:
+        """The event with that id among the stream's rows in the tail."""
+        row = self.tail.of_id(stream_id, event_id)
+        return None if row is None else stored_id_of(row)
+
+    def hides(self, row: Row) -> bool:
+        """Whether the row is hidden by a delete that SQLite has not committed."""
+        return row[1] < self._hidden.get(row[0], 0)
+
+    def readable_now(self) -> Callable[[list[Row]], list[Row]]:
+        """A function that removes rows hidden by the deletes known now, even if SQLite commits these meanwhile."""
+        hidden = self._hidden
+        return (lambda rows: [row for row in rows if row[1] >= hidden.get(row[0], 0)]) if hidden else _all_of
+
+    def changed_heads(self) -> dict[str, Head]:
+        """The heads of streams that SQLite has not committed in their latest state."""
+        heads = {name: self._heads[name] for name in (*self.tail.streams, *self._deleted)}
+        return {name: head for name, head in heads.items() if head is not None}
+
+    def hidden(self) -> Mapping[str, int]:
+        """For streams with deletes that SQLite has not committed, the first version that can be read.
+
+        Later deletes are added to the returned mapping, and none is removed from it.
+        """
+        return self._hidden
+
+    def is_readable(self, stream_id: str, version: int, deletes: int) -> bool:
+        """Whether an event that was readable after the first `deletes` deletes is certainly still readable."""
+        if stream_id not in self._heads:
+            return self.deletes == deletes
+        head = self._heads[stream_id]
+        return head is not None and not head.tombstoned and version >= head.visible_from
+
+    def matching(
+        self, selection: EventFilter, low: int, high: int, count: int, *, backward: bool
+    ) -> list[Row]:
+        """At most `count` readable rows in the tail that the selection matches."""
+        matches = compile_filter(selection)
+        span = span_of(selection)
+        found: list[Row] = []
+        for row in self.tail.candidates(selection, low, high, backward=backward):
+            tags = () if row[10] is None else decode_tags(row[10])
+            timely = span is None or span.has(happened(row))
+            if timely and matches(row[0], row[4], tags) and not self.hides(row):
+                found.append(row)
+                if len(found) == count:
+                    break
+        return found
+
+    def first_match(self, query: Query, after: int) -> int | None:
+        """The lowest position after `after` in the tail that the query matches."""
+        selection = EventFilter(query=query, system=True)
+        found = self.matching(selection, after + 1, self.state.position, 1, backward=False)
+        return found[0][2] if found else None
+
+    def removed_match(self, query: Query, after: int) -> int | None:
+        """See shoal.model.machine.machine.View. Considers only what SQLite has not committed."""
+        position = last_match(query, self.removed.last_of)
+        return position if position > after else None

@@ -1,0 +1,205 @@
+"""The rows that SQLite has not committed, with the same indexes as the database: position, stream, id, type and tag.
+
+So the cost of a read depends on the number of matches, and not on how far SQLite is behind.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from heapq import merge
+from itertools import islice
+from operator import itemgetter
+from typing import NamedTuple
+
+from shoal.model.machine.machine import Row
+from shoal.model.machine.stored_ids import decode_tags
+from shoal.model.reads.query import items_of
+from shoal.model.time.corrections import Corrections, corrected_rows
+from shoal.types import EventFilter, QueryItem
+
+_stream_of, _position_of = itemgetter(0), itemgetter(2)
+
+
+class _Stream:
+    """The rows of one stream. `ids` is an index by event id, which is built when it is first needed."""
+
+    __slots__ = ("ids", "rows")
+
+    def __init__(self) -> None:
+        self.rows: list[Row] = []
+        self.ids: dict[bytes | str, Row] | None = None
+
+
+class _Run(NamedTuple):
+    """The part from index `start` to `stop` of an ascending list of positions."""
+
+    positions: Sequence[int]
+    start: int
+    stop: int
+
+    @property
+    def length(self) -> int:
+        return self.stop - self.start
+
+    def in_order(self, *, backward: bool) -> Iterator[int]:
+        places = range(self.start, self.stop)
+        return map(self.positions.__getitem__, reversed(places) if backward else places)
+
+
+class MemoryTail:
+    """Rows in the order of their positions, without gaps."""
+
+    def __init__(self) -> None:
+        self._rows: list[Row] = []
+        self._streams: dict[str, _Stream] = {}
+        self._of_type: dict[str, list[int]] = {}
+        self._of_tag: dict[str, list[int]] = {}
+        self._indexed = 0
+        self._outdated = 0
+
+    def extend(self, rows: Sequence[Row]) -> None:
+        """Add newly appended rows."""
+        streams = self._streams
+        self._rows += rows
+        for row in rows:
+            stream = streams.get(row[0])
+            if stream is None:
+                stream = streams[row[0]] = _Stream()
+            stream.rows.append(row)
+            if stream.ids is not None:
+                stream.ids[row[3]] = row
+
+    def correct(self, before: Corrections, after: Corrections) -> None:
+        """Change the times of the rows from the corrections `before` to those `after`."""
+        rows = corrected_rows(self._rows, before, after)
+        self._rows, self._streams = [], {}
+        self.extend(rows)
+
+    def forget(self, position: int) -> None:
+        """Remove the rows up to a position."""
+        count = bisect_right(self._rows, position, key=_position_of)
+        for stream_id, gone in Counter(map(_stream_of, islice(self._rows, count))).items():
+            stream = self._streams[stream_id]
+            if gone == len(stream.rows):
+                del self._streams[stream_id]
+                continue
+            if stream.ids is not None:
+                for row in islice(stream.rows, gone):
+                    if stream.ids.get(row[3]) is row:  # otherwise a later event has the same id
+                        del stream.ids[row[3]]
+            del stream.rows[:gone]
+        del self._rows[:count]
+        self._outdate(min(count, self._indexed))
+
+    def _outdate(self, count: int) -> None:
+        """Count removed rows that are still in the indexes of types and tags.
+
+        These are cleared when most are outdated.
+        """
+        self._indexed -= count
+        self._outdated += count
+        if self._outdated > self._indexed:
+            self._of_type.clear()
+            self._of_tag.clear()
+            self._indexed = self._outdated = 0
+
+    # -- by stream -------------------------------------------------------------------------------
+
+    @property
+    def streams(self) -> Iterable[str]:
+        """The streams that have rows here."""
+        return self._streams.keys()
+
+    def __contains__(self, stream_id: str) -> bool:
+        """Whether the stream has rows here."""
+        return stream_id in self._streams
+
+    def first_version(self, stream_id: str) -> int | None:
+        """The version of the stream's first row, or None if it has none."""
+        stream = self._streams.get(stream_id)
+        return None if stream is None else stream.rows[0][1]
+
+    def of_id(self, stream_id: str, event_id: bytes | str) -> Row | None:
+        """The row of the stream that has this event id."""
+        stream = self._streams.get(stream_id)
+        if stream is None:
+            return None
+        if stream.ids is None:
+            stream.ids = {row[3]: row for row in stream.rows}
+        return stream.ids.get(event_id)
+
+    def of_stream(self, stream_id: str, low: int, high: int, count: int, *, backward: bool) -> list[Row]:
+        """The rows of the stream with versions from `low` to `high`, at most `count`."""
+        stream = self._streams.get(stream_id)
+        if stream is None:
+            return []
+        first = stream.rows[0][1]
+        start, stop = max(0, low - first), min(len(stream.rows), high - first + 1)
+        if stop <= start:
+            return []
+        if backward:
+            return stream.rows[max(start, stop - count) : stop][::-1]
+        return stream.rows[start : min(stop, start + count)]
+
+    def of_stream_within(self, stream_id: str, low: int, high: int) -> Iterator[Row]:
+        """The rows of the stream with positions from `low` to `high`."""
+        rows = self._streams[stream_id].rows if stream_id in self._streams else []
+        start, stop = bisect_left(rows, low, key=_position_of), bisect_right(rows, high, key=_position_of)
+        return iter(rows[start:stop])
+
+    # -- by position, type and tag ---------------------------------------------------------------
+
+    def between(self, low: int, high: int, *, backward: bool) -> Iterator[Row]:
+        """Rows with positions from `low` to `high`. Must be consumed before the tail changes."""
+        if not self._rows:
+            return iter(())
+        first = self._rows[0][2]
+        places = range(max(0, low - first), min(len(self._rows), high - first + 1))
+        return map(self._rows.__getitem__, reversed(places) if backward else places)
+
+    def candidates(self, selection: EventFilter, low: int, high: int, *, backward: bool) -> Iterator[Row]:
+        """Rows with positions from `low` to `high` that may match the selection, in order and without repetitions.
+
+        For each item of a query, these are the rows with the rarest of its tags or with one of its types. Must be
+        consumed before the tail changes.
+        """
+        items = items_of(selection)
+        if items is None or not self._rows:
+            return self.between(low, high, backward=backward)
+        self._index()
+        runs = [run for item in items for run in self._runs(item, max(low, self._rows[0][2]), high)]
+        return self._at(merge(*(run.in_order(backward=backward) for run in runs), reverse=backward))
+
+    def _at(self, positions: Iterable[int]) -> Iterator[Row]:
+        first, before = self._rows[0][2], 0
+        for position in positions:
+            if position != before:
+                yield self._rows[position - first]
+                before = position
+
+    def _runs(self, item: QueryItem, low: int, high: int) -> Sequence[_Run]:
+        of_types = [_run(self._of_type.get(name, ()), low, high) for name in item.types]
+        if item.tags:
+            rarest = min((_run(self._of_tag.get(name, ()), low, high) for name in item.tags), key=_length_of)
+            if not of_types or rarest.length <= sum(map(_length_of, of_types)):
+                return (rarest,)
+        return of_types
+
+    def _index(self) -> None:
+        """Add new rows to the indexes of types and tags. This is done only when a read needs them."""
+        for row in self._rows[self._indexed :]:
+            self._of_type.setdefault(row[4], []).append(row[2])
+            if row[10] is not None:
+                for tag in set(decode_tags(row[10])):
+                    self._of_tag.setdefault(tag, []).append(row[2])
+        self._indexed = len(self._rows)
+
+
+def _run(positions: Sequence[int], low: int, high: int) -> _Run:
+    return _Run(positions, bisect_left(positions, low), bisect_right(positions, high))
+
+
+def _length_of(run: _Run) -> int:
+    return run.length

@@ -1,0 +1,157 @@
+"""Folds a stream into one state, a page at a time. It uses only calls that every kind of store offers."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractAsyncContextManager, nullcontext
+from typing import Any, Final, Literal, NamedTuple
+
+from shoal.base.decimals import exact_value
+from shoal.errors import BeginningRemoved, InvalidRequest, NotFound
+from shoal.model.reads import aggregates
+from shoal.model.time.timestamps import LATEST_US, Exact, moment
+from shoal.store.api import Snapshots, Streams
+from shoal.store.common.checks import check_range
+from shoal.types import (
+    MAX_VERSION,
+    AggregateResult,
+    Consistency,
+    Direction,
+    Moment,
+    Snapshot,
+    decode_payload,
+    timestamp,
+)
+
+FOLD_PAGE: Final = 1_000
+
+Covering = Callable[[str, int], Awaitable[Snapshot | None]]
+"""Finds a stream's latest snapshot, up to a version, from which folding can continue."""
+
+
+class Folding(NamedTuple):
+    """The arguments of shoal.store.api.Store.aggregate."""
+
+    stream_id: str
+    finalize: bool
+    fold: Literal["left", "right"]
+    at: int | None
+    until: Moment | None
+    exact: bool
+
+
+class Folder:
+    """Computes one aggregate. Each page is read and folded within a `turn`. Raises InvalidRequest."""
+
+    def __init__(
+        self,
+        streams: Streams,
+        asked: Folding,
+        consistency: Consistency | None = "local",
+        turn: Callable[[], AbstractAsyncContextManager[object]] = nullcontext,
+    ) -> None:
+        if asked.fold not in ("left", "right"):
+            raise InvalidRequest("fold is left or right", pointer="fold")
+        if asked.at is not None:
+            check_range("at", asked.at, 0, MAX_VERSION)
+        self._streams = streams
+        self._asked = asked
+        self._turn = turn
+        self._consistency = consistency
+        self._until_us = None if asked.until is None else moment(asked.until, "until")
+        self._decode = exact_value if asked.exact else decode_payload
+
+    async def result(self, covering: Covering) -> AggregateResult:
+        """The aggregate. Raises the errors of shoal.store.api.Store.aggregate."""
+        asked = self._asked
+        async with self._turn():
+            last, unbroken = await self._versions()
+        if asked.fold == "right":
+            state = await self._fold_right(last)
+        else:
+            snapshot = await covering(asked.stream_id, unbroken) if unbroken >= 0 else None
+            state = await self._fold_left(snapshot, last)
+        return AggregateResult(last, aggregates.finalize(state) if asked.finalize else state)
+
+    async def snapshot_among(self, snapshots: Snapshots, stream_id: str, last: int) -> Snapshot | None:
+        """A `Covering` for any store. A snapshot that was saved before the event of its version covers nothing."""
+        for snapshot in reversed(await snapshots.list(stream_id, consistency=self._consistency)):
+            if snapshot.version <= last:
+                events = await self._streams.read(
+                    stream_id, snapshot.version, 1, consistency=self._consistency
+                )
+                if all(e.version != snapshot.version or e.epoch_us <= snapshot.epoch_us for e in events):
+                    return snapshot
+        return None
+
+    async def _versions(self) -> tuple[int, int]:
+        """The last version to fold, and the version up to which all events are to be folded.
+
+        A snapshot beyond the second includes an event that happened after `until`.
+        """
+        stream_id, at, until_us = self._asked.stream_id, self._asked.at, self._until_us
+        read, consistency = self._streams.read, self._consistency
+        first = await self._streams.read_page(stream_id, None, 1, consistency=consistency)
+        last = first.version if at is None else min(at, first.version)
+        if until_us is None:
+            return last, last
+        begins_at = first.begins_at
+        # The times of removed events are gone. They had certainly happened only when the next event arrived.
+        certain_us = max((max(event.epoch_us, event.clock_us) for event in first.events), default=until_us)
+        if begins_at is not None and until_us < certain_us:
+            raise BeginningRemoved(
+                stream_id,
+                begins_at,
+                f"the events of {stream_id!r} before version {begins_at} were removed, so it is unknown which of them "
+                f"had happened by then: fold until {timestamp(certain_us)} or later, or up to a version",
+            )
+        latest = await read(stream_id, last, 1, "backward", until=until_us, consistency=consistency)
+        if not latest and begins_at is not None:
+            return last, last  # only removed events are wanted, which a snapshot may cover
+        if not latest:
+            raise NotFound(
+                f"no event of {stream_id!r} had happened by {timestamp(until_us)}", stream_id=stream_id
+            )
+        last = latest[0].version
+        if until_us == LATEST_US:
+            return last, last
+        later = await read(stream_id, None, 1, since=Exact(until_us + 1), consistency=consistency)
+        return last, min([last, *(event.version - 1 for event in later)])
+
+    async def _fold_left(self, snapshot: Snapshot | None, last: int) -> dict[str, Any]:
+        saved = None if snapshot is None else self._decode(snapshot.data_raw, snapshot.content_type)
+        state = dict(saved) if isinstance(saved, Mapping) else {}
+        at = None if snapshot is None else snapshot.version + 1
+        while at is None or at <= last:
+            async with self._turn():
+                state, following = await self._fold_page(state, at, last, "forward")
+            at = last + 1 if following is None else following
+        return state
+
+    async def _fold_right(self, last: int) -> dict[str, Any]:
+        state: dict[str, Any] = {}
+        at: int | None = last
+        while at is not None:
+            async with self._turn():
+                state, at = await self._fold_page(state, at, last, "backward")
+        return state
+
+    async def _fold_page(
+        self, state: dict[str, Any], at: int | None, last: int, direction: Direction
+    ) -> tuple[dict[str, Any], int | None]:
+        """The state with the page that begins at version `at`, and the version of the next page."""
+        stream_id, until_us = self._asked.stream_id, self._until_us
+        page = await self._streams.read_page(
+            stream_id, at, FOLD_PAGE, direction, consistency=self._consistency
+        )
+        # A snapshot cannot help a fold from the right, because it covers the events that come last there.
+        if at is None or direction == "backward":
+            if page.begins_at is not None:
+                raise BeginningRemoved(stream_id, page.begins_at)
+        elif page.events and page.events[0].version != at:
+            raise BeginningRemoved(stream_id, page.events[0].version)
+        wanted = (
+            e for e in page.events if e.version <= last and (until_us is None or e.clock_us <= until_us)
+        )
+        fields = aggregates.fields(wanted, self._decode)
+        return aggregates.foldl(fields, state, exact=self._asked.exact), page.next

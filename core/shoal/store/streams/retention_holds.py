@@ -1,0 +1,131 @@
+"""Finds the events that subscriptions have not settled, and therefore keep from being removed."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+
+from shoal.base.wildcard import compile_wildcard
+from shoal.model.delivery.selectors import Selector, compile_selector
+from shoal.model.encoding.names import SYSTEM_PREFIX
+from shoal.model.machine.commands import Append, ProposedEvent, Write
+from shoal.model.machine.removed_positions import Removed, together
+from shoal.model.machine.subscriptions import SubscriptionState, hold_ms, holds
+from shoal.store.pipeline.context import StoreContext
+from shoal.types import ANY_VERSION
+
+LOOKED_AT: Final = 20_000
+"""How many events of a stream one query reads. Appends continue between the queries."""
+LOSSES: Final = "$retention"
+"""The stream that records which events were removed before a subscription had settled them."""
+LOST: Final = "unsettled-events-removed"
+RECORDED_AT_ONCE: Final = 1_000
+"""How many losses one command records."""
+
+
+class Backlog(NamedTuple):
+    """Events of a stream that a subscription has not settled: those from version `first` on.
+
+    It keeps those from `held` on.
+    """
+
+    subscription: str
+    first: int
+    held: int
+
+
+def hold_expired_us(context: StoreContext, state: SubscriptionState) -> int | None:
+    """The current time if the subscription has settled nothing for so long that it keeps only recent events, else None.
+
+    Like every rule about age, this one applies only while the time is reliable. A clock that is corrected by a year
+    must not end the protection.
+    """
+    now_us = context.steady_us()
+    if now_us is None:
+        return None
+    now_us = min(now_us, context.memory.state.epoch_us)
+    return None if holds(state, now_us) else now_us
+
+
+async def backlogs(context: StoreContext, stream_id: str, first: int, end: int) -> list[Backlog]:
+    """What subscriptions may not have settled of the events from version `first` to before `end`."""
+    found: list[Backlog] = []
+    removed: Removed | None = None
+    for each in list(context.memory.subscriptions.values()):
+        selector = compile_selector(each.definition)
+        if not selects_stream(selector, stream_id):
+            continue
+        after = await context.read_applied(context.queries.version_after, stream_id, each.checkpoint)
+        begin = max(first, after or 0)
+        if begin >= end:
+            continue
+        if removed is None and (selector.selection.types or selector.selection.tags):
+            removed = await _names(context, stream_id, first, end)
+        if removed is not None and not _selects_events(selector, removed, each.checkpoint):
+            continue
+        held = begin
+        if (now_us := hold_expired_us(context, each)) is not None:
+            young_us = now_us - hold_ms(each) * 1_000
+            old = await context.read_applied(context.queries.surplus, stream_id, None, young_us, None)
+            held = max(begin, old.end)
+        found.append(Backlog(each.name, begin, held))
+    return found
+
+
+async def _names(context: StoreContext, stream_id: str, first: int, end: int) -> Removed:
+    """The last positions of the event types and tags in a range of versions."""
+    parts = []
+    for low in range(first, end, LOOKED_AT):
+        high = min(end, low + LOOKED_AT) - 1
+        parts.append((await context.read_applied(context.queries.removable, stream_id, low, high)).removed)
+    return together(parts)
+
+
+def selects_stream(selector: Selector, stream_id: str) -> bool:
+    """Whether the selector may match events of the stream."""
+    if selector.stream_id is not None:
+        return selector.stream_id == stream_id
+    pattern = selector.selection.stream_pattern
+    if stream_id.startswith(SYSTEM_PREFIX) and not selector.selection.system:
+        return False
+    return pattern is None or compile_wildcard(pattern)(stream_id)
+
+
+def _selects_events(selector: Selector, removed: Removed, after: int) -> bool:
+    """Whether the selector may match events after a position. `removed` has the last positions of types and tags."""
+    selection = selector.selection
+    if selection.types:
+        return any(removed.last_of("type", name) > after for name in selection.types)
+    if selection.tags:
+        enough = any if selection.tags_match == "any" else all
+        return enough(removed.last_of("tag", name) > after for name in selection.tags)
+    return True
+
+
+async def record_losses(context: StoreContext, stream_id: str, lost: Sequence[Backlog], end: int) -> None:
+    """Record in a system stream what subscriptions lose when the events before version `end` are removed.
+
+    The record is durable before the removal, even if the disk is full (`shoal.store.pipeline.proposal.needs_room`).
+    Raises DiskFull if even the reserve has no room. Then nothing may be removed.
+    """
+    for start in range(0, len(lost), RECORDED_AT_ONCE):
+        part = lost[start : start + RECORDED_AT_ONCE]
+        events = [
+            ProposedEvent(event_id, own_id=False, event_type=LOST, data=_loss(stream_id, each, end))
+            for event_id, each in zip(context.ids.take(len(part)), part, strict=True)
+        ]
+        command = Append(context.name, [Write(LOSSES, ANY_VERSION, events)])
+        await context.submit(command, LOSSES, 200 * len(events))
+
+
+def _loss(stream_id: str, lost: Backlog, end: int) -> bytes:
+    return msgspec.json.encode(
+        {
+            "subscription": lost.subscription,
+            "stream_id": stream_id,
+            "first_version": lost.first,
+            "last_version": end - 1,
+        }
+    )

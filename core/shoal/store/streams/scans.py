@@ -1,0 +1,68 @@
+"""Reads that look into the payloads of many events: a field over time, and events with a value in their metadata."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shoal.base.wildcard import compile_wildcard
+from shoal.errors import Timeout
+from shoal.model.reads.series import Series, SeriesQuery
+from shoal.store.common.ports import Bounds, Relation, ScanView, Scope
+from shoal.store.common.scan_limiter import Turns
+from shoal.store.pipeline.context import StoreContext
+from shoal.types import MAX_VERSION, Direction, Event, EventFilter, EventsPage
+
+CONCURRENT_SCANS: Final = 2
+"""Further scans wait without a thread, so that a page full of charts leaves readers and cores to other requests."""
+WAITING_SCANS: Final = 64
+
+
+class LocalScans:
+    """The scans of one store. They read what this node has, so the caller waits for the consistency that it needs."""
+
+    def __init__(self, context: StoreContext) -> None:
+        self._context = context
+        self._turns = Turns(
+            "scans", running=CONCURRENT_SCANS, waiting=WAITING_SCANS, timeout_ms=context.timeout_ms
+        )
+
+    async def series(self, query: SeriesQuery, scope: Scope) -> Series:
+        """A numeric field over time, from a sample if the board is too slow for all events. Raises Timeout, TooBusy."""
+        context = self._context
+        types = () if query.event_type is None else (query.event_type,)
+        selection = EventFilter(types, system=scope.system, since=query.since_us, until=query.until_us)
+        async with self._turns.take():
+            view = self._view(scope, selection, query.stream_id)
+            try:
+                return await context.reader.run(context.queries.series, view, query)
+            except Timeout:
+                return await context.reader.run(
+                    context.queries.series, view, query._replace(only_sample=True)
+                )
+
+    async def related(
+        self, relation: Relation, scope: Scope, after: int | None, count: int, direction: Direction
+    ) -> EventsPage:
+        """A page of the related events, with the paging of `read_events`. Raises InvalidRequest, Timeout, TooBusy."""
+        context = self._context
+        backward = direction == "backward"
+        if after is not None:
+            await context.require_reached(after - 1 if backward else after, "after")
+        async with self._turns.take():
+            head = context.memory.state.position
+            bounds = Bounds(1, head, direction, count, context.limits.page_bytes)
+            if after is not None:
+                bounds = bounds._replace(high=after - 1) if backward else bounds._replace(low=after + 1)
+            view = self._view(scope, EventFilter(system=scope.system))
+            rows, reached = await context.reader.run(context.queries.related_rows, view, relation, bounds)
+        return EventsPage([Event.of_row(row) for row in rows], head, reached)
+
+    def _view(self, scope: Scope, selection: EventFilter, stream_id: str | None = None) -> ScanView:
+        memory = self._context.memory
+        rows = memory.matching(selection, memory.base + 1, memory.state.position, MAX_VERSION, backward=False)
+        if stream_id is not None:
+            rows = [row for row in rows if row[0] == stream_id]
+        if scope.patterns:
+            patterns = [*map(compile_wildcard, scope.patterns)]
+            rows = [row for row in rows if any(matches(row[0]) for matches in patterns)]
+        return ScanView(scope, memory.base, dict(memory.hidden()), rows)

@@ -1,0 +1,42 @@
+"""Corrections of event times in a local store. See shoal.model.time.corrections."""
+
+from __future__ import annotations
+
+from shoal.errors import InvalidRequest
+from shoal.model.machine.commands import CorrectTimes
+from shoal.model.machine.feature_levels import TIMES_CORRECTED
+from shoal.model.time.corrections import Correction, Corrections
+from shoal.store.pipeline.context import StoreContext
+
+
+class LocalCorrections:
+    """The corrections of event times in a store. Every read that begins after a change sees its effect."""
+
+    def __init__(self, context: StoreContext) -> None:
+        self._context = context
+
+    @property
+    def all(self) -> Corrections:
+        """The corrections in force, as far as this board knows."""
+        return self._context.memory.state.corrections
+
+    async def add(self, new: Correction) -> None:
+        """Correct the time of the events in a range of positions. Can be repeated safely. Raises InvalidRequest."""
+        await self._change(CorrectTimes(self._context.name, new=new))
+
+    async def take_back(self, correction_id: str) -> None:
+        """Remove a correction. Does nothing if there is none with this id."""
+        await self._change(CorrectTimes(self._context.name, back=correction_id))
+
+    async def _change(self, command: CorrectTimes) -> None:
+        context = self._context
+        if context.leadership.feature_level < TIMES_CORRECTED:
+            raise InvalidRequest(
+                f"corrections need feature level {TIMES_CORRECTED}: confirm it with `shoal cluster confirm`"
+            )
+        await context.submit(command, "", 0)
+        await context.read_applied(_nothing)  # then this board's database has the change, and reads see it
+
+
+def _nothing(_connection: object) -> None:
+    """Does nothing. The call returns when all earlier queries are done."""

@@ -1,0 +1,201 @@
+"""Counts the events that a subscription has not settled. Each position is searched once, and the counts are kept."""
+
+from __future__ import annotations
+
+import asyncio
+from array import array
+from bisect import bisect_right
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from shoal.model.delivery.selectors import Selector
+from shoal.store.common.ports import Bounds, Queries
+from shoal.store.pipeline.context import StoreContext
+
+BLOCK_EVENTS: Final = 5_000
+"""The most matches in a block, and the most positions in a step that has no index to follow."""
+INDEXED_POSITIONS: Final = 1_000_000
+PAYLOAD_ROWS: Final = 1_000
+PAYLOAD_BYTES: Final = 1024 * 1024
+NEWEST_PAYLOADS: Final = 20
+"""How many payloads `count_newest` decodes at most, because it does not yield to other tasks."""
+
+
+@dataclass(slots=True)
+class _Block:
+    """The matches among the positions from `low` to `high`.
+
+    Only blocks that a consumer has begun keep their `positions`, so that a long backlog takes little memory. A block is
+    `outdated` if some of its events may have been deleted.
+    """
+
+    low: int
+    high: int
+    matches: int
+    positions: Sequence[int] | None
+    outdated: bool = False
+
+
+class Lag:
+    """The unsettled events of a subscription, from its creation or last reset, which `life` identifies."""
+
+    def __init__(self, context: StoreContext, selector: Selector, life: int) -> None:
+        self.selector = selector
+        self.life = life
+        self.reached = 0
+        """Every matching event up to this position is settled."""
+        self._context = context
+        self._settled: Sequence[int] = ()
+        self._searched = 0
+        self._blocks: list[_Block] = []
+        self._deletes = 0
+        self._lock = asyncio.Lock()
+
+    @property
+    def uncounted(self) -> int:
+        """How many positions have not been searched."""
+        return max(0, self._context.memory.state.position - self._searched)
+
+    @property
+    def events(self) -> int:
+        """The number of unsettled events, with the `uncounted` ones. It is never too low."""
+        return self.uncounted + sum(
+            block.matches if block.positions is None else len(self._unsettled(block.positions))
+            for block in self._blocks
+        )
+
+    def advance(self, reached: int, settled: Sequence[int]) -> None:
+        """Note that the events up to `reached` are settled, and also those at the ascending positions `settled`."""
+        self._settled = settled
+        self.reached = max(self.reached, reached)
+        self._searched = max(self._searched, self.reached)
+        while self._blocks:
+            first = self._blocks[0]
+            if first.high > self.reached and first.matches:
+                left = [first.low] if first.positions is None else self._unsettled(first.positions)
+                if left:
+                    self.reached = max(self.reached, left[0] - 1)
+                    return
+            del self._blocks[0]
+        self.reached = self._searched
+
+    def outdate(self) -> None:
+        """Note that matching events may have been deleted."""
+        self._deletes += 1
+        for block in self._blocks:
+            block.outdated = True
+
+    async def count(self, steps: int, payloads: int) -> None:
+        """Search for at most `steps` steps, and through at most `payloads` new payloads. Raises Timeout."""
+        async with self._lock:
+            limit = None if self.selector.residual is None else self._searched + payloads
+            head = self._context.memory.state.position
+            through = head if limit is None else min(head, limit)
+            for _ in range(steps):
+                if self._searched < through:
+                    self._append(await self._search(self._searched + 1, through))
+                elif (block := next(filter(self._is_unclear, self._blocks), None)) is not None:
+                    self._replace(block, await self._search(max(block.low, self.reached + 1), block.high))
+                else:
+                    break
+                self.advance(self.reached, self._settled)
+        if limit is None or through == head:
+            self.count_newest()
+
+    def count_newest(self) -> None:
+        """Search the events that were appended since the last count, if that takes a single step in memory."""
+        memory = self._context.memory
+        few = NEWEST_PAYLOADS if self.selector.residual else BLOCK_EVENTS
+        if self._searched >= memory.base and 0 < self.uncounted <= few and not self._lock.locked():
+            self._append(self._search_tail(self._searched + 1, memory.state.position))
+
+    def _unsettled(self, positions: Sequence[int]) -> list[int]:
+        settled = set(self._settled)
+        return [each for each in positions[bisect_right(positions, self.reached) :] if each not in settled]
+
+    def _is_begun(self, block: _Block) -> bool:
+        return block is self._blocks[0] or (len(self._settled) > 0 and block.low <= self._settled[-1])
+
+    def _is_unclear(self, block: _Block) -> bool:
+        return block.outdated or (block.positions is None and self._is_begun(block))
+
+    def _append(self, block: _Block) -> None:
+        self._searched = max(self._searched, block.high)
+        if not block.matches:
+            return
+        last = self._blocks[-1] if self._blocks else None
+        if last is None or last.matches + block.matches > BLOCK_EVENTS:
+            self._blocks.append(block)
+            self._release(block)
+            return
+        last.high, last.matches = block.high, last.matches + block.matches
+        last.outdated |= block.outdated
+        if last.positions is not None:
+            last.positions = array("q", (*last.positions, *(block.positions or ())))
+
+    def _replace(self, old: _Block, new: _Block) -> None:
+        """Replace the beginning of a block by what a new search has found there."""
+        index = next((index for index, block in enumerate(self._blocks) if block is old), None)
+        if index is None:  # it was settled during the search
+            return
+        parts = [new] if new.matches else []
+        if new.high < old.high:
+            left = old.matches - new.matches
+            parts.append(_Block(new.high + 1, old.high, left, None, outdated=True))
+        self._blocks[index : index + 1] = parts
+        if new.matches:
+            self._release(new)
+
+    def _release(self, block: _Block) -> None:
+        if not self._is_begun(block):
+            block.positions = None
+
+    async def _search(self, low: int, high: int) -> _Block:
+        """The matches from `low` on, as far as one step gets."""
+        context = self._context
+        memory = context.memory
+        if low > memory.base:
+            block = self._search_tail(low, high)
+            deletes = self._deletes
+            await asyncio.sleep(0)
+        else:
+            deletes = self._deletes
+            bounds = _step(self.selector, low, min(high, memory.base))
+            hidden = dict(memory.hidden())
+            block = await context.reader.run(_search_stored, context.queries, self.selector, bounds, hidden)
+        block.outdated = deletes != self._deletes
+        return block
+
+    def _search_tail(self, low: int, high: int) -> _Block:
+        memory, selector = self._context.memory, self.selector
+        high = min(high, low - 1 + (BLOCK_EVENTS if selector.residual is None else PAYLOAD_ROWS))
+        if selector.stream_id is None:
+            rows = memory.tail.candidates(selector.selection, low, high, backward=False)
+        else:
+            rows = memory.tail.of_stream_within(selector.stream_id, low, high)
+        return _block(low, high, [row[2] for row in rows if selector.matches(row) and not memory.hides(row)])
+
+
+def _step(selector: Selector, low: int, high: int) -> Bounds:
+    """The limits of one search in the database."""
+    if selector.residual is not None:
+        return Bounds(low, high, "forward", PAYLOAD_ROWS, PAYLOAD_BYTES)
+    indexed = selector.stream_id is not None or selector.selection.types or selector.selection.tags
+    return Bounds(low, high, "forward", BLOCK_EVENTS, 0).first(INDEXED_POSITIONS if indexed else BLOCK_EVENTS)
+
+
+def _search_stored(
+    connection: Any, queries: Queries, selector: Selector, bounds: Bounds, hidden: dict[str, int]
+) -> _Block:
+    if selector.residual is None:
+        found = queries.matching_positions(connection, selector, bounds, hidden)
+        high = found[-1] if len(found) == bounds.limit else bounds.high
+    else:
+        rows, high = queries.event_rows(connection, selector.selection, bounds)
+        found = [row[2] for row in rows if row[1] >= hidden.get(row[0], 0) and selector.residual(row)]
+    return _block(bounds.low, high, found)
+
+
+def _block(low: int, high: int, positions: list[int]) -> _Block:
+    return _Block(positions[0] if positions else low, high, len(positions), array("q", positions))

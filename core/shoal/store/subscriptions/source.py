@@ -1,0 +1,178 @@
+"""Reads the events of a subscription: from the database, from the tail in memory, and as they are appended.
+
+One cursor goes through all three, so that no event is missing or repeated when a subscription has caught up. Events are
+read only when they are asked for, so a slow consumer costs no memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from shoal.model.delivery.selectors import Selector
+from shoal.model.machine.machine import Row
+from shoal.model.machine.sizes import row_bytes
+from shoal.store.common.ports import Bounds, Queries
+from shoal.store.pipeline.context import StoreContext
+from shoal.store.subscriptions.wakeup_index import Exchange
+from shoal.types import MAX_VERSION
+
+AHEAD_ROWS = 64
+"""How many rows are read ahead at least. Otherwise a consumer that takes single events would cause a read for each."""
+AHEAD_BYTES = 256 * 1024
+HEARD_ROWS = 256
+TAIL_ROWS = 1_000
+RESIDUAL_ROWS = 1_000
+"""How many rows are read at once if an index cannot decide which of them match."""
+
+
+class Source:
+    """The matching events after a position, in order."""
+
+    def __init__(self, context: StoreContext, exchange: Exchange, selector: Selector, after: int) -> None:
+        self._context = context
+        self._exchange = exchange
+        self._selector = selector
+        self._reached = after
+        self._ahead: deque[Row] = deque()
+        self._deletes = context.memory.deletes
+        self._heard: list[Row] | None = None
+        self._heard_bytes = 0
+        self._missed_after: int | None = None
+        self._wake: Callable[[], None] = _ignore
+
+    @property
+    def scanned(self) -> int:
+        """Every matching event up to this position has been returned."""
+        return self._ahead[0][2] - 1 if self._ahead else self._reached
+
+    @property
+    def at_head(self) -> bool:
+        """Whether there is nothing to return now."""
+        return not self._ahead and self._reached >= self._context.memory.state.position
+
+    @property
+    def listening(self) -> bool:
+        """Whether it is waiting for new events and none has matched yet."""
+        return self._heard is not None and not self._heard
+
+    async def next(self, count: int) -> list[Row]:
+        """The next matching rows, at most `count`, or none at the head of the store. Raises Timeout, ShuttingDown."""
+        await self._look(count)
+        return [self._ahead.popleft() for _ in range(min(count, len(self._ahead)))]
+
+    async def _look(self, count: int) -> None:
+        """Read the next matching rows into `_ahead`, if there are any."""
+        memory = self._context.memory
+        self.stop_listening()
+        if self._ahead and memory.deletes != self._deletes:
+            self._reached = self.scanned  # some of the rows may be hidden now
+            self._ahead.clear()
+        while not self._ahead and self._reached < memory.state.position:
+            self._deletes = memory.deletes
+            if self._reached < memory.base:
+                await self._read(count)
+            else:
+                self._look_at_tail(count)
+                if not self._ahead:
+                    await asyncio.sleep(0)
+
+    def _look_at_tail(self, count: int) -> None:
+        memory, selector = self._context.memory, self._selector
+        high = min(memory.state.position, self._reached + max(count, TAIL_ROWS))
+        if selector.stream_id is None:
+            rows = memory.tail.candidates(selector.selection, self._reached + 1, high, backward=False)
+        else:
+            rows = memory.tail.of_stream_within(selector.stream_id, self._reached + 1, high)
+        size = 0
+        for row in rows:
+            if selector.matches(row) and not memory.hides(row):
+                self._ahead.append(row)
+                size += row_bytes(row)
+                if len(self._ahead) >= max(count, AHEAD_ROWS) or size > AHEAD_BYTES:
+                    high = row[2]
+                    break
+        self._reached = high
+
+    async def _read(self, count: int) -> None:
+        context, selector = self._context, self._selector
+        high = context.memory.base
+        readable = context.memory.readable_now()
+        limit = max(count, AHEAD_ROWS) if selector.residual is None else RESIDUAL_ROWS
+        bounds = Bounds(self._reached + 1, high, "forward", limit, max(AHEAD_BYTES, count * 1024))
+        rows, reached = await context.reader.run(_matching, context.queries, selector, bounds)
+        self._ahead.extend(readable(rows))
+        self._reached = reached
+
+    # -- waiting for new events ------------------------------------------------------------------
+
+    def listen_if_free(self, wake: Callable[[], None]) -> None:
+        """Wait for new events if all earlier ones were returned. `wake` is called for the first match."""
+        if self._heard is not None or not self.at_head:
+            return
+        self._heard, self._heard_bytes, self._missed_after = [], 0, None
+        self._deletes = self._context.memory.deletes
+        self._wake = wake
+        self._exchange.join(self._selector.routes, self)
+
+    def receive(self, row: Row) -> None:
+        """See shoal.store.subscriptions.wakeup_index.Listener."""
+        heard = self._heard
+        if heard is None or self._missed_after is not None:
+            return
+        if (heard and heard[-1][2] == row[2]) or not self._selector.matches(row):
+            return
+        if len(heard) >= HEARD_ROWS or self._heard_bytes > AHEAD_BYTES:
+            self._missed_after = heard[-1][2]  # later rows will be read from the store
+            return
+        heard.append(row)
+        self._heard_bytes += row_bytes(row)
+        if len(heard) == 1:
+            self._wake()
+
+    def stop_listening(self) -> None:
+        """Continue by reading. New rows that were received while listening are returned first."""
+        if self._heard is None:
+            return
+        self._exchange.leave(self._selector.routes, self)
+        self._ahead.extend(self._heard)
+        self._reached = (
+            self._context.memory.state.position if self._missed_after is None else self._missed_after
+        )
+        self._heard, self._wake = None, _ignore
+
+    def close(self) -> None:
+        """Stop listening for new events."""
+        if self._heard is not None:
+            self._exchange.leave(self._selector.routes, self)
+            self._heard = None
+
+
+def _ignore() -> None:
+    """The default for `_wake`."""
+
+
+def _matching(connection: Any, queries: Queries, selector: Selector, bounds: Bounds) -> tuple[list[Row], int]:
+    """The matching rows within bounds, and the position up to which all rows were searched."""
+    if selector.stream_id is not None:
+        return _matching_of_stream(queries, selector.stream_id, bounds, connection)
+    rows, reached = queries.event_rows(connection, selector.selection, bounds)
+    if selector.residual is not None:
+        rows = list(filter(selector.residual, rows))
+    return rows, reached
+
+
+def _matching_of_stream(
+    queries: Queries, stream_id: str, bounds: Bounds, connection: Any
+) -> tuple[list[Row], int]:
+    head = queries.head(connection, stream_id)
+    if head is None or not head.live:
+        return [], bounds.high
+    version = queries.version_after(connection, stream_id, bounds.low - 1)
+    low = max(version or 0, head.visible_from)
+    rows = queries.stream_rows(connection, stream_id, low, MAX_VERSION, bounds)
+    within = [row for row in rows if row[2] <= bounds.high]
+    full = len(within) == len(rows) and rows and rows[-1][1] < head.version
+    return within, rows[-1][2] if full else bounds.high

@@ -1,0 +1,4 @@
+"""The logic of the commands that administer running clusters and boards.
+
+The commands themselves only parse arguments and print results.
+"""

@@ -1,0 +1,70 @@
+"""Packs a user's program for a board. The same files give the same archive, so an interrupted upload continues."""
+
+from __future__ import annotations
+
+import shutil
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+from zipfile import ZIP_DEFLATED, ZipFile, ZipInfo
+
+from shoal_host.image.downloads import install_wheels
+from shoal_host.terminal.exits import USAGE, Failure
+
+_PACKAGES: Final = ".packages"
+_LEFT_OUT: Final = frozenset({".git", "__pycache__", ".mypy_cache", ".pytest_cache", ".ruff_cache"})
+
+
+def require_program(directory: Path) -> None:
+    """Raises Failure if a board could not start what is in the directory."""
+    run = directory / "run"
+    if run.is_file() and not run.stat().st_mode & stat.S_IXUSR:
+        raise Failure(f"{run} is not executable: chmod +x {run}", USAGE)
+    if not run.is_file() and not (directory / "main.py").is_file():
+        raise Failure(f"{directory} needs a file main.py, or an executable file named run", USAGE)
+
+
+def pack(directory: Path, python: str, scratch: Path) -> Path:
+    """Write the archive, with the requirements for this version of Python, into `scratch`. Raises Failure."""
+    directory = directory.resolve()
+    entries = {path.relative_to(directory): path for path in _walk(directory, directory)}
+    if (directory / "requirements.txt").is_file():
+        packages = scratch / _PACKAGES
+        packages.mkdir()
+        install_wheels(directory / "requirements.txt", python, packages)
+        entries = {name: path for name, path in entries.items() if name.parts[0] != _PACKAGES}
+        entries |= {path.relative_to(scratch): path for path in sorted(packages.rglob("*"))}
+    file = scratch / "app.zip"
+    with ZipFile(file, "w") as archive:
+        for name, path in entries.items():
+            _add(archive, name, path)
+    return file
+
+
+def _walk(directory: Path, top: Path) -> Iterator[Path]:
+    for path in sorted(directory.iterdir()):
+        if path.name in _LEFT_OUT or (path / "pyvenv.cfg").exists() or (path / "conda-meta").exists():
+            continue
+        if not path.name.isprintable():
+            raise Failure(f"the name of {path} is not printable UTF-8: rename it", USAGE)
+        if path.is_dir() and not path.is_symlink():
+            yield path
+            yield from _walk(path, top)
+        elif path.is_file() and path.resolve().is_relative_to(top):
+            yield path
+        else:
+            raise Failure(
+                f"{path} is neither a file nor a link to a file of the program: copy or remove it", USAGE
+            )
+
+
+def _add(archive: ZipFile, name: Path, path: Path) -> None:
+    entry = ZipInfo.from_file(path, name, strict_timestamps=False)
+    entry.date_time = (1980, 1, 1, 0, 0, 0)
+    if entry.is_dir():
+        archive.writestr(entry, b"")
+        return
+    entry.compress_type = ZIP_DEFLATED
+    with path.open("rb") as source, archive.open(entry, "w") as target:
+        shutil.copyfileobj(source, target)

@@ -1,0 +1,74 @@
+"""`shoal ca rename`: give a copied card an identity of its own.
+
+A copy has the name, the key and the data of its original. The key and the name are replaced; the data is moved aside,
+since it belongs to the original, and two boards with one history of votes and acknowledgements lose events. All other
+files of the board, such as its access tokens, stay.
+"""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+
+from shoal.cluster.bootstrap_messages import BOOTSTRAP_FILE
+from shoal.errors import ConfigError
+from shoal.security import identity
+from shoal.security.authority import Authorities
+from shoal.security.certificates import subject_of
+from shoal.storage.disk.files import RealFiles
+from shoal.storage.journal.journal import open_journal
+from shoal.storage.journal.segment import Identity
+from shoal.storage.recovery import Lock
+
+_DATA: Final = ("journal", "db")
+_KEYS: Final = (identity.CERTIFICATE_FILE, identity.KEY_FILE, identity.NEXT_KEY_FILE)
+
+
+def rename_card(authorities: Authorities, node_id: str, tls_dir: Path, data_dir: Path) -> Path | None:
+    """Give a stopped board a new identity. Returns where its data was moved, or None if its log was empty.
+
+    When it was interrupted it may be called again. Raises ConfigError, DataDirLocked, CertificateError, OSError.
+    """
+    certificate = tls_dir / identity.CERTIFICATE_FILE
+    if certificate.exists() and subject_of(certificate.read_bytes()).node_id == node_id:
+        raise ConfigError("NODE_ID", f"{tls_dir} is of {node_id} already: give the copy another name")
+    if not data_dir.is_dir():
+        raise ConfigError(
+            "--data-dir", f"{data_dir} is no directory: name the one in which the card has its data"
+        )
+    with closing(Lock(data_dir)):
+        aside = _put_data_aside(data_dir)
+        (data_dir / BOOTSTRAP_FILE).unlink(missing_ok=True)
+    for name in _KEYS:
+        (tls_dir / name).unlink(missing_ok=True)
+    identity.issue(authorities.signing, node_id, tls_dir, ca_pem=authorities.ca_pem)
+    return aside
+
+
+def _put_data_aside(data_dir: Path) -> Path | None:
+    there = [data_dir / name for name in _DATA if (data_dir / name).exists()]
+    if not _has_entries(data_dir / "journal"):
+        for path in there:
+            shutil.rmtree(path)
+        return None
+    number = 1
+    while (aside := data_dir / f"copied-{number}").exists():
+        number += 1
+    aside.mkdir(mode=0o700)
+    for path in there:
+        path.rename(aside / path.name)
+    return aside
+
+
+def _has_entries(journal_dir: Path) -> bool:
+    """Whether a board ever was in a group, or began one."""
+    if not journal_dir.exists():
+        return (journal_dir.parent / "db").exists()  # an interrupted call has moved the journal already
+    nobody = Identity("", "", b"")
+    journal = open_journal(
+        RealFiles(), journal_dir, lambda: nobody, segment_bytes=0, floor_bytes=0, may_create=False
+    )
+    with closing(journal):
+        return journal.last_index > 0

@@ -1,0 +1,142 @@
+"""The client of a board's `/v1/device`. All calls raise ShoalError."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Final, TypeVar
+from urllib.parse import quote
+
+import msgspec
+
+from shoal.client.http_request import HttpExchange, Outgoing, trusting
+from shoal.errors import BodyTooLarge, DiskFull, Unavailable, Unreachable
+from shoal.firmware.device import CHUNK_BYTES, SLOWEST_ANSWER_S, DeviceStatus, LogText, Upload
+from shoal.firmware.status import REPAIR_PORT
+from shoal.security.tokens import check_sendable
+from shoal_host.arguments.options import Target
+from shoal_host.terminal.exits import USAGE, Failure
+
+T = TypeVar("T")
+
+_PREFIX: Final = "/v1/device"
+_CONNECT_MS: Final = 10_000
+_ANSWER_MS: Final = 60_000
+_CHUNK_TRIES: Final = 8
+
+
+class DeviceClient:
+    """Talks to one board. Paths are relative to `/v1/device`."""
+
+    def __init__(self, url: str, exchange: HttpExchange) -> None:
+        self.url = url.rstrip("/")
+        self._exchange = exchange
+
+    async def status(self) -> DeviceStatus:
+        """The state of the board."""
+        return await self.get("", DeviceStatus)
+
+    async def log(self, service: str, cursor: str | None = None) -> LogText:
+        """The output of a service, or what it wrote since the answer with `cursor`."""
+        return await self.get(
+            f"/logs/{quote(service, safe='')}", LogText, **({"cursor": cursor} if cursor else {})
+        )
+
+    async def get(self, path: str, shape: type[T], **query: str) -> T:
+        """Read a resource."""
+        return await self._ask(Outgoing("GET", _PREFIX + path, query), shape)
+
+    async def change(self, method: str, path: str, body: msgspec.Struct | None = None, **query: str) -> None:
+        """Request a change. It is sent only once."""
+        outgoing = Outgoing(
+            method, _PREFIX + path, query, None if body is None else msgspec.json.encode(body)
+        )
+        await self._exchange.send(self.url, outgoing, SLOWEST_ANSWER_S * 1000 + _CONNECT_MS, _CONNECT_MS)
+
+    async def upload(self, collection: str, file: Path, progress: Callable[[int, int], None]) -> str:
+        """Send what the board lacks of a file, and return its SHA-256. `progress` gets bytes there and in all."""
+        sha256, total = await asyncio.to_thread(_describe, file)
+        path, size = f"{collection}/{sha256}", CHUNK_BYTES
+        state = await self.get(path, Upload)
+        while not state.complete:
+            progress(state.received_bytes, total)
+            # A board that restarted just before checking the whole file does so when it gets the end again.
+            start = min(state.received_bytes, total - 1)
+            try:
+                state = await self._put(path, await asyncio.to_thread(_read, file, start, size), start, total)
+            except BodyTooLarge as error:
+                if error.facts.get("limit", size) >= size:
+                    raise
+                size = error.facts["limit"]
+                continue
+            if state.received_bytes == 0:
+                raise Failure(
+                    "other uploads to the board have replaced this one: try again when they are done"
+                )
+        progress(total, total)
+        return sha256
+
+    async def _put(self, path: str, chunk: bytes, start: int, total: int) -> Upload:
+        headers = {"Content-Range": f"bytes {start}-{start + len(chunk) - 1}/{total}"}
+        outgoing = Outgoing("PUT", _PREFIX + path, {}, chunk, "application/octet-stream", headers=headers)
+        for attempt in range(_CHUNK_TRIES - 1):
+            try:
+                return await self._ask(outgoing, Upload)
+            except DiskFull:
+                raise
+            except Unavailable:
+                await asyncio.sleep(0.25 * 2**attempt)
+        return await self._ask(outgoing, Upload)
+
+    async def _ask(self, outgoing: Outgoing, shape: type[T]) -> T:
+        reply = await self._exchange.send(self.url, outgoing, _ANSWER_MS, _CONNECT_MS)
+        try:
+            return msgspec.json.decode(reply.body, type=shape)
+        except msgspec.DecodeError as error:
+            raise Failure(f"{self.url} does not answer as a shoal board does: {error}") from error
+
+
+def _describe(file: Path) -> tuple[str, int]:
+    with file.open("rb") as source:
+        sha256 = hashlib.file_digest(source, "sha256").hexdigest()
+        if source.tell() == 0:
+            raise Failure(f"{file} is empty", USAGE)
+        return sha256, source.tell()
+
+
+def _read(file: Path, start: int, size: int) -> bytes:
+    with file.open("rb") as source:
+        source.seek(start)
+        return source.read(size)
+
+
+@asynccontextmanager
+async def connect_device(url: str, token: str | None, ca_file: Path | None) -> AsyncIterator[DeviceClient]:
+    """A client for the board at `url`."""
+    check_sendable(token or "")
+    exchange = HttpExchange(token, None if ca_file is None else await asyncio.to_thread(trusting, ca_file))
+    try:
+        yield DeviceClient(url, exchange)
+    finally:
+        await exchange.close()
+
+
+def with_device(target: Target, use: Callable[[DeviceClient], Awaitable[T]]) -> T:
+    """Run a command's work on the one board that `target` names."""
+    if len(target.urls) != 1:
+        raise Failure(
+            f"this command is for one board: choose one of {', '.join(target.urls)} with --url", USAGE
+        )
+
+    async def run() -> T:
+        async with connect_device(target.urls[0], target.token, target.ca_file) as client:
+            return await use(client)
+
+    try:
+        return asyncio.run(run())
+    except Unreachable as error:
+        error.add_note(f"a board that needs repair answers on port {REPAIR_PORT}")
+        raise

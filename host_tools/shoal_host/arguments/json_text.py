@@ -1,0 +1,57 @@
+"""JSON that a person typed or a file brought, read as strictly as the board reads it."""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import Any, Final
+
+from shoal.client.selections import BOUNDLESS
+from shoal.errors import InvalidRequest
+from shoal.model.machine.payload import check_json, exact_value
+from shoal.system.text_files import foreign_character, not_utf8
+
+_TEXT: Final = re.compile(r'"(?:[^"\\]|\\.)*"')
+_REMEDIES: Final = (
+    (r"^\s*```", "remove the lines with ```, which belong to the page that it was copied from"),
+    (r"^\s*(//|/\*|#)", "remove the comment, JSON has none"),
+    (r"\b(NaN|nan|inf|Infinity)\b", "JSON has no NaN and no infinity: write null, or leave the name out"),
+    (r"\b(None|True|False)\b", "write null, true and false"),
+    (r"(^|[\[{,:])\s*'", "texts and names need double quotes"),
+    (r",\s*([\]}]|$)", "remove the comma after the last item"),
+    (r"[\]}]\s*[\[{]", "write each value on a line of its own"),
+    (r'^[^\[{"]*$', "text needs quotes of its own: '\"text\"'"),
+)
+"""What people write instead of JSON, outside of its texts, and what to do about it; the first one that fits counts."""
+
+
+def read_json(text: str | bytes, what: str) -> Any:
+    """The value of `text`. Raises InvalidRequest, which says that `what` cannot be read, why, and what to do.
+
+    A plain decoder would keep one of two equal keys, and round numbers; what is stored must be what was written.
+    """
+    raw = os.fsencode(text) if isinstance(text, str) else text
+    try:
+        check_json(raw, BOUNDLESS)
+    except InvalidRequest as error:
+        remedy = _remedy(raw, error.detail)
+        detail = f"{what} is {error.detail}" + (f"; {remedy}" if remedy else "")
+        raise InvalidRequest(detail, pointer=what) from error
+    return exact_value(raw, None)
+
+
+def _remedy(raw: bytes, detail: str) -> str:
+    try:
+        text = raw.decode()
+    except UnicodeDecodeError as error:
+        return not_utf8(error)
+    if at := re.search(r"\(byte (\d+)\)", detail):
+        foreign = foreign_character(raw[int(at[1]) :].decode(errors="ignore")[:1])
+        if foreign:
+            return foreign
+    outside = _TEXT.sub('""', text)
+    if "truncated" in detail and outside.lstrip().startswith(("[", "{")):
+        return (
+            "it does not end: write each value on one line, or all in one array; a file may also be cut short"
+        )
+    return next((remedy for pattern, remedy in _REMEDIES if re.search(pattern, outside)), "")

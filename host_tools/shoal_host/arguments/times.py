@@ -1,0 +1,121 @@
+"""Times as people type them: `yesterday`, `2h`, `2026-12-12 18:00`. Without a zone they are local times."""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, date, datetime, time, timedelta, tzinfo
+from typing import Any, Final, Literal
+
+import click
+
+from shoal.errors import InvalidRequest
+from shoal.model.time.timestamps import moment, occurred
+from shoal_host.terminal.exits import one_line
+
+Edge = Literal["since", "until", "at"]
+"""Which end of a span a time is, or `at` for the time of an event.
+
+A day begins a span with its first moment, and ends it with its last.
+"""
+
+_UNITS: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
+_AGO: Final = re.compile(
+    r"([0-9]{1,9}) ?(s|sec|seconds?|m|min|minutes?|h|hours?|d|days?|w|weeks?)(?: ago)?", re.ASCII
+)
+_LOCAL: Final = re.compile(
+    r"(?P<day>today|yesterday|[0-9]{4}-[0-9]{2}-[0-9]{2})?"
+    r"(?:(?:^|[ t])(?P<time>[0-9]{2}:[0-9]{2}(:[0-9]{2}(\.[0-9]+)?)?))?",
+    re.ASCII,
+)
+_NUMBER: Final = re.compile(r"0|-?[1-9][0-9]{8,18}", re.ASCII)
+"""Shorter numbers are more likely a year or a date without dashes than microseconds."""
+_MOMENT: Final = re.compile(r"(.*[0-9]:[0-9:.]*) ?(?:z|utc|gmt|([+-][0-9]{2}):?([0-9]{2}))", re.ASCII)
+_EXAMPLES: Final = (
+    "write yesterday, 'yesterday 18:00', 18:00, 2h, '90m ago', 2026-12-12, '2026-12-12 18:00' (in this machine's time "
+    "zone) or 2026-12-12T18:00:00+01:00"
+)
+
+
+class _Unclear(ValueError):
+    """A local time that came twice or never."""
+
+
+def read_time(text: str, edge: Edge, now: datetime, zone: tzinfo | None = None) -> int:
+    """Microseconds since 1970 of what somebody typed. `zone` is the viewer's, None for that of this machine.
+
+    Raises ValueError, which shows right ones.
+    """
+    said = " ".join(text.lower().split())
+    if _NUMBER.fullmatch(said):
+        try:
+            return occurred(said, "the time")
+        except InvalidRequest as error:
+            raise ValueError(error.detail) from error
+    try:
+        if said == "now":
+            return moment(now, edge)
+        if zoned := _MOMENT.fullmatch(said):
+            return moment(f"{zoned[1].replace(' ', 't')}{zoned[2] or '+00'}:{zoned[3] or '00'}", edge)
+        if ago := _AGO.fullmatch(said):
+            return moment(now.astimezone(UTC) - timedelta(**{_UNITS[ago[2][0]]: int(ago[1])}), edge)
+        if said and (local := _LOCAL.fullmatch(said)):
+            return _of_local(local["day"], local["time"], edge, now.astimezone(zone).date(), zone)
+    except _Unclear:
+        raise
+    except (ValueError, OverflowError, InvalidRequest):
+        pass  # it only looked like one
+    raise ValueError(f"{one_line(repr(text))} is not a time: {_EXAMPLES}")
+
+
+def _of_local(day: str | None, clock: str | None, edge: Edge, today: date, zone: tzinfo | None) -> int:
+    """Resolve a local date or time. If it is ambiguous or skipped, choose the moment that widens the range."""
+    if day == "yesterday":
+        on = today - timedelta(days=1)
+    else:
+        on = today if day in {None, "today"} else date.fromisoformat(str(day))
+    at = (time.max if edge == "until" else time.min) if clock is None else time.fromisoformat(clock)
+    both = [_placed(datetime.combine(on, at.replace(fold=fold)), zone) for fold in (0, 1)]
+    if edge == "at" and clock is not None and both[0] != both[1]:
+        raise _Unclear(
+            f"{on} {clock} came twice or never, since clocks were changed: write it with its offset, as in "
+            f"{min(both).astimezone(zone).isoformat()}"
+        )
+    return moment(max(both) if edge == "until" else min(both), edge)
+
+
+def _placed(local: datetime, zone: tzinfo | None) -> datetime:
+    """In UTC, since datetimes of the same zone are compared by what clocks show."""
+    return (local if zone is None else local.replace(tzinfo=zone)).astimezone(UTC)
+
+
+class When(click.ParamType[int]):
+    """A time as people type it, as microseconds since 1970."""
+
+    name = "TIME"
+
+    def __init__(self, edge: Edge) -> None:
+        self._edge = edge
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        if isinstance(value, int):
+            return value
+        if self._edge != "at" and _NUMBER.fullmatch(value):
+            return int(value)  # the node checks its unit, since only it knows whether it has events of 1970
+        try:
+            return read_time(value, self._edge, datetime.now(UTC))
+        except ValueError as error:
+            return self.fail(str(error), param, ctx)
+
+
+since_option: Final = click.option(
+    "--since",
+    type=When("since"),
+    metavar="TIME",
+    help="Events that happened then or later: yesterday, 2h, 2026-12-12, '2026-12-12 18:00'.",
+)
+until_option: Final = click.option(
+    "--until",
+    type=When("until"),
+    metavar="TIME",
+    help="Events that happened then or before; a date includes the whole day.",
+)

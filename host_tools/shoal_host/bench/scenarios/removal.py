@@ -1,0 +1,102 @@
+"""Measures appends while many old events are removed and their disk space is given back."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from shoal.types import ANY_VERSION
+from shoal_host.bench.harness.bench import Bench
+from shoal_host.bench.harness.processes import call
+from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_most, percentile
+from shoal_host.bench.harness.workload import fill, new_events
+
+if TYPE_CHECKING:
+    from shoal.node.node import Node
+    from shoal.store.local import LocalStore
+
+_STORE: Final = "main"
+_PAUSE_S: Final = 0.005
+"""Between appends. Without it, fast appends between two steps of the removal would outnumber the delayed ones."""
+_POLL_S: Final = 1.0
+_PATIENCE_S: Final = 1_800
+
+
+class Removal(msgspec.Struct, frozen=True):
+    """One removal, and the durations of appends during it and without it."""
+
+    seconds: float
+    bytes_before: float
+    bytes_after: float
+    p99_s: float
+    longest_s: float
+    alone_p99_s: float
+
+
+async def rows(bench: Bench) -> list[Row]:
+    """The p99 of appends during the removal, against that before and after it."""
+    directory, events = bench.fresh("removal"), bench.sizes.large_events // 2
+    found = await call(Removal, measure, str(directory), events, 4 * bench.sizes.phase_s)
+    bench.done_with(directory)
+    ratio = found.p99_s / found.alone_p99_s
+    return [
+        Row(
+            "removal",
+            f"p99 of an append while {events:,} events are removed",
+            "ms",
+            Spread.of([found.p99_s * 1000]),
+            Ratio(ratio, "without", found.alone_p99_s * 1000),
+            (at_most("2x that", ratio, 2.0),),
+            msgspec.structs.asdict(found),
+        )
+    ]
+
+
+async def measure(directory: str, events: int, alone_s: float) -> Removal:
+    """Job: fill a stream and remove its events, while one writer appends to another stream."""
+    from shoal.config import Config, StoreConfig
+    from shoal.node.node import Node
+
+    config = Config(data_dir=Path(directory) / "data", stores=(StoreConfig(_STORE),))
+    async with await Node.open(config) as node:
+        await fill(node.store(_STORE), "old", events + 1)
+    async with await Node.open(config) as node:
+        store = node.store(_STORE)
+        alone = await _append_during(store, asyncio.sleep(alone_s))
+        before, began = _file_bytes(node), time.perf_counter()
+        during = await _append_during(store, _remove(node))
+        after, seconds = _file_bytes(node), time.perf_counter() - began
+        alone += await _append_during(store, asyncio.sleep(alone_s))
+    return Removal(seconds, before, after, percentile(during, 99), max(during), percentile(alone, 99))
+
+
+async def _append_during(store: LocalStore, work: Awaitable[None]) -> list[float]:
+    """The seconds that each append took until the work was done."""
+    working = asyncio.ensure_future(work)
+    took: list[float] = []
+    while not working.done():
+        began = time.perf_counter()
+        await store.streams.append("new", ANY_VERSION, new_events(len(took), 1))
+        took.append(time.perf_counter() - began)
+        await asyncio.sleep(_PAUSE_S)
+    await working
+    return took
+
+
+async def _remove(node: Node) -> None:
+    """Remove the events, and wait until the file has shrunk and shrinks no further."""
+    full = last = _file_bytes(node)
+    await node.store(_STORE).streams.scavenge("old", keep_versions=1, require_snapshot=False)
+    async with asyncio.timeout(_PATIENCE_S):
+        while (size := _file_bytes(node)) > full / 2 or size < last:
+            last = size
+            await asyncio.sleep(_POLL_S)
+
+
+def _file_bytes(node: Node) -> float:
+    return node.stats()[f"database_bytes:{_STORE}"]

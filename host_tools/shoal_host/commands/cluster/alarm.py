@@ -1,0 +1,205 @@
+"""`shoal alarm`: be notified when something is wrong."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from math import isfinite
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+
+import click
+import msgspec
+
+from shoal.alarms.rules import MAX_TARGETS, MAX_TYPES, TEXT_CHARACTERS, URL_CHARACTERS, AlarmRule
+from shoal_host.arguments.amounts import DURATIONS_MS, Amount
+from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.commands.events.selection import type_option
+from shoal_host.terminal.exits import ERROR, one_line
+from shoal_host.terminal.output import note, print_json, print_table
+
+if TYPE_CHECKING:
+    from shoal.alarms.views import Alarm
+    from shoal.client.alarms import RemoteAlarms
+    from shoal.client.remote import RemoteStore
+
+T = TypeVar("T")
+
+_OPTIONS: Final[dict[str, tuple[set[str], set[str]]]] = {
+    "silent": ({"stream", "for"}, {"type"}),
+    "value": ({"field"}, {"stream", "type", "above", "below", "equals", "for"}),
+    "disk": ({"above"}, {"for"}),
+    "lag": ({"subscription", "above"}, {"for"}),
+    "away": (set(), {"for"}),
+}
+"""The required and the optional options of each kind of condition."""
+
+
+@click.group()
+def alarm() -> None:
+    """Be notified by webhook, MQTT or e-mail when something is wrong, and again when it is over."""
+
+
+@alarm.command(
+    "set",
+    epilog="""\b
+Examples:
+  shoal alarm set quiet silent --stream 'board-*' --for 10m
+  shoal alarm set hot value --field celsius --above 30
+  shoal alarm set leak value --field state --equals ON
+  shoal alarm set full disk --above 90 --notify https://example.org/hook
+  shoal alarm set slow lag --subscription mail --above 1000 --for 5m
+  shoal alarm set down away --for 1m --notify mqtt://broker.example/alarms
+""",
+)
+@click.argument("name", metavar="NAME", type=NAME)
+@click.argument("kind", metavar="KIND", type=click.Choice(list(_OPTIONS)))
+@click.option("--stream", type=NAME, help="A stream, or a pattern with * and ?.")
+@type_option
+@click.option("--field", type=NAME, help="Where an event's data has the value: a.b or /a/b.")
+@click.option("--subscription", type=NAME, help="Name of the subscription.")
+@click.option("--above", type=float, help="Fire above this value, percentage or number of events.")
+@click.option("--below", type=float, help="Fire below this value.")
+@click.option("--equals", metavar="TEXT", help="Fire when the value is this text; case matters.")
+@click.option(
+    "--for",
+    type=Amount("duration", DURATIONS_MS, "10m"),
+    help="How long the condition must hold: 30s, 10m, 2h.",
+)
+@click.option(
+    "--notify",
+    multiple=True,
+    metavar="URL",
+    envvar="SHOAL_NOTIFY",
+    show_envvar=True,
+    help="Whom to notify; repeat it for several. Other users can see options with `ps`, so prefer the environment "
+    "for a URL with a secret.",
+)
+@target_options
+def set_(
+    target: Target, name: str, kind: str, *, notify: tuple[str, ...], as_json: bool, **options: Any
+) -> None:
+    """Create or replace the alarm NAME.
+
+    KIND says when it fires. `silent`: a --stream gets no event, or none of a --type. `value`: a --field of events is
+    --above or --below a number, or --equals a text. `disk`: a board's disk is --above so many percent full. `lag`: a
+    --subscription is --above so many events behind. `away`: a board of the cluster does not answer.
+
+    A URL to notify is `http(s)://HOST/PATH`, `mqtt(s)://USER:PASSWORD@HOST/TOPIC`, or
+    `smtp(s)://USER:PASSWORD@HOST:PORT?from=ADDRESS&to=ADDRESS`.
+    """
+    options["type"] = options.pop("types") or None
+    rule = _rule(kind, {option: value for option, value in options.items() if value is not None}, notify)
+    made = _with_alarms(target, lambda alarms: alarms.set(name, rule))
+    if as_json:
+        print_json(made)
+        return
+    click.echo(one_line(f"{name}: {made.description}"))
+    if made.warning is not None:
+        note(one_line(f"warning: {name}: {made.warning}"))
+    if not notify:
+        note("nobody is notified: add --notify URL, or look at `shoal alarm list`")
+
+
+def _rule(kind: str, given: dict[str, Any], notify: tuple[str, ...]) -> AlarmRule:
+    required, optional = _OPTIONS[kind]
+    if missing := required - given.keys():
+        raise click.UsageError(f"an alarm of kind {kind} needs --{' and --'.join(sorted(missing))}")
+    if surplus := given.keys() - required - optional:
+        raise click.UsageError(f"an alarm of kind {kind} takes no --{' and no --'.join(sorted(surplus))}")
+    if not all(isfinite(given.get(bound, 0)) for bound in ("above", "below")):
+        raise click.UsageError("--above and --below take finite numbers")
+    if len(given.get("equals", "")) > TEXT_CHARACTERS:
+        raise click.UsageError(f"--equals takes at most {TEXT_CHARACTERS} characters")
+    if types := given.pop("type", ()):
+        if len(types) > MAX_TYPES:
+            raise click.UsageError(f"give --type at most {MAX_TYPES} times")
+        given["types"] = types
+    fields = {"for_ms": given.pop("for", 0), "condition": {"kind": kind, **given}, "notify": notify}
+    try:
+        return msgspec.convert(fields, AlarmRule, strict=False)
+    except msgspec.ValidationError as error:
+        if "$.notify" in str(error):
+            raise click.UsageError(
+                f"--notify takes at most {MAX_TARGETS} URLs of {URL_CHARACTERS} characters"
+            ) from error
+        expected = "a percentage from 0 to less than 100" if kind == "disk" else "a whole number of events"
+        raise click.UsageError(f"--above takes {expected}") from error
+
+
+@alarm.command(
+    "list",
+    epilog="""\b
+Example:
+  shoal alarm list
+""",
+)
+@target_options
+def list_(target: Target, *, as_json: bool) -> None:
+    """List the alarms of the store, and what they fire for."""
+    found = _with_alarms(target, lambda alarms: alarms.list())
+    if as_json:
+        print_json(found)
+        return
+    rows = [
+        (each.name, state, each.description, " ".join(each.notify))
+        for each in found.alarms
+        for state in _states(each)
+    ]
+    print_table(("name", "state", "rule", "notifies"), rows)
+    for each in found.alarms:
+        if each.delivery_error is not None:
+            note(one_line(f"{each.name} cannot notify {each.delivery_error}"))
+
+
+def _states(shown: Alarm) -> list[str]:
+    states = [f"firing: {firing.message}" for firing in shown.firing]
+    if shown.more is not None:
+        states.append(f"firing: {shown.more.message}")
+    if shown.warning is not None:
+        states.append(f"warning: {shown.warning}")
+    return states or ["ok"]
+
+
+@alarm.command(
+    "test",
+    epilog="""\b
+Example:
+  shoal alarm test hot
+""",
+)
+@click.argument("name", metavar="NAME", type=NAME)
+@target_options
+def send_test(target: Target, name: str, *, as_json: bool) -> None:
+    """Send a test notification to each target of the alarm NAME.
+
+    The exit code is 1 if a target did not get it.
+    """
+    tested = _with_alarms(target, lambda alarms: alarms.test(name))
+    if as_json:
+        print_json(tested)
+    elif tested.results:
+        print_table(("target", "result"), [(each.target, each.error or "sent") for each in tested.results])
+    else:
+        note("this alarm notifies nobody: set it again with --notify URL")
+    if any(each.error for each in tested.results):
+        click.get_current_context().exit(ERROR)
+
+
+@alarm.command(
+    epilog="""\b
+Example:
+  shoal alarm remove hot
+"""
+)
+@click.argument("name", metavar="NAME", type=NAME)
+@target_options
+def remove(target: Target, name: str, *, as_json: bool) -> None:
+    """Remove the alarm NAME: it sends no further notification."""
+    _with_alarms(target, lambda alarms: alarms.remove(name))
+    if as_json:
+        print_json({"name": name, "removed": True})
+    else:
+        click.echo(f"removed {one_line(name)}")
+
+
+def _with_alarms(target: Target, use: Callable[[RemoteAlarms], Awaitable[T]]) -> T:
+    return with_store(target, lambda store: use(cast("RemoteStore", store).alarms))

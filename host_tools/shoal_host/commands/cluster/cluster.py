@@ -1,0 +1,378 @@
+"""`shoal cluster`: who is in it, what is wrong with it, and changes of that."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import click
+
+from shoal.errors import ConfigError, InvalidRequest, NotFound, Unavailable
+from shoal_host.admin.cluster_client import AGAIN_S, ClusterClient, View, views, with_boards
+from shoal_host.admin.diagnosis import best_view, diagnose, member_rows, takes_writes
+from shoal_host.arguments.options import NAME, Target, target_options
+from shoal_host.commands.cluster.cluster_time import time
+from shoal_host.terminal.exits import UNAVAILABLE, one_line
+from shoal_host.terminal.output import note, print_json, print_table
+from shoal_host.terminal.prompts import agreed
+
+T = TypeVar("T")
+
+ADOPTED_WAIT_S: Final = 300
+_ADDRESS: Final = re.compile(r".+:[0-9]{1,5}")
+_COLUMNS: Final = ("id", "role", "url", "alive", "lag")
+
+
+@click.group()
+def cluster() -> None:
+    """Show the state of a cluster and change its members.
+
+    You can ask any board: changes are forwarded to the leader. They need a token with the role admin.
+    """
+
+
+cluster.add_command(time)
+
+
+@cluster.command(
+    epilog="""\b
+Examples:
+  shoal cluster status
+  shoal cluster status --url http://board-1:4589 --url http://board-2:4589
+"""
+)
+@target_options
+def status(*, target: Target, as_json: bool) -> None:
+    """Show the members, and what to do if something is wrong.
+
+    It asks the boards at --url and all members that they know. The exit code is 0 if the cluster accepts
+    writes, and 5 if it does not or if there are two leaders.
+
+    With --json one document: {"ok", "cluster", "boards": [{"url", "view", "error"}], "findings": [{"level",
+    "what", "do"}]}; `cluster` is the leader's view.
+    """
+    asked = with_boards(target, lambda boards: boards.ask_all())
+    found = views(asked)
+    view, findings = best_view(found), diagnose(asked)
+    good = takes_writes(findings)
+    if as_json:
+        boards = [{"url": a.url, "view": a.view, "error": a.error and a.error.code} for a in asked]
+        told = [finding.fields() for finding in findings]
+        print_json({"ok": good, "cluster": view, "boards": boards, "findings": told})
+    else:
+        print_table(_COLUMNS, member_rows(view, found))
+        click.echo(one_line(_summary(view)))
+        for finding in findings:
+            click.echo(one_line(f"{finding.level}: {finding.what}. To do: {finding.todo}"))
+    if not good:
+        sys.exit(UNAVAILABLE)
+
+
+@cluster.command(
+    "transfer-leader",
+    epilog="""\b
+Examples:
+  shoal cluster transfer-leader
+  shoal cluster transfer-leader board-2
+""",
+)
+@click.argument("node", metavar="[NODE]", type=NAME, required=False)
+@target_options
+def transfer_leader(node: str | None, *, target: Target, as_json: bool) -> None:
+    """Make another board the leader.
+
+    Without NODE, the most up-to-date member is chosen. Writes wait for a moment, and nothing is lost.
+    """
+    view = _change(target, "transfer-leader", {"node_id": node}, lambda view: node in {None, view["leader"]})
+    _done(view, f"{view['leader'] or node or 'another board'} leads now", as_json=as_json)
+
+
+@cluster.command(
+    epilog="""\b
+Examples:
+  shoal cluster add board-4
+  shoal cluster add 192.168.1.14:4590 --role witness
+  shoal cluster add board-4 --adopt ./shoal-data --url http://board-1:4589
+"""
+)
+@click.argument("board", metavar="NODE|HOST:PORT", type=NAME)
+@click.option(
+    "--role",
+    type=click.Choice(("voter", "learner", "witness")),
+    default="voter",
+    show_default=True,
+    help="A learner never votes; a witness votes, and never leads for long.",
+)
+@click.option(
+    "--adopt",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    metavar="DATA_DIR",
+    help="On the board to add, with its shoald stopped: first give the cluster the events of this directory.",
+)
+@target_options
+def add(board: str, *, role: str, adopt: Path | None, target: Target, as_json: bool) -> None:
+    """Add an empty board. It votes when it has caught up.
+
+    Name it by its node id or by its peer address. It must run with --mode cluster and a certificate of this
+    cluster. A wiped board replaces the member of the same name.
+
+    A board that has events is refused. To keep them, stop it and use --adopt, which appends them to the
+    cluster's streams, verifies the copy, and moves the data directory aside. Then start the board, and it is
+    added. It is safe to repeat an interrupted adoption.
+
+    Adoption keeps streams, versions, events and snapshots, but not subscriptions. The cluster assigns new
+    positions and times, and keeps the snapshots that it has already. If it has the beginning of a stream, the
+    rest is appended. If it has different events in a stream of the same name, nothing is written.
+    """
+    body: dict[str, Any] = {"role": role, "address" if _ADDRESS.fullmatch(board) else "node_id": board}
+    if adopt is None:
+        view = _change(target, "join", body, lambda view: board in _names(view))
+        votes = (
+            "it learns until `shoal cluster promote`"
+            if role == "learner"
+            else "it votes when it has caught up"
+        )
+        _done(view, f"{board} is added; {votes}", as_json=as_json)
+        return
+    from shoal_host.admin.adopt import adopt as give
+
+    adopted = asyncio.run(give(adopt, target))
+    note(
+        f"{adopted.events} events of {adopted.streams} streams are in the cluster, digest {adopted.digest[:16]}"
+    )
+    note(f"{adopt} is now {adopted.moved_to}; start {board} with an empty data directory, it is waited for")
+    view = with_boards(target, lambda boards: _add_when_met(boards, board, body))
+    _done(view | {"adopted": adopted.fields()}, f"{board} is added", as_json=as_json)
+
+
+async def _add_when_met(boards: ClusterClient, board: str, body: dict[str, Any]) -> View:
+    """As soon as the board has been started. Raises NotFound when it is not."""
+    try:
+        async with asyncio.timeout(ADOPTED_WAIT_S):
+            while True:
+                with suppress(NotFound):
+                    return await boards.change("join", body, lambda view: board in _names(view))
+                await asyncio.sleep(AGAIN_S)
+    except TimeoutError:
+        raise NotFound(
+            f"the events are in the cluster, but {board} was not met in {ADOPTED_WAIT_S} s: start it, then "
+            f"shoal cluster add {board}"
+        ) from None
+
+
+@cluster.command(
+    epilog="""\b
+Example:
+  shoal cluster remove board-3
+"""
+)
+@click.argument("node", metavar="NODE", type=NAME)
+@target_options
+def remove(node: str, *, target: Target, as_json: bool) -> None:
+    """Remove a member, also one that is gone for good.
+
+    A leader that is removed hands over first.
+
+    The removed board keeps its data and takes no requests any more. To take it back, move its data directory aside,
+    start it and add it.
+    """
+    view = _change(target, "leave", {"node_id": node}, lambda view: node not in _names(view))
+    _done(view, f"{node} is no member any more", as_json=as_json)
+
+
+@cluster.command(
+    epilog="""\b
+Example:
+  shoal cluster promote board-4
+"""
+)
+@click.argument("node", metavar="NODE", type=NAME)
+@target_options
+def promote(node: str, *, target: Target, as_json: bool) -> None:
+    """Turn a learner into a voting member."""
+    view = _change(target, "promote", {"node_id": node}, lambda view: node in _names(view, voting=True))
+    _done(view, f"{node} votes", as_json=as_json)
+
+
+@cluster.command(
+    epilog="""\b
+Example:
+  shoal cluster accept board-3
+"""
+)
+@click.argument("node", metavar="NODE", type=NAME)
+@target_options
+def accept(node: str, *, target: Target, as_json: bool) -> None:
+    """Accept that a member runs on other hardware.
+
+    A member waits for this command when its card was put into another board.
+
+    Until then it neither votes nor acknowledges events. The board on which it was before must never run again with the
+    data that it had. Any board may be asked, also while there is no leader.
+    """
+    view = _change(target, "accept", {"node_id": node}, lambda view: node in _names(view))
+    text = f"{node} takes part again. The board on which it was before must never run again with its data"
+    _done(view, text, as_json=as_json)
+
+
+@cluster.command(
+    epilog="""\b
+Examples:
+  shoal cluster recover --url http://board-2:4589
+  shoal cluster recover --url http://board-2:4589 --confirm board-2@reef
+"""
+)
+@click.option(
+    "--confirm",
+    metavar="NODE@CLUSTER",
+    help="Confirm without being asked: the surviving board and its cluster. For scripts.",
+)
+@target_options
+def recover(confirm: str | None, *, target: Target, as_json: bool) -> None:
+    """Continue with ONE board after most were destroyed.
+
+    Acknowledged events that only the destroyed boards had are lost.
+
+    The board at --url becomes a cluster of one and keeps all its data. Choose the survivor with the highest log
+    entry. Then wipe the other boards and add them again. They must never run with their old data, or there
+    would be two diverging stores. The command is refused while a majority is alive.
+    """
+    if len(target.urls) != 1:
+        raise ConfigError("--url", "name one board, the one that goes on")
+    asked = with_boards(target, lambda boards: boards.ask_all())
+    view = asked[0].view or views(asked[:1])[0]
+    _require_furthest(view, views(asked))
+    wanted = f"{view['node_id']}@{view['cluster_id']}"
+    if confirm is None and as_json:
+        raise InvalidRequest(_nobody_typed(wanted), pointer="--confirm")
+    if confirm is None:
+        for line in _warning(view):
+            note(one_line(line))
+        confirm = _typed(wanted)
+    node_id, at, cluster_id = confirm.rpartition("@")
+    if confirm != wanted or not at:
+        raise InvalidRequest(f"nothing was done: {wanted} was to be typed", pointer="--confirm")
+    body = {"node_id": node_id, "cluster_id": cluster_id}
+    done = with_boards(target, lambda boards: boards.post(boards.urls[0], "recover", body))
+    text = f"{node_id} goes on alone from entry {view['last_index']}; wipe the other boards, then add them"
+    _done(done, text, as_json=as_json)
+
+
+@cluster.command(
+    epilog="""\b
+Examples:
+  shoal cluster confirm
+  shoal cluster confirm --yes --url http://board-1:4589
+"""
+)
+@click.option("--yes", is_flag=True, help="Do not ask. For scripts.")
+@target_options
+def confirm(*, yes: bool, target: Target, as_json: bool) -> None:
+    """Confirm an update after it has proved itself.
+
+    This puts the newest rules and file formats of the installed release in force.
+
+    After an update the data stays as the previous release left it, so that you can go back to that release. When the
+    new one has proved itself on every board, confirm it. The command says what changes, and that the previous release
+    can then no longer open the data. It is the same for one board and for a cluster.
+    """
+    level = with_boards(target, lambda boards: boards.feature_level())
+    if level["confirmed"] == level["latest"]:
+        _done(
+            level,
+            f"nothing to confirm: the data is at feature level {level['latest']}, the latest",
+            as_json=as_json,
+        )
+        return
+    if level["waits_for"]:
+        raise Unavailable(f"not yet: {'; '.join(level['waits_for'])}. Update every board, then confirm")
+    for line in _what_is_confirmed(level):
+        note(one_line(line))
+    if not yes and not agreed("Confirm?"):
+        raise InvalidRequest("nothing was done; scripts write --yes", pointer="--yes")
+    done = with_boards(target, lambda boards: boards.confirm(level["latest"]))
+    _done(done, f"the data is at feature level {done['confirmed']} now", as_json=as_json)
+
+
+def _what_is_confirmed(level: dict[str, Any]) -> list[str]:
+    before, after = level["confirmed"], level["latest"]
+    return [
+        f"The data is at feature level {before}; level {after} changes this:",
+        *(f"- {change}" for change in level["changes"]),
+        f"Releases that know only level {before} can then no longer open the data.",
+        "The only way back to them is a backup made before.",
+    ]
+
+
+def _typed(wanted: str) -> str:
+    """What a person types. Raises InvalidRequest where there is nobody."""
+    try:
+        return str(click.prompt(f"Type {wanted} to go on", default="", show_default=False, err=True))
+    except click.Abort:
+        if sys.stdin.isatty():  # Ctrl-C
+            raise
+        raise InvalidRequest(_nobody_typed(wanted), pointer="--confirm") from None
+
+
+def _nobody_typed(wanted: str) -> str:
+    return f"nothing was done: nobody typed {wanted}; scripts write --confirm {wanted}"
+
+
+def _require_furthest(view: View, found: list[View]) -> None:
+    """No other board that answers has more. Raises InvalidRequest."""
+    own = (view["last_term"], view["last_index"])
+    further = [
+        other["node_id"]
+        for other in found
+        if other["cluster_id"] == view["cluster_id"] and (other["last_term"], other["last_index"]) > own
+    ]
+    if further:
+        raise InvalidRequest(
+            f"STOP: nothing was done: {', '.join(further)} has more than {view['node_id']}, which would be lost. "
+            "Recover that one instead; one that cannot be, turn off first",
+            pointer="--url",
+        )
+
+
+def _warning(view: View) -> list[str]:
+    others = [m["id"] for m in view["members"] if m["id"] != view["node_id"]]
+    return [
+        f"{view['node_id']} of {view['cluster_id']} has entry {view['last_index']} of term {view['last_term']}.",
+        "It will go on as a cluster of one.",
+        "Acknowledged events that only the others had are lost, and their positions are given anew.",
+        f"These must never run again with their data: {', '.join(others) or 'nobody'}.",
+    ]
+
+
+def _summary(view: View) -> str:
+    quorum = view["quorum"]
+    if not view["members"]:
+        return f"cluster {view['cluster_id']} has not begun here"
+    margin = quorum["margin"]
+    may = "nothing can be written" if margin < 0 else f"{margin} may fail" if margin else "none may fail"
+    return (
+        f"cluster {view['cluster_id']}, leader {view['leader'] or 'none'}, term {view['term']}; "
+        f"quorum: {quorum['size']} needed, {quorum['alive']} alive, {may}"
+    )
+
+
+def _done(view: View, text: str, *, as_json: bool) -> None:
+    if as_json:
+        print_json(view)
+    else:
+        click.echo(one_line(text))
+
+
+def _names(view: View, *, voting: bool = False) -> set[str]:
+    """Node ids and peer addresses of the members."""
+    members = [member for member in view["members"] if not voting or member["role"] != "learner"]
+    return {name for member in members for name in (member["id"], *member["addresses"])}
+
+
+def _change(target: Target, what: str, body: dict[str, Any], done: Callable[[View], bool]) -> View:
+    return with_boards(target, lambda boards: boards.change(what, body, done))

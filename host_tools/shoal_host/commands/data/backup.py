@@ -1,0 +1,99 @@
+"""`shoal backup`: all stores of a running board or cluster, in one file."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import BinaryIO
+
+import click
+
+from shoal.errors import NoLeader, NoQuorum, NotFound, Timeout, Unreachable
+from shoal_host.admin.cluster_client import boards_of
+from shoal_host.arguments.deprecated import former_option
+from shoal_host.arguments.options import Target, target_options
+from shoal_host.terminal.atomic_file import new_file, unwritable
+from shoal_host.terminal.exits import UNAVAILABLE, Failure, one_line
+from shoal_host.terminal.output import print_json
+from shoal_host.terminal.progress import LongWork
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  shoal backup monday.shoal
+  shoal backup tuesday.shoal --after monday.shoal
+"""
+)
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.option(
+    "--after",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Make an increment: only what came after this backup or increment.",
+)
+@former_option("--since", now="--after")
+@click.option("--local", is_flag=True, help="Back up what the board itself has, also while no board leads.")
+@target_options
+def backup(file: Path, *, after: Path | None, local: bool, target: Target, as_json: bool) -> None:
+    """Copy all stores of a running board or cluster into FILE, which must not exist yet.
+
+    The copy is of one moment, and appends go on meanwhile. It holds events, streams, snapshots and subscriptions, but
+    no tokens and no keys. Needs a token of role admin for all streams. Restoring an increment needs every file since
+    the whole backup: keep them all. With --json one document: {"file", "bytes", "sha256"}.
+    """
+    params = {"consistency": "local"} if local else {}
+    if after is not None:
+        params["since"] = _since(after)
+    with LongWork("backing up", in_bytes=True) as work, new_file(file) as content:
+        digest = asyncio.run(_download(target, params, file, content, work))
+    if as_json:
+        print_json({"file": str(file), "bytes": work.done, "sha256": digest})
+    else:
+        click.echo(one_line(f"{file}: {work.done:,} bytes, SHA-256 {digest}"))
+
+
+def _since(path: Path) -> str:
+    from shoal.storage.transfer.backup_file import BackupFile, encode_since
+
+    with LongWork(f"checking {one_line(path.name)}", in_bytes=True) as work:
+        return encode_since(BackupFile(path, work.advance).since)
+
+
+async def _download(
+    target: Target, params: dict[str, str], path: Path, file: BinaryIO, work: LongWork
+) -> str:
+    """Write what the board sends; its digest, which was checked. Raises ShoalError."""
+    from shoal.storage.transfer.backup_file import TrailingDigest
+
+    digest = TrailingDigest()
+
+    def take(piece: bytes) -> None:
+        try:
+            file.write(piece)
+        except OSError as error:  # or it would be taken for one of the connection
+            raise unwritable(path, error) from error
+        digest.update(piece)
+
+    async with boards_of(target) as boards:
+        try:
+            async with boards.download("/v1/backup", params) as pieces:
+                async for piece in pieces:
+                    await asyncio.to_thread(take, piece)
+                    work.advance(len(piece))
+        except NotFound as error:
+            raise NotFound("the board's release makes no backups: update it first") from error
+        except (NoLeader, NoQuorum) as error:
+            error.add_note("or back up what this board has: --local")
+            raise
+        except (Timeout, Unreachable) as error:
+            if not work.done:
+                raise
+            raise Failure(
+                f"the connection broke after {work.done:,} bytes, and nothing was kept: {error}. "
+                "Start the backup again",
+                UNAVAILABLE,
+            ) from error
+    if not digest.matches:
+        raise Failure("what came is not what the board sent, and nothing was kept: start the backup again")
+    return digest.value.hex()

@@ -1,0 +1,229 @@
+"""`shoal up`: a board on this machine, watched until Ctrl-C."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import click
+
+from shoal.errors import ConfigError
+from shoal.raft.membership import MEMBERS_MAX
+from shoal.system.safe_output import forget_unprinted
+from shoal_host.arguments.options import DEFAULT_URL, data_dir_option, json_option
+from shoal_host.commands.dev.up_cluster import up_cluster
+from shoal_host.local.agent import LocalAgent, show_readings
+from shoal_host.local.children import Child
+from shoal_host.local.cluster_layout import boards_in
+from shoal_host.local.node import (
+    STOP_S,
+    Died,
+    LocalNode,
+    require_free,
+    require_unused,
+    start_node,
+)
+from shoal_host.local.own_token import OwnToken
+from shoal_host.terminal.browser import open_in_browser
+from shoal_host.terminal.exits import json_document, one_line
+from shoal_host.terminal.output import note, own_name, say
+from shoal_host.terminal.signals import ending_signals
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  shoal up
+  shoal up --agent --open --data-dir ./shoal-data
+  shoal up --listen 127.0.0.1:4600 --json
+  shoal up --nodes 3 --data-dir ./cluster
+"""
+)
+@click.option(
+    "--nodes", type=click.IntRange(1, MEMBERS_MAX), default=1, show_default=True, help="Boards to start."
+)
+@data_dir_option
+@click.option(
+    "--listen",
+    default="127.0.0.1:4589",
+    envvar="SHOAL_LISTEN",
+    show_envvar=True,
+    show_default=True,
+    metavar="HOST:PORT",
+    help="Where the board answers HTTP.",
+)
+@click.option("--agent", is_flag=True, help="Append this machine's readings once a second, and show them.")
+@click.option(
+    "--interval",
+    type=click.FloatRange(0.1, 86_400),
+    default=1.0,
+    show_default=True,
+    metavar="SECONDS",
+    help="Time between the agent's readings.",
+)
+@click.option("--open", "open_page", is_flag=True, help="Open the board's page in the browser.")
+@click.option("--logs", is_flag=True, help="Show what shoald logs.")
+@click.option(
+    "--from-make", is_flag=True, hidden=True, help="Advise in terms of `make run`, which called this."
+)
+@json_option
+def up(
+    *,
+    nodes: int,
+    data_dir: Path,
+    listen: str,
+    agent: bool,
+    interval: float,
+    open_page: bool,
+    logs: bool,
+    from_make: bool,
+    as_json: bool,
+) -> None:
+    """Run a board or a cluster on this machine until Ctrl-C.
+
+    The data stays in --data-dir, so the same command brings the boards back. Several boards use consecutive
+    ports, starting with that of --listen. At a terminal, type k2 and Enter to kill board 2, s2 to start it
+    again, p2 to pause it, and c2 to let it continue.
+
+    With --json the first line, once all are ready, is {"nodes": [{"id", "url", "pid", "data_dir"}]}.
+    """
+    there = boards_in(data_dir)
+    if there not in {0, nodes}:
+        raise ConfigError("--nodes", f"{data_dir} holds a cluster of {there} boards, write --nodes {there}")
+    if nodes > 1:
+        up_cluster(
+            data_dir.absolute(),
+            listen,
+            nodes,
+            agent_interval_s=interval if agent else None,
+            open_page=open_page,
+            logs=logs,
+            as_json=as_json,
+        )
+        return
+    require_free(listen, "make run ARGS='--listen {}'" if from_make else "--listen {}")
+    require_unused(data_dir)
+    heard = _log if logs else _ignore
+    board = _Board(
+        data_dir.absolute(), listen, heard, interval if agent else None, open_page=open_page, as_json=as_json
+    )
+    try:
+        asyncio.run(board.run())
+    except Died as error:
+        if as_json:
+            raise
+        note(f"shoal: {error}")  # what a process said last stays in lines
+        sys.exit(error.exit_code)
+    finally:
+        forget_unprinted()
+
+
+class _Board:
+    """The board with its agent, from start to stop."""
+
+    def __init__(
+        self,
+        data_dir: Path,
+        listen: str,
+        heard: Callable[[str], None],
+        interval_s: float | None,
+        *,
+        open_page: bool,
+        as_json: bool,
+    ) -> None:
+        self._data_dir = data_dir
+        self._listen = listen
+        self._heard = heard
+        self._interval_s = interval_s
+        self._open_page = open_page
+        self._as_json = as_json
+        self._token = OwnToken(data_dir, os.environ.get("SHOAL_TOKEN"))
+        self._board: Child | None = None
+        self._agent: LocalAgent | None = None
+        self._stop = asyncio.Event()
+
+    async def run(self) -> None:
+        """Run until a signal. Raises Died when the board ends by itself."""
+        loop = asyncio.get_running_loop()
+        for number in ending_signals():
+            loop.add_signal_handler(number, self._signalled)
+        starting = asyncio.create_task(start_node(self._data_dir, self._listen, self._token, self._heard))
+        try:
+            if await self._unless_stopped(starting):
+                node = starting.result()
+                self._board = node.child
+                await self._watch(node)
+        finally:
+            await self._stop_all()
+
+    def _signalled(self) -> None:
+        if self._stop.is_set():  # the second Ctrl-C: no more waiting
+            if self._agent is not None:
+                self._agent.kill()
+            if self._board is not None:
+                self._board.kill()
+        self._stop.set()
+
+    async def _watch(self, node: LocalNode) -> None:
+        tasks = []
+        if self._interval_s is not None:
+            self._agent = LocalAgent(node, self._interval_s, self._heard)
+            await self._agent.start()
+            tasks.append(asyncio.create_task(self._agent.keep()))
+        self._announce(node)
+        if self._open_page:
+            open_in_browser(node.url)
+        if self._interval_s is not None and not self._as_json:
+            tasks.append(asyncio.create_task(show_readings(node)))
+        ended = asyncio.create_task(node.child.ended())
+        try:
+            if await self._unless_stopped(ended):
+                raise Died(node.child, ended.result())
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _unless_stopped(self, task: asyncio.Task[LocalNode] | asyncio.Task[int]) -> bool:
+        """Wait for `task` or for a signal; false, with the task cancelled, if the signal came first."""
+        stopping = asyncio.create_task(self._stop.wait())
+        await asyncio.wait((task, stopping), return_when=asyncio.FIRST_COMPLETED)
+        stopping.cancel()
+        if task.done() and not self._stop.is_set():
+            return True
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await task
+        return False
+
+    async def _stop_all(self) -> None:
+        """The agent first, so that it can still hand in what it read."""
+        self._stop.set()
+        if self._agent is not None:
+            await self._agent.stop()
+        if self._board is not None:
+            await self._board.stop(STOP_S)
+        self._token.revoke()
+
+    def _announce(self, node: LocalNode) -> None:
+        if self._as_json:
+            say(json_document({"nodes": [node.fields()]}).decode())
+            return
+        say(f"The board {one_line(node.node_id)} answers at {node.url}")
+        say(f"Its data is in {node.data_dir}")
+        stream = f" board-{node.node_id}" if self._interval_s is not None else ""
+        url = "" if node.url == DEFAULT_URL else f" --url {node.url}"
+        say(f"Follow it from another terminal: {own_name()} tail{stream}{url}")
+        say("Ctrl-C stops it; the data stays.\n")
+
+
+def _log(line: str) -> None:
+    note(one_line(line))
+
+
+def _ignore(line: str) -> None:
+    """Keep quiet: what matters is shown when a process ends."""

@@ -1,0 +1,82 @@
+"""`shoal aggregate`: a stream folded into one state."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import click
+
+from shoal.store.api import Store
+from shoal.types import MAX_VERSION, AggregateResult
+from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.arguments.times import When
+from shoal_host.terminal.exits import json_document, visible
+from shoal_host.terminal.output import note, print_json, print_table
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  shoal aggregate board-kitchen
+  shoal aggregate account-7 --at 41
+  shoal aggregate account-7 --until yesterday
+  shoal aggregate account-7 --tagged --json
+"""
+)
+@click.argument("stream_id", metavar="STREAM", type=NAME)
+@click.option("--at", type=click.IntRange(0, MAX_VERSION), metavar="VERSION", help="Fold up to this version.")
+@click.option(
+    "--until",
+    type=When("until"),
+    metavar="TIME",
+    help="Fold the events that had happened by then: yesterday, 2h, '2026-12-12 18:00'.",
+)
+@click.option(
+    "--fold",
+    type=click.Choice(("left", "right")),
+    default="left",
+    show_default=True,
+    help="left folds from oldest to newest, right from newest to oldest.",
+)
+@click.option("--tagged", is_flag=True, help='Keep the tags: {"$sum": n}, {"$overwrite": v}.')
+@target_options
+def aggregate(
+    target: Target,
+    stream_id: str,
+    *,
+    at: int | None,
+    until: int | None,
+    fold: str,
+    tagged: bool,
+    as_json: bool,
+) -> None:
+    """Fold the data of STREAM's events into one state, starting from its latest snapshot.
+
+    A field written as {"$sum": n} is added up exactly. Any other field replaces its earlier value.
+
+    With --json one document: {"version", "state"}.
+    """
+    if at is not None and until is not None:
+        raise click.UsageError("give --at or --until, not both")
+
+    async def folded(store: Store) -> AggregateResult:
+        side: Literal["left", "right"] = "right" if fold == "right" else "left"
+        return await store.aggregate(
+            stream_id, finalize=not tagged, fold=side, at=at, until=until, exact=True
+        )
+
+    result = with_store(target, folded)
+    if not result.state:
+        note(
+            f"the state is empty: no event of {visible(stream_id)} up to version {result.version} has data with fields"
+        )
+    if as_json:
+        print_json(result)
+        return
+    rows = [(key, _shown(value)) for key, value in sorted(result.state.items())]
+    print_table(("field", "value"), rows)
+    note(f"{visible(stream_id)} at version {result.version}")
+
+
+def _shown(value: object) -> str:
+    return value if isinstance(value, str) else json_document(value).decode()

@@ -1,0 +1,288 @@
+"""`shoal append`: one event from the command line, or many from a file or standard input."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+import click
+import msgspec
+
+from shoal.types import ANY_VERSION, MAX_VERSION, NO_STREAM, STREAM_EXISTS, Appended, NewEvent
+from shoal_host.arguments.json_text import read_json
+from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.arguments.times import When
+from shoal_host.commands.events.append_lines import Anew, LineAppends, batches
+from shoal_host.commands.events.table_options import table_options
+from shoal_host.event_files.chained_ids import with_lasting_ids
+from shoal_host.event_files.json_events import event_of, read_json_events, whole_event
+from shoal_host.event_files.lines import Lines
+from shoal_host.event_files.records import Record
+from shoal_host.event_files.report import Report
+from shoal_host.event_files.table_form import TableForm
+from shoal_host.event_files.tables import read_table_events
+from shoal_host.terminal.exits import one_line, visible
+from shoal_host.terminal.output import appended_fields, note, print_json
+
+_WORDS: Final = {"any": ANY_VERSION, "none": NO_STREAM, "exists": STREAM_EXISTS}
+_TIMELESS: Final = (
+    "{} rows were imported before feature level 2 was confirmed, and keep the time of that import; their own times "
+    "are only in their metadata. To get these, import the file into another stream"
+)
+
+
+class ExpectedVersion(click.ParamType[int]):
+    """`any`, `none`, `exists` or a version from 0."""
+
+    name = "VERSION"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        if isinstance(value, int):
+            return value
+        if value in _WORDS:
+            return _WORDS[value]
+        if value.isascii() and value.isdigit() and int(value) <= MAX_VERSION:
+            return int(value)
+        return self.fail(f"{one_line(value)!r} is not any, none, exists or a version from 0", param, ctx)
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  shoal append user-1 user_created '{"name": "Alice"}' --expected-version none
+  sensor | shoal append kitchen temperature_measured -
+  shoal append kitchen - --file events.ndjson
+  shoal append kitchen measured --file readings.csv --time-column measured_at --number-column celsius
+"""
+)
+@click.argument("stream_id", metavar="STREAM", type=NAME)
+@click.argument("event_type", metavar="TYPE|-", type=NAME)
+@click.argument("data", metavar="[DATA|-]", required=False)
+@click.option(
+    "--expected-version",
+    type=ExpectedVersion(),
+    default="any",
+    show_default=True,
+    help="Version the stream must have: any, none (no stream), exists, or a number.",
+)
+@click.option(
+    "--event-id",
+    type=NAME,
+    metavar="ID",
+    help="Id of the event, so that a repeated append is stored only once.",
+)
+@click.option("--metadata", metavar="JSON", help="Metadata of the event, a JSON object.")
+@click.option(
+    "--tag", "tags", type=NAME, multiple=True, metavar="TAG", help="Tag of the event; may be repeated."
+)
+@click.option(
+    "--occurred-at",
+    type=When("at"),
+    metavar="TIME",
+    help="When the event happened, if it is recorded later: '2h ago', 'yesterday 18:00', 2026-12-12T18:00:00+01:00.",
+)
+@click.option(
+    "--batch",
+    type=click.IntRange(1, 10_000),
+    default=500,
+    show_default=True,
+    help="Maximum number of events per append, from a file or standard input.",
+)
+@click.option("--file", type=click.File("rb", lazy=True), help="Read the events from this file.")
+@click.option(
+    "--format",
+    "file_format",
+    type=click.Choice(["json", "jsonl", "csv", "tsv"]),
+    help="What the file or standard input is: a table, JSON, or jsonl, where each line is one value even if it is "
+    "an array.  [default: csv or tsv for a file of such a name or with named columns, else json; "
+    "jsonl for standard input]",
+)
+@click.option(
+    "--deduplicate/--no-deduplicate",
+    default=None,
+    help="Whether the same events sent again are stored once.  [default: from --file yes, from standard input no]",
+)
+@click.option(
+    "--growing",
+    is_flag=True,
+    help="The file is still being written: hold back a last line without a line end until a later import.",
+)
+@click.option(
+    "--reuse-ids",
+    "reuses_ids",
+    is_flag=True,
+    help="Store events anew that were deleted with their stream. Without it their ids are refused for 30 days, because "
+    "what comes may be a late retry.",
+)
+@table_options
+@target_options
+def append(
+    target: Target,
+    stream_id: str,
+    event_type: str,
+    data: str | None,
+    *,
+    expected_version: int,
+    event_id: str | None,
+    metadata: str | None,
+    tags: tuple[str, ...],
+    occurred_at: int | None,
+    batch: int,
+    file: BinaryIO | None,
+    file_format: str | None,
+    deduplicate: bool | None,
+    growing: bool,
+    reuses_ids: bool,
+    table: TableForm | None,
+    as_json: bool,
+) -> None:
+    """Append events to STREAM.
+
+    DATA is the event's data as JSON. With `-` for DATA, each line of standard input is the data of one
+    event of TYPE. With `-` for TYPE, each line is a whole event: {"event_type", "data", "metadata"?,
+    "tags"?, "event_id"?, "occurred_at"?}. Lines are appended as they come, each append whole or not at all.
+
+    With --file the events are read from a file in UTF-8: JSON lines, a JSON array that holds them all, or a
+    table. A table is CSV, with commas, semicolons or tabs, or TSV. One row names the columns, and each row
+    below is an event with the data {"column": "cell", ...}. Titles and rows of units are left out.
+
+    A cell is text and stays as it is written, so 00123 keeps its zeros. Numbers, times and event types are
+    read from the columns that --number-column, --time-column and --type-column name. In a column of numbers,
+    words such as NAN and n/a become null.
+
+    A file can be sent again after an interruption, or with more events at its end: what the stream has of it
+    is not stored twice. With --time-column, this also holds for files that overlap.
+    """
+    common = NewEvent(
+        event_type, None, _metadata(metadata), list(tags) or None, event_id, occurred_at=occurred_at
+    )
+    anew = Anew(reuses_ids=reuses_ids)
+    if file is None and data != "-" and (event_type != "-" or data is not None):
+        if file_format or table or growing or deduplicate is not None:
+            raise click.UsageError(
+                "--format, --deduplicate, --growing and what describes a table go with --file or -"
+            )
+        event = event_of(common)(os.fsencode(_given(data)), "DATA")
+        result = with_store(target, lambda store: anew.append(store, stream_id, expected_version, [event]))
+        _show(result, 1, int(result.duplicate), Report(None), as_json=as_json)
+        return
+    _check_many(occurred_at, file, data)
+    report = Report(None if as_json else _warn)
+    lines = Lines(file or sys.stdin.buffer, report.warn, growing=growing)
+    form = file_format or _guessed(file, table)
+    records = _records(lines, form, table, common, report, of_file=file is not None)
+    if file is None and file_format is None and event_type != "-" and not as_json:
+        records = _told_of_arrays(lines, records)
+    once = file is not None if deduplicate is None else deduplicate
+    if once:
+        records = with_lasting_ids(records, stream_id)
+    timed = once and table is not None and bool(table.time_columns)
+    appends = LineAppends(
+        target, stream_id, expected_version, can_be_sent_again=once, anew=anew, are_timed_rows=timed
+    )
+    appends.run(batches(records, batch, has_more=lines.has_more))
+    if appends.timeless:
+        report.warn(_TIMELESS.format(appends.timeless))
+    _show(appends.result, appends.count, appends.known, report, as_json=as_json)
+
+
+def _check_many(occurred_at: int | None, file: BinaryIO | None, data: str | None) -> None:
+    """Refuse what goes only with a single event."""
+    if occurred_at is not None:
+        raise click.UsageError(
+            "--occurred-at is for one event: put times into the lines (TYPE -), or name their column with --time-column"
+        )
+    if file is not None and data is not None:
+        raise click.UsageError("give DATA or --file, not both")
+
+
+def _warn(text: str) -> None:
+    note(f"shoal: warning: {text}")
+
+
+def _given(data: str | None) -> str:
+    if data is None:
+        raise click.UsageError(
+            'give DATA as JSON (or - to read lines, or --file), e.g. \'{"name": "Alice"}\''
+        )
+    return data
+
+
+def _guessed(file: BinaryIO | None, table: TableForm | None) -> str:
+    """The format of a file by its name, and that of standard input, where lines are stored as they come."""
+    if file is None:
+        return "jsonl"
+    ending = Path(file.name).suffix.lower()
+    other = (
+        "json" if table is None or "json" in ending else "csv"
+    )  # loggers also name their tables .dat or .txt
+    return {".csv": "csv", ".tsv": "tsv", ".tab": "tsv"}.get(ending, other)
+
+
+def _records(
+    lines: Lines, form: str, table: TableForm | None, common: NewEvent, report: Report, *, of_file: bool
+) -> Iterator[Record]:
+    """The events of a file in this format. Raises click.UsageError for options that do not go with it."""
+    whole = common.event_type == "-"
+    if common.event_id is not None:
+        raise click.UsageError("put ids into the lines (TYPE -), or leave them to --deduplicate")
+    if form in {"csv", "tsv"}:
+        table = table or TableForm()
+        if whole != (table.type_column is not None):
+            raise click.UsageError(
+                "give the TYPE of all events, or - and the column that has it: --type-column"
+            )
+        table = table._replace(separator="\t" if form == "tsv" else None)
+        return read_table_events(lines, table, common, report.no_readings)
+    if table is not None:
+        raise click.UsageError("columns are those of a table: add --format csv")
+    if whole and (common.metadata or common.tags):
+        raise click.UsageError("put ids into the lines (TYPE -), and for those metadata and tags as well")
+    make = whole_event if whole else event_of(common)
+    return read_json_events(lines, make, arrays=whole or form == "json", of_file=of_file)
+
+
+def _told_of_arrays(lines: Lines, records: Iterator[Record]) -> Iterator[Record]:
+    """The records; says once that a line is one event where somebody may have meant the objects in it."""
+    if re.match(rb"\s*\[\s*\{", lines.beginning()):
+        note(
+            "shoal: a line that is an array is one event; --format json makes an event of each of its elements"
+        )
+    yield from records
+
+
+def _metadata(text: str | None) -> msgspec.Raw | None:
+    """The object as it is written, so that its numbers keep all their digits."""
+    if text is None:
+        return None
+    if not isinstance(read_json(text, "--metadata"), dict):
+        raise click.UsageError('--metadata must be a JSON object, e.g. \'{"correlation_id": "req-1"}\'')
+    return msgspec.Raw(text.encode())
+
+
+def _show(result: Appended | None, count: int, known: int, report: Report, *, as_json: bool) -> None:
+    report.end()
+    if as_json:
+        fields = {} if result is None else appended_fields(result) | {"duplicate": known == count}
+        remarks = {"no_reading": report.no_readings.total(), "warnings": report.warnings}
+        print_json(
+            {"events": count}
+            | fields
+            | {"already_there": known}
+            | {name: said for name, said in remarks.items() if said}
+        )
+        for warning in report.warnings:  # only now, since an error is one document on standard error
+            _warn(warning)
+    elif result is None:
+        click.echo("nothing to append")
+    else:
+        of_them = "" if known == count else f"{known} of {count} "
+        there = f" ({of_them}already there)" if known else ""
+        click.echo(
+            f"{visible(result.stream_id)} is at version {result.version}, position {result.position}{there}"
+            + report.summary()
+        )

@@ -1,0 +1,272 @@
+"""Appends of many events: sent in batches as they come, and named by line when they fail."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from shoal.errors import (
+    BodyTooLarge,
+    EventDeleted,
+    EventIdReused,
+    InvalidRequest,
+    ShoalError,
+    WrongExpectedVersion,
+)
+from shoal.store.api import Store
+from shoal.types import ANY_VERSION, MAX_VERSION, STREAM_EXISTS, Appended, NewEvent
+from shoal_host.arguments.options import Target, environment
+from shoal_host.event_files.records import Record
+from shoal_host.event_files.row_ids import RowIds
+from shoal_host.terminal.exits import Interrupted
+from shoal_host.terminal.progress import LongWork
+
+_BATCH_BYTES: Final = 1024 * 1024
+"""A batch of large events is sent before it has as many events as it may."""
+
+
+class Batch(NamedTuple):
+    """The events of one append, with the numbers of their lines."""
+
+    numbers: list[int]
+    events: list[NewEvent]
+
+    def part(self, start: int, end: int | None = None) -> Batch:
+        """The events from `start` up to, but not including, `end`."""
+        return Batch(self.numbers[start:end], self.events[start:end])
+
+
+def batches(records: Iterable[Record], size: int, *, has_more: Callable[[], bool]) -> Iterator[Batch]:
+    """At most `size` events at once, and fewer where the next line has not come yet. Raises what `records` raises."""
+    numbers: list[int] = []
+    events: list[NewEvent] = []
+    held = 0
+    for number, event, is_units in records:
+        if is_units:
+            continue
+        numbers.append(number)
+        events.append(event)
+        held += len(event.data)
+        if len(events) >= size or held >= _BATCH_BYTES or not has_more():
+            yield Batch(numbers, events)
+            numbers, events, held = [], [], 0
+    if events:
+        yield Batch(numbers, events)
+
+
+class Anew:
+    """Appends which may store deleted events anew: those of the first deletion that is met, and of no later one."""
+
+    def __init__(self, *, reuses_ids: bool) -> None:
+        self._reuses_ids = reuses_ids
+        self._deletion: int | None = None
+
+    async def append(
+        self,
+        store: Store,
+        stream_id: str,
+        expected_version: int,
+        events: Sequence[NewEvent],
+        *,
+        skip_known: bool = False,
+    ) -> Appended:
+        """As `Streams.append`. An EventDeleted that it raises names the option that would help."""
+        append = partial(store.streams.append, stream_id, expected_version, events, skip_known=skip_known)
+        try:
+            return await append(reuse_ids=self._deletion)
+        except EventDeleted as error:
+            if not self._reuses_ids:
+                error.add_note("--reuse-ids does that")
+            if not self._reuses_ids or self._deletion is not None:
+                raise
+            self._deletion = error.reuse_ids
+        return await append(reuse_ids=self._deletion)
+
+
+class LineAppends:
+    """Appends of lines to one stream over one connection. It knows how far they came, however they end.
+
+    With `are_timed_rows`, the events come with chained ids, and are stored under the ids of `RowIds`.
+    """
+
+    def __init__(
+        self,
+        target: Target,
+        stream_id: str,
+        expected_version: int,
+        *,
+        can_be_sent_again: bool,
+        anew: Anew,
+        are_timed_rows: bool,
+    ) -> None:
+        self.result: Appended | None = None
+        self.count = 0
+        self.known = 0  # of these, so many were there before
+        self.timeless = 0  # of those, so many were stored without their times
+        self._row_ids = RowIds(stream_id) if are_timed_rows else None
+        self._may_be_chained = True
+        self._skips_known = expected_version == ANY_VERSION
+        self._target = target
+        self._stream_id = stream_id
+        self._expected_version = expected_version
+        self._can_be_sent_again = can_be_sent_again
+        self._anew = anew
+        self._sending: list[int] = []
+
+    def run(self, batches: Iterator[Batch]) -> None:
+        """Append batch after batch; standard input is read in between, in this thread, where Ctrl-C works.
+
+        Raises Interrupted, and ShoalError with what was appended before it.
+        """
+        connection = environment().connect(self._target)
+        with asyncio.Runner() as runner, LongWork("appending") as work:
+            store: Store = runner.run(_enter(connection))
+            try:
+                for batch in batches:
+                    runner.run(self._take(store, batch))
+                    work.advance(len(batch.events))
+            except KeyboardInterrupt:
+                ended = Interrupted(outcome="unknown" if self._sending else "not-applied")
+                self._explain(ended)
+                raise ended from None
+            except ShoalError as error:
+                self._explain(error)
+                raise
+            finally:
+                if self._row_ids is not None:
+                    self._row_ids.close()
+                runner.run(_leave(connection))
+
+    async def _take(self, store: Store, batch: Batch) -> None:
+        if self._row_ids is None:
+            await self._append(store, batch)
+            return
+        before = self.count
+        if self._may_be_chained:
+            try:
+                await self._recognise(store, batch)
+            except WrongExpectedVersion:
+                self._may_be_chained = False
+            self._sending = []
+        events = await self._row_ids.identified(store.streams, batch.events)
+        rest = Batch(batch.numbers, events).part(self.count - before)
+        if rest.events:
+            await self._append(store, rest)
+
+    async def _recognise(self, store: Store, batch: Batch) -> None:
+        """Count the rows that an earlier release stored under their chained ids, up to the first that it did not.
+
+        That one raises WrongExpectedVersion. An append that expects an impossible version stores nothing, but still
+        recognises a duplicate. Unlike a read, it also knows the ids of events that were removed or deleted.
+        """
+        self._sending = batch.numbers
+        timeless = [msgspec.structs.replace(event, occurred_at=None) for event in batch.events]
+        for events in (batch.events, timeless):  # at feature level 1, they were stored without their times
+            with suppress(EventIdReused):
+                result = await self._anew.append(store, self._stream_id, MAX_VERSION, events)
+                self._count(result, len(events))
+                self.timeless += len(events) if events is timeless else 0
+                return
+        if len(batch.events) == 1:
+            raise EventIdReused(self._stream_id, str(batch.events[0].event_id))
+        await self._recognise(store, batch.part(0, len(batch.events) // 2))
+        await self._recognise(store, batch.part(len(batch.events) // 2))
+
+    async def _append(self, store: Store, batch: Batch) -> None:
+        self._sending = batch.numbers
+        try:
+            result = await self._append_new(store, batch.events)
+        except EventIdReused:
+            middle = len(batch.events) // 2
+            if middle == 0:
+                raise
+            # Without skip_known, the known events are found by halving the batch. So is one with other content.
+            await self._append(store, batch.part(0, middle))
+            await self._append(store, batch.part(middle))
+            return
+        self._count(result, len(batch.events))
+
+    async def _append_new(self, store: Store, events: list[NewEvent]) -> Appended:
+        """Append the events, or only those that the stream lacks if the node can do that."""
+        append = partial(self._anew.append, store, self._stream_id, self._expected_version, events)
+        if self._skips_known and events[0].event_id is not None:
+            try:
+                return await append(skip_known=True)
+            except InvalidRequest as error:
+                if not error.pointer.endswith("skip_known"):
+                    raise
+                self._skips_known = False
+        return await append()
+
+    def _count(self, result: Appended, events: int) -> None:
+        self._sending = []
+        self.count += events
+        self.known += events if result.duplicate else result.skipped
+        if self.result is None or result >= self.result:
+            self.result = result
+        if not result.duplicate and self._expected_version != ANY_VERSION:
+            self._expected_version = int(result)
+        elif self._expected_version not in {
+            ANY_VERSION,
+            STREAM_EXISTS,
+        }:  # known events may be older than that
+            self._expected_version = max(self._expected_version, int(result))
+
+    def _explain(self, error: ShoalError) -> None:
+        """Name the line, or the lines, and say how many events the store has of those before."""
+        error.facts["appended"] = self.count
+        if self._sending and isinstance(error, InvalidRequest):
+            self._name_lines(error)
+        error.add_note(
+            self._before() if error.outcome != "unknown" else f"{self._before()}, {self._unknown()}"
+        )
+        if self._can_be_sent_again and (self.count or error.outcome == "unknown"):
+            error.add_note("the whole file can be sent again, nothing is stored twice")
+
+    def _name_lines(self, error: InvalidRequest) -> None:
+        at = re.match(r"/events/(\d+)", error.pointer)
+        error.detail = f"{_lines(self._sending[int(at[1])] if at else self._sending)}: {error.detail}"
+        error.args = (error.detail,)
+        if self._row_ids is not None and error.pointer.endswith(
+            "/occurred_at"
+        ):  # unknown to the first release
+            error.add_note(
+                "the times of rows need feature level 2: update every node, then run `shoal cluster confirm`"
+            )
+        if isinstance(error, BodyTooLarge) and not at:
+            error.add_note("--batch sends fewer at once")
+
+    def _before(self) -> str:
+        what = {0: "nothing was", 1: "1 event was"}.get(self.count, f"{self.count} events were")
+        return f"{what} appended before this"
+
+    def _unknown(self) -> str:
+        doubt = f"{_lines(self._sending)} may be stored or not"
+        if self._can_be_sent_again:
+            return doubt
+        return (
+            f"{doubt}: look before you send them again (whole events with an event_id of their own, "
+            "and those of --file, are never stored twice)"
+        )
+
+
+def _lines(numbers: list[int] | int) -> str:
+    if isinstance(numbers, int):
+        return f"line {numbers}"
+    first, last = numbers[0], numbers[-1]
+    return f"line {first}" if first == last else f"lines {first} to {last}"
+
+
+async def _enter(connection: Any) -> Store:
+    store: Store = await connection.__aenter__()
+    return store
+
+
+async def _leave(connection: Any) -> None:
+    await connection.__aexit__(None, None, None)

@@ -1,0 +1,77 @@
+"""`shoal delete`: a stream, softly or for ever."""
+
+from __future__ import annotations
+
+import sys
+
+import click
+
+from shoal.errors import StreamNotFound, StreamTombstoned
+from shoal.store.api import Store
+from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.commands.events.append import ExpectedVersion
+from shoal_host.terminal.exits import ERROR, visible
+from shoal_host.terminal.output import print_json
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  shoal delete user-1
+  shoal delete user-1 --hard --yes
+"""
+)
+@click.argument("stream_id", metavar="STREAM", type=NAME)
+@click.option("--hard", is_flag=True, help="Also forbid the stream's id, so that it can never be used again.")
+@click.option(
+    "--expected-version",
+    type=ExpectedVersion(),
+    default="any",
+    show_default=True,
+    help="Version the stream must have.",
+)
+@click.option("--yes", is_flag=True, help="Do not ask before --hard.")
+@target_options
+def delete(
+    target: Target, stream_id: str, *, hard: bool, expected_version: int, yes: bool, as_json: bool
+) -> None:
+    """Delete STREAM and all its events.
+
+    The events are removed from the disk and cannot be brought back. Unless --hard is given, a later append
+    creates the stream again and continues its version numbers. Deleting a stream that does not exist is not an
+    error.
+
+    With --json one document: {"stream_id", "deleted", "existed"}. "deleted" is "hard" if this or an earlier
+    delete was permanent, otherwise "soft". "existed" says whether there was anything to delete.
+    """
+    if hard and not yes:
+        if not sys.stdin.isatty():
+            raise click.UsageError("--hard cannot be undone: say --yes as well")
+        if not click.confirm(f"Delete {visible(stream_id)} for ever?", err=True):
+            sys.exit(ERROR)
+
+    async def delete_it(store: Store) -> tuple[bool, bool]:
+        existed = await store.streams.exists(stream_id)
+        await store.streams.delete(stream_id, hard=hard, expected_version=expected_version)
+        return existed, hard or await _is_tombstoned(store, stream_id)
+
+    existed, for_ever = with_store(target, delete_it)
+    if as_json:
+        print_json({"stream_id": stream_id, "deleted": "hard" if for_ever else "soft", "existed": existed})
+    elif for_ever and not hard:
+        click.echo(f"{visible(stream_id)} was deleted for ever before")
+    elif not existed and not hard:
+        click.echo(f"there is no stream {visible(stream_id)}: nothing was deleted")
+    else:
+        click.echo(f"deleted {visible(stream_id)}{' for ever' if hard else ''}")
+
+
+async def _is_tombstoned(store: Store, stream_id: str) -> bool:
+    """Whether a soft delete met a stream that was deleted for ever: the answer is the same for both."""
+    try:
+        await store.streams.read_page(stream_id, None, 1)
+    except StreamTombstoned:
+        return True
+    except StreamNotFound:
+        return False
+    return False  # opened again since

@@ -1,0 +1,80 @@
+"""`shoal query`: events of all streams, by type, tag, stream or a whole query."""
+
+from __future__ import annotations
+
+import click
+import msgspec
+
+from shoal.store.api import Store
+from shoal.types import MAX_VERSION, Direction, EventFilter, EventsPage
+from shoal_host.arguments.options import Target, target_options, with_store
+from shoal_host.arguments.times import until_option
+from shoal_host.commands.events.event_output import PAGE, EventOutput, csv_options
+from shoal_host.commands.events.selection import selection_options
+from shoal_host.terminal.progress import LongWork
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  shoal query --type user_created --count 10
+  shoal query --pattern 'board-*' --backward --count 1
+  shoal query --type alarm --since yesterday --until '2026-12-12 18:00'
+  shoal query --query '{"items": [{"types": ["sold"], "tags": ["shop:7"]}, {"tags": ["recall"]}]}' --json
+"""
+)
+@selection_options
+@until_option
+@click.option(
+    "--after",
+    type=click.IntRange(0, MAX_VERSION),
+    metavar="POSITION",
+    help="Events after this position (backward: before it).",
+)
+@click.option("--count", type=click.IntRange(1), help="Maximum number of events.  [default: 100]")
+@click.option("--backward", is_flag=True, help="Show the newest first.")
+@csv_options
+@target_options
+def query(
+    target: Target,
+    selection: EventFilter,
+    *,
+    until: int | None,
+    after: int | None,
+    count: int | None,
+    backward: bool,
+    as_csv: bool,
+    bom: bool,
+    as_json: bool,
+) -> None:
+    """Show events of all streams, in the order of their positions.
+
+    An event must have one of the given types and all of the given tags (one is enough with --any-tag). Without
+    options, every event matches.
+
+    With --json one document: {"events", "head", "next"}; pass "next" as --after to get the next page.
+    """
+    direction: Direction = "backward" if backward else "forward"
+    selection = msgspec.structs.replace(selection, until=until)
+    with EventOutput(count, as_json=as_json, as_csv=as_csv, bom=bom) as output:
+
+        async def pages(store: Store) -> EventsPage:
+            page = await store.streams.read_events(selection, after, min(PAGE, output.limit), direction)
+            with LongWork("reading") as work:
+                while True:
+                    output.add(page.events)
+                    work.advance(len(page.events))
+                    left = output.limit - work.done
+                    if left <= 0 or _at_end(page, direction):
+                        return page
+                    page = await store.streams.read_events(selection, page.next, min(PAGE, left), direction)
+
+        page = with_store(target, pages)
+        output.finish(
+            {"events": [], "head": page.head, "next": page.next},
+            None if _at_end(page, direction) else f"there may be more: --after {page.next}",
+        )
+
+
+def _at_end(page: EventsPage, direction: Direction) -> bool:
+    return page.next >= page.head if direction == "forward" else page.next <= 1

@@ -1,0 +1,189 @@
+"""`shoal retention`: what is removed by itself."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+
+import click
+
+from shoal.errors import NotFound
+from shoal.model.machine.retention_policies import overrules
+from shoal.store.api import Store
+from shoal.types import MAX_VERSION, RetentionPlan, RetentionPolicy
+from shoal_host.arguments.amounts import DURATIONS_MS, SIZES_BYTES, Age, Amount, MinutesNoticed
+from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.terminal.exits import Failure, visible
+from shoal_host.terminal.output import note, print_json, print_table
+from shoal_host.terminal.prompts import agreed
+from shoal_host.terminal.reading_line import human_bytes
+
+
+@click.group()
+def retention() -> None:
+    """Remove old events automatically, so that the disk does not fill up."""
+
+
+@retention.command(
+    "set",
+    epilog="""\b
+Examples:
+  shoal retention set 'board-*' --max-age 90d --max-bytes 2G
+  shoal retention set 'log-*' --max-count 100000
+""",
+)
+@click.argument("pattern", metavar="PATTERN", type=NAME)
+@click.option(
+    "--max-age",
+    type=MinutesNoticed(Amount("age", DURATIONS_MS, "90d")),
+    help="How old events may be: 12h, 90d, 2y.",
+)
+@click.option("--max-count", type=click.IntRange(1, MAX_VERSION), help="How many events a stream may have.")
+@click.option(
+    "--max-bytes", type=Amount("size", SIZES_BYTES, "2G"), help="How much disk space they may take: 500M, 2G."
+)
+@click.option("--name", type=NAME, help="Name of the policy; by default its pattern.")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@target_options
+def set_(
+    target: Target,
+    pattern: str,
+    *,
+    max_age: Age | None,
+    max_count: int | None,
+    max_bytes: int | None,
+    name: str | None,
+    yes: bool,
+    as_json: bool,
+) -> None:
+    """Keep only the latest events of streams that match PATTERN.
+
+    In PATTERN `*` stands for any characters and `?` for one.
+
+    The limits apply to each stream separately, and its last event always stays. The command shows what will be
+    removed, and removal begins within seconds. --max-age applies only after the board's clock has been
+    synchronised for 24 hours, so give --max-bytes too for boards without a network.
+
+    All policies that match a stream apply, so the strictest one decides. On a terminal, the command asks before it
+    overrules another policy, and before it takes an age such as 6m as minutes. Otherwise it warns and proceeds.
+    """
+    if max_age is None and max_count is None and max_bytes is None:
+        raise click.UsageError("say what may stay: --max-age, --max-count or --max-bytes")
+    age_ms = None if max_age is None else max_age.value
+    wanted = RetentionPolicy(pattern if name is None else name, pattern, age_ms, max_count, max_bytes)
+    others: list[RetentionPolicy] = with_store(target, lambda store: store.retention.list())
+    dangers = [] if max_age is None or max_age.warning is None else [max_age.warning]
+    dangers += [
+        f"this policy overrules {_described(other)}: it can remove events which that one keeps"
+        for other in others
+        if overrules(wanted, other)
+    ]
+    for danger in dangers:
+        note(f"warning: {danger}")
+    _note_others(wanted, others)
+    if dangers and not yes and sys.stdin.isatty() and not agreed("Set this policy?"):
+        raise Failure("the policy was not set")
+    plan: RetentionPlan = with_store(
+        target,
+        lambda store: store.retention.set(
+            pattern, name=name, max_age_ms=age_ms, max_count=max_count, max_bytes=max_bytes
+        ),
+    )
+    if as_json:
+        print_json(plan)
+        return
+    click.echo(f"removes {plan.events:,} events of {plan.streams:,} streams now ({human_bytes(plan.bytes)})")
+    for text in _delays(plan):
+        note(text)
+
+
+def _note_others(wanted: RetentionPolicy, others: Sequence[RetentionPolicy]) -> None:
+    """Name the policy that the new one replaces, and those that overrule it."""
+    for other in others:
+        if other.name == wanted.name and other != wanted:
+            note(f"this policy replaces {_described(other)}")
+        elif overrules(other, wanted):
+            note(f"warning: this policy is overruled by {_described(other)}, which can remove events earlier")
+
+
+def _delays(plan: RetentionPlan) -> list[str]:
+    """Why removal by age is waiting or blocked. Nodes of earlier releases and fakes send no notes."""
+    if plan.max_age_ms is not None and not plan.age_counts and not plan.notes:
+        return ["age does not count yet: the board's clock has to be synchronised for 24 hours"]
+    return [*map(visible, plan.notes)]
+
+
+def _limits(policy: RetentionPolicy) -> tuple[str, str, str]:
+    """The age, the count and the size in words. Each is empty if it is not limited."""
+    return (
+        "" if policy.max_age_ms is None else _age(policy.max_age_ms),
+        "" if policy.max_count is None else f"{policy.max_count:,}",
+        "" if policy.max_bytes is None else human_bytes(policy.max_bytes),
+    )
+
+
+def _age(age_ms: int) -> str:
+    units = {"d": "day", "h": "hour", "m": "minute", "s": "second"}
+    unit = next((unit for unit in units if age_ms >= DURATIONS_MS[unit]), "s")
+    number = age_ms / DURATIONS_MS[unit]
+    return f"{number:g} {units[unit]}{'' if number == 1 else 's'}"
+
+
+def _described(policy: RetentionPolicy) -> str:
+    age, count, size = _limits(policy)
+    streams = "" if policy.pattern == policy.name else f"streams {policy.pattern}"
+    facts = ", ".join(filter(None, (streams, age, count and f"{count} events", size)))
+    return visible(f"'{policy.name}' ({facts})")
+
+
+@retention.command(
+    "list",
+    epilog="""\b
+Example:
+  shoal retention list
+""",
+)
+@target_options
+def list_(target: Target, *, as_json: bool) -> None:
+    """List the policies of the store.
+
+    Also says which policies overrule others, and why removal by age is waiting.
+    """
+    found: list[RetentionPolicy] = with_store(target, lambda store: store.retention.list())
+    if as_json:
+        print_json({"policies": found})
+        return
+    rows = [(visible(each.name), visible(each.pattern), *_limits(each)) for each in found]
+    print_table(("name", "streams", "age", "events", "size"), rows)
+    for policy in found:
+        if names := [f"'{other.name}'" for other in found if overrules(policy, other)]:
+            note(visible(f"'{policy.name}' overrules {', '.join(names)}"))
+    for text in with_store(target, lambda store: _all_delays(store, found)):
+        note(text)
+
+
+async def _all_delays(store: Store, policies: Sequence[RetentionPolicy]) -> list[str]:
+    delays: list[str] = []
+    for policy in policies:
+        if policy.max_age_ms is not None:
+            with suppress(NotFound):  # it was removed meanwhile
+                delays += _delays(await store.retention.get(policy.name))
+    return [*dict.fromkeys(delays)]
+
+
+@retention.command(
+    epilog="""\b
+Example:
+  shoal retention remove 'board-*'
+"""
+)
+@click.argument("name", metavar="NAME", type=NAME)
+@target_options
+def remove(target: Target, name: str, *, as_json: bool) -> None:
+    """Remove the policy NAME: its streams keep their events from now on."""
+    with_store(target, lambda store: store.retention.remove(name))
+    if as_json:
+        print_json({"name": name, "removed": True})
+    else:
+        click.echo(f"removed {visible(name)}")

@@ -1,0 +1,181 @@
+"""`shoal scavenge`: the oldest events of streams are removed."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Awaitable, Sequence
+from contextlib import suppress
+from functools import partial
+
+import click
+
+from shoal.errors import NotFound, StreamNotFound, StreamTombstoned
+from shoal.model.time.timestamps import EARLIEST_US
+from shoal.store.api import Store
+from shoal.types import MAX_VERSION, Scavenged, ScavengedStreams, timestamp
+from shoal_host.arguments.amounts import Age, MinutesNoticed
+from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.arguments.times import When
+from shoal_host.commands.events.selection import pattern_option
+from shoal_host.terminal.exits import ERROR, visible
+from shoal_host.terminal.output import note, print_json
+from shoal_host.terminal.reading_line import human_bytes
+
+_NAMED = 5
+"""For how many streams the notes explain why events stay."""
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  shoal scavenge board-kitchen --before-version 100000 --dry-run
+  shoal scavenge board-kitchen --before 90d
+  shoal scavenge --pattern 'board-*' --keep-versions 5000 --yes
+"""
+)
+@click.argument("stream_id", metavar="[STREAM]", type=NAME, required=False)
+@pattern_option
+@click.option(
+    "--before-version", type=click.IntRange(0, MAX_VERSION), help="Remove the events before this one."
+)
+@click.option(
+    "--before",
+    type=MinutesNoticed(When("since")),
+    metavar="TIME",
+    help="Remove what happened before this time: 90d (ago), 2026-12-12, '2026-12-12 18:00'.",
+)
+@click.option(
+    "--keep-versions", type=click.IntRange(1, MAX_VERSION), help="Keep at least so many of the last events."
+)
+@click.option("--no-snapshot", is_flag=True, help="Remove events even if no snapshot covers them.")
+@click.option("--force", is_flag=True, help="Remove events even if a subscription has not processed them.")
+@click.option("--dry-run", is_flag=True, help="Only say what would be removed.")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@target_options
+def scavenge(
+    target: Target,
+    stream_id: str | None,
+    *,
+    pattern: str | None,
+    before_version: int | None,
+    before: Age | None,
+    keep_versions: int | None,
+    no_snapshot: bool,
+    force: bool,
+    dry_run: bool,
+    yes: bool,
+    as_json: bool,
+) -> None:
+    """Permanently remove the oldest events of STREAM, or of all streams that match --pattern.
+
+    This frees disk space. The other events keep their versions and positions, and the last event of a stream
+    always stays. A snapshot must cover the removed events (`shoal snapshot save`) so that `shoal aggregate`
+    still works, unless --no-snapshot is given.
+
+    Events that a subscription has not processed are kept for its retention_hold_max_ms (30 days by default),
+    unless --force is given.
+
+    With --json one document: {"stream_id", "first_version", "events", "bytes", "left", "dry_run", "held_by"};
+    with --pattern {"streams": [such documents], "uncovered": [streams that lack a snapshot], "next"}.
+    """
+    if (stream_id is None) == (pattern is None):
+        raise click.UsageError("say which streams: either STREAM or --pattern")
+    if before_version is None and before is None and keep_versions is None:
+        raise click.UsageError(
+            "say which events are to be removed: --before, --before-version or --keep-versions"
+        )
+
+    def remove(store: Store, *, only_look: bool) -> Awaitable[Scavenged | ScavengedStreams]:
+        call = (
+            partial(store.streams.scavenge, stream_id)
+            if stream_id is not None
+            else partial(store.streams.scavenge_matching, str(pattern))
+        )
+        return call(
+            before_version=before_version,
+            before=None if before is None else before.value,
+            keep_versions=keep_versions,
+            require_snapshot=not no_snapshot,
+            force=force,
+            dry_run=only_look,
+        )
+
+    if before is not None and before.warning is not None:
+        note(f"warning: {before.warning}")
+    if not (dry_run or yes):
+        if not sys.stdin.isatty():
+            raise click.UsageError("removed events cannot be brought back: say --yes as well, or --dry-run")
+        planned = _streams(with_store(target, partial(remove, only_look=True)))
+        if _events(planned) and not click.confirm(f"Remove {_what(planned)} for ever?", err=True):
+            sys.exit(ERROR)
+    done: Scavenged | ScavengedStreams = with_store(target, partial(remove, only_look=dry_run))
+    if as_json:
+        print_json(done)
+    else:
+        click.echo(_result(done, dry_run=dry_run))
+    _explain_rest(done)
+    if before is not None and before_version is None and keep_versions is None:
+        stopped = _streams(done)[:_NAMED]
+        for text in with_store(target, lambda store: _old_events_left(store, stopped, before.value)):
+            note(text)
+
+
+async def _old_events_left(store: Store, removed: Sequence[Scavenged], before_us: int) -> list[str]:
+    """A note for each stream in which a younger event ended the removal, although older ones follow it."""
+    notes, until = [], timestamp(max(before_us - 1, EARLIEST_US))
+    for each in removed:
+        if each.held_by:
+            continue
+        with suppress(
+            NotFound, StreamNotFound, StreamTombstoned
+        ):  # the stream was deleted or shortened meanwhile
+            later = await store.streams.read(each.stream_id, each.first_version + 1, 1, until=until)
+            if later:
+                young = await store.streams.read_event(each.stream_id, each.first_version)
+                notes.append(
+                    f"older events of {visible(each.stream_id)} stay because they come after version {young.version}, "
+                    f"which is dated {young.clock_time}. To remove it with them, use --before-version"
+                )
+    return notes
+
+
+def _streams(done: Scavenged | ScavengedStreams) -> Sequence[Scavenged]:
+    return done.streams if isinstance(done, ScavengedStreams) else [done]
+
+
+def _events(removed: Sequence[Scavenged]) -> int:
+    return sum(each.events for each in removed)
+
+
+def _result(done: Scavenged | ScavengedStreams, *, dry_run: bool) -> str:
+    removed = _streams(done)
+    if _events(removed):
+        return f"{'would remove' if dry_run else 'removed'} {_what(removed)}"
+    if isinstance(done, Scavenged):
+        return f"there is nothing to remove: {visible(done.stream_id)} begins at version {done.first_version}"
+    return "there is nothing to remove"
+
+
+def _what(removed: Sequence[Scavenged]) -> str:
+    """Which events, in words."""
+    losing = [each for each in removed if each.events]
+    size = human_bytes(sum(each.bytes for each in losing))
+    if len(losing) > 1:
+        return f"{_events(losing):,} events of {len(losing):,} streams ({size})"
+    (one,) = losing
+    first = one.first_version - one.events
+    return f"{one.events:,} events of {visible(one.stream_id)}, versions {first} to {one.first_version - 1} ({size})"
+
+
+def _explain_rest(done: Scavenged | ScavengedStreams) -> None:
+    """Why more stays than was asked for."""
+    if holders := {name for each in _streams(done) for name in each.held_by}:
+        names = ", ".join(map(visible, sorted(holders)))
+        note(f"more stays until it is settled by {names}; `shoal subscription show` says where one stands")
+    if isinstance(done, ScavengedStreams) and done.uncovered:
+        names = ", ".join(map(visible, done.uncovered[:_NAMED]))
+        more = f" and {len(done.uncovered) - _NAMED:,} more" if len(done.uncovered) > _NAMED else ""
+        note(
+            f"no snapshot covers what was to be removed of {names}{more}: save one (`shoal snapshot save`), or say "
+            "--no-snapshot"
+        )

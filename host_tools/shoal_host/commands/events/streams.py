@@ -1,0 +1,69 @@
+"""`shoal streams`: which streams there are."""
+
+from __future__ import annotations
+
+import click
+
+from shoal.store.api import Store
+from shoal.types import StreamInfo, StreamsPage
+from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.commands.events.selection import pattern_option
+from shoal_host.terminal.exits import visible
+from shoal_host.terminal.output import note, print_json, print_table
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  shoal streams
+  shoal streams --prefix board-
+  shoal streams --pattern 'order-*-eu' --json
+"""
+)
+@click.option("--prefix", default="", metavar="TEXT", help="Streams whose id begins with this.")
+@pattern_option
+@click.option("--after", type=NAME, metavar="STREAM", help="Streams after this one.")
+@click.option(
+    "--count",
+    type=click.IntRange(1, 10_000),
+    default=1_000,
+    show_default=True,
+    help="Maximum number of streams.",
+)
+@click.option("--system", is_flag=True, help="Include the store's internal streams.")
+@target_options
+def streams(
+    target: Target,
+    *,
+    prefix: str,
+    pattern: str | None,
+    after: str | None,
+    count: int,
+    system: bool,
+    as_json: bool,
+) -> None:
+    """List the streams, sorted, with the version each is at.
+
+    With --json one document: {"streams": [{"stream_id", "version"}], "next"}.
+    """
+
+    async def listed(store: Store) -> StreamsPage:
+        """As many as were asked for, in as many pages as the board makes of them."""
+        found, at = list[StreamInfo](), after
+        while True:
+            page = await store.streams.list_page(prefix, pattern, at, count - len(found), system=system)
+            found, at = found + page.streams, page.next
+            if at is None or len(found) >= count:
+                return StreamsPage(found, at)
+
+    page = with_store(target, listed)
+    if as_json:
+        print_json(page)
+        return
+    print_table(
+        ("stream", "version"), [(visible(stream.stream_id), stream.version) for stream in page.streams]
+    )
+    if page.next is not None:
+        note(f"there are more: --after {visible(page.next)}")
+    elif not page.streams:
+        note("no stream was found")

@@ -1,0 +1,115 @@
+"""Options that say how `append` reads a table: nothing in one is taken for more than text unless they say so."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from datetime import datetime, tzinfo
+from typing import Any
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+import click
+
+from shoal_host.arguments.options import NAME
+from shoal_host.event_files.table_form import TableForm
+from shoal_host.event_files.times import checked_format
+from shoal_host.terminal.exits import one_line
+
+
+class Zone(click.ParamType[tzinfo]):
+    """A time zone by its name, or by its offset from UTC."""
+
+    name = "ZONE"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tzinfo:
+        if isinstance(value, tzinfo):
+            return value
+        try:
+            if value[:1] in {"+", "-"}:
+                return datetime.strptime(value, "%z").tzinfo or self.fail("it has no offset", param, ctx)
+            return ZoneInfo(value)
+        except (ValueError, OSError, ZoneInfoNotFoundError):
+            return self.fail(
+                f"{one_line(value)!r} is not a zone such as Europe/Berlin, UTC or +01:00", param, ctx
+            )
+
+
+def _time_format(_ctx: click.Context, _param: click.Parameter, form: str | None) -> str | None:
+    try:
+        return None if form is None else checked_format(form)
+    except ValueError as error:
+        raise click.BadParameter(one_line(f"{form!r} {error}")) from error
+
+
+_OPTIONS = (
+    click.option(
+        "--type-column", type=NAME, metavar="COLUMN", help="Column with the events' types; TYPE is then -."
+    ),
+    click.option(
+        "--time-column",
+        "time_columns",
+        type=NAME,
+        multiple=True,
+        metavar="COLUMN",
+        help="Column that says when it happened: the event's time, and in UTC `occurred_at` in its metadata. "
+        "Repeat it if date and time have a column each.",
+    ),
+    click.option(
+        "--time-format",
+        metavar="FORMAT",
+        callback=_time_format,
+        help="How times are written if not as 2026-03-01T08:15:00Z, e.g. '%d.%m.%Y %H:%M' (see `man strftime`). "
+        "For Unix times, their unit: seconds, milliseconds, microseconds or nanoseconds.",
+    ),
+    click.option(
+        "--time-zone", type=Zone(), help="Zone of times that name none: Europe/Berlin, UTC, +01:00."
+    ),
+    click.option(
+        "--number-column",
+        "number_columns",
+        type=NAME,
+        multiple=True,
+        metavar="COLUMN",
+        help="Column that holds numbers, with * and ? for several; may be repeated. All others hold text.",
+    ),
+    click.option(
+        "--decimal",
+        type=click.Choice(["point", "comma"]),
+        help="Decimal sign in the columns of numbers. It is a point unless said otherwise.",
+    ),
+)
+
+
+def table_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add what says how a table is read; the command gets `table`, None if nothing was said."""
+
+    @functools.wraps(command)
+    def with_table(
+        type_column: str | None,
+        time_columns: tuple[str, ...],
+        time_format: str | None,
+        time_zone: tzinfo | None,
+        number_columns: tuple[str, ...],
+        decimal: str | None,
+        **rest: Any,
+    ) -> Any:
+        if not time_columns and (time_format or time_zone):
+            raise click.UsageError("name the column with the times, as in --time-column measured_at")
+        if decimal and not number_columns:
+            raise click.UsageError(
+                "name the columns that hold numbers, as in --number-column celsius, or '*' for all"
+            )
+        table = TableForm(
+            type_column=type_column,
+            time_columns=time_columns,
+            number_columns=number_columns,
+            time_format=time_format,
+            time_zone=time_zone,
+            decimal=decimal,
+        )
+        return command(table=table if type_column or time_columns or number_columns else None, **rest)
+
+    options: Callable[..., Any] = with_table
+    for option in reversed(_OPTIONS):
+        options = option(options)
+    return options

@@ -1,0 +1,67 @@
+"""`shoal device`: the state and the logs of a board that runs the firmware image."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import click
+
+from shoal.firmware.device import DeviceStatus
+from shoal_host.admin.device_client import DeviceClient, with_device
+from shoal_host.admin.device_output import describe_service, print_log
+from shoal_host.arguments.options import NAME, Target, target_options
+from shoal_host.terminal.exits import one_line
+from shoal_host.terminal.output import local_time, print_json
+
+
+@click.group()
+def device() -> None:
+    """Show the state and logs of a board, and restart it.
+
+    The board has to run shoal's firmware image, and the token needs the role admin.
+    """
+
+
+@device.command(epilog="\b\nExamples:\n  shoal device status --url https://barn.local:4589\n")
+@target_options
+def status(*, target: Target, as_json: bool) -> None:
+    """Show a board's version, services, problems and resets."""
+    found = with_device(target, DeviceClient.status)
+    if as_json:
+        print_json(found)
+    else:
+        click.echo("\n".join(map(one_line, _status_lines(found))))
+
+
+def _status_lines(found: DeviceStatus) -> Iterator[str]:
+    system = found.system
+    yield f"{system.name}: version {system.release.version} for {system.release.board}, slot {system.slot}"
+    yield f"The store is {'ready' if system.store_ready else 'not ready'}, and the data partition is {system.data}."
+    if system.repair:
+        yield "The board is waiting for repair."
+    for name, service in sorted(system.services.items()):
+        yield f"  {name}: {describe_service(service)}"
+    for problem in system.problems:
+        yield f"Problem: {problem}"
+    for crash in system.crashes:
+        yield f"Reset at {local_time(crash.time_s * 1_000_000)[:19]}, version {crash.version}: {crash.reason}"
+
+
+@device.command(epilog="\b\nExamples:\n  shoal device logs\n  shoal device logs agent --follow\n")
+@click.argument("service", type=NAME, default="store")
+@click.option("--follow", "-f", is_flag=True, help="Keep printing new output until Ctrl-C.")
+@target_options
+def logs(*, service: str, follow: bool, target: Target, as_json: bool) -> None:
+    """Show the recent output of SERVICE, by default the store."""
+    with_device(target, lambda client: print_log(client, service, follow=follow, as_json=as_json))
+
+
+@device.command(epilog="\b\nExamples:\n  shoal device reboot --url https://barn.local:4589\n")
+@target_options
+def reboot(*, target: Target, as_json: bool) -> None:
+    """Stop a board's services and restart it."""
+    with_device(target, lambda client: client.change("POST", "/reboot"))
+    if as_json:
+        print_json({"rebooting": True})
+    else:
+        click.echo("The board is restarting.")

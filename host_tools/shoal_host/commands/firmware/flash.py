@@ -1,0 +1,202 @@
+"""`shoal flash`: write an image to cards."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+
+from shoal_host.arguments.options import json_option
+from shoal_host.cards.contents import Pieces, image_pieces
+from shoal_host.cards.disks import Disk, writable_disks
+from shoal_host.cards.next_steps import client_variables, print_next_steps
+from shoal_host.cards.provisioner import BoardRecords, Provisioner
+from shoal_host.cards.settings_file import read_settings
+from shoal_host.cards.targets import examine, open_target
+from shoal_host.cards.writing import check_size, write_card
+from shoal_host.commands.security.ca_options import ca_dir_option
+from shoal_host.image.sources import card_layout
+from shoal_host.terminal.exits import USAGE, Failure, Interrupted, one_line
+from shoal_host.terminal.output import note, print_json
+from shoal_host.terminal.progress import LongWork
+from shoal_host.terminal.prompts import agreed
+
+_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+
+
+@click.command(
+    epilog="\b\nExamples:\n  shoal flash\n  shoal flash build/rpi4.img /dev/sdX --provision barn.toml --count 3"
+)
+@click.argument("image", type=_FILE, required=False)
+@click.argument(
+    "devices",
+    metavar="[DEVICE]...",
+    nargs=-1,
+    type=click.Path(dir_okay=False, readable=False, path_type=Path),
+)
+@click.option("--provision", "file", type=_FILE, help="A TOML file with the boards' settings.")
+@click.option("--count", type=click.IntRange(1, 99), help="How many cards to write, with --provision.")
+@click.option(
+    "--node-id",
+    "node_ids",
+    metavar="NAME",
+    multiple=True,
+    help="The board that a card is for; once for each card.",
+)
+@click.option("--yes", is_flag=True, help="Do not ask before erasing a card or file.")
+@click.option("--any-disk", is_flag=True, help="Do not ask again about a fixed disk, or one of over 256 GiB.")
+@ca_dir_option
+@json_option
+def flash(
+    image: Path | None,
+    devices: tuple[Path, ...],
+    *,
+    file: Path | None,
+    count: int | None,
+    node_ids: tuple[str, ...],
+    yes: bool,
+    any_disk: bool,
+    ca_dir: Path,
+    as_json: bool,
+) -> None:
+    """Write an image to SD cards, and verify them. Without arguments, list the disks that could be written.
+
+    A DEVICE is a whole disk or an image file. With --count and one DEVICE, you swap the cards in that reader, or
+    get numbered files. Disks that are mounted or otherwise in use are always refused.
+    """
+    if image is None and file is None:
+        _list_disks(as_json=as_json)
+        return
+    if image is None or not devices:
+        raise click.UsageError("name an IMAGE and a DEVICE; `shoal flash` alone lists the devices")
+    paths = _paths(image, devices, count or max(len(devices), len(node_ids)))
+    if file is None and (len(paths) > 1 or node_ids):
+        raise click.UsageError("add --provision FILE, so that each card gets its own name and keys")
+    pieces = image_pieces(card_layout(), image)
+    if file is None:
+        card = _write(paths[0], _confirm(paths[0], yes=yes, any_disk=any_disk), pieces, quiet=as_json)
+        provisioned = any(pieces[card_layout().blocks["provisioning"].offset])
+        if as_json:
+            print_json({"cards": [card], "provisioned": provisioned, "environment": {}})
+        elif provisioned:
+            note("The image has the name and keys of one board: do not write it to a second card.")
+        else:
+            note(
+                one_line(
+                    f"The board starts no store until it is provisioned. Next: shoal provision {paths[0]}"
+                )
+            )
+        return
+    provisioner = Provisioner(read_settings(file), file.parent, ca_dir)
+    boards, cards = provisioner.new_cards(provisioner.select(node_ids, len(paths))), []
+    for done, (path, board) in enumerate(zip(paths, boards, strict=True)):
+        try:
+            if path in paths[:done]:
+                _swap(path, board, boards[:done])
+            card = _write(
+                path, _confirm(path, yes=yes, any_disk=any_disk), pieces | board.pieces(), quiet=as_json
+            )
+        except Failure as error:
+            if done:
+                rest = " ".join(f"--node-id {each.provisioning.node_id}" for each in boards[done:])
+                error.add_note(f"to write only the remaining cards, use {rest} instead of --count")
+            raise
+        provisioner.written(board)
+        cards.append(card | {"node_id": board.provisioning.node_id})
+    if as_json:
+        print_json(
+            {
+                "cards": cards,
+                "provisioned": True,
+                "environment": client_variables(provisioner.keys, boards[0]),
+            }
+        )
+    else:
+        print_next_steps(provisioner.keys, boards)
+
+
+def _list_disks(*, as_json: bool) -> None:
+    disks = writable_disks(Path("/"))
+    if as_json:
+        print_json({"disks": [disk._asdict() for disk in disks]})
+        return
+    for disk in disks:
+        click.echo(one_line(f"{disk} {disk.doubt or 'is removable'}"))
+    note("If your card is not listed, insert it, and unmount it if your desktop has mounted it.")
+
+
+def _paths(image: Path, devices: Sequence[Path], count: int) -> list[Path]:
+    """Where each card is written. All are examined before the first is touched."""
+    if len(devices) not in {1, count} or len({path.resolve() for path in devices}) < len(devices):
+        raise click.UsageError("name one DEVICE for all cards, or a different one for each")
+    paths, first = list(devices), devices[0]
+    if len(devices) < count:
+        paths = (
+            [first] * count
+            if examine(first)
+            else [first.with_stem(f"{first.stem}-{number + 1}") for number in range(count)]
+        )
+    for path in paths:
+        if path.exists() and path.samefile(image):
+            raise Failure(f"{path} is the image itself: name another file", USAGE)
+        examine(path)
+    return paths
+
+
+def _confirm(path: Path, *, yes: bool, any_disk: bool) -> Disk | None:
+    disk = examine(path)
+    if disk is not None:
+        check_size(disk.size, card_layout().size)
+    if path.exists() and not yes and not agreed(one_line(f"Erase everything on {disk or path}?")):
+        raise Failure(f"{path} was not written: answer y, or add --yes", USAGE)
+    if (
+        disk
+        and disk.doubt
+        and not any_disk
+        and not agreed(one_line(f"{disk} {disk.doubt}. Is it really your card?"))
+    ):
+        raise Failure(f"{path} was not written: if it is your card, answer y, or add --any-disk", USAGE)
+    return disk
+
+
+def _swap(path: Path, board: BoardRecords, finished: Sequence[BoardRecords]) -> None:
+    """Wait until the reader has a usable card that this command has not written."""
+    block = card_layout().blocks["credentials"]
+    while True:
+        note(one_line(f"Put the card for {board.provisioning.node_id} into {path}, and press Enter."))
+        if not sys.stdin.readline():
+            raise Failure("the input ended before the next card was inserted", USAGE)
+        try:
+            with open_target(path, examine(path)) as target:
+                found = target.read(block.offset, block.size)
+        except (Failure, OSError) as error:
+            note(one_line(str(error)))
+            continue
+        if all(found != each.pieces()[block.offset] for each in finished):
+            return
+        note("This card has just been written.")
+
+
+def _write(path: Path, disk: Disk | None, pieces: Pieces, *, quiet: bool) -> dict[str, Any]:
+    size, started_s = sum(map(len, pieces.values())), time.monotonic()
+    with (
+        open_target(path, disk, new_size=card_layout().size) as target,
+        LongWork("Writing and verifying", in_bytes=True, total=2 * size) as work,
+    ):
+        try:
+            write_card(target, pieces, os.urandom(16), work.advance)
+        except KeyboardInterrupt:
+            interrupted = Interrupted()
+            interrupted.add_note(one_line(f"{path} is incomplete: write it again"))
+            raise interrupted from None
+    seconds = time.monotonic() - started_s
+    if not quiet:
+        note(
+            one_line(f"{path}: {size / 1e6:.0f} MB written and verified, at {size / 1e6 / seconds:.0f} MB/s")
+        )
+    return {"target": str(path), "bytes": size, "seconds": seconds}

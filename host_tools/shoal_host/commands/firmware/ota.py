@@ -1,0 +1,227 @@
+"""`shoal ota`: update the firmware of boards over the network."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from shoal.client.members import is_base
+from shoal.errors import NotFound, ShoalError
+from shoal.firmware.device import DeviceStatus
+from shoal_host.admin.cluster_client import ClusterClient, with_boards
+from shoal_host.admin.device_client import DeviceClient, with_device
+from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.ota.board import update_of
+from shoal_host.ota.bundles import open_bundle
+from shoal_host.ota.goals import Goal
+from shoal_host.ota.plan import Plan, interrupt, read_plan
+from shoal_host.ota.report import describe_update, failure_lines, plan_lines
+from shoal_host.ota.rollout import roll_out
+from shoal_host.ota.single import SingleUpdate
+from shoal_host.ota.survey import device_status
+from shoal_host.terminal.exits import UNAVAILABLE, USAGE, Failure, one_line
+from shoal_host.terminal.output import note, print_json
+
+_BUNDLE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
+_force: Final = click.option(
+    "--force", is_flag=True, help="Install a bundle that has failed on a board before."
+)
+_allow_outage: Final = click.option(
+    "--allow-outage", is_flag=True, help="Restart a board even if its cluster cannot store events meanwhile."
+)
+_store_url: Final = click.option(
+    "--store-url",
+    metavar="URL",
+    help="If --url is a repair port: the board's usual address, unless that has port 4589.",
+)
+
+
+@click.group()
+def ota() -> None:
+    """Update the firmware of boards over the network.
+
+    The boards have to run shoal's firmware image, and the token needs the role admin.
+    """
+
+
+@ota.command(epilog="\b\nExamples:\n  shoal ota push build/rpi4.raucb --url https://barn.local:4589\n")
+@click.argument("bundle", type=_BUNDLE)
+@_force
+@click.option(
+    "--no-reboot", is_flag=True, help="Only install it. The same command without this option goes on."
+)
+@_allow_outage
+@_store_url
+@target_options
+def push(*, bundle: Path, force: bool, no_reboot: bool, as_json: bool, **options: Any) -> None:
+    """Update one board, and wait for the outcome.
+
+    Only the difference is sent if this machine knows the running version. After a fall-back the exit code is 1.
+    """
+    started_s, update, file = time.monotonic(), _single(**options), open_bundle(bundle)
+    found, sent_bytes = asyncio.run(update.push(file, force=force, reboot=not no_reboot))
+    seconds = round(time.monotonic() - started_s, 1)
+    _show_board(found, as_json=as_json, sent_bytes=sent_bytes, seconds=seconds)
+    if not as_json:
+        click.echo(f"That took {seconds:.0f} s, and {sent_bytes:,} bytes were sent.")
+
+
+@ota.command(epilog="\b\nExamples:\n  shoal ota rollback --url https://barn.local:4589\n")
+@_allow_outage
+@_store_url
+@target_options
+def rollback(*, as_json: bool, **options: Any) -> None:
+    """Restart one board with its previous version, and wait for it."""
+    _show_board(asyncio.run(_single(**options).rollback()), as_json=as_json)
+
+
+def _single(*, target: Target, store_url: str | None, allow_outage: bool) -> SingleUpdate:
+    if len(target.urls) != 1:
+        raise Failure(
+            "this command is for one board: choose one with --url, or use `shoal ota rollout`", USAGE
+        )
+    if store_url is not None and not is_base(store_url):
+        raise Failure("--store-url takes a board's address, such as http://board-1:4589", USAGE)
+    return SingleUpdate(target, store_url, allow_outage)
+
+
+@ota.command(epilog="\b\nExamples:\n  shoal ota confirm --url https://barn.local:4589\n")
+@target_options
+def confirm(*, target: Target, as_json: bool) -> None:
+    """Keep the version that a board is trying, without its checks.
+
+    A board normally does this by itself. The feature level does not change: see `shoal cluster confirm`.
+    """
+
+    async def keep(client: DeviceClient) -> DeviceStatus:
+        await client.change("POST", "/confirm")
+        return await client.status()
+
+    _show_board(with_device(target, keep), as_json=as_json)
+
+
+@ota.command(epilog="\b\nExamples:\n  shoal ota status\n  shoal ota status --logs\n")
+@click.option("--logs", is_flag=True, help="Also show the log of each failed update.")
+@target_options
+def status(*, logs: bool, target: Target, as_json: bool) -> None:
+    """Show all members' versions and failures, and the latest rollout."""
+    states, stores = with_boards(target, _ask_all)
+    errors = [each for each in states.values() if isinstance(each, ShoalError)]
+    if len(errors) == len(states):
+        raise errors[0]
+    boards: list[dict[str, Any]] = []
+    lines = []
+    for url, state in states.items():
+        if isinstance(state, DeviceStatus) and state.update is not None:
+            boards.append({"url": url, "name": state.system.name, "update": state.update})
+            lines += [
+                describe_update(state.system.name, state.update),
+                *failure_lines(state.update, logs=logs),
+            ]
+        else:
+            why = str(state) if isinstance(state, ShoalError) else "the board cannot use its card for updates"
+            boards.append({"url": url, "error": why})
+            lines.append(f"{url}: {why}")
+    plan = None
+    try:
+        if stores:
+            plan, _ = with_store(replace(target, urls=stores), read_plan)
+    except ShoalError as error:
+        note(one_line(f"the plan of a rollout cannot be read: {error}"))
+    _show({"boards": boards, "rollout": plan}, [*lines, *(plan_lines(plan) if plan else ())], as_json=as_json)
+    if not all(isinstance(each, NotFound) for each in errors):
+        click.get_current_context().exit(UNAVAILABLE)
+
+
+async def _ask_all(cluster: ClusterClient) -> tuple[dict[str, DeviceStatus | ShoalError], tuple[str, ...]]:
+    """The state of each member by its URL, and the URLs at which a store answers."""
+    asked = await cluster.ask_all()
+    states = await asyncio.gather(*(device_status(cluster, each.url) for each in asked))
+    return dict(zip((each.url for each in asked), states, strict=True)), tuple(
+        each.url for each in asked if each.view
+    )
+
+
+def _rollout_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    bundles = click.argument("bundles", metavar="[BUNDLE]...", type=_BUNDLE, nargs=-1)
+    back_to = click.option(
+        "--back-to",
+        type=NAME,
+        metavar="VERSION",
+        help="Instead of bundles: the previous version, which the boards still have.",
+    )
+    watch = click.option(
+        "--watch",
+        "watch_s",
+        type=click.IntRange(0, 86_400),
+        default=30,
+        show_default=True,
+        metavar="SECONDS",
+        help="How long each updated board has to keep running before the next one begins.",
+    )
+    return bundles(back_to(watch(_force(_allow_outage(target_options(command))))))
+
+
+@ota.command(
+    epilog="\b\nExamples:\n  shoal ota rollout build/rpi3.raucb build/rpi4.raucb\n  shoal ota rollout --back-to 1.4\n"
+)
+@_rollout_options
+def rollout(**options: Any) -> None:
+    """Update a cluster one board at a time, the leader last.
+
+    Name one BUNDLE for each kind of board. The rollout stops at the first board that falls back.
+    """
+    _roll_out(resume=False, **options)
+
+
+@ota.command(epilog="\b\nExamples:\n  shoal ota resume build/rpi4.raucb\n")
+@_rollout_options
+def resume(**options: Any) -> None:
+    """Go on with a paused or interrupted rollout, from any machine.
+
+    Name its bundles and options again. A command that still runs the rollout elsewhere ends.
+    """
+    _roll_out(resume=True, **options)
+
+
+def _roll_out(
+    *, bundles: tuple[Path, ...], back_to: str | None, force: bool, as_json: bool, **options: Any
+) -> None:
+    goal = Goal([open_bundle(each) for each in bundles], back_to, force=force)
+    _show_plan(asyncio.run(roll_out(goal=goal, **options)), as_json=as_json)
+
+
+@ota.command(epilog="\b\nExamples:\n  shoal ota pause\n")
+@target_options
+def pause(*, target: Target, as_json: bool) -> None:
+    """Stop the rollout until `shoal ota resume`."""
+    _show_plan(with_store(target, lambda store: interrupt(store, "paused")), as_json=as_json)
+
+
+@ota.command(epilog="\b\nExamples:\n  shoal ota abort\n")
+@target_options
+def abort(*, target: Target, as_json: bool) -> None:
+    """End the rollout. Boards that were updated keep their new version."""
+    _show_plan(with_store(target, lambda store: interrupt(store, "aborted")), as_json=as_json)
+
+
+def _show_board(found: DeviceStatus, *, as_json: bool, **figures: float) -> None:
+    name, update = found.system.name, update_of(found)
+    _show({"name": name, "update": update, **figures}, [describe_update(name, update)], as_json=as_json)
+
+
+def _show_plan(plan: Plan, *, as_json: bool) -> None:
+    _show(plan, plan_lines(plan), as_json=as_json)
+
+
+def _show(document: object, lines: Iterable[str], *, as_json: bool) -> None:
+    if as_json:
+        print_json(document)
+    else:
+        click.echo("\n".join(map(one_line, lines)))

@@ -1,0 +1,114 @@
+"""`shoal provision`: give a card the settings and keys of its board."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+from msgspec.structs import replace
+
+from shoal.firmware.blocks import Card, read_record
+from shoal.firmware.provisioning import Credentials, Provisioning
+from shoal_host.arguments.options import json_option
+from shoal_host.cards.contents import has_booted, partition_tables
+from shoal_host.cards.next_steps import client_variables, print_next_steps
+from shoal_host.cards.provisioner import BoardRecords, Provisioner
+from shoal_host.cards.settings_file import SettingsFile, read_settings
+from shoal_host.cards.targets import examine, open_target
+from shoal_host.cards.writing import write_verified
+from shoal_host.commands.security.ca_options import ca_dir_option
+from shoal_host.image.card_image import read_manifest
+from shoal_host.image.sources import card_layout
+from shoal_host.terminal.exits import DAMAGED, USAGE, Failure
+from shoal_host.terminal.output import print_json
+
+_FILE = click.Path(exists=True, dir_okay=False, readable=False, path_type=Path)
+
+
+@click.command(
+    epilog="\b\nExamples:\n  shoal provision /dev/sdX --node-id barn\n  shoal provision /dev/sdX barn.toml"
+)
+@click.argument("card", type=_FILE)
+@click.argument("file", type=_FILE, required=False)
+@click.option("--node-id", metavar="NAME", help="The board's name; by default the one that the card has.")
+@click.option("--time-zone", metavar="ZONE", help="The board's time zone, such as Europe/Berlin.")
+@click.option("--ssh-key", type=_FILE, help="A file with a public key that may log in as root.")
+@ca_dir_option
+@json_option
+def provision(
+    card: Path,
+    file: Path | None,
+    *,
+    node_id: str | None,
+    time_zone: str | None,
+    ssh_key: Path | None,
+    ca_dir: Path,
+    as_json: bool,
+) -> None:
+    """Write a board's name, network settings and keys on a card or into an image.
+
+    The settings in FILE (TOML) and the options replace all earlier settings. A card that has been in use keeps its
+    events, its identity and its tokens. The cluster's keys are kept in --ca-dir, and created if they are missing.
+    """
+    settings = read_settings(file) if file else SettingsFile()
+    if time_zone is not None:
+        settings = replace(settings, time_zone=time_zone)
+    if ssh_key is not None:
+        settings = replace(settings, ssh_keys=(*settings.ssh_keys, str(ssh_key.absolute())))
+    provisioner = Provisioner(settings, file.parent if file else Path(), ca_dir)
+    disk = examine(card)
+    if disk is None:  # before opening changes the permissions of a file that is no image
+        read_manifest(card_layout(), card)
+    with open_target(card, disk) as target:
+        read_manifest(card_layout(), card)
+        partition_tables(card_layout(), target, card)
+        records = _records(provisioner, target, node_id, has_file=file is not None)
+        for offset, content in records.pieces().items():
+            write_verified(target, {offset: content})
+    provisioner.written(records)
+    if as_json:
+        print_json(
+            {
+                "target": str(card),
+                "node_id": records.provisioning.node_id,
+                "environment": client_variables(provisioner.keys, records),
+            }
+        )
+    else:
+        print_next_steps(provisioner.keys, [records])
+
+
+def _records(provisioner: Provisioner, card: Card, node_id: str | None, *, has_file: bool) -> BoardRecords:
+    block = card_layout().blocks["provisioning"]
+    if not any(card.read(block.offset, block.size)):
+        return provisioner.new_cards(provisioner.select([node_id] if node_id else [], 1))[0]
+    try:
+        previous = read_record(card, block, Provisioning)
+    except ValueError:
+        previous = None  # writing it again is the repair
+    if previous is not None:
+        if node_id not in {None, previous.node_id}:
+            raise Failure(
+                f"this is the card of {previous.node_id}: leave --node-id out, or erase it with `shoal flash`",
+                USAGE,
+            )
+        if not has_file and (previous.wifi or previous.static):
+            raise Failure("the board would lose its network settings: name its provisioning file", USAGE)
+        node_id = previous.node_id
+    if node_id is None:
+        raise Failure("the settings on this card are damaged: give the board's name with --node-id", DAMAGED)
+    return provisioner.same_card(provisioner.select([node_id], 1)[0], previous, _pending(card))
+
+
+def _pending(card: Card) -> Credentials:
+    """The keys and tokens that the board has not taken over yet."""
+    try:
+        pending = read_record(card, card_layout().blocks["credentials"], Credentials)
+    except ValueError:
+        pending = None  # an interrupted write; a board that has booted has its keys on the data partition
+    if pending is None and not has_booted(card_layout(), card):
+        raise Failure(
+            "the keys on this card are damaged. It has no events yet: write it again with `shoal flash`",
+            DAMAGED,
+        )
+    return pending or Credentials()

@@ -1,0 +1,30 @@
+"""`shoal mp`: the commands for microcontrollers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from shoal_host.commands.mp.deploy import deploy, image
+from shoal_host.commands.mp.flash import flash
+from shoal_host.commands.mp.inspection import list_, logs
+from shoal_host.commands.mp.keys import provision, revoke, rotate
+from shoal_host.commands.mp.release import release
+from shoal_host.mp.extras import explaining_extras
+
+
+class _WithExtras(click.Group):
+    def invoke(self, ctx: click.Context) -> Any:
+        with explaining_extras():
+            return super().invoke(ctx)
+
+
+@click.group(
+    cls=_WithExtras, commands=[deploy, flash, image, list_, logs, provision, release, revoke, rotate]
+)
+def mp() -> None:
+    """Set up and update microcontrollers that run MicroPython.
+
+    A new device needs `flash`, `provision` and `deploy`, in this order.
+    """

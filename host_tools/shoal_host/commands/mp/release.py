@@ -1,0 +1,80 @@
+"""`shoal mp release`: offers a new version of an application to microcontrollers."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from shoal_host.arguments.options import Target, target_options
+from shoal_host.commands.mp.options import SHORT_NAME, mp_dir_option
+from shoal_host.mp.offers import publish_release, withdraw_release
+from shoal_host.mp.releases import application_files
+from shoal_host.terminal.output import print_json
+from shoal_host.terminal.steps import steps
+
+
+@click.command(
+    epilog="\b\nExamples:\n  shoal mp release device/examples/temperature\n"
+    "  shoal mp release device/examples/pulse_counter --target meters --version 7\n"
+    "  shoal mp release --withdraw\n"
+)
+@click.argument("app_dir", required=False, type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.option(
+    "--target",
+    "release_target",
+    type=SHORT_NAME,
+    default="default",
+    show_default=True,
+    help="Offer it to the devices that were provisioned with this target.",
+)
+@click.option(
+    "--version",
+    type=click.IntRange(1, 2**32 - 1),
+    metavar="NUMBER",
+    help="Higher than all before; by default the next one.",
+)
+@click.option("--source", is_flag=True, help="Send .py files, which any version of MicroPython can load.")
+@click.option("--withdraw", is_flag=True, help="Stop offering the release. Devices that have it keep it.")
+@mp_dir_option
+@target_options
+def release(
+    *,
+    app_dir: Path | None,
+    release_target: str,
+    version: int | None,
+    source: bool,
+    withdraw: bool,
+    mp_dir: Path,
+    target: Target,
+    as_json: bool,
+) -> None:
+    """Sign the application in APP_DIR and offer it to devices.
+
+    Each device installs it at its next contact, and returns to its previous version if the new one fails.
+    The outcome is an event in the stream device-NAME.
+    """
+    if withdraw:
+        if version or source:
+            raise click.UsageError("--withdraw ends the current offer: leave out --version and --source")
+        withdrawn = withdraw_release(target, release_target)
+        if as_json:
+            print_json({"target": release_target, "version": withdrawn, "withdrawn": True})
+        else:
+            click.echo(f"Version {withdrawn} is no longer offered. Devices that have installed it keep it.")
+        return
+    if app_dir is None:
+        raise click.UsageError("name the directory that contains app.py, or use --withdraw")
+    with steps(quiet=as_json) as step:
+        step("compiling")
+        files = application_files(app_dir, compiled=not source)
+        step(f"signing and uploading {sum(map(len, files.values())):,} bytes")
+        offer = publish_release(target, mp_dir, files, release_target, version)
+    if as_json:
+        print_json(offer)
+    elif offer.devices:
+        click.echo(
+            f"Version {offer.version} is offered to the target {offer.target}; `shoal mp list` shows who runs it."
+        )
+    else:
+        click.echo(f"Version {offer.version} is offered, but no device has the target {offer.target} yet.")

@@ -1,0 +1,364 @@
+"""`shoal ca`: the keys of a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, get_args
+
+import click
+
+from shoal.base.address import join_address
+from shoal.enrolment.join_tokens import TEXT_CHARS_MAX
+from shoal.errors import ConfigError, Unreachable
+from shoal.security.authority import Step
+from shoal.system.text_files import read_text
+from shoal_host.arguments.deprecated import former_command
+from shoal_host.arguments.options import json_option
+from shoal_host.commands.security.ca_options import ca_dir_option, check_node_id, mistakes
+from shoal_host.commands.security.join_tokens import create, join_tokens, list_, revoke
+from shoal_host.terminal.exits import UNAVAILABLE, Failure
+from shoal_host.terminal.output import note, print_json, print_table
+
+if TYPE_CHECKING:
+    from shoal.security.authority import Authorities
+
+_DIRECTORY: Final = click.Path(file_okay=False, path_type=Path)
+
+_WHAT_NOW: Final[dict[Step, str]] = {
+    "begin": "bring {ca_dir}/ca.pem to every node's directory; once all have it: shoal ca rotate switch",
+    "switch": "give every node a new certificate: shoal ca issue NODE_ID --to DIR (with --enrols for one that "
+    "enrols others); once all have one: shoal ca rotate finish",
+    "finish": "bring {ca_dir}/ca.pem to every node's directory; the old authority is trusted no more",
+}
+
+
+class _Unanswered(Failure):
+    """As `errors.Unreachable`, with advice for a board that is to be enrolled."""
+
+    code = "unreachable"
+    title = "Nobody enrolled the board"
+
+
+@click.group()
+def ca() -> None:
+    """Create and renew the keys of a cluster: its authority, its boards' certificates, and join tokens.
+
+    The certificate authority (ca.pem and ca-key.pem) decides which boards belong together. Keep its directory
+    safe: whoever has ca-key.pem can make a certificate for any board.
+
+    Each board needs a directory with ca.pem, cert.pem and key.pem (shoald's --tls-dir). Either write it before
+    the board starts (`issue`), or let the board make its own key and request a certificate with a join token
+    (`join-tokens`, `serve`, `enrol`).
+
+    Certificates do not expire, because boards may not know the time. To shut a board out, use `shoal cluster
+    remove`.
+    """
+
+
+ca.add_command(join_tokens)
+former_command(ca, "token", create)
+former_command(ca, "list", list_)
+former_command(ca, "revoke", revoke)
+
+
+@ca.command(
+    epilog="""\b
+Example:
+  shoal ca init --cluster-id reef
+"""
+)
+@click.option(
+    "--cluster-id", required=True, metavar="ID", help="Name of the cluster. It cannot be changed later."
+)
+@ca_dir_option
+@json_option
+def init(*, cluster_id: str, ca_dir: Path, as_json: bool) -> None:
+    """Make the authority of a new cluster."""
+    from shoal.security.authority import create_authority
+
+    with mistakes("--cluster-id"):
+        made = create_authority(ca_dir, cluster_id)
+    if as_json:
+        print_json(_authority_fields(ca_dir, made))
+        return
+    click.echo(f"made the authority of cluster {cluster_id} in {ca_dir}")
+    note("keep ca-key.pem secret, and back it up; next: shoal ca issue, or shoal ca join-tokens create")
+
+
+@ca.command(
+    epilog="""\b
+Examples:
+  shoal ca issue board-1 --to ./board-1/tls
+  shoal ca issue board-1 --to ./board-1/tls --new-key
+"""
+)
+@click.argument("node_id", metavar="NODE_ID")
+@click.option(
+    "--to", "directory", type=_DIRECTORY, required=True, help="The node's directory, made if needed."
+)
+@click.option(
+    "--host",
+    "hosts",
+    multiple=True,
+    metavar="NAME",
+    help="Name or address in URLs of the board, for HTTPS; may be repeated. NODE_ID and localhost are known.",
+)
+@click.option("--new-key", is_flag=True, help="Replace the existing key too.")
+@click.option("--enrols", is_flag=True, help="Include ca-key.pem, so that this board can accept join tokens.")
+@ca_dir_option
+@json_option
+def issue(
+    node_id: str,
+    *,
+    directory: Path,
+    hosts: tuple[str, ...],
+    new_key: bool,
+    enrols: bool,
+    ca_dir: Path,
+    as_json: bool,
+) -> None:
+    """Write a board's key and certificate into a directory.
+
+    The directory may be on the board's SD card.
+
+    If the directory has a certificate already, it is renewed, and a running shoald uses the new one within ten
+    seconds. With --new-key the old key is refused as soon as the leader has seen the new one. --enrols takes
+    effect after a restart.
+    """
+    from shoal.security import identity
+    from shoal.security.authority import copy_authority, load_authority
+    from shoal.security.certificates import CertificateError, subject_of
+
+    authorities = load_authority(ca_dir)
+    check_node_id(node_id)
+    with mistakes("--to"):
+        certificate = directory / identity.CERTIFICATE_FILE
+        if certificate.exists():
+            there = subject_of(certificate.read_bytes())
+            if (there.cluster_id, there.node_id) != (authorities.cluster_id, node_id):
+                raise CertificateError(
+                    f"{directory} is of node {there.node_id!r} of {there.cluster_id!r}: name another directory"
+                )
+        identity.issue(
+            authorities.signing, node_id, directory, ca_pem=authorities.ca_pem, renew=new_key, hosts=hosts
+        )
+        if enrols:
+            copy_authority(ca_dir, directory)
+        made = identity.load_identity(directory)
+    if as_json:
+        print_json(_identity_fields(made, directory))
+    else:
+        click.echo(f"{directory} is node {node_id} of cluster {made.cluster_id}")
+        note(
+            f"its key has the fingerprint {made.key_hash.hex()[:12]}. On the board: shoald --mode cluster --tls-dir DIR"
+        )
+        note(
+            "add --bootstrap-expect 3 for a new cluster of three, or --bootstrap-expect 0 to join an existing one"
+        )
+
+
+@ca.command(
+    epilog="""\b
+Example:
+  shoal ca rename board-2 --to /media/card/data/tls --data-dir /media/card/data
+"""
+)
+@click.argument("node_id", metavar="NODE_ID")
+@click.option("--to", "directory", type=_DIRECTORY, required=True, help="The card's directory of keys.")
+@click.option("--data-dir", type=_DIRECTORY, required=True, help="The card's directory of data.")
+@ca_dir_option
+@json_option
+def rename(node_id: str, *, directory: Path, data_dir: Path, ca_dir: Path, as_json: bool) -> None:
+    """Give a copied card its own identity, NODE_ID.
+
+    Boards with copies of one card have the same identity, so only one of them can be in a cluster. Stop the
+    copy's shoald first. The copy gets its own name, key and certificate, and keeps its access tokens. Its
+    events belong to the original, so they are moved aside within its data directory.
+    """
+    from shoal.security import identity
+    from shoal.security.authority import load_authority
+    from shoal_host.admin.copied_card import rename_card
+
+    authorities = load_authority(ca_dir)
+    check_node_id(node_id)
+    with mistakes("--to"):
+        aside = rename_card(authorities, node_id, directory, data_dir)
+        made = identity.load_identity(directory)
+    if as_json:
+        print_json(_identity_fields(made, directory) | {"data_moved_to": aside and str(aside)})
+        return
+    click.echo(f"{directory} is node {node_id} of cluster {made.cluster_id}, with a key of its own")
+    if aside is not None:
+        note(f"the data of the original is in {aside}: remove it when nobody needs it")
+    note(f"start it; if the cluster runs already, then: shoal cluster add {node_id}")
+
+
+@ca.command(
+    epilog="""\b
+Example:
+  shoal ca show --ca-dir ./shoal-ca
+"""
+)
+@ca_dir_option
+@json_option
+def show(*, ca_dir: Path, as_json: bool) -> None:
+    """Show the authorities and the state of a rotation."""
+    from shoal.security.authority import load_authority
+
+    fields = _authority_fields(ca_dir, load_authority(ca_dir))
+    if as_json:
+        print_json(fields)
+        return
+    click.echo(f"cluster {fields['cluster_id']}, next step of a rotation: {fields['next_step']}")
+    rows = [(each["fingerprint"], "yes" if each["signs"] else "no") for each in fields["authorities"]]
+    print_table(("trusted authority (SHA-256)", "signs"), rows)
+
+
+@ca.command(
+    epilog="""\b
+Example:
+  shoal ca rotate begin
+"""
+)
+@click.argument("step", type=click.Choice(get_args(Step)))
+@ca_dir_option
+@json_option
+def rotate(step: Step, *, ca_dir: Path, as_json: bool) -> None:
+    """Replace the authority in three steps, without downtime.
+
+    After `begin`, the old and the new authority are both trusted. After `switch`, the new one signs
+    certificates. After `finish`, the old one is no longer trusted. Each step says what to copy to the boards
+    before the next.
+    """
+    from shoal.security import authority
+
+    now = authority.rotate(ca_dir, step)
+    if as_json:
+        print_json(_authority_fields(ca_dir, now))
+    else:
+        click.echo(f"{step} is done; {_WHAT_NOW[step].format(ca_dir=ca_dir)}")
+
+
+@ca.command(
+    epilog="""\b
+Example:
+  shoal ca serve --listen 0.0.0.0:4591
+"""
+)
+@click.option(
+    "--listen", default="0.0.0.0:4591", show_default=True, metavar="HOST:PORT", help="Address to listen on."
+)
+@ca_dir_option
+@json_option
+def serve(*, listen: str, ca_dir: Path, as_json: bool) -> None:
+    """Issue certificates to boards that have a join token.
+
+    It runs until Ctrl-C. This way no board needs a copy of ca-key.pem.
+
+    Accepted and refused requests are logged to stderr. With --json the first line is {"listen": "HOST:PORT"}.
+    """
+    from shoal_host.admin.enrolment_server import answer_boards
+
+    def ready(place: tuple[str, int]) -> None:
+        host, port = place
+        where = join_address(host, port)
+        if as_json:
+            print_json({"listen": where})
+        else:
+            click.echo(
+                f"answering boards on {where}; in another terminal: "
+                f"shoal ca join-tokens create NODE_ID --ca-dir {ca_dir}"
+            )
+        sys.stdout.flush()
+
+    asyncio.run(answer_boards(ca_dir, listen, ready=ready, tell=note))
+
+
+@ca.command(
+    epilog="""\b
+Examples:
+  shoal ca enrol board-2 --from 192.168.1.10:4591 --token-file token --to /etc/shoal/tls
+  echo "$TOKEN" | shoal ca enrol board-2 --from 192.168.1.10:4591 --token-file - --to ./tls
+"""
+)
+@click.argument("node_id", metavar="[NODE_ID]", required=False)
+@click.option(
+    "--from",
+    "addresses",
+    multiple=True,
+    required=True,
+    metavar="HOST:PORT",
+    help="Address of `shoal ca serve` or of a board that enrols; may be repeated.",
+)
+@click.option(
+    "--token-file",
+    type=click.File("rb"),
+    required=True,
+    help="File with the join token, - for standard input.",
+)
+@click.option(
+    "--to", "directory", type=_DIRECTORY, required=True, help="This board's directory, made if needed."
+)
+@click.option("--renew", is_flag=True, help="Replace key and certificate of a board that has them.")
+@json_option
+def enrol(
+    node_id: str | None,
+    *,
+    addresses: tuple[str, ...],
+    token_file: BinaryIO,
+    directory: Path,
+    renew: bool,
+    as_json: bool,
+) -> None:
+    """On a board: get its certificate with a join token.
+
+    The key never leaves the board. shoald does the same at its first start with --join-token-file.
+    """
+    from shoal.enrolment.applicant import enrol as ask
+    from shoal.security.identity import load_identity
+
+    with mistakes("NODE_ID"):
+        try:
+            asyncio.run(ask(addresses, _token(token_file), directory, node_id, renew=renew))
+        except Unreachable as error:
+            hint = "is `shoal ca serve`, or a shoald with ca-key.pem, running there?"
+            raise _Unanswered(f"{error}; {hint}", UNAVAILABLE) from error
+    made = load_identity(directory)
+    if as_json:
+        print_json(_identity_fields(made, directory))
+    else:
+        click.echo(f"{directory} is node {made.node_id} of cluster {made.cluster_id}")
+        note(f"next: shoald --mode cluster --bootstrap-expect 0 --tls-dir {directory}")
+        note(f"then: shoal cluster add {made.node_id}")
+
+
+def _token(file: BinaryIO) -> str:
+    """What the file holds. Raises ConfigError, which never shows it."""
+    try:
+        return read_text(file.read(TEXT_CHARS_MAX + 2))
+    except ValueError as error:
+        raise ConfigError("--token-file", str(error)) from error
+
+
+def _authority_fields(ca_dir: Path, authorities: Authorities) -> dict[str, Any]:
+    from shoal.security.certificates import fingerprint, roots
+
+    signs = fingerprint(authorities.signing.certificate)
+    trusted = [fingerprint(root) for root in roots(authorities.ca_pem)]
+    return {
+        "cluster_id": authorities.cluster_id,
+        "ca_dir": str(ca_dir),
+        "next_step": authorities.next_step,
+        "authorities": [{"fingerprint": each.hex(), "signs": each == signs} for each in trusted],
+    }
+
+
+def _identity_fields(identity: Any, directory: Path) -> dict[str, Any]:
+    return {
+        "cluster_id": identity.cluster_id,
+        "node_id": identity.node_id,
+        "key_hash": identity.key_hash.hex(),
+        "directory": str(directory),
+    }

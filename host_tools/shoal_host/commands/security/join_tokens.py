@@ -1,0 +1,126 @@
+"""`shoal ca join-tokens`: what lets a new board get a certificate of the cluster."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from shoal.enrolment.join_tokens import LIFETIME_S, LIFETIME_S_MAX, JoinToken, JoinTokens
+from shoal_host.arguments.options import json_option
+from shoal_host.commands.security.ca_options import ca_dir_option, check_node_id
+from shoal_host.terminal.output import local_time, note, print_json, print_table
+
+_MINUTES: Final = click.IntRange(5, LIFETIME_S_MAX // 60)
+
+
+@click.group("join-tokens")
+def join_tokens() -> None:
+    """Make, list and revoke tokens that let new boards join.
+
+    A new board uses a join token once, to get its certificate. Clients need access tokens instead: see `shoal
+    tokens`.
+    """
+
+
+@join_tokens.command(
+    epilog="""\b
+Examples:
+  shoal ca join-tokens create board-2
+  shoal ca join-tokens create --minutes 1440 --ca-dir /etc/shoal/tls
+"""
+)
+@click.argument("node_id", metavar="[NODE_ID]", required=False, default="")
+@click.option(
+    "--minutes",
+    type=_MINUTES,
+    default=LIFETIME_S // 60,
+    show_default=True,
+    help="How long it is valid, counted while the server that accepts it runs.",
+)
+@ca_dir_option
+@json_option
+def create(node_id: str, *, minutes: int, ca_dir: Path, as_json: bool) -> None:
+    """Create a join token for one board. It is shown only once.
+
+    The board presents it to `shoal ca serve` running on the same --ca-dir, or to the shoald whose --tls-dir is
+    that directory.
+    """
+    from shoal.enrolment.join_tokens import TokenText, write_token
+    from shoal.security.authority import load_authority
+    from shoal.security.certificates import fingerprint
+
+    authorities = load_authority(ca_dir)
+    if node_id:
+        check_node_id(node_id)
+    tokens = JoinTokens(ca_dir)
+    secret, kept = tokens.add(node_id, lifetime_s=minutes * 60, created_us=time.time_ns() // 1000)
+    text = write_token(TokenText(fingerprint(authorities.signing.certificate), secret))
+    if as_json:
+        print_json({"token": text} | _token_fields(kept))
+        return
+    click.echo(text)
+    note(f"join token {kept.id} is good for {minutes} minutes; the text above is shown only this once")
+
+
+@join_tokens.command(
+    "list",
+    epilog="""\b
+Example:
+  shoal ca join-tokens list
+""",
+)
+@ca_dir_option
+@json_option
+def list_(*, ca_dir: Path, as_json: bool) -> None:
+    """List the valid join tokens, without their secrets."""
+    found = JoinTokens(ca_dir).tokens()
+    if as_json:
+        print_json({"tokens": [_token_fields(kept) for kept in found]})
+        return
+    print_table(
+        ("id", "for", "minutes left", "made", "used by"),
+        [
+            (
+                kept.id,
+                kept.node_id or "any",
+                kept.left_s // 60,
+                local_time(kept.created_us)[:19],
+                kept.used_node_id,
+            )
+            for kept in found
+        ],
+    )
+
+
+@join_tokens.command(
+    epilog="""\b
+Example:
+  shoal ca join-tokens revoke 1f0c9a7be210
+"""
+)
+@click.argument("token_id", metavar="ID")
+@ca_dir_option
+@json_option
+def revoke(token_id: str, *, ca_dir: Path, as_json: bool) -> None:
+    """Revoke the join token ID.
+
+    A board that has already used it keeps its certificate.
+    """
+    kept = JoinTokens(ca_dir).revoke(token_id)
+    if as_json:
+        print_json(_token_fields(kept))
+    else:
+        click.echo(f"revoked {kept.id}")
+
+
+def _token_fields(kept: JoinToken) -> dict[str, Any]:
+    return {
+        "id": kept.id,
+        "node_id": kept.node_id or None,
+        "left_s": kept.left_s,
+        "created_us": kept.created_us,
+        "used_node_id": kept.used_node_id or None,
+    }

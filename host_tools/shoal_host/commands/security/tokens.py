@@ -1,0 +1,193 @@
+"""`shoal tokens`: who may use a board, kept in its data directory."""
+
+from __future__ import annotations
+
+import sys
+import time
+from functools import partial
+from pathlib import Path
+from typing import get_args
+
+import click
+
+from shoal.security.tokens import Role, Token, TokenFile, make_token
+from shoal_host.admin.token_progress import follow, other_boards, shares_tokens
+from shoal_host.arguments.options import data_dir_option, json_option
+from shoal_host.local.data_dir import has_board, refuse_cluster
+from shoal_host.terminal.exits import UNAVAILABLE
+from shoal_host.terminal.output import local_time, note, print_json, print_table
+
+_ROLES = click.Choice(get_args(Role))
+
+_wait_option = partial(
+    click.option,
+    "--wait",
+    "patience_s",
+    type=click.FloatRange(min=0),
+    metavar="SECONDS",
+    show_default=True,
+    help="How long to wait until all boards of the cluster know.",
+)
+_OWN_TOKENS = "each board has its own tokens until `shoal cluster confirm`"
+
+
+@click.group()
+def tokens() -> None:
+    """Make, list and revoke access tokens, which say who may use a board.
+
+    Run these commands on the board itself: tokens are stored as hashes in its data directory, and a running
+    shoald sees a change at once. The boards of a cluster share their tokens, so any of them will do.
+
+    A new board that joins a cluster needs a join token instead: see `shoal ca join-tokens`.
+    """
+
+
+@tokens.command(
+    epilog="""\b
+Examples:
+  shoal tokens create --role append --name kitchen --stream 'board-kitchen'
+  SHOAL_TOKEN=$(shoal tokens create --role admin)
+"""
+)
+@click.option(
+    "--role",
+    type=_ROLES,
+    required=True,
+    help="What the token permits; each role includes the ones before it.",
+)
+@click.option("--name", default="", metavar="TEXT", help="A label that `shoal tokens list` shows.")
+@click.option(
+    "--stream",
+    "streams",
+    multiple=True,
+    metavar="PATTERN",
+    help="Only for streams that match; may be repeated.",
+)
+@_wait_option(default=10)
+@data_dir_option
+@json_option
+def create(
+    role: Role, *, name: str, streams: tuple[str, ...], patience_s: float, data_dir: Path, as_json: bool
+) -> None:
+    """Create an access token. It is shown only once.
+
+    This board accepts it at once, and the other boards of its cluster as soon as it has reached them.
+    """
+    file = _file_in(data_dir)
+    text, token = make_token(role, name=name, streams=streams, created_us=time.time_ns() // 1000)
+    if not file.guards():
+        if not has_board(data_dir):
+            note(f"no board has been started on {data_dir} yet: the token is for one that you start there")
+        _open_no_more(token, asks=sys.stdin.isatty() and not as_json)
+    file.keep(token)
+    if as_json:
+        print_json({"token": text} | _fields(token))
+    else:
+        click.echo(text)
+        note(f"token {token.id}, role {role}, is in {file.path}; the text above is shown only this once")
+    sys.stdout.flush()
+    if shares_tokens(data_dir):
+        if not follow(data_dir, token.id, made=True, patience_s=patience_s):
+            note("the boards that do not know it yet will take it when they are reached")
+    elif others := other_boards(data_dir):
+        note(f"{_OWN_TOKENS}: copy {file.path} to {others} too, and they take this one")
+
+
+@tokens.command(
+    "list",
+    epilog="""\b
+Example:
+  shoal tokens list --data-dir ./shoal-data
+""",
+)
+@data_dir_option
+@json_option
+def list_(data_dir: Path, *, as_json: bool) -> None:
+    """List the tokens, without their secrets."""
+    found = _file_in(data_dir).tokens()
+    if as_json:
+        print_json({"tokens": [_fields(token) for token in found]})
+        return
+    print_table(
+        ("id", "role", "name", "streams", "made"),
+        [
+            (
+                token.id,
+                token.role,
+                token.name,
+                " ".join(token.streams) or "all",
+                local_time(token.created_us)[:19],
+            )
+            for token in found
+        ],
+    )
+
+
+@tokens.command(
+    epilog="""\b
+Example:
+  shoal tokens revoke 1f0c9a7be210
+"""
+)
+@click.argument("token_id", metavar="ID")
+@_wait_option(default=30)
+@data_dir_option
+@json_option
+def revoke(token_id: str, *, patience_s: float, data_dir: Path, as_json: bool) -> None:
+    """Revoke the token ID permanently.
+
+    This board refuses the token at once. The command waits until the other boards of the cluster do too. If
+    some cannot be reached in time, it names them and ends with exit code 5; they refuse the token as soon as
+    they are connected again.
+    """
+    file = _file_in(data_dir)
+    token = file.remove(token_id)
+    shared = shares_tokens(data_dir)
+    if not shared and (others := other_boards(data_dir)):
+        note(f"{_OWN_TOKENS}: if {others} had this one, revoke it there too")
+    if not file.tokens():
+        note(
+            "that was the last token: nobody gets in until you make another"
+            + _how_to_open(file, shared=shared)
+        )
+    if as_json:
+        print_json(_fields(token))
+    else:
+        click.echo(f"revoked {token.id}")
+    sys.stdout.flush()
+    if shared and not follow(data_dir, token.id, made=False, patience_s=patience_s):
+        note("the boards that do not know yet let it in until they are reached")
+        sys.exit(UNAVAILABLE)
+
+
+def _file_in(data_dir: Path) -> TokenFile:
+    refuse_cluster(data_dir)
+    return TokenFile(data_dir)
+
+
+def _how_to_open(file: TokenFile, *, shared: bool) -> str:
+    if shared:
+        return ""
+    return f". To let every program on this machine do everything again, remove {file.path}"
+
+
+def _open_no_more(first: Token, *, asks: bool) -> None:
+    """Say what the first token means for everybody else; with `asks`, go on only if that is wanted."""
+    note("this is the board's first token: from now on, requests without a token are refused")
+    if first.role == "admin" and not first.streams:
+        return
+    note(
+        "and this one does not allow everything: for yourself, make another with `shoal tokens create --role admin`"
+    )
+    if asks:
+        click.confirm("Make it?", abort=True, err=True)
+
+
+def _fields(token: Token) -> dict[str, object]:
+    return {
+        "id": token.id,
+        "role": token.role,
+        "name": token.name,
+        "streams": list(token.streams),
+        "created_us": token.created_us,
+    }

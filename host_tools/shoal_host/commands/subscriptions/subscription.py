@@ -1,0 +1,305 @@
+"""`shoal subscription`: look after subscriptions and what they have parked."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import click
+import msgspec
+
+from shoal.model.event_json import event_fields
+from shoal.store.api import Store
+from shoal.types import (
+    ParkedEvent,
+    ParkedPage,
+    Subscription,
+    SubscriptionOptions,
+    SubscriptionStats,
+    timestamp,
+)
+from shoal_host.arguments.deprecated import former_option
+from shoal_host.arguments.json_text import read_json
+from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.commands.subscriptions.start_options import START
+from shoal_host.commands.subscriptions.watch import watch
+from shoal_host.terminal.exits import json_document, visible
+from shoal_host.terminal.output import brief_payload, local_time, note, print_json, print_table
+
+_OPTIONS: Final = SubscriptionOptions.__struct_fields__
+
+
+@click.group()
+def subscription() -> None:
+    """List, watch, change and delete subscriptions; replay or skip what they have parked."""
+
+
+subscription.add_command(watch)
+
+
+@subscription.command(
+    "list",
+    epilog="""\b
+Example:
+  shoal subscription list
+""",
+)
+@target_options
+def list_(target: Target, *, as_json: bool) -> None:
+    """List the subscriptions with their lag and parked events.
+
+    `lag` is the number of matching events that are not processed yet. Parked events have failed too often, and wait for
+    `shoal subscription replay`.
+    """
+
+    async def look(store: Store) -> tuple[list[Subscription], dict[str, SubscriptionStats]]:
+        found = await store.subscriptions.list()
+        return found, {each.name: each for each in await store.subscriptions.all_stats()} if found else {}
+
+    subscriptions, stats = with_store(target, look)
+    found = [
+        (one, stats[one.name]) for one in subscriptions if one.name in stats
+    ]  # the others are deleted meanwhile
+    if as_json:
+        documents = [_fields(one) | {"stats": msgspec.to_builtins(numbers)} for one, numbers in found]
+        print_json({"subscriptions": documents})
+        return
+    rows = [
+        (visible(one.name), one.type, _selector(one), one.checkpoint, numbers.lag, numbers.parked)
+        for one, numbers in found
+    ]
+    print_table(("name", "type", "selector", "checkpoint", "lag", "parked"), rows)
+    for one, numbers in found:
+        if numbers.uncounted:
+            note(
+                f"the lag of {visible(one.name)} includes {numbers.uncounted:,} events that may not match; "
+                "run the command again to continue the count"
+            )
+
+
+@subscription.command(
+    epilog="""\b
+Example:
+  shoal subscription show alarms
+"""
+)
+@click.argument("name", metavar="NAME", type=NAME)
+@target_options
+def show(target: Target, name: str, *, as_json: bool) -> None:
+    """Show what NAME selects, how it delivers, and where it stands."""
+
+    async def look(store: Any) -> tuple[Subscription, Any]:
+        return await store.subscriptions.get(name), await store.subscriptions.stats(name)
+
+    found, stats = with_store(target, look)
+    numbers = msgspec.to_builtins(stats)
+    if as_json:
+        print_json(_fields(found) | {"stats": numbers})
+        return
+    rows = [(key, _shown(value)) for key, value in (_fields(found) | numbers).items()]
+    print_table(("what", "value"), rows)
+
+
+@subscription.command(
+    "set",
+    epilog="""\b
+Examples:
+  shoal subscription set alarms max_retries=3 ack_timeout_ms=60000
+  shoal subscription set alarms 'backoff_ms=[1000, 60000]' strategy=by_stream
+""",
+)
+@click.argument("name", metavar="NAME", type=NAME)
+@click.argument("settings", metavar="OPTION=VALUE...", nargs=-1, required=True)
+@target_options
+def set_(target: Target, name: str, settings: tuple[str, ...], *, as_json: bool) -> None:
+    """Change options of NAME. VALUE is JSON, or a word."""
+    options = dict(_setting(text) for text in settings)
+    if len(options) < len(settings):
+        raise click.UsageError("an option is given twice")
+    changed = with_store(target, lambda store: store.subscriptions.update(name, **options))
+    if as_json:
+        print_json(_fields(changed))
+    else:
+        click.echo(f"{visible(name)}: {', '.join(f'{key} is {_shown(options[key])}' for key in options)}")
+
+
+@subscription.command(
+    epilog="""\b
+Example:
+  shoal subscription delete alarms
+"""
+)
+@click.argument("name", metavar="NAME", type=NAME)
+@target_options
+def delete(target: Target, name: str, *, as_json: bool) -> None:
+    """Delete the subscription NAME.
+
+    Its consumers stop, and its list of parked events is dropped. All events stay in their streams.
+    """
+    with_store(target, lambda store: store.subscriptions.unsubscribe(name))
+    if as_json:
+        print_json({"name": name})
+    else:
+        click.echo(f"deleted the subscription {visible(name)}")
+
+
+@subscription.command(
+    epilog="""\b
+Example:
+  shoal subscription parked alarms --count 20
+"""
+)
+@click.argument("name", metavar="NAME", type=NAME)
+@click.option(
+    "--after", type=click.IntRange(0), default=0, metavar="POSITION", help="Events after this position."
+)
+@click.option(
+    "--count",
+    type=click.IntRange(1, 10_000),
+    default=100,
+    show_default=True,
+    help="Maximum number of events.",
+)
+@former_option("--limit", now="--count")
+@target_options
+def parked(target: Target, name: str, *, after: int, count: int, as_json: bool) -> None:
+    """List the parked events of NAME, with the reasons."""
+
+    async def listed(store: Store) -> ParkedPage:
+        """As many as were asked for, in as many pages as the board makes of them."""
+        found, at = list[ParkedEvent](), after
+        while True:
+            page = await store.subscriptions.parked_page(name, at, count - len(found))
+            found = found + page.events
+            if page.next is None or len(found) >= count:
+                return ParkedPage(found, page.next)
+            at = page.next
+
+    page = with_store(target, listed)
+    if as_json:
+        print_json({"events": [_parked_fields(event) for event in page.events], "next": page.next})
+        return
+    columns = ("position", "time", "event", "attempts", "reason", "data")
+    print_table(columns, [_parked_row(event) for event in page.events])
+    if page.next is not None:
+        note(f"there are more: --after {page.next}")
+
+
+@subscription.command(
+    epilog="""\b
+Examples:
+  shoal subscription replay alarms
+  shoal subscription replay alarms --count 1
+  shoal subscription replay alarms --position 1200
+"""
+)
+@click.argument("name", metavar="NAME", type=NAME)
+@click.option("--count", type=click.IntRange(1), help="Replay only this many events, the oldest first.")
+@former_option("--limit", now="--count")
+@click.option("--position", type=click.IntRange(1), help="Replay only the event at this position.")
+@target_options
+def replay(target: Target, name: str, *, count: int | None, position: int | None, as_json: bool) -> None:
+    """Deliver the parked events of NAME again.
+
+    The checkpoint stays where it is.
+    """
+    replayed = with_store(
+        target, lambda store: store.subscriptions.replay_parked(name, count, position=position)
+    )
+    if as_json:
+        print_json({"replayed": replayed})
+    else:
+        events, are = ("event", "is") if replayed == 1 else ("events", "are")
+        click.echo(f"{replayed} parked {events} of {visible(name)} {are} delivered again")
+
+
+@subscription.command(
+    epilog="""\b
+Examples:
+  shoal subscription skip alarms --position 1200
+  shoal subscription skip alarms
+"""
+)
+@click.argument("name", metavar="NAME", type=NAME)
+@click.option("--position", type=click.IntRange(1), help="Skip only the event at this position.")
+@target_options
+def skip(target: Target, name: str, *, position: int | None, as_json: bool) -> None:
+    """Give up the parked events of NAME.
+
+    They stay in their streams, but NAME does not deliver them again. Events that are being replayed are left to the
+    consumers.
+    """
+    skipped = with_store(target, lambda store: store.subscriptions.skip_parked(name, position=position))
+    if as_json:
+        print_json({"skipped": skipped})
+    else:
+        click.echo(f"skipped {skipped} parked {'event' if skipped == 1 else 'events'} of {visible(name)}")
+
+
+@subscription.command(
+    epilog="""\b
+Examples:
+  shoal subscription reset alarms beginning
+  shoal subscription reset alarms 1200
+"""
+)
+@click.argument("name", metavar="NAME", type=NAME)
+@click.argument("to", metavar="TO", type=START)
+@target_options
+def reset(target: Target, name: str, to: Any, *, as_json: bool) -> None:
+    """Continue NAME at the beginning, the end, or a position.
+
+    TO is `beginning`, `end` or a position. Every later event is delivered again, and is no longer parked.
+    """
+    changed = with_store(target, lambda store: store.subscriptions.reset(name, to))
+    if as_json:
+        print_json(_fields(changed))
+    else:
+        click.echo(f"{visible(name)} goes on after position {changed.checkpoint}")
+
+
+def _fields(one: Subscription) -> dict[str, Any]:
+    """A subscription as HTTP gives it."""
+    return {
+        "name": one.name,
+        "type": one.type,
+        "selector": one.selector,
+        "start_from": one.start_from,
+        **msgspec.to_builtins(one.options),
+        "checkpoint": one.checkpoint,
+        "created": timestamp(one.created_us),
+    }
+
+
+def _parked_fields(event: ParkedEvent) -> dict[str, Any]:
+    return event_fields(event) | {
+        "reason": event.reason,
+        "attempts": event.attempts,
+        "replaying": event.replaying,
+    }
+
+
+def _parked_row(event: ParkedEvent) -> tuple[object, ...]:
+    return (
+        event.position,
+        local_time(event.clock_us),
+        f"{visible(event.stream_id)}@{event.version}",
+        event.attempts,
+        f"{event.reason} (delivered again)" if event.replaying else event.reason,
+        brief_payload(event.data_raw, event.content_type),
+    )
+
+
+def _setting(text: str) -> tuple[str, Any]:
+    name, sign, value = text.partition("=")
+    if not sign or name not in _OPTIONS:
+        raise click.UsageError(f"{text!r} is not OPTION=VALUE with one of the options {', '.join(_OPTIONS)}")
+    word = value.replace("_", "").isalpha() and value not in {"true", "false", "null"}
+    return name, value if word else read_json(value, name)
+
+
+def _selector(one: Subscription) -> str:
+    return "" if one.selector is None else visible(_shown(one.selector))
+
+
+def _shown(value: Any) -> str:
+    return value if isinstance(value, str) else json_document(value).decode()

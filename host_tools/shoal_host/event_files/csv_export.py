@@ -1,0 +1,109 @@
+"""Events as a table in CSV, which spreadsheets open: a row for each event, a column for each field of their data."""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from collections.abc import Callable, Iterable, Mapping
+from decimal import Decimal
+from tempfile import SpooledTemporaryFile
+from typing import Any, Final
+
+import msgspec
+
+from shoal.base.tagged import Overwrite, Sum, read_tag
+from shoal.errors import InvalidRequest
+from shoal.model.event_json import event_fields
+from shoal.model.machine.payload import exact_value
+from shoal.types import Event
+
+OWN_COLUMNS: Final = ("time", "stream_id", "version", "event_type")
+COLUMNS: Final = 16_384
+"""Spreadsheets take no more."""
+MEMORY_BYTES: Final = 16 * 1024 * 1024
+"""Longer tables wait in a temporary file for the names of their columns."""
+TEXT_AT_ONCE: Final = 64 * 1024
+
+_BEFORE_FORMULA: Final = re.compile(
+    r"""(?:^|(?<=[;\t\r\n]))(?=[ "']*[=+\-@\uff1d\uff0b\uff0d\uff20])|^(?=[\t\r])"""
+)
+"""Where an apostrophe must stand. A spreadsheet that expects semicolons or tabs ignores the quotes around a cell, so
+for that spreadsheet a cell can also begin after one of these characters or after a line break."""
+_NUMBER: Final = re.compile(r"[+-]?\d+([.,]\d+)*")
+_encode: Final = msgspec.json.Encoder(decimal_format="number").encode
+
+
+class EventTable:
+    """Takes events, then writes them. All must be known before the first row, since each may have another field."""
+
+    def __init__(self) -> None:
+        self._columns = dict.fromkeys(OWN_COLUMNS)
+        self._rows = SpooledTemporaryFile(max_size=MEMORY_BYTES)  # noqa: SIM115 # it is closed with the table
+
+    def close(self) -> None:
+        """Release the temporary file."""
+        self._rows.close()
+
+    def take(self, events: Iterable[Event]) -> None:
+        """Keep these events for the table. Raises InvalidRequest if they have too many different fields."""
+        for event in events:
+            row = _row(event)
+            self._columns.update(dict.fromkeys(row))
+            if len(self._columns) > COLUMNS:
+                raise InvalidRequest(
+                    f"the events have more than {COLUMNS:,} different fields, which no table can show: use --json"
+                )
+            self._rows.write(_encode(row) + b"\n")
+
+    def write(self, write: Callable[[str], object]) -> None:
+        """Hand out the whole table as text, piece by piece."""
+        text = io.StringIO()
+        table = csv.writer(text, lineterminator="\r\n")
+        table.writerow(map(_as_text, self._columns))
+        self._rows.seek(0)
+        for line in self._rows:
+            row = exact_value(line, None)
+            table.writerow([_cell(row.get(column)) for column in self._columns])
+            if text.tell() > TEXT_AT_ONCE:
+                write(text.getvalue())
+                text.seek(0)
+                text.truncate()
+        write(text.getvalue())
+
+
+def _row(event: Event) -> dict[str, object]:
+    own = (event.clock_time, event.stream_id, event.version, event.event_type)
+    row = dict[str, object](zip(OWN_COLUMNS, own, strict=True))
+    fields = event_fields(event)
+    data = fields.get("data", fields.get("data_base64"))
+    if isinstance(data, msgspec.Raw):
+        data = exact_value(bytes(data), None)
+    for name, value in _flat(data) if isinstance(data, Mapping) else (("data", data),):
+        column = name
+        while column in row:
+            column = f"data.{column}"
+        row[column] = value
+    return row
+
+
+def _flat(data: Mapping[Any, Any], before: str = "") -> Iterable[tuple[str, object]]:
+    """The fields of an object, those of objects in it as `outer.inner`, and of `{"$sum": 3}` the 3."""
+    for key, tagged in data.items():
+        tag = read_tag(tagged)
+        value = tag.value if isinstance(tag, (Sum, Overwrite)) else tagged
+        if isinstance(value, Mapping) and value:
+            yield from _flat(value, f"{before}{key}.")
+        else:
+            yield f"{before}{key}", value
+
+
+def _cell(value: object) -> object:
+    if value is None or (isinstance(value, (int, float, Decimal)) and not isinstance(value, bool)):
+        return value
+    return _as_text(value if isinstance(value, str) else _encode(value).decode())
+
+
+def _as_text(text: str) -> str:
+    """A text that no spreadsheet takes for a formula."""
+    return text if _NUMBER.fullmatch(text) else _BEFORE_FORMULA.sub("'", text)

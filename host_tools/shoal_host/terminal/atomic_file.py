@@ -1,0 +1,62 @@
+"""Writes a user's files atomically and durably, also on network shares and FAT."""
+
+from __future__ import annotations
+
+import errno
+import os
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import BinaryIO
+
+from shoal.system.durable import allowing_shares, sync_directory
+from shoal.system.ownership import give_to_owner, if_supported
+from shoal_host.terminal.exits import USAGE, Failure, one_line
+from shoal_host.terminal.output import note
+
+
+@contextmanager
+def new_file(path: Path) -> Iterator[BinaryIO]:
+    """Write a file under another name; it gets its own when the block ends without an error, else it is removed.
+
+    Raises Failure when `path` is there already or cannot be written, OSError when it cannot be begun.
+    """
+    if path.exists():
+        raise Failure(f"{path} is there already: choose another name, or remove it first", USAGE)
+    descriptor, name = tempfile.mkstemp(prefix=f"{path.name}.", suffix=".part", dir=path.parent)
+    part = Path(name)
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            give_to_owner(descriptor, path.parent)
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+        part = part.replace(path)
+        with allowing_shares():
+            sync_directory(path.parent)
+    except BaseException as error:
+        # Even if it has its final name already: a file that stayed after a failure would block the next attempt.
+        with suppress(OSError):  # the first error says what is wrong with the disk
+            part.unlink()
+        if isinstance(error, OSError):
+            raise unwritable(path, error) from error
+        raise
+
+
+def unwritable(path: Path, error: OSError) -> Failure:
+    """Why a file cannot be written, in words that say what to do."""
+    if error.errno in {errno.ENOSPC, errno.EDQUOT}:
+        return Failure(f"the disk has no room for {path}: free some space, or write to another disk")
+    return Failure(f"{path} cannot be written ({error.strerror}): write it to another disk")
+
+
+def make_private(path: Path, mode: int) -> None:
+    """Restrict a file or directory to its owner, and warn if the file system cannot do that. Raises OSError."""
+    with if_supported():
+        path.chmod(mode)
+    if path.stat().st_mode & 0o077:
+        note(
+            f"warning: {one_line(str(path))} may get private keys, but its file system does not restrict who can read "
+            "it. Keep that disk or share private."
+        )

@@ -1,0 +1,35 @@
+"""Opens a page in the user's browser."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import threading
+from subprocess import DEVNULL
+from typing import Final
+
+from shoal_host.terminal.output import note
+
+_OPEN: Final = "import sys, webbrowser; sys.exit(not webbrowser.open(sys.argv[1]))"
+
+
+def open_in_browser(url: str) -> None:
+    """Open `url`, or say that there is no browser. Returns at once, because some browsers return only when closed."""
+    threading.Thread(target=_open, args=(url,), name="browser", daemon=True).start()
+
+
+def _open(url: str) -> None:
+    # In its own session, the browser neither writes to the terminal nor gets its Ctrl-C. Without TERM, `webbrowser`
+    # does not choose a text browser.
+    environ = {name: value for name, value in os.environ.items() if name not in {"TERM", "SHOAL_TOKEN"}}
+    failed = subprocess.call(
+        [sys.executable, "-I", "-c", _OPEN, url],
+        stdin=DEVNULL,
+        stdout=DEVNULL,
+        stderr=DEVNULL,
+        env=environ,
+        start_new_session=True,
+    )
+    if failed:
+        note(f"shoal: no browser could be started here; open {url} yourself")
