@@ -41,10 +41,11 @@ INSTALL = $(BIN)/python -m pip install --quiet --editable
 # An environment of its own, and tests that meet each dependency in about a minute.
 LOWEST := build/lowest
 LOWEST_TESTS := \
-	$(addprefix tests/contract/test_,appending.py gateway_names.py payloads.py reference_calls.py subscriptions.py) \
+	$(addprefix tests/contract/,appends/test_appending.py appends/test_payloads.py subscriptions/test_definitions.py) \
+	$(addprefix tests/contract/clients/test_,gateway.py erl_esdb_calls.py) \
 	$(addprefix tests/unit/,accel base cluster config consensus device discovery enrolment http node observe peers) \
 	$(addprefix tests/unit/,security server system test_telemetry.py host/test_cli.py host/commands/test_db.py) \
-	$(addprefix tests/integration/test_,http_connections.py mdns.py)
+	$(addprefix tests/integration/,http/test_connections.py peers/test_mdns.py)
 
 ##@ Use
 
@@ -89,7 +90,7 @@ buildroot-check:  ## Check buildroot/ with the tools of the Buildroot in BUILDRO
 
 .PHONY: soak
 soak: $(DEV)  ## The long sets of tests with new seeds, for MINUTES=10. ONLY=nodes SEED=7 runs one round again.
-	$(BIN)/python tests/support/soak.py --minutes $(MINUTES) $(if $(ONLY),--only $(ONLY)) $(if $(SEED),--seed $(SEED))
+	$(BIN)/python -m tools.soak --minutes $(MINUTES) $(if $(ONLY),--only $(ONLY)) $(if $(SEED),--seed $(SEED))
 
 .PHONY: repository unit property contract integration e2e released fuzz evidence
 repository unit property contract integration e2e released fuzz evidence: $(DEV)  ## The tests of one folder.
@@ -101,7 +102,7 @@ docs: $(DEV)  ## Write the parts of the manual anew that are made from the code.
 
 .PHONY: sync
 sync: $(DEV)  ## Generate the blocking calls of shoal.sync from shoal.store.api.
-	$(BIN)/python tests/support/sync_source.py
+	$(BIN)/python -m tools.generate_sync
 
 .PHONY: sim
 sim: $(DEV)  ## Simulated nodes and subscriptions. SEEDS=1000 runs that many of nodes, SEED=7 shows one.
@@ -110,7 +111,7 @@ sim: $(DEV)  ## Simulated nodes and subscriptions. SEEDS=1000 runs that many of 
 
 .PHONY: power-cut
 power-cut: $(DEV)  ## The power-cut suite over IMAGES=50000 disk images.
-	SHOAL_POWER_CUT_IMAGES=$(IMAGES) $(BIN)/pytest --timeout=0 tests/integration/test_power_cut.py $(ARGS)
+	SHOAL_POWER_CUT_IMAGES=$(IMAGES) $(BIN)/pytest --timeout=0 tests/integration/storage/test_power_cut.py $(ARGS)
 
 .PHONY: mp-power-cut
 mp-power-cut: $(DEV)  ## Cut the power of a microcontroller's flash log at every write of long workloads.
@@ -118,11 +119,11 @@ mp-power-cut: $(DEV)  ## Cut the power of a microcontroller's flash log at every
 
 .PHONY: years
 years: $(DEV)  ## DAYS=730 of one board on a fake clock, a reading every INTERVAL=1 seconds: sizes of files, bytes written.
-	PYTHONPATH=tests/support $(BIN)/python tests/support/board_years.py --days $(DAYS) --interval $(INTERVAL) $(ARGS)
+	$(BIN)/python -m tools.board_years --days $(DAYS) --interval $(INTERVAL) $(ARGS)
 
 .PHONY: mutants
 mutants: $(DEV)  ## Break every rule of consensus on purpose: its test must fail. ARGS chooses by words.
-	$(BIN)/python tests/support/raft_mutants.py $(ARGS)
+	$(BIN)/python -m tools.raft_mutants $(ARGS)
 
 .PHONY: lowest
 lowest: $(LOWEST)/.stamp  ## Quick tests of all that uses dependencies, with the lowest versions that pyproject.toml allows.
@@ -208,11 +209,11 @@ $(DEV): $(RUN)
 	-@$(BIN)/pytest --collect-only --quiet >/dev/null
 	@touch $@
 
-$(LOWEST)/.stamp: pyproject.toml constraints.txt tests/support/lowest.py
+$(LOWEST)/.stamp: pyproject.toml constraints.txt tools/lowest.py
 	@$(MAKE) --no-print-directory check-python
 	@echo "installing the lowest versions into $(LOWEST) ..."
 	@rm -rf $(LOWEST) && $(PYTHON) -m venv $(LOWEST)
-	$(LOWEST)/bin/python tests/support/lowest.py > $(LOWEST)/constraints.txt
+	$(LOWEST)/bin/python -m tools.lowest > $(LOWEST)/constraints.txt
 	PIP_CONSTRAINT=$(LOWEST)/constraints.txt $(LOWEST)/bin/python -m pip install --quiet --only-binary :all: \
 		--editable '.[host,otel,speed]' blockbuster hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
 	@touch $@

@@ -30,8 +30,8 @@ names = (f"contract-{number}" for number in count())
 
 
 PAGED_IN_SOAK = (
-    *("test_append", "test_event_ids", "test_limits", "test_payloads", "test_deleting"),
-    *("test_subscriptions_settling", "test_subscriptions_consumers", "test_subscriptions_matching"),
+    *("test_append", "test_skip_known", "test_event_ids", "test_limits", "test_payloads", "test_deleting"),
+    *("test_settling", "test_consumers", "test_matching"),
 )
 """Modules that read little: `make soak` runs them with small pages, `make test` without."""
 

@@ -16,15 +16,15 @@ from tempfile import TemporaryDirectory
 
 import aiohttp
 import pytest
-from cli_kit import run
-from device_kit import board_paths, publish
-from shoald_process import Shoald, clean_environ
 
 from shoal.security.tokens import TokenFile
 from shoal_device.init.processes import Processes, Service
 from shoal_device.logs import append_log
 from shoal_device.paths import STORE_USER
 from shoal_host.admin.device_client import connect_device
+from tests.support.fixtures.board_files import board_paths, publish
+from tests.support.fixtures.cli import run
+from tests.support.processes.shoald import Shoald, clean_environ
 
 
 class Board:

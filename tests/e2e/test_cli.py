@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from shoald_process import Shoald, clean_environ, free_port
+
+from tests.support.processes.shoald import Shoald, clean_environ, free_port
 
 SHOAL = (sys.executable, "-m", "shoal_host.cli")
 PATIENCE_S = 30

@@ -10,9 +10,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from shoald_process import clean_environ
 
 from shoal.security.identity import load_identity
+from tests.support.processes.shoald import clean_environ
 
 PATIENCE_S = 60
 SHOAL = Path(sys.executable).with_name("shoal")

@@ -18,8 +18,9 @@ from typing import Any
 
 import aiohttp
 import pytest
-from seeds import FIRST_SEED, in_soak
-from shoald_process import Shoald, all_events, by_stream
+
+from tests.support.processes.shoald import Shoald, all_events, by_stream
+from tests.support.simulation.seeds import FIRST_SEED, in_soak
 
 ROUNDS = in_soak(8)
 Event = dict[str, Any]

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import psutil
 import pytest
-from cli_kit import run
-from seeds import FIRST_SEED
 
 from shoal_host.lab.schedule import KINDS
+from tests.support.fixtures.cli import run
+from tests.support.simulation.seeds import FIRST_SEED
 
 
 @pytest.mark.soak

@@ -21,10 +21,10 @@ from typing import NamedTuple
 
 import psutil
 import pytest
-from micropython_kit import needs_micropython
-from shoald_process import Shoald, clean_environ, free_port
 
 from shoal_host.local.cluster_layout import free_ports
+from tests.support.fixtures.micropython import needs_micropython
+from tests.support.processes.shoald import Shoald, clean_environ, free_port
 
 ROOT = Path(__file__).parents[2]
 DEFAULT_URL = "http://127.0.0.1:4589"

@@ -23,8 +23,9 @@ from typing import Any
 
 import aiohttp
 import pytest
-from seeds import FIRST_SEED, in_soak, quick_first
-from shoald_process import Shoald, all_events, by_stream, clean_environ
+
+from tests.support.processes.shoald import Shoald, all_events, by_stream, clean_environ
+from tests.support.simulation.seeds import FIRST_SEED, in_soak, quick_first
 
 SHOAL = (sys.executable, "-m", "shoal_host.cli")
 PATIENCE_S = 30

@@ -16,11 +16,11 @@ from typing import Any
 import aiohttp
 import psutil
 import pytest
-from seeds import quick_first
-from shoald_process import Shoald, clean_environ, free_port
-from up_process import PATIENCE_S, family, gone, line_of, number, up
 
 from shoal.security.tokens import TokenFile
+from tests.support.processes.shoal_up import PATIENCE_S, family, gone, line_of, number, up
+from tests.support.processes.shoald import Shoald, clean_environ, free_port
+from tests.support.simulation.seeds import quick_first
 
 
 async def test_real_readings_arrive_and_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:

@@ -19,12 +19,12 @@ from typing import Any
 import aiohttp
 import psutil
 import pytest
-from seeds import quick_first
-from shoald_process import clean_environ
-from up_process import PATIENCE_S, family, gone, line_of, number, up
 
 from shoal.security.tokens import TokenFile
 from shoal_host.local.cluster_layout import free_ports
+from tests.support.processes.shoal_up import PATIENCE_S, family, gone, line_of, number, up
+from tests.support.processes.shoald import clean_environ
+from tests.support.simulation.seeds import quick_first
 
 GOES_ON_S = 2.0
 

@@ -9,7 +9,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from emulated_board import shoal_command
+
+from tests.support.processes.emulated_board import shoal_command
 
 FIGURES: list[str] = []
 

@@ -10,9 +10,6 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from cli_kit import run
-from emulated_board import EmulatedBoard, until
-from firmware_kit import LAYOUT
 
 import shoal.sync
 from shoal import ANY_VERSION, NewEvent
@@ -20,6 +17,9 @@ from shoal.errors import Unauthorized, Unavailable
 from shoal.firmware.blocks import CardFile
 from shoal.firmware.status import REPAIR_PORT
 from shoal_device.slots.u_boot import UBootSelector
+from tests.support.fixtures.cli import run
+from tests.support.fixtures.firmware import LAYOUT
+from tests.support.processes.emulated_board import EmulatedBoard, until
 
 
 @pytest.fixture(scope="module")

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from buildroot_lint import mistakes, variables
 
 from shoal.firmware.blocks import CardFile
 from shoal.firmware.layout import SLOTS
@@ -19,6 +18,7 @@ from shoal_host.image.keys import create_keys, read_certificates
 from shoal_host.image.programs import run
 from shoal_host.image.sources import card_layout
 from shoal_host.terminal.exits import Failure
+from tools.buildroot_lint import mistakes, variables
 
 ROOT = Path(__file__).parents[2]
 TREE = ROOT / "buildroot"

@@ -9,9 +9,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from bundle_kit import BOOT, ROOT, small_bundle, small_image
 from click.testing import CliRunner
-from firmware_kit import RELEASE
 
 from shoal.firmware.blocks import CardFile
 from shoal.firmware.bundle import read_bundle
@@ -28,6 +26,8 @@ from shoal_host.image.keys import (
 )
 from shoal_host.image.programs import run
 from shoal_host.terminal.exits import CONFLICT, DAMAGED, DENIED, USAGE, Failure
+from tests.support.fixtures.bundles import BOOT, ROOT, small_bundle, small_image
+from tests.support.fixtures.firmware import RELEASE
 
 KEYS, IMAGE, BUNDLE = Path("keys"), Path("1.img"), Path("1.raucb")
 

@@ -12,15 +12,15 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from cli_kit import run
-from emulated_board import shoal_command, until
-from firmware_kit import LAYOUT, board_paths
-from manual import DOCS
 
 from shoal.firmware.blocks import CardFile, erase, read_record
 from shoal.firmware.provisioning import Credentials, Provisioning
 from shoal_device.init.settings import configure_store, move_credentials
 from shoal_host.local.cluster_layout import free_ports
+from tests.support.fixtures.cli import run
+from tests.support.fixtures.firmware import LAYOUT, board_paths
+from tests.support.processes.emulated_board import shoal_command, until
+from tools.manual import DOCS
 
 SHOAL = Path(sys.executable).with_name("shoal")
 

@@ -7,7 +7,6 @@ import os
 from pathlib import Path
 
 import pytest
-from firmware_kit import LAYOUT, RELEASE, PowerCut
 
 from shoal.firmware.blocks import CardFile
 from shoal.firmware.layout import SECTOR
@@ -15,6 +14,7 @@ from shoal_device.init.data_partition import format_once, mount
 from shoal_host.image.card_image import assemble
 from shoal_host.image.generated import FILLED_PARTITIONS
 from shoal_host.image.programs import run
+from tests.support.fixtures.firmware import LAYOUT, RELEASE, PowerCut
 
 SIZE = 8 * 2**30
 

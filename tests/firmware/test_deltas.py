@@ -6,8 +6,6 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from bundle_kit import BOOT, ROOT, small_bundle, small_image
-from firmware_kit import RELEASE
 from msgspec.structs import replace
 
 from shoal.firmware.delta import HEADER, MAGIC, PATCH, Header, apply_delta, delta_target
@@ -16,6 +14,8 @@ from shoal_host.image.card_image import sha256_of
 from shoal_host.image.deltas import KEPT_VERSIONS, make_delta, remember_version
 from shoal_host.image.keys import create_keys
 from shoal_host.image.programs import run
+from tests.support.fixtures.bundles import BOOT, ROOT, small_bundle, small_image
+from tests.support.fixtures.firmware import RELEASE
 
 KEYS, BUNDLE, DELTA, OUTPUT = Path("keys"), Path("new.raucb"), Path("delta"), Path("board/bundle")
 

@@ -9,7 +9,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import msgspec
-from firmware_kit import LAYOUT, RELEASE
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -20,6 +19,7 @@ from shoal_host.image import generated
 from shoal_host.image.card_image import assemble, read_extent, read_manifest
 from shoal_host.image.programs import run
 from shoal_host.image.sources import SOURCES, recipe
+from tests.support.fixtures.firmware import LAYOUT, RELEASE
 
 
 @st.composite

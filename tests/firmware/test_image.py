@@ -8,14 +8,14 @@ import time
 from pathlib import Path
 
 import pytest
-from emulated_board import EmulatedBoard, shoal_command
-from firmware_kit import LAYOUT
 
 from shoal.firmware.blocks import CardFile
 from shoal_host.image.card_image import sha256_of
 from shoal_host.image.programs import run
 from shoal_host.qemu.cards import copy_to_card
 from shoal_host.qemu.machine import bootloader_file
+from tests.support.fixtures.firmware import LAYOUT
+from tests.support.processes.emulated_board import EmulatedBoard, shoal_command
 
 
 def test_the_same_inputs_give_the_same_image(image: Path, tmp_path: Path, figure) -> None:

@@ -15,12 +15,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
-from bundle_kit import small_bundle
-from emulated_board import until
-from firmware_kit import RELEASE
 from msgspec.structs import replace
-from process_board import ProcessBoard
-from shoald_process import clean_environ
 
 import shoal.sync
 from shoal import ANY_VERSION, NewEvent
@@ -29,6 +24,11 @@ from shoal.security.tokens import TokenFile
 from shoal_host.image.deltas import remember_version
 from shoal_host.image.keys import create_keys
 from shoal_host.local.cluster_layout import Place, free_ports, issue_identities
+from tests.support.fixtures.bundles import small_bundle
+from tests.support.fixtures.firmware import RELEASE
+from tests.support.processes.emulated_board import until
+from tests.support.processes.process_board import ProcessBoard
+from tests.support.processes.shoald import clean_environ
 
 
 class Fleet:

@@ -11,9 +11,6 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from bundle_kit import small_bundle
-from emulated_board import EmulatedBoard, shoal_command, until
-from firmware_kit import LAYOUT, RELEASE
 from msgspec.structs import replace
 
 import shoal
@@ -29,6 +26,9 @@ from shoal_host.image.card_image import sha256_of
 from shoal_host.image.deltas import make_delta
 from shoal_host.image.keys import create_keys, development_keys
 from shoal_host.image.system_files import add_file
+from tests.support.fixtures.bundles import small_bundle
+from tests.support.fixtures.firmware import LAYOUT, RELEASE
+from tests.support.processes.emulated_board import EmulatedBoard, shoal_command, until
 
 PROGRAM = """
 import os, time, markupsafe._speedups

@@ -6,13 +6,13 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import msgspec
-from bootstrap_kit import candidate
 from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.cluster.bootstrap import Bootstrap
 from shoal.cluster.bootstrap_messages import BOOTSTRAP_FILE, decode, encode, load_promise
 from shoal.errors import StorageError
+from tests.support.fixtures.bootstrap import candidate
 
 leaves = (
     st.none() | st.integers(-(2**63), 2**64 - 1) | st.text(max_size=8) | st.binary(max_size=8) | st.booleans()

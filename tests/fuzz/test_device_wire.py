@@ -6,12 +6,12 @@ from contextlib import suppress
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from sender_kit import batch, payload
 
 from shoal.devices import wire
 from shoal.devices.events import Drafter, Source
 from shoal.errors import InvalidRequest
 from shoal.types import Limits, decode_payload
+from tests.support.fakes.device_sender import batch, payload
 
 DECODERS = (
     wire.decode_request,

@@ -12,8 +12,6 @@ import cbor2
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from seeds import in_soak
-from served_subscriptions import ScriptedSubscriptions, stored
 from yarl import URL
 
 from shoal.config import Config
@@ -21,6 +19,8 @@ from shoal.http import Connections, Service
 from shoal.http.protocol.served_subscriptions import ServedSubscriptions
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_node import MemoryNode
+from tests.support.fakes.served_subscriptions import ScriptedSubscriptions, stored
+from tests.support.simulation.seeds import in_soak
 
 SCALARS = (
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=8) | st.binary(max_size=8)

@@ -6,11 +6,11 @@ import contextlib
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from node_kit import IDENTITY, SEGMENT, entries, journal_in, segments
 
 from shoal.errors import JournalCorrupt
 from shoal.raft.log import Configuration, HardState, Kind
 from shoal.storage.journal.segment import HEADER_BYTES, SegmentError, SegmentHead, encode_head, scan
+from tests.support.fixtures.nodes import IDENTITY, SEGMENT, entries, journal_in, segments
 
 SMALL = 8 * 1024
 BLOCK, _ = encode_head(SegmentHead(IDENTITY, 1, SEGMENT, 1, 0, 0, HardState(), Configuration(), 0))

@@ -8,8 +8,6 @@ import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from seeds import in_soak
-from transfer_kit import RECEIVER, Board, chunks, feed, fill
 
 from shoal.errors import TransferRefused
 from shoal.model.machine.commands import CreateStore
@@ -25,6 +23,8 @@ from shoal.storage.transfer.chunk_format import (
     TransferState,
     decode_cursor,
 )
+from tests.support.fixtures.transfers import RECEIVER, Board, chunks, feed, fill
+from tests.support.simulation.seeds import in_soak
 
 values = (
     st.none() | st.integers(-(2**63), 2**63 - 1) | st.text(max_size=5) | st.binary(max_size=5) | st.just([])

@@ -6,7 +6,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 import pytest_asyncio
-from http_board import Board, running_board
+
+from tests.support.fixtures.http_node import Board, running_board
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

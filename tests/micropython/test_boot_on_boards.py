@@ -4,12 +4,12 @@ import json
 import subprocess
 import sys
 
-import fake_microcontroller
 import pytest
-from scripted_device_node import configure
 
 from shoal_host.mp.deployment import MAIN
 from shoal_host.mp.logs import records
+from tests.support.fakes import fake_microcontroller
+from tests.support.fakes.scripted_device_node import configure
 
 
 def start(directory, chip, cause, statement="return 60", **settings):

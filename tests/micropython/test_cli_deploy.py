@@ -5,17 +5,17 @@ import os
 import sys
 from pathlib import Path
 
-import micropython_kit
 import pytest
-from micropython_kit import needs_micropython
-from mp_cli_kit import KEYS, edit_json, mp, mp_json, read_json, write_app
-from sender_kit import payload
-from serial_kit import damaging, serial_port, terminal
 
 from shoal_host.mp.images import BOARDS
 from shoal_host.mp.serial_device import serial_device
 from shoal_host.mp.settings import Settings, save_settings
 from shoal_mp.log import Log
+from tests.support.fakes.device_sender import payload
+from tests.support.fakes.serial_line import damaging, serial_port, terminal
+from tests.support.fixtures import micropython
+from tests.support.fixtures.micropython import needs_micropython
+from tests.support.fixtures.mp_cli import KEYS, edit_json, mp, mp_json, read_json, write_app
 
 SETTINGS = Settings("barn", "11" * 32, "id", (), "default", (), discovery=False)
 DEPLOY = ("deploy", "barn", "app")
@@ -51,7 +51,7 @@ def test_a_damaged_byte_is_sent_again_and_the_log_and_the_running_slot_stay(flas
     assert read_json("flash/boot.st")["slot"] == "a"
     assert {path.suffix for path in contents(flash / "lib")} == {".mpy"}
     code = "import shoal_mp.boot, app; print(app.MARKER)"
-    assert micropython_kit.run(code, flash / "a", library=flash / "lib") == "QQQQQQ\n"
+    assert micropython.run(code, flash / "a", library=flash / "lib") == "QQQQQQ\n"
 
 
 @needs_micropython
@@ -188,7 +188,7 @@ with open("dump.bin", "wb") as file:
 def test_micropython_runs_from_an_image_and_its_log_is_read_back(tmp_path, board, size):
     assert mp_json("image", "barn", "app", "barn.bin", "--board", board)["bytes"] == size
     assert Path("barn.bin").stat().st_mode & 0o777 == 0o600
-    micropython_kit.run(RUN_FROM_IMAGE % (BOARDS[board].program_bytes, size), tmp_path, heap="8m")
+    micropython.run(RUN_FROM_IMAGE % (BOARDS[board].program_bytes, size), tmp_path, heap="8m")
     assert mp("logs", "dump.bin").endswith('found  "first"\n')
     for length in (size, 20_000, 8300):
         os.truncate("dump.bin", length)

@@ -6,10 +6,10 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
-from mp_cli_kit import mp, mp_json
-from serial_kit import terminal
 
 from shoal_host.mp import esp, uf2
+from tests.support.fakes.serial_line import terminal
+from tests.support.fixtures.mp_cli import mp, mp_json
 
 PICO = uf2.encode(bytes(1000), 0x10000000, uf2.RP2040)
 NO_ESPTOOL = "esptool is not installed: it comes with the extra `esp`"

@@ -12,13 +12,13 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
-from cli_kit import run
-from http_board import running_board
-from mp_cli_kit import KEYS, edit_json, mp, mp_json, read_json, write_app
 
 from shoal_host.cards.https import make_https_ca
 from shoal_host.mp.addresses import cluster_urls
 from shoal_mp.device import Device
+from tests.support.fixtures.cli import run
+from tests.support.fixtures.http_node import running_board
+from tests.support.fixtures.mp_cli import KEYS, edit_json, mp, mp_json, read_json, write_app
 
 FILE = KEYS / "devices/barn/dev.json"
 

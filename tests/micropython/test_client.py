@@ -7,10 +7,10 @@ from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, 
 from random import Random
 
 import pytest
-from micropython_kit import call, needs_micropython
-from scripted_device_node import KEY, configure, http, mac, scripted_node
 
 from shoal_mp.device import Device
+from tests.support.fakes.scripted_device_node import KEY, configure, http, mac, scripted_node
+from tests.support.fixtures.micropython import call, needs_micropython
 
 GROUP = "239.255.77.77"
 IP_PKTINFO = 8

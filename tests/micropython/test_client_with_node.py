@@ -10,10 +10,11 @@ from urllib.request import Request, urlopen
 
 import cbor2
 import pytest
-from micropython_kit import call, needs_micropython
 from on_micropython import sender
-from scripted_device_node import KEY, configure, mac
-from shoald_process import clean_environ, free_port
+
+from tests.support.fakes.scripted_device_node import KEY, configure, mac
+from tests.support.fixtures.micropython import call, needs_micropython
+from tests.support.processes.shoald import clean_environ, free_port
 
 pytestmark = needs_micropython
 

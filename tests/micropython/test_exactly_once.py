@@ -14,13 +14,14 @@ from pathlib import Path
 from random import Random
 from urllib.request import Request, urlopen
 
-import micropython_kit
 import pytest
-from board_processes import running
-from emulated_board import until
-from seeds import FIRST_SEED
 
-pytestmark = micropython_kit.needs_micropython
+from tests.support.fixtures import micropython
+from tests.support.processes.blocking_nodes import running
+from tests.support.processes.emulated_board import until
+from tests.support.simulation.seeds import FIRST_SEED
+
+pytestmark = micropython.needs_micropython
 
 
 class Sensor:
@@ -39,15 +40,15 @@ class Sensor:
         (self.flash / "dev.json").write_text(json.dumps(settings | changes))
 
     def count(self, run: int, events: int, attempts: int = 1) -> dict:
-        return micropython_kit.call(
+        return micropython.call(
             "counting", "count", run, events, attempts, cwd=self.flash, library=self.library
         )
 
     @contextmanager
     def counting(self, run: int, durable: dict[int, int]):
         """Runs until the block ends with SIGKILL. Yields a function that waits until so many more are acknowledged."""
-        command = micropython_kit.command("-c", f"import counting; counting.count_until_killed({run})")
-        environ = micropython_kit.environment(self.library)
+        command = micropython.command("-c", f"import counting; counting.count_until_killed({run})")
+        environ = micropython.environment(self.library)
         with subprocess.Popen(command, cwd=self.flash, env=environ, stdout=subprocess.PIPE) as process:
 
             def wait(events: int) -> None:
@@ -79,8 +80,8 @@ def numbered(*counts: int) -> list:
 @pytest.fixture(scope="module")
 def libraries(tmp_path_factory):
     return {
-        "py": micropython_kit.PACKAGE.parent,
-        "mpy": micropython_kit.compile_package(tmp_path_factory.mktemp("mpy")),
+        "py": micropython.PACKAGE.parent,
+        "mpy": micropython.compile_package(tmp_path_factory.mktemp("mpy")),
     }
 
 

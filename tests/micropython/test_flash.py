@@ -5,7 +5,8 @@
 from functools import partial
 
 import pytest
-from micropython_kit import call, needs_micropython
+
+from tests.support.fixtures.micropython import call, needs_micropython
 
 pytestmark = needs_micropython
 

@@ -3,8 +3,9 @@
 import asyncio
 
 import pytest
-from micropython_kit import PACKAGE, call, compile_package, needs_micropython, run
-from scripted_device_node import configure, scripted_node
+
+from tests.support.fakes.scripted_device_node import configure, scripted_node
+from tests.support.fixtures.micropython import PACKAGE, call, compile_package, needs_micropython, run
 
 
 @pytest.fixture(scope="module")

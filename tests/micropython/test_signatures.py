@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
-from micropython_kit import needs_micropython, run
 
 from shoal_mp import ed25519
+from tests.support.fixtures.micropython import needs_micropython, run
 
 # Tests 1 to 3 of RFC 8032, section 7.1: key, signature, message.
 VECTORS = [

@@ -10,12 +10,18 @@ from functools import partial
 import aiohttp
 import pytest
 import pytest_asyncio
-from cli_kit import run
-from micropython_kit import PACKAGE, command, compile_package, environment, needs_micropython
-from scripted_device_node import KEY, configure
-from shoald_process import Shoald, all_events
 
 from shoal_host.mp.releases import release_key
+from tests.support.fakes.scripted_device_node import KEY, configure
+from tests.support.fixtures.cli import run
+from tests.support.fixtures.micropython import (
+    PACKAGE,
+    command,
+    compile_package,
+    environment,
+    needs_micropython,
+)
+from tests.support.processes.shoald import Shoald, all_events
 
 pytestmark = [needs_micropython, pytest.mark.asyncio(loop_scope="module")]
 slow = partial(pytest.param, marks=pytest.mark.soak)

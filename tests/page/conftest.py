@@ -6,10 +6,10 @@ import shutil
 from itertools import count
 
 import pytest
-from board_processes import running
 from playwright.sync_api import expect, sync_playwright
 
 import shoal.sync
+from tests.support.processes.blocking_nodes import running
 
 STORE_NUMBERS = count(1)
 

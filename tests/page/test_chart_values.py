@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from page_kit import card, check_view, fill, press
 from playwright.sync_api import expect
 
 from shoal import ANY_VERSION, NewEvent
 from shoal_device.readings import MEASURED
+from tests.support.fixtures.page import card, check_view, fill, press
 
 
 def test_a_chart_says_that_its_field_is_missing_and_reads_booleans_and_strings(page, visit, store) -> None:

@@ -6,10 +6,10 @@ import json
 import re
 
 import pytest
-from page_kit import card, check_view, fill, follow, press
 from playwright.sync_api import expect
 
 from shoal import ANY_VERSION, NewEvent
+from tests.support.fixtures.page import card, check_view, fill, follow, press
 
 HTML = '<img src=x onerror="document.title=1"><script>throw 1</script>'
 

@@ -8,13 +8,13 @@ import subprocess
 import sys
 import time
 
-from page_kit import card, check_view, fill, follow, press
 from playwright.sync_api import expect
-from shoald_process import clean_environ
 
 from shoal import ANY_VERSION, NewEvent
 from shoal_device.minutes import SUMMARISED, summarised
 from shoal_device.readings import MEASURED, Reading, Space, measured
+from tests.support.fixtures.page import card, check_view, fill, follow, press
+from tests.support.processes.shoald import clean_environ
 
 
 def reading(epoch_us: int, celsius: float) -> dict:

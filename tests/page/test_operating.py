@@ -12,17 +12,17 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 import pytest
-from board_processes import running
-from emulated_board import until
-from page_kit import card, check_view, confirm, fill, follow, press
 from playwright.sync_api import expect
-from process_board import ProcessBoard
-from shoald_process import free_port
 
 from shoal import ANY_VERSION, NewEvent, __version__
 from shoal.firmware.update import Firmware, UpdateFailure
 from shoal_device.updates.record import UpdateRecord
 from shoal_host.local.cluster_layout import Place
+from tests.support.fixtures.page import card, check_view, confirm, fill, follow, press
+from tests.support.processes.blocking_nodes import running
+from tests.support.processes.emulated_board import until
+from tests.support.processes.process_board import ProcessBoard
+from tests.support.processes.shoald import free_port
 
 
 def test_parked_events_are_replayed_and_skipped_after_a_confirmation(

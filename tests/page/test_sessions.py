@@ -5,13 +5,13 @@ from __future__ import annotations
 import signal
 
 import pytest
-from emulated_board import until
-from page_kit import check_view, fill, follow, press
 from playwright.sync_api import expect
 
 import shoal.sync
 from shoal import ANY_VERSION, NewEvent
 from shoal.security.tokens import TokenFile, find
+from tests.support.fixtures.page import check_view, fill, follow, press
+from tests.support.processes.emulated_board import until
 
 
 def sign_in(tab, board, token: str) -> None:

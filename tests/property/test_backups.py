@@ -8,18 +8,18 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from backup_kit import back_up, restored
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import structs
-from node_kit import everything, opened, small
-from power_cut_model import Model
-from power_cut_workload import Workload
 
 from shoal.config import Config
 from shoal.node.node import Node
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal.testing.power_cut import scratch_root
+from tests.support.fixtures.backups import back_up, restored
+from tests.support.fixtures.nodes import everything, opened, small
+from tests.support.power_cut.model import Model
+from tests.support.power_cut.workload import Workload
 
 STEPS = ["work", "work", "work", "back up", "back up", "make or drop", "restart"]
 ROUNDS = 12

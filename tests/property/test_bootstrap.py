@@ -6,14 +6,14 @@ from collections.abc import Callable
 from itertools import combinations
 from typing import Any
 
-from bootstrap_kit import Fleet
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
-from seeds import in_soak
 
 from shoal.cluster.bootstrap import STABLE_MS
 from shoal.raft.log import Member
+from tests.support.fixtures.bootstrap import Fleet
+from tests.support.simulation.seeds import in_soak
 
 NAMES = "abcd"
 names = st.sampled_from(NAMES)

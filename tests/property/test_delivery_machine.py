@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from delivery_machine import CONSUMERS, ConsumersMachine, rarely, some_options
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import invariant, precondition, rule
-from seeds import in_soak
 
 from shoal.model.delivery import settlement as settlement_module
 from shoal.model.delivery.delivery import AHEAD_ITEMS, Delivery
@@ -16,6 +14,8 @@ from shoal.model.delivery.settlement import SETTLED_AHEAD
 from shoal.model.delivery.window import LEASED, SETTLING
 from shoal.model.machine.commands import ChangeSubscription
 from shoal.types import SubscriptionOptions
+from tests.support.simulation.delivery_machine import CONSUMERS, ConsumersMachine, rarely, some_options
+from tests.support.simulation.seeds import in_soak
 
 
 class DeliveryMachine(ConsumersMachine):

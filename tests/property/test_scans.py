@@ -15,7 +15,6 @@ from typing import Any
 import cbor2
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from node_kit import commit, opened, small
 
 from shoal.model.reads.series import Fields, SeriesQuery, field_path, number_at
 from shoal.model.time.corrections import Correction
@@ -23,6 +22,7 @@ from shoal.store.common.pages import following
 from shoal.store.common.ports import Relation, Scope
 from shoal.testing.power_cut import scratch_root
 from shoal.types import CBOR, Event, NewEvent, timestamp
+from tests.support.fixtures.nodes import commit, opened, small
 
 NUMBERS = [0, -3, 7, 0.1 + 0.2, -1e300, 2**70, Decimal("1.25"), {"$sum": 4}, {"$sum": -0.5}]
 WRITTEN = [True, False, "5", " -21.5\n", "1e3", {"$sum": "1"}, {"$sum": True}]

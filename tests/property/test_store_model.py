@@ -13,7 +13,6 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 from msgspec import structs
-from seeds import in_soak
 
 from shoal import sync
 from shoal.client import connect
@@ -40,6 +39,7 @@ from shoal.types import (
     QueryItem,
     StreamWrite,
 )
+from tests.support.simulation.seeds import in_soak
 
 STREAMS = ["a", "a/1", "b ü"]
 TYPES = ["x", "y", "z"]

@@ -5,8 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from released_build import NoHistory, build, imported_from
-from released_data import released_commits
+
+from tests.support.released.build import NoHistory, build, imported_from
+from tests.support.released.data import released_commits
 
 
 @pytest.fixture(scope="session", params=released_commits())

@@ -17,11 +17,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
+sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from released_build import ROOT, build
-from released_data import FOLDER
-from released_keeping import keep
+from tests.support.released.build import ROOT, build
+from tests.support.released.data import FOLDER
+from tests.support.released.recording import keep
 
 
 def main() -> None:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from released_build import environ_of
-from shoald_process import Shoald
-
 import shoal
 from shoal.types import ANY_VERSION, NewEvent
+from tests.support.processes.shoald import Shoald
+from tests.support.released.build import environ_of
 
 
 async def test_an_old_node_gives_exact_sums_from_its_snapshot(release: Path, tmp_path: Path) -> None:

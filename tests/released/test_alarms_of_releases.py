@@ -8,11 +8,12 @@ from contextlib import asynccontextmanager
 
 import aiohttp
 import pytest
-from alarm_kit import HOT, hurry, measure, set_alarm, shown, webhook
-from http_board import Board, running_board
-from released_build import NoHistory, build, environ_of
-from released_cluster import cluster, exchange
-from shoald_process import Shoald
+
+from tests.support.fixtures.alarms import HOT, hurry, measure, set_alarm, shown, webhook
+from tests.support.fixtures.http_node import Board, running_board
+from tests.support.processes.shoald import Shoald
+from tests.support.released.build import NoHistory, build, environ_of
+from tests.support.released.cluster import cluster, exchange
 
 LEAK = {"kind": "value", "field": "state", "equals": "ON"}
 QUIET = {"kind": "silent", "stream": "oven", "types": ["read"]}

@@ -10,11 +10,6 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-import released_data as kept
-from released_answers import Answers, ask_again, lost
-from released_build import environ_of
-from released_workload import Writer, readings
-from shoald_process import Shoald
 
 from shoal.config import Config
 from shoal.model.machine.feature_levels import LATEST_LEVEL
@@ -22,6 +17,11 @@ from shoal.node.restore import restore
 from shoal.storage.dependencies import Means
 from shoal.storage.transfer.backup_file import BackupFile, encode_since
 from shoal.storage.verify import verify
+from tests.support.processes.shoald import Shoald
+from tests.support.released import data as kept
+from tests.support.released.build import environ_of
+from tests.support.released.responses import Answers, ask_again, lost
+from tests.support.released.workload import Writer, readings
 
 PATIENCE_S = 30.0
 

@@ -10,15 +10,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import released_client
-from released_answers import lost
-from released_build import environ_of
-from shoald_process import Shoald
+
+from tests.support.processes.shoald import Shoald
+from tests.support.released import client
+from tests.support.released.build import environ_of
+from tests.support.released.responses import lost
 
 
 def used_by(release: Path, url: str, store: str) -> Any:
     """What the release's own client gets."""
-    command = [sys.executable, released_client.__file__, url, store]
+    command = [sys.executable, client.__file__, url, store]
     return json.loads(
         subprocess.run(command, env=environ_of(release), check=True, stdout=subprocess.PIPE).stdout
     )
@@ -34,7 +35,7 @@ async def test_old_and_new_clients_get_the_same_of_a_board(
     try:
         await board.start()
         old = await asyncio.to_thread(used_by, release, board.url, "old")
-        new = await asyncio.to_thread(released_client.use, board.url, "new")
+        new = await asyncio.to_thread(client.use, board.url, "new")
     finally:
         await board.close()
     assert list(lost(old, json.loads(json.dumps(new)))) == []

@@ -7,17 +7,17 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-import released_data as kept
-from released_answers import ask_again, lost
-from released_build import environ_of
-from released_cluster import cluster, exchange, make_members
-from released_workload import Writer, readings
-from shoald_process import Shoald
 
 from shoal.errors import Unavailable
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal_host.admin.cluster_client import boards_of
 from shoal_host.arguments.options import Target
+from tests.support.processes.shoald import Shoald
+from tests.support.released import data as kept
+from tests.support.released.build import environ_of
+from tests.support.released.cluster import cluster, exchange, make_members
+from tests.support.released.responses import ask_again, lost
+from tests.support.released.workload import Writer, readings
 
 PATIENCE_S = 30.0
 

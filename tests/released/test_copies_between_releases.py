@@ -8,9 +8,10 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from released_answers import everything, lost
-from released_cluster import Member, make_members, until_all_are_connected
-from released_workload import Writer
+
+from tests.support.released.cluster import Member, make_members, until_all_are_connected
+from tests.support.released.responses import everything, lost
+from tests.support.released.workload import Writer
 
 BATCHES = 20
 

@@ -13,13 +13,13 @@ from typing import Any
 
 import aiohttp
 import pytest
-import released_data as kept
-from released_answers import Answers, ask_again, everything, lost
-from released_build import environ_of
-from released_workload import DELETED, Writer, readings
-from shoald_process import Shoald
 
 from shoal.storage.verify import Verification, verify
+from tests.support.processes.shoald import Shoald
+from tests.support.released import data as kept
+from tests.support.released.build import environ_of
+from tests.support.released.responses import Answers, ask_again, everything, lost
+from tests.support.released.workload import DELETED, Writer, readings
 
 DELETED_TODAY = {"sensor-2", "begun-anew"}
 

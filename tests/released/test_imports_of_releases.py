@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from released_build import environ_of
-from released_data import unpack
-from shoald_process import Shoald
 
 import shoal
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal_host.admin.cluster_client import boards_of
 from shoal_host.arguments.options import Target
 from shoal_host.group import main
+from tests.support.processes.shoald import Shoald
+from tests.support.released.build import environ_of
+from tests.support.released.data import unpack
 
 SMALL = {"SHOAL_STORAGE_RESERVE_BYTES": "0", "SHOAL_STORAGE_SEGMENT_BYTES": "262144"}
 TYPED = ("--time-column", "time", "--number-column", "n")

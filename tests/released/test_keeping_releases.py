@@ -5,9 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-import released_data as kept
-from released_keeping import keep
-from released_log import decide_again
+
+from tests.support.released import data as kept
+from tests.support.released.log import decide_again
+from tests.support.released.recording import keep
 
 KEPT_BYTES = 100_000
 

@@ -8,15 +8,15 @@ from typing import get_args
 
 import aiohttp
 import pytest
-import released_data as kept
-from node_kit import opened, small
-from released_answers import ask_again, lost
-from released_build import environ_of
-from released_log import command_kinds, decide_again
-from shoald_process import Shoald
 
 from shoal.model.machine.commands import Command
 from shoal.store.pipeline.state_digest import digest_of
+from tests.support.fixtures.nodes import opened, small
+from tests.support.processes.shoald import Shoald
+from tests.support.released import data as kept
+from tests.support.released.build import environ_of
+from tests.support.released.log import command_kinds, decide_again
+from tests.support.released.responses import ask_again, lost
 
 
 @pytest.fixture

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
-import released_data as kept
-from released_offers import missing, offers
+
+from tests.support.released import data as kept
+from tests.support.released.surface import missing, offers
 
 
 def test_what_a_release_offered_is_offered_still(commit: str) -> None:

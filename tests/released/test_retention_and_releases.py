@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from released_build import environ_of
-from shoald_process import Shoald
 
 import shoal
+from tests.support.processes.shoald import Shoald
+from tests.support.released.build import environ_of
 
 
 @pytest.mark.parametrize("commit", ["b6116b1"], scope="session")

@@ -12,8 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from released_cluster import cluster, exchange
-from seeds import FIRST_SEED, in_soak
 
 import shoal
 from shoal.client import RemoteStore
@@ -24,6 +22,8 @@ from shoal_host.bench.scenarios.cluster.shoal_nodes import writer
 from shoal_host.lab.final import read_final
 from shoal_host.lab.recorder import Did, Recorder
 from shoal_host.lab.workload import Workload, drain_all
+from tests.support.released.cluster import cluster, exchange
+from tests.support.simulation.seeds import FIRST_SEED, in_soak
 
 ROUNDS = in_soak(4)
 """How often the cluster is updated and returned."""

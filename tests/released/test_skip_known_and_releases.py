@@ -5,14 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from released_build import environ_of
-from shoald_process import Shoald
 
 import shoal
 from shoal.errors import InvalidRequest
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal_host.admin.cluster_client import boards_of
 from shoal_host.arguments.options import Target
+from tests.support.processes.shoald import Shoald
+from tests.support.released.build import environ_of
 
 SMALL = {"SHOAL_STORAGE_RESERVE_BYTES": "0", "SHOAL_STORAGE_SEGMENT_BYTES": "262144"}
 

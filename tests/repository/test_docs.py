@@ -9,10 +9,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from manual import DOCS, SECTIONS, parts
 
 from shoal.__main__ import parser, read_config
 from shoal.config import CONFIGURATION
+from tools.manual import DOCS, SECTIONS, parts
 
 ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"

@@ -6,8 +6,9 @@ import tomllib
 from typing import Any
 
 import pytest
-from lowest import EXTRAS, ROOT, lowest, pinned
 from packaging.version import Version
+
+from tools.lowest import EXTRAS, ROOT, lowest, pinned
 
 PROJECT: dict[str, Any] = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
 

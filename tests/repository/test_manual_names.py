@@ -11,7 +11,6 @@ from typing import Any
 
 import click
 import pytest
-from manual import DOCS
 
 from shoal.__main__ import parser
 from shoal.config import CONFIGURATION
@@ -21,6 +20,7 @@ from shoal.observe.metrics import METRICS
 from shoal.types import Limits, SubscriptionOptions
 from shoal_host.bench.__main__ import bench
 from shoal_host.group import main
+from tools.manual import DOCS
 
 PAGES = (DOCS.parent / "README.md", *sorted(DOCS.glob("*.md")))
 FENCED = re.compile(r"^```[^\n]*\n(.*?)^```$", re.MULTILINE | re.DOTALL)

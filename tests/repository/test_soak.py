@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
-from soak import SEEDS_A_ROUND, SETS, LongSet, run_round, summary, take_turns
+
+from tools.soak import SEEDS_A_ROUND, SETS, LongSet, run_round, summary, take_turns
 
 LARGE = LongSet("large", 3, "many", ())
 SMALL = LongSet("small", 1, "few", ())

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-FOLDERS = ("core", "docs", "device", "host_tools", "tests", "buildroot", "nerves-like-image", ".ci")
+FOLDERS = ("core", "docs", "device", "host_tools", "tests", "tools", "buildroot", "nerves-like-image", ".ci")
 SOURCES = ("core", "device", "host_tools")
 BINARY = {".pyc", ".so", ".xz"}
 
@@ -38,7 +38,7 @@ def house_files() -> Iterator[Path]:
                 yield path
 
 
-def python_files(folders: Iterable[str] = (*SOURCES, "tests")) -> Iterator[Path]:
+def python_files(folders: Iterable[str] = (*SOURCES, "tests", "tools")) -> Iterator[Path]:
     for folder in folders:
         yield from (ROOT / folder).rglob("*.py")
 

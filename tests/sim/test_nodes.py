@@ -8,12 +8,13 @@ import subprocess
 import sys
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
-from pathlib import Path
 
-import node_sim
 import pytest
-from node_sim_mutants import MUTANTS, SLOW
-from seeds import FIRST_SEED
+
+from tests.support import ROOT
+from tests.support.simulation import node_sim
+from tests.support.simulation.node_sim_mutants import MUTANTS, SLOW
+from tests.support.simulation.seeds import FIRST_SEED
 
 SEEDS = int(os.environ.get("SHOAL_SIM_SEEDS") or "4")
 VARIED = 100
@@ -51,7 +52,9 @@ if "SHOAL_SIM_SEED" in os.environ:
 
     @pytest.mark.timeout(0)
     def test_one_seed() -> None:
-        subprocess.run([sys.executable, node_sim.__file__, os.environ["SHOAL_SIM_SEED"]], check=True)
+        subprocess.run(
+            [sys.executable, "-m", node_sim.__name__, os.environ["SHOAL_SIM_SEED"]], cwd=ROOT, check=True
+        )
 
 
 @pytest.mark.soak
@@ -59,12 +62,12 @@ if "SHOAL_SIM_SEED" in os.environ:
 def test_a_seed_is_the_same_each_time() -> None:
     def digest(hash_seed: str) -> str:
         run = subprocess.run(
-            [sys.executable, node_sim.__file__, "11"],
+            [sys.executable, "-m", node_sim.__name__, "11"],
             check=True,
             capture_output=True,
             text=True,
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
-            cwd=Path(node_sim.__file__).parent,
+            cwd=ROOT,
         )
         return next(line for line in run.stdout.splitlines() if line.startswith("digest "))
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 
 import pytest
-from raft_faults import live
-from seeds import FIRST_SEED
+
+from tests.support.raft.faults import live
+from tests.support.simulation.seeds import FIRST_SEED
 
 SEEDS = int(os.environ.get("SHOAL_SIM_SEEDS", "15"))
 ONE = os.environ.get("SHOAL_SIM_SEED")

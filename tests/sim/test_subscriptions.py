@@ -8,8 +8,8 @@ from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
-from seeds import FIRST_SEED, in_soak
-from subscription_sim import simulate_block
+from tests.support.simulation.seeds import FIRST_SEED, in_soak
+from tests.support.simulation.subscription_sim import simulate_block
 
 SEEDS = int(os.environ.get("SHOAL_SIM_SEEDS") or in_soak(40))
 BLOCK = 5

@@ -9,9 +9,6 @@ import socket
 import aiohttp
 import cbor2
 import pytest
-from client_kit import Clients
-from peer_kit import until
-from scripted_board import ScriptedBoard, Step, answer, hang_up, problem, say_nothing
 
 from shoal.client import RetryPolicy, connect
 from shoal.errors import (
@@ -28,6 +25,9 @@ from shoal.errors import (
     WrongExpectedVersion,
 )
 from shoal.types import ANY_VERSION, Condition, EventFilter, NewEvent, Query, QueryItem, StreamWrite
+from tests.support.fakes.scripted_node import ScriptedBoard, Step, answer, hang_up, problem, say_nothing
+from tests.support.fixtures.clients import Clients
+from tests.support.fixtures.peers import until
 
 STORED = answer({"stream_id": "s", "first_version": 0, "version": 0, "position": 1, "duplicate": False}, 201)
 DUPLICATE = answer({"stream_id": "s", "first_version": 0, "version": 0, "position": 1, "duplicate": True})

@@ -14,19 +14,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from client_kit import Clients
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from scripted_board import (
-    ScriptedBoard,
-    Step,
-    answer,
-    event_stream,
-    hang_up,
-    problem,
-    say_nothing,
-)
 
 from shoal.client import RetryPolicy
 from shoal.errors import (
@@ -39,6 +29,16 @@ from shoal.errors import (
     WrongExpectedVersion,
 )
 from shoal.types import ANY_VERSION, NO_STREAM, CaughtUp, EventFilter, NewEvent
+from tests.support.fakes.scripted_node import (
+    ScriptedBoard,
+    Step,
+    answer,
+    event_stream,
+    hang_up,
+    problem,
+    say_nothing,
+)
+from tests.support.fixtures.clients import Clients
 
 DONE = {"stream_id": "s", "first_version": 0, "version": 0, "position": 1, "duplicate": False}
 STORED, DUPLICATE = answer(DONE, 201), answer(DONE | {"duplicate": True})

@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 import pytest_asyncio
-from scripted_board import ScriptedBoard, answer
 
 from shoal.client import connect
 from shoal.errors import ConfigError
+from tests.support.fakes.scripted_node import ScriptedBoard, answer
 
 
 @pytest.fixture(autouse=True)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from contextlib import aclosing
 
 import pytest
-from client_kit import Clients
-from scripted_board import ScriptedBoard, answer, event_stream, problem
 
 from shoal.errors import OtherHistory
 from shoal.types import ANY_VERSION, Condition, EventFilter, NewEvent, Query, QueryItem, StreamWrite
+from tests.support.fakes.scripted_node import ScriptedBoard, answer, event_stream, problem
+from tests.support.fixtures.clients import Clients
 
 PAGE = answer({"events": [], "head": 9, "next": 9}, Shoal_History="before")
 MANY = answer({"position": 9, "results": [{"stream_id": "s", "first_version": 0, "version": 0}]})

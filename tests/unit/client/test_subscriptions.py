@@ -6,8 +6,6 @@ import json
 from typing import Any
 
 import pytest
-from client_kit import Clients
-from scripted_board import ScriptedBoard, Step, answer, hang_up, problem, say_nothing
 
 from shoal.client import RetryPolicy, wire
 from shoal.errors import (
@@ -22,6 +20,8 @@ from shoal.errors import (
     Unreachable,
 )
 from shoal.types import Subscription, SubscriptionOptions, SubscriptionStats
+from tests.support.fakes.scripted_node import ScriptedBoard, Step, answer, hang_up, problem, say_nothing
+from tests.support.fixtures.clients import Clients
 
 OPTIONS = {
     "ack_timeout_ms": 1_000,

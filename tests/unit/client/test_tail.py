@@ -6,12 +6,12 @@ import json
 from contextlib import aclosing
 
 import pytest
-from scripted_board import Pauses, ScriptedBoard, answer, event_stream, hang_up, problem
 
 from shoal.client import RemoteStore, RetryPolicy, connect
 from shoal.errors import InvalidRequest, ShoalError, StreamTombstoned, Unauthorized, Unreachable
 from shoal.testing.clock import FakeClock
 from shoal.types import CaughtUp, Event, EventFilter, Query, QueryItem
+from tests.support.fakes.scripted_node import Pauses, ScriptedBoard, answer, event_stream, hang_up, problem
 
 CAUGHT_UP = b'event: caught-up\nid: 2\ndata: {"position":2}\n\n'
 EVERYTHING = EventFilter()

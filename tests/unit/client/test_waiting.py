@@ -8,14 +8,14 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 
 import pytest
-from client_kit import Clients
-from peer_kit import until
-from scripted_board import ScriptedBoard, answer, event_stream, say_nothing
 
 from shoal.client import RetryPolicy
 from shoal.client.transport import CALLS_AT_ONCE
 from shoal.errors import OutcomeUnknown, Timeout, Unreachable
 from shoal.types import ANY_VERSION, EventFilter, NewEvent
+from tests.support.fakes.scripted_node import ScriptedBoard, answer, event_stream, say_nothing
+from tests.support.fixtures.clients import Clients
+from tests.support.fixtures.peers import until
 
 STORED = answer({"stream_id": "s", "first_version": 0, "version": 0, "position": 1, "duplicate": False}, 201)
 EVENT = NewEvent("happened", {"n": 1})

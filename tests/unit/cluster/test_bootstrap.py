@@ -7,7 +7,6 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from bootstrap_kit import Board, Fleet, candidate
 
 from shoal.cluster.bootstrap import ASK_AGAIN_MS, CANDIDATES_MAX, OUTBOX_MAX, STABLE_MS, Bootstrap
 from shoal.cluster.bootstrap_messages import (
@@ -28,6 +27,7 @@ from shoal.consensus.log_start import configuration_record
 from shoal.errors import StorageError
 from shoal.raft.log import Configuration, Kind
 from shoal.raft.membership import MEMBERS_MAX
+from tests.support.fixtures.bootstrap import Board, Fleet, candidate
 
 MEMBERS = tuple(candidate(name).member() for name in "abc")
 ALL = ["a", "b", "c"]

@@ -9,7 +9,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from raft_kit import Journal, configuration, incarnation, log_of
 
 from shoal.consensus.driver import RaftDriver
 from shoal.errors import DiskFull, NoLeader
@@ -19,6 +18,7 @@ from shoal.raft.node import RaftNode
 from shoal.raft.state import Own
 from shoal.store.common.ports import Proposed, Superseded
 from shoal.testing.clock import FakeClock
+from tests.support.raft.cluster import Journal, configuration, incarnation, log_of
 
 
 class Board:

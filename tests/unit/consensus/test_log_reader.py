@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from node_kit import journal_in
 
 from shoal.consensus import log_reader
 from shoal.consensus.log_reader import IDLE_TICKS_MAX, LogReader
 from shoal.raft.log import Kind
+from tests.support.fixtures.nodes import journal_in
 
 
 class Log:

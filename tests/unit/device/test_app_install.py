@@ -5,7 +5,6 @@ from hashlib import sha256
 from zipfile import ZipFile, ZipInfo
 
 import pytest
-from device_kit import board_paths
 
 from shoal.errors import BodyTooLarge, DiskFull, InvalidRequest
 from shoal.firmware.device import Upload
@@ -15,6 +14,7 @@ from shoal_device.logs import LOG_BYTES, append_log
 from shoal_device.uploads import Uploads
 from shoal_host.admin.app_archive import pack
 from shoal_host.terminal.exits import Failure
+from tests.support.fixtures.board_files import board_paths
 
 HASH = sha256(b"abcd").hexdigest()
 

@@ -8,7 +8,6 @@ from contextlib import suppress
 
 import msgspec
 import pytest
-from firmware_kit import LAYOUT, MemoryCard
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -17,6 +16,7 @@ from shoal.firmware.environment import decode_environment, encode_environment
 from shoal.firmware.layout import parse_layout
 from shoal.firmware.provisioning import Provisioning, Wifi
 from shoal_host.image.sources import SOURCES
+from tests.support.fixtures.firmware import LAYOUT, MemoryCard
 
 BLOCK = LAYOUT.blocks["provisioning"]
 SETTINGS = Provisioning("barn-1", wifi=Wifi("Küche", "DE"), shoald={"seeds": ["a:1"]})

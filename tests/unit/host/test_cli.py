@@ -18,7 +18,6 @@ from pathlib import Path
 import click
 import msgspec
 import pytest
-from cli_kit import COMMANDS, Recorder, run
 
 from shoal import errors
 from shoal.peers.known_peers import KnownPeer, save_peers
@@ -32,6 +31,7 @@ from shoal_host.terminal.exits import exit_code, one_line
 from shoal_host.terminal.output import print_json
 from shoal_host.terminal.progress import LongWork
 from shoal_host.terminal.reading_line import human_bytes, reading_line
+from tests.support.fixtures.cli import COMMANDS, Recorder, run
 
 
 def examples(command: click.Command) -> list[str]:

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cli_kit import Recorder, run
 from click.testing import CliRunner
 
 from shoal import errors
@@ -20,6 +19,7 @@ from shoal_host.arguments.json_text import read_json
 from shoal_host.group import main
 from shoal_host.local.node import require_free
 from shoal_host.terminal.exits import advice, visible
+from tests.support.fixtures.cli import Recorder, run
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from cli_kit import run
+
+from tests.support.fixtures.cli import run
 
 
 def test_a_token_for_a_board_that_was_never_started_says_so(tmp_path: Path) -> None:

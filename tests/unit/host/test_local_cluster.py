@@ -8,7 +8,6 @@ import os
 import aiohttp
 import psutil
 import pytest
-from cli_kit import run
 
 from shoal.errors import ConfigError
 from shoal.security.identity import load_identity
@@ -23,6 +22,7 @@ from shoal_host.local.cluster_layout import (
     shoald_options,
 )
 from shoal_host.local.node import Died
+from tests.support.fixtures.cli import run
 
 PATIENCE_S = 40
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from cli_kit import run
-from device_kit import board_paths, publish
 
 from shoal import ANY_VERSION, NO_STREAM, NewEvent
 from shoal.errors import NotFound, Unavailable, WrongExpectedVersion
@@ -16,6 +14,8 @@ from shoal_host.ota.plan import STREAM, Plan, Restart, claim, interrupt, read_pl
 from shoal_host.ota.single import usual_store_url
 from shoal_host.ota.survey import problem_of
 from shoal_host.terminal.exits import Failure
+from tests.support.fixtures.board_files import board_paths, publish
+from tests.support.fixtures.cli import run
 
 
 async def test_an_aborted_command_cannot_go_on_and_the_next_one_knows_of_its_restart() -> None:

@@ -8,12 +8,12 @@ import stat
 from pathlib import Path
 
 import pytest
-from cli_kit import Shell
 
 from shoal.storage.disk.files import RealFiles
 from shoal.system.durable import allowing_shares, write_durably
 from shoal_host.terminal.atomic_file import make_private, new_file
 from shoal_host.terminal.exits import Failure
+from tests.support.fixtures.cli import Shell
 
 
 def fail_directory_syncs(monkeypatch: pytest.MonkeyPatch, code: int) -> None:

@@ -6,10 +6,10 @@ from collections import defaultdict
 
 import click
 import pytest
-from cli_kit import COMMANDS, run
 from click.testing import CliRunner
 
 from shoal_host.arguments.deprecated import former_option
+from tests.support.fixtures.cli import COMMANDS, run
 
 SHARED = {"--type", "--tag", "--any-tag", "--pattern", "--since", "--until", "--backward", "--data-dir"}
 OWN = {("append", "--tag"), ("aggregate", "--until"), ("ca rename", "--data-dir"), ("lab", "--data-dir")} | {

@@ -5,11 +5,11 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
-from node_kit import journal_in
 
 from shoal.node.journal_retention import SEGMENTS_KEPT, JournalRetention
 from shoal.raft.log import Kind
 from shoal.storage.engine.engine import Report
+from tests.support.fixtures.nodes import journal_in
 
 
 class Later:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from raft_kit import Cluster, configuration, led_by_a
 
 from shoal.raft.messages import Append, Appended, TimeoutNow
 from shoal.raft.state import TIMEOUT_MS_MAX, TIMEOUT_MS_MIN
+from tests.support.raft.cluster import Cluster, configuration, led_by_a
 
 
 def test_a_follower_acknowledges_only_what_is_durable() -> None:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from raft_kit import Cluster, configuration, incarnation, led_by_a, member
 
 from shoal.raft.errors import ProtocolViolation
 from shoal.raft.log import Configuration
 from shoal.raft.messages import Append, Appended, AskVote, TimeoutNow, Vote
+from tests.support.raft.cluster import Cluster, configuration, incarnation, led_by_a, member
 
 
 def ask(to: str, term: int, index: int = 9, log_term: int = 9, **more: bool) -> AskVote:

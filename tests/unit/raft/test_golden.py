@@ -8,10 +8,10 @@ from difflib import unified_diff
 from pathlib import Path
 
 import pytest
-from raft_kit import Cluster, led_by_a, member
 
 from shoal.raft.membership import with_learner, with_voter
 from shoal.raft.messages import Append, Appended
+from tests.support.raft.cluster import Cluster, led_by_a, member
 
 GOLDEN = Path(__file__).parents[2] / "golden"
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 from msgspec import structs
-from raft_kit import Cluster, configuration, decode, incarnation, led_by_a, member
 
 from shoal.raft.errors import ChangeRefused, NotLeader
 from shoal.raft.log import Configuration
@@ -18,6 +17,7 @@ from shoal.raft.membership import (
     without,
 )
 from shoal.raft.messages import Append, Appended, AskVote, TimeoutNow
+from tests.support.raft.cluster import Cluster, configuration, decode, incarnation, led_by_a, member
 
 
 def test_one_board_becomes_three() -> None:

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from raft_kit import Cluster, configuration, led_by_a, log_of
-
 from shoal.raft.entries import CACHE_BYTES
 from shoal.raft.messages import Append, Behind
+from tests.support.raft.cluster import Cluster, configuration, led_by_a, log_of
 
 
 def led_from_the_journal() -> Cluster:

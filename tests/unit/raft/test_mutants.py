@@ -7,8 +7,9 @@ import random
 from collections.abc import Iterable
 
 import pytest
-from raft_mutants import HUNG, PACKAGE, ROOT, Mutant, read_mutants, table, try_all, verdict
-from seeds import FIRST_SEED
+
+from tests.support.simulation.seeds import FIRST_SEED
+from tools.raft_mutants import HUNG, PACKAGE, ROOT, Mutant, read_mutants, table, try_all, verdict
 
 MUTANTS = read_mutants()
 PAGE = ROOT / "docs/design/raft.md"

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from raft_kit import Cluster, configuration, incarnation, led_by_a
-
 from shoal.raft.messages import Append, Appended, AskRead, AskVote, Behind, ReadAt, ReadState
+from tests.support.raft.cluster import Cluster, configuration, incarnation, led_by_a
 
 
 def test_a_read_is_served_when_a_quorum_confirms_the_leader() -> None:

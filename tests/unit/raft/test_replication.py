@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from raft_kit import Cluster, configuration, incarnation, led_by_a
 
 from shoal.raft.errors import ProtocolViolation
 from shoal.raft.messages import NO_OP, NORMAL, Append, Appended, Behind, Entry
 from shoal.raft.progress import IN_FLIGHT_BYTES, IN_FLIGHT_MESSAGES
+from tests.support.raft.cluster import Cluster, configuration, incarnation, led_by_a
 
 
 def append(term: int, prev: tuple[int, int], *entries: tuple[int, int], commit: int = 1) -> Append:

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from raft_kit import Cluster, configuration, led_by_a
-
 from shoal.raft.entries import LogStart, LogView
 from shoal.raft.messages import NO_OP, NORMAL, Entry, TimeoutNow
+from tests.support.raft.cluster import Cluster, configuration, led_by_a
 
 
 def entry(index: int, term: int) -> Entry:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from raft_kit import Cluster, configuration, led_by_a
 
 from shoal.raft.errors import ChangeRefused, NotLeader
 from shoal.raft.messages import NO_OP, Append, AskVote, TimeoutNow
+from tests.support.raft.cluster import Cluster, configuration, led_by_a
 
 
 def transfer(cluster: Cluster, name: str, target: str | None) -> str:

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from enrolment_kit import make_authority
 
 from shoal.client.http_request import trusting
 from shoal.errors import ConfigError
 from shoal.http.tls import load_certificate
+from tests.support.fixtures.enrolment import make_authority
 
 
 @pytest.fixture(scope="module")

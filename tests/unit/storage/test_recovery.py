@@ -6,7 +6,16 @@ import shutil
 
 import apsw
 import pytest
-from node_kit import (
+
+from shoal.errors import ConfigError, DataDirLocked, StorageError
+from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal.node import feature_level
+from shoal.node.node import Node
+from shoal.storage.engine.engine import Engine
+from shoal.storage.recovery import Lock
+from shoal.storage.tables.schema import SCHEMAS
+from shoal.types import ANY_VERSION, NO_STREAM
+from tests.support.fixtures.nodes import (
     FailingFiles,
     commit,
     entry,
@@ -19,15 +28,6 @@ from node_kit import (
     segments,
     small,
 )
-
-from shoal.errors import ConfigError, DataDirLocked, StorageError
-from shoal.model.machine.feature_levels import LATEST_LEVEL
-from shoal.node import feature_level
-from shoal.node.node import Node
-from shoal.storage.engine.engine import Engine
-from shoal.storage.recovery import Lock
-from shoal.storage.tables.schema import SCHEMAS
-from shoal.types import ANY_VERSION, NO_STREAM
 
 
 @pytest.fixture(autouse=True)

@@ -6,13 +6,13 @@ import asyncio
 
 import apsw
 import pytest
-from node_kit import commit, events, image, opened, small, submit
 
 from shoal.errors import JournalCorrupt, ShuttingDown, StorageError
 from shoal.model.machine.commands import CreateSubscription, Definition
 from shoal.storage.tables.verify_store import MAX_PROBLEMS
 from shoal.storage.verify import Verification, verify, verify_file
 from shoal.types import NO_STREAM, SubscriptionOptions
+from tests.support.fixtures.nodes import commit, events, image, opened, small, submit
 
 
 async def test_a_whole_directory_is_counted_and_good(tmp_path):

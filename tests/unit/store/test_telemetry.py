@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from node_kit import events, opened, small
 
 from shoal import telemetry
 from shoal.errors import WrongExpectedVersion
 from shoal.types import ANY_VERSION, NO_STREAM, EventFilter, Query, QueryItem, StreamWrite
+from tests.support.fixtures.nodes import events, opened, small
 
 STREAMS = [name for name in telemetry.EVENTS if name[1] == "stream"]
 

@@ -11,7 +11,6 @@ from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from scripted_consumer import ScriptedSubscriptions, batch, delivered
 
 import shoal
 from shoal import sync
@@ -27,6 +26,7 @@ from shoal.errors import (
 )
 from shoal.store import api
 from shoal.types import ANY_VERSION, NO_STREAM, CaughtUp, EventFilter, NewEvent
+from tests.support.fakes.scripted_consumer import ScriptedSubscriptions, batch, delivered
 
 
 @pytest.fixture

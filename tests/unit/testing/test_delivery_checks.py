@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from history_kit import append, stored
-
 from shoal.testing.delivery_checks import check_deliveries
 from shoal.testing.history import DRAIN, History, Operation
+from tests.support.fixtures.histories import append, stored
 
 EVENTS = [("e0", 0, 1), ("e1", 1, 2), ("e2", 2, 3)]
 STORED = stored(*EVENTS)

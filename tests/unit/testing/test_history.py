@@ -6,7 +6,6 @@ import time
 
 import msgspec
 import pytest
-from history_kit import TrueStore, append, conflict, delete, read, read_all, stored
 
 from shoal.testing.history import History, Operation, Placed, placed
 from shoal.testing.history_checks import (
@@ -18,6 +17,7 @@ from shoal.testing.history_checks import (
     check_reads,
     check_unique,
 )
+from tests.support.fixtures.histories import TrueStore, append, conflict, delete, read, read_all, stored
 
 A = ("a", 0, 1)
 B = ("b", 1, 2)

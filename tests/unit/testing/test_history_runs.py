@@ -5,13 +5,13 @@ from __future__ import annotations
 import random
 
 import pytest
-from history_kit import TrueStore
 from hypothesis import assume, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from shoal.testing.history import History
 from shoal.testing.history_checks import check
+from tests.support.fixtures.histories import TrueStore
 
 
 @given(st.integers(0, 2**32), st.integers(0, 60))

@@ -12,11 +12,11 @@ import apsw
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from seeds import in_soak
 
 from shoal.testing import PowerCutDisk, build_image, fates, images, scratch_root
 from shoal.testing.power_cut_images import Image
 from shoal.testing.write_log import SECTOR
+from tests.support.simulation.seeds import in_soak
 
 A, B = b"a" * SECTOR, b"b" * SECTOR
 

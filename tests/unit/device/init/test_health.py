@@ -6,7 +6,6 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from firmware_kit import RELEASE, board_paths
 
 from shoal.firmware.status import ServiceStatus
 from shoal_device.init.crash_notes import KEPT_NOTES, CrashNotes
@@ -14,6 +13,7 @@ from shoal_device.init.health import StoreHealth
 from shoal_device.init.heartbeat import Heartbeat
 from shoal_device.init.problems import Problems
 from shoal_device.logs import append_log
+from tests.support.fixtures.firmware import RELEASE, board_paths
 
 RUNNING = ServiceStatus(7, 1, None)
 

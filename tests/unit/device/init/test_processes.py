@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from firmware_kit import board_paths
 
 from shoal_device.init.processes import STOP_S, Processes, Service
 from shoal_device.logs import LOG_BYTES, log_tail
+from tests.support.fixtures.firmware import board_paths
 
 
 class Supervised:

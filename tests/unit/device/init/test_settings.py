@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from firmware_kit import LAYOUT, MemoryCard, board_paths
 
 from shoal.config import load
 from shoal.firmware.blocks import encode_record
@@ -14,6 +13,7 @@ from shoal.security.tokens import TokenFile, find, make_token
 from shoal_device.init.clock_floor import save_time, starting_time
 from shoal_device.init.network import addresses, network_services, write_network_files
 from shoal_device.init.settings import ProgramTokens, configure_store, move_credentials
+from tests.support.fixtures.firmware import LAYOUT, MemoryCard, board_paths
 
 BLOCK = LAYOUT.blocks["credentials"]
 

@@ -6,7 +6,6 @@ from contextlib import suppress
 from itertools import count, product
 
 import pytest
-from firmware_kit import LAYOUT, RELEASE, MemoryCard, PowerCut
 from msgspec.structs import replace
 
 from shoal.errors import AlreadyExists, InvalidRequest, NotFound
@@ -17,6 +16,7 @@ from shoal_device.slots.u_boot import UBootSelector
 from shoal_device.updates.fake_engine import FakeEngine
 from shoal_device.updates.record import Contacts, Objection, UpdateRecord
 from shoal_device.updates.steps import UpdateSteps
+from tests.support.fixtures.firmware import LAYOUT, RELEASE, MemoryCard, PowerCut
 
 COPIES = [LAYOUT.blocks["environment"], LAYOUT.blocks["environment-copy"]]
 

@@ -6,7 +6,6 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from firmware_kit import LAYOUT, RELEASE, MemoryCard, board_paths
 from msgspec.structs import replace
 
 from shoal.errors import (
@@ -27,6 +26,7 @@ from shoal_device.updates.engine import SignedBundle
 from shoal_device.updates.fake_engine import FakeEngine
 from shoal_device.updates.gate import Gate
 from shoal_device.updates.updater import GIVE_UP_S, STEADY_S, Updater, open_steps
+from tests.support.fixtures.firmware import LAYOUT, RELEASE, MemoryCard, board_paths
 
 BUNDLES = {
     "new": SignedBundle(RELEASE.compatible, "2", 3),

@@ -7,7 +7,6 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from tcp_server import tcp_server
 
 from shoal_host.bench.catalogue import CLUSTER, SCENARIOS
 from shoal_host.bench.harness.load import Load, _converse, post
@@ -23,6 +22,7 @@ from shoal_host.bench.scenarios.cluster import (
     outage_clients,
     outages,
 )
+from tests.support.fakes.tcp_server import tcp_server
 
 
 def load(rate: float) -> Load:

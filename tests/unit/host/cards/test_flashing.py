@@ -7,7 +7,6 @@ import os
 from pathlib import Path
 
 import pytest
-from firmware_kit import MemoryCard
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -15,6 +14,7 @@ from shoal_host.cards.disks import find_disk, writable_disks
 from shoal_host.cards.targets import examine
 from shoal_host.cards.writing import write_card
 from shoal_host.terminal.exits import Failure
+from tests.support.fixtures.firmware import MemoryCard
 
 SDA, MOUNTS = "sys/block/sda/", "proc/self/mountinfo"
 PIECES = {0: b"n" * 510 + b"\x55\xaa", 2**20: b"x" * 8192, 2**21: bytes(8192)}

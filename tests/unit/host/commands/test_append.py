@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 
 import pytest
-from cli_kit import Recorder, run
 
 from shoal import errors
+from tests.support.fixtures.cli import Recorder, run
 
 LINES = "".join(f"{n}\n" for n in range(6))
 

@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cli_kit import run
 
 from shoal.enrolment.join_tokens import JoinTokens, read_token
 from shoal.security.authority import load_authority
 from shoal.security.identity import NEXT_KEY_FILE, load_identity
+from tests.support.fixtures.cli import run
 
 
 @pytest.fixture(autouse=True)

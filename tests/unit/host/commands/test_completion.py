@@ -9,7 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from cli_kit import run
+
+from tests.support.fixtures.cli import run
 
 BASH = """
 eval "$(shoal completion bash)"

@@ -8,10 +8,10 @@ import json
 import sys
 
 import pytest
-from cli_kit import Shell
 
 from shoal_host.event_files import csv_export
 from shoal_host.terminal.output import print_verbatim
+from tests.support.fixtures.cli import Shell
 
 
 @pytest.fixture

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from cli_kit import run
+
+from tests.support.fixtures.cli import run
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
 PATIENCE_S = 60

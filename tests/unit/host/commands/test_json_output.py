@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 
 import pytest
-from cli_kit import Shell
+
+from tests.support.fixtures.cli import Shell
 
 
 @pytest.mark.parametrize("line_end", ["\n", "\r\n"])

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import psutil
 import pytest
-from cli_kit import run
-from history_kit import append, read_all, stored
 
 from shoal_host.lab.recorder import Began, Did, Kept, Recorder, Stayed
+from tests.support.fixtures.cli import run
+from tests.support.fixtures.histories import append, read_all, stored
 
 A = ("a", 0, 1)
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from cli_kit import Shell
+
+from tests.support.fixtures.cli import Shell
 
 
 @pytest.mark.parametrize(

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from cli_kit import Shell
 from click import testing
+
+from tests.support.fixtures.cli import Shell
 
 
 @pytest.fixture

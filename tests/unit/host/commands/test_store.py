@@ -6,9 +6,9 @@ import json
 from typing import Any
 
 import pytest
-from cli_kit import Shell
 
 from shoal.testing.memory_store import MemoryStreams
+from tests.support.fixtures.cli import Shell
 
 
 @pytest.fixture

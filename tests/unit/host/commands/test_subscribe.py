@@ -8,11 +8,11 @@ from collections.abc import Sequence
 from typing import Any
 
 import pytest
-from cli_kit import Recorder, run
 
 from shoal.errors import LeaseExpired, NotFound, ShoalError, Unreachable
 from shoal.types import Delivered, Strategy, Subscription, SubscriptionOptions, SubscriptionStats
 from shoal_host.arguments.options import Target
+from tests.support.fixtures.cli import Recorder, run
 
 NOBODY = Target((), None, "main")
 """Its `on_tail` is the one that tells nobody."""

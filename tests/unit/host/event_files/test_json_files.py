@@ -7,12 +7,12 @@ import io
 from pathlib import Path
 
 import pytest
-from cli_kit import Recorder, run
 
 from shoal.errors import InvalidRequest
 from shoal.types import NewEvent
 from shoal_host.event_files.json_events import event_of, read_json_events
 from shoal_host.event_files.lines import LINE_BYTES, Lines
+from tests.support.fixtures.cli import Recorder, run
 
 LINES = '{"place": "Küche", "celsius": 21.50}\n{"place": "a, [b]} \\" c", "celsius": -3}\n'
 VALUES = [{"place": "Küche", "celsius": 21.5}, {"place": 'a, [b]} " c', "celsius": -3}]

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cli_kit import Shell
 
 from shoal.errors import InvalidRequest
 from shoal.testing.memory_store import MemoryStreams
@@ -18,6 +17,7 @@ from shoal.types import NewEvent
 from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.table_form import TableForm
 from shoal_host.event_files.tables import read_table_events
+from tests.support.fixtures.cli import Shell
 
 TIME = ("--time-column", "time")
 TYPED = (*TIME, "--number-column", "celsius")

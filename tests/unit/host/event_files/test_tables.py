@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cli_kit import Recorder, run
+
+from tests.support.fixtures.cli import Recorder, run
 
 CSV = 'place,code,note\nKüche,00123,"Fenster, zu"\nKeller,+49 30 1234,\n'
 DATA = [

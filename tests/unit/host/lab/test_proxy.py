@@ -7,11 +7,11 @@ import time
 from contextlib import asynccontextmanager
 
 import pytest
-from tcp_server import tcp_server
 
 from shoal.base.address import split_address
 from shoal_host.lab.network import Proxies
 from shoal_host.lab.proxy import Proxy, Way
+from tests.support.fakes.tcp_server import tcp_server
 
 PATIENCE_S = 10
 SHORT_S = 0.05

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from history_kit import append, conflict, read_all, stored
 
 from shoal.errors import ConfigError
 from shoal_host.lab.recorder import Began, Did, Found, Kept, Recorder, Stayed, read_lines
 from shoal_host.lab.report import fields, judge
+from tests.support.fixtures.histories import append, conflict, read_all, stored
 
 SECOND = 1_000_000
 

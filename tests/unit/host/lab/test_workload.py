@@ -7,8 +7,6 @@ from contextlib import asynccontextmanager
 
 import aiohttp
 import pytest
-from http_board import running_board
-from lab_kit import CountingRecorder, LyingStore, StubNode
 
 from shoal.testing.history import CONFLICT, History
 from shoal.testing.history_checks import check
@@ -17,6 +15,8 @@ from shoal_host.lab.final import digest, read_final
 from shoal_host.lab.proxy import Proxy, Way
 from shoal_host.lab.recorder import Did
 from shoal_host.lab.workload import Workload
+from tests.support.fixtures.http_node import running_board
+from tests.support.fixtures.lab import CountingRecorder, LyingStore, StubNode
 
 PATIENCE_S = 60
 

@@ -1,0 +1,329 @@
+"""A token for some streams learns nothing about the others.
+
+Two nodes store the same events at the same positions in the token's streams. All their other streams differ in names,
+types, tags, ids, times, data and metadata. The token must get equal responses from both on every route.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from random import Random
+from typing import Any, NamedTuple
+
+import aiohttp
+import pytest
+
+from shoal import ANY_VERSION, NewEvent
+from shoal.http.protocol.routing import Route
+from shoal.http.routes.store.scavenging import HIDDEN
+from shoal.http.service import ROUTES
+from shoal.security.tokens import TokenFile
+from shoal.server.shoald import Shoald
+from shoal.storage.dependencies import Means
+from shoal.storage.queries import queries, related, series_candidates
+from shoal.testing.clock import FakeClock
+from tests.support.fixtures.http_node import Board, Reply, configured
+from tests.support.fixtures.nodes import commit
+from tests.support.simulation.seeds import FIRST_SEED
+
+pytestmark = pytest.mark.asyncio
+
+OWN = ("garden-1", "garden-2", "kitchen-1", "kitchen-2")
+SEVERAL = ("kitchen-*", "garden-?", "*n-1")
+OTHERS = (("attic", "garden-10", "hall", "kitchen", "secret"), ("garden-", "gate", "kitchens", "oven", "zoo"))
+"""The other streams of each node. They sort before, between and after those of the token."""
+CROWD = 101
+"""How many other streams have an event with one id: more than an error lists as candidates."""
+EVENTS = 90
+SECONDS = 1_700_000_000
+"""A time in the wrong unit, which is refused unless there are events of 1970. Only another stream has one."""
+LIVE = "text/event-stream"
+CUT = {"keep_versions": 1, "require_snapshot": False}
+
+
+class Request(NamedTuple):
+    """A request for a route: what follows its path, its body, and the media type that it accepts."""
+
+    query: str = ""
+    body: Any = None
+    accept: str = "application/json"
+
+
+def each(*parameters: str) -> list[Request]:
+    return [Request(f"?{one}") for one in parameters]
+
+
+def bodies(*sent: Any) -> list[Request]:
+    return [Request(body=one) for one in sent]
+
+
+def paged(*selections: str) -> list[Request]:
+    """Small pages in both directions, from places in the database and in memory."""
+    places = ("", "&after=110", "&after=150", "&after=175")
+    pages = ("limit=1", "limit=2&direction=backward", "limit=50")
+    return each(*(f"{one}&{page}{place}" for one in selections for page in pages for place in places))
+
+
+NEW = [{"event_type": "a", "data": 1, "event_id": "other"}]
+LEASES = {"leases": ["1-1-1-1"]}
+REQUESTS: dict[str, list[Request]] = {
+    "GET /streams": each(
+        *(
+            f"limit={limit}&after={after}"
+            for limit in (1, 2, 9)
+            for after in ("a", "garden-1", "h", "kitchen-2")
+        ),
+        *("prefix=g&limit=1", "prefix=s", "prefix=%24", "system=true", "pattern=kitchen-?", "pattern=*"),
+    ),
+    "GET /events": [
+        *paged("system=true", "types=a,secret", "tags=x", "types=b&tags=y,secret&since=0"),
+        *each("stream_pattern=kitchen-1&limit=1", "stream_pattern=secret", f"since={SECONDS}"),
+        Request("?types=a", accept=LIVE),
+    ],
+    "POST /query": [
+        Request(body={"items": items, "limit": 1, "after": after})
+        for items in ([{}], [{"tags": ["secret"]}], [{"types": ["b"]}, {"tags": ["x", "y"]}])
+        for after in (0, 120, 170)
+    ],
+    "GET /related": paged("correlation_id=c"),
+    "GET /series": each(
+        *(f"field={field}&type={name}" for field in ("n", "secret") for name in ("a", "b", "secret")),
+        *("field=n&type=a&stream=kitchen-1", "field=n&stream=kitchen-1", "field=n&stream=secret"),
+        f"field=n&type=a&from={SECONDS}",
+    ),
+    "GET /streams/{stream_id}": [
+        *each("limit=2", "since=0&direction=backward&limit=2", f"since={SECONDS}"),
+        Request(f"?since={SECONDS}", accept=LIVE),
+        Request(accept="application/x-ndjson"),
+        Request(accept=LIVE),
+    ],
+    "GET /streams/{stream_id}/version_at": each("at=2099-01-01T00:00:00Z", f"at={SECONDS}"),
+    "GET /streams/{stream_id}/aggregate": each("finalize=true", f"until={SECONDS}"),
+    "POST /streams/{stream_id}": [Request("?expected_version=0", NEW), Request(body=NEW)],
+    "POST /append": bodies(
+        *({"writes": [{"stream_id": name, "events": NEW}]} for name in ("kitchen-9", "secret")),
+        {
+            "writes": [{"stream_id": "kitchen-8", "events": NEW}],
+            "condition": {"query": {"items": [{"types": ["secret"]}]}, "after": 0},
+        },
+    ),
+    "PUT /streams/{stream_id}/snapshots/{version}": bodies({"data": {"n": 1}}),
+    "POST /streams/{stream_id}/scavenge": bodies(CUT, CUT | {"before": SECONDS}),
+    "POST /scavenge": [Request(f"?pattern={one}", CUT) for one in ("kitchen-*", "kitchen-*&from=hall", "*")],
+    "PUT /subscriptions/{name}": bodies({"type": "stream", "selector": "kitchen-1"}),
+    "PATCH /subscriptions/{name}": bodies({"max_retries": 3}),
+    "POST /subscriptions/{name}/pull": bodies({"count": 2}),
+    "GET /subscriptions/{name}/events": [Request("?consumer=live&prefetch=1", accept=LIVE)],
+    "POST /subscriptions/{name}/ack": bodies(
+        *({"events": [{"stream_id": name, "version": 0}]} for name in ("secret", "zoo", "kitchen-1"))
+    ),
+    "POST /subscriptions/{name}/nack": bodies(LEASES | {"action": "park"}),
+    "POST /subscriptions/{name}/extend": bodies(LEASES),
+    "POST /subscriptions/{name}/attend": bodies({"consumer": "default"}),
+    "POST /subscriptions/{name}/leave": bodies({"consumer": "default"}),
+    "POST /subscriptions/{name}/reset": bodies({"to": "beginning"}),
+}
+"""A route that is not listed gets one request without parameters. Some request to each route must succeed."""
+IDS = {
+    "stream_id": ("kitchen-1", "kitchen-404", "secret"),
+    "event_id": ("crowded", "twice", "other", "secret"),
+    "name": ("own", "other", "none"),
+    "version": ("1",),
+}
+OF_THE_PROCESS = re.compile(
+    r'"(uptime_s|time_us|time|data_dir)":("[^"]*"|[\d.]+)|127\.0\.0\.1:\d+|^(process_|shoal_\w+_seconds).*\n',
+    re.MULTILINE,
+)
+"""What differs between any two runs."""
+
+
+def event(random: Random, event_id: str, words: str, padding: int = 0) -> NewEvent:
+    """An event whose type, tags and field are among `words`."""
+    names = words.split()
+    return NewEvent(
+        random.choice(names[:2]),
+        {names[-1]: random.randrange(100), "text": "." * padding},
+        metadata={"correlation_id": "c" if random.random() < 0.5 else event_id},
+        tags=random.sample(names[2:-1], random.randrange(3)),
+        event_id=event_id,
+    )
+
+
+def history(seed: int, side: int) -> Iterator[tuple[str, NewEvent]]:
+    """The events of one node. The first node's other streams use the token's types and tags, and large payloads."""
+    shared, private = Random(seed), Random(f"{seed} {side}")
+    words, padding = (("a secret x secret secret", 400), ("c d y z n", 0))[side]
+    for number in range(CROWD):
+        yield f"crowd-{side}-{number}", event(private, ("crowded", "lonely")[side], words, padding)
+    for stream, event_id in (("kitchen-2", "crowded"), ("kitchen-1", "twice"), ("kitchen-2", "twice")):
+        yield stream, event(shared, event_id, "a b x y n")
+    for stream in OTHERS[side]:
+        yield stream, event(private, ("secret", "other")[side], words, padding)
+    yield (
+        OTHERS[side][0],
+        NewEvent("old", 1, event_id="old", occurred_at=f"{(1970, 2020)[side]}-01-02T00:00:00Z"),
+    )
+    for number in range(EVENTS):
+        if shared.random() < 0.5:
+            yield shared.choice(OWN), event(shared, f"own-{number}", "a b x y n")
+        else:
+            yield private.choice(OTHERS[side]), event(private, f"id-{number}", words, padding)
+
+
+class Client:
+    """Sends requests with a token for some streams."""
+
+    def __init__(self, board: Board, token: str) -> None:
+        self._board, self._token = board, token
+        self._leases: list[str] = []
+
+    async def send(self, method: str, path: str, request: Request) -> Reply:
+        """The response. Of a live one, what arrives until it has caught up or delivered an event with a lease."""
+        headers = {"Authorization": f"Bearer {self._token}", "Accept": request.accept}
+        if request.accept == LIVE:
+            url = self._board.url + path + request.query
+            async with self._board.session.get(url, headers=headers) as response:
+                body = b""
+                while b"caught-up" not in body and b'"lease"' not in body and not response.content.at_eof():
+                    body += await response.content.readuntil(b"\n\n")
+                return Reply(response.status, response.headers, body)
+        body = request.body
+        if isinstance(body, dict) and "leases" in body and self._leases:
+            body = body | {"leases": self._leases[-1:]}
+        reply = await self._board.call(method, path + request.query, body, headers=headers)
+        if path.endswith("/pull") and reply.status == 200:
+            self._leases += [one["lease"] for one in reply.json["events"]]
+        return reply
+
+    async def get(self, path: str) -> Any:
+        return (await self.send("GET", path, Request())).json
+
+
+@asynccontextmanager
+async def node(directory: Path, patterns: tuple[str, ...], seed: int, side: int) -> AsyncIterator[Client]:
+    """A node whose last events are still in memory, and the others in its database."""
+    await asyncio.to_thread(directory.mkdir)
+    token = await asyncio.to_thread(TokenFile(directory).add, "admin", streams=patterns)
+    clock = FakeClock()
+    means = Means(clock=clock, entropy=Random(seed).randbytes)
+    async with Shoald(configured(directory), means) as shoald, aiohttp.ClientSession() as session:
+        store, events = shoald._node.store("main"), [*history(seed, side)]
+        for part in (events[:-30], events[-30:]):
+            await commit(shoald._node)
+            clock.advance(1_000)
+            for name, one in part:
+                await store.streams.append(name, ANY_VERSION, [one])
+        assert store._context.memory.base == len(events) - 30
+        await store.subscriptions.create(*(("stream", "secret"), ("event_type", "c"))[side], "other")
+        await store.subscriptions.create("all", None, f"copy-of-{OTHERS[side][0]}")
+        yield Client(Board(shoald.urls[0], session), token)
+
+
+def paths(template: str) -> list[str]:
+    """The path with every combination of ids."""
+    found = re.search(r"\{(\w+)\}", template)
+    if found is None:
+        return [template]
+    return [path for one in IDS.get(found[1], ("main",)) for path in paths(template.replace(found[0], one))]
+
+
+def turn(route: Route[Any]) -> int:
+    """Reads of events come first, while some are in memory. What removes or holds something comes last."""
+    if route.path in ("/streams", "/events", "/query", "/series", "/related"):
+        return 0
+    if route.method == "DELETE":
+        return 6 if route.path == "/streams/{stream_id}" else 5
+    return {"nack": 2, "events": 4, "leave": 3, "reset": 3}.get(route.path.rpartition("/")[2], 1)
+
+
+async def responses(client: Client, below_store: bool) -> list[tuple[str, Any]]:
+    """Everything that the token is shown on all routes that take tokens."""
+    seen: list[tuple[str, Any]] = []
+    for route in sorted((route for route in ROUTES if route.role is not None), key=turn):
+        name, statuses = f"{route.method} {route.path}", set()
+        for path in paths(route.paths()[-1 if below_store else 0]):
+            for request in REQUESTS.get(name, [Request(accept="*/*")]):
+                reply = await client.send(route.method, path, request)
+                statuses.add(reply.status)
+                headers = {k: v for k, v in reply.headers.items() if k not in ("Date", "Content-Length")}
+                body = OF_THE_PROCESS.sub("", reply.body.decode())
+                if route.path == "/v1/health":  # the memory, disk and load of the machine
+                    body = re.sub(r"[-\d.]+|ok|warning|critical", "", body)
+                seen.append(
+                    (f"{route.method} {path} {request}", (reply.status, headers, *re.split("[,\n]", body)))
+                )
+        if route.all_streams:
+            assert statuses == {403}, name
+        else:
+            assert min(statuses) < 300, f"add a request that succeeds to REQUESTS[{name!r}]: {seen[-1]}"
+    return seen
+
+
+@pytest.fixture
+def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Limits of work that a few events reach, since a page that ends at one could reveal what was counted."""
+    monkeypatch.setattr(queries, "SCAN_ROWS", 40)
+    monkeypatch.setattr(queries, "SCOPED_POSITIONS", 60)
+    monkeypatch.setattr(related, "SCAN_POSITIONS", 64)
+    monkeypatch.setattr(related, "SCAN_BYTES", 600)
+    for name, value in {"EXACT_ROWS": 12, "SURVEY_ROWS": 3, "SAMPLE_ROWS": 3}.items():
+        monkeypatch.setattr(series_candidates, name, value)
+
+
+@pytest.mark.usefixtures("small_limits")
+@pytest.mark.parametrize(("patterns", "below_store"), [(SEVERAL, False), (("kitchen-*",), True)])
+async def test_other_streams_change_no_response(tmp_path: Path, patterns: tuple[str, ...], below_store: bool):
+    seen = []
+    for side in (0, 1):
+        async with node(tmp_path / str(side), patterns, FIRST_SEED, side) as client:
+            seen.append(await responses(client, below_store))
+    for (request, one), (_, other) in zip(*seen, strict=True):
+        assert one == other, request
+
+
+async def test_every_listed_request_is_for_a_route() -> None:
+    assert REQUESTS.keys() <= {f"{route.method} {route.path}" for route in ROUTES}
+
+
+@pytest.mark.usefixtures("small_limits")
+async def test_the_token_still_gets_all_of_its_own(tmp_path: Path) -> None:
+    own = [(name, one) for name, one in history(FIRST_SEED, 0) if name in OWN]
+    async with node(tmp_path / "node", SEVERAL, FIRST_SEED, 0) as client:
+        first = await client.get("/v1/streams?limit=3")
+        rest = await client.get(f"/v1/streams?limit=3&after={first['next']}")
+        assert [one["stream_id"] for one in first["streams"] + rest["streams"]] == [*OWN]
+        assert (len(first["streams"]), rest["next"]) == (3, None)
+
+        for selection, wanted in {
+            "events?system=true": own,
+            "events?types=a": [(name, one) for name, one in own if one.event_type == "a"],
+            "related?correlation_id=c": [
+                (name, one) for name, one in own if one.metadata["correlation_id"] == "c"
+            ],
+        }.items():
+            pages = [await client.get(f"/v1/{selection}&limit=7")]
+            assert pages[0]["next"] <= 64, "the first page ends at the limit of work"
+            while pages[-1]["next"] < pages[-1]["head"]:
+                pages.append(await client.get(f"/v1/{selection}&limit=7&after={pages[-1]['next']}"))
+            found = [(one["stream_id"], one["event_id"]) for page in pages for one in page["events"]]
+            assert found == [(name, one.event_id) for name, one in wanted]
+
+        assert (await client.get("/v1/events/crowded"))["stream_id"] == "kitchen-2"
+        held = await client.send("POST", "/v1/streams/kitchen-2/scavenge", Request(body=CUT))
+        assert (held.json["events"], held.json["held_by"]) == (0, [HIDDEN])
+
+
+@pytest.mark.parametrize("exact_rows", [25, 80])
+async def test_a_series_is_exact_if_only_other_streams_have_many_events(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, exact_rows: int
+) -> None:
+    """With the smaller limit, the token's streams have too many events of all types to be read by their own index."""
+    monkeypatch.setattr(series_candidates, "EXACT_ROWS", exact_rows)
+    count = sum(name in OWN and one.event_type == "a" for name, one in history(0, 0))
+    async with node(tmp_path / "node", SEVERAL, 0, 0) as client:
+        series = await client.get("/v1/series?type=a&field=n&points=1")
+    assert (series["sampled"], series["points"][0]["count"]) == (False, count)

@@ -1,0 +1,299 @@
+"""Alarms in fake time: late events, restarts, wrong clocks, values that are no numbers, and crowds of streams."""
+
+from __future__ import annotations
+
+import pytest
+
+from shoal.alarms import evaluation, event_probes, fields, store_alarms
+from shoal.errors import InvalidRequest
+from shoal.testing.clock import START_US, FakeClock
+from shoal.types import ANY_VERSION, NewEvent
+from tests.support.fixtures.alarms import HOT, stepped
+
+HOUR = 3_600
+YEAR = 365 * 24 * HOUR
+QUIET = {"kind": "silent", "stream": "oven"}
+FIRING = "firing: celsius in oven is 40, above 30"
+OVER = "over: celsius in oven is 20"
+SILENT = "firing: oven has had no event for 1 hour"
+
+
+@pytest.fixture
+async def node(tmp_path):
+    async with stepped(tmp_path, FakeClock()) as made:
+        yield made
+
+
+async def test_an_event_that_happened_before_the_latest_changes_nothing(tmp_path):
+    clock = FakeClock()
+    async with stepped(tmp_path, clock) as node:
+        await node.add("kiln", 20)
+        old = [NewEvent("read", {"celsius": 50}, occurred_at=START_US - 10**12 + n) for n in range(300)]
+        await node.store.streams.append("kiln", ANY_VERSION, old)
+        await node.add("shed", 20)
+        await node.store.streams.append("other", ANY_VERSION, [NewEvent("read", {}) for _ in range(300)])
+        await node.set(HOT)
+        await node.add("oven", 40)
+        assert await node.after() == [FIRING]
+        await node.add("oven", 20, ago_s=60)
+        await node.add("shed", 50, ago_s=60)
+        await node.add("kiln", 50, ago_s=60)
+        assert await node.after(10) == []
+    async with stepped(tmp_path, clock) as node:
+        assert await node.after(10) == []
+        await node.add("oven", 20)
+        assert await node.after() == [OVER]
+
+
+async def test_readings_that_all_lie_in_the_past_are_evaluated_in_their_order(node):
+    await node.set(HOT, for_s=600)
+    for minute, value in enumerate([40, 40, 20, 40]):
+        await node.add("oven", value, ago_s=YEAR - 60 * minute)
+        assert await node.after(5) == []
+    await node.add("oven", 40, ago_s=YEAR - 900)
+    assert await node.after() == [FIRING]
+
+
+@pytest.mark.parametrize(("minutes", "expected"), [(9, []), (10, [FIRING, OVER])])
+async def test_a_spike_in_a_backlog_fires_if_it_lasted_long_enough(node, minutes, expected):
+    await node.set(HOT, for_s=600)
+    await node.add("oven", 40, ago_s=HOUR)
+    assert await node.after(1) == []
+    await node.add("oven", 20, ago_s=HOUR + 1 - 60 * minutes)
+    assert await node.after(5) == expected
+
+
+async def test_the_wait_counts_from_when_a_late_reading_happened(node):
+    await node.set(HOT, for_s=600)
+    await node.add("oven", 40, ago_s=500)
+    assert await node.after(99) == []
+    assert await node.after(1) == [FIRING]
+
+
+async def test_late_readings_break_and_extend_a_wait(node):
+    await node.set(HOT, for_s=600)
+    await node.add("oven", 40)
+    assert await node.after(300) == []
+    await node.add("oven", 40)
+    await node.add("oven", 20, ago_s=200)
+    assert await node.after(400) == []
+    await node.add("oven", 40, ago_s=590)
+    assert await node.after(9) == []
+    assert await node.after(1) == [FIRING]
+
+
+async def test_a_sensor_whose_clock_stands_still_fires(node):
+    await node.set(HOT, for_s=600)
+    await node.add("oven", 40, ago_s=YEAR)
+    assert await node.after(400) == []
+    await node.add("oven", 40, ago_s=YEAR + 400)
+    assert await node.after(200) == [FIRING]
+
+
+@pytest.mark.parametrize("quality", ["ntp", "unknown"])
+async def test_a_reading_from_the_future_blocks_nothing(node, quality):
+    node.clock.quality = quality
+    await node.set(HOT, for_s=60)
+    await node.set(QUIET, for_s=HOUR, name="quiet")
+    await node.add("oven", 20, ago_s=-72 * YEAR)
+    assert await node.after(1) == []
+    await node.add("oven", 40)
+    assert await node.after(60) == [FIRING]
+    assert await node.after(HOUR) == [SILENT]
+
+
+async def test_a_clock_that_is_set_back_makes_no_reading_late(node):
+    await node.set(HOT)
+    await node.set(QUIET, for_s=HOUR, name="quiet")
+    await node.add("oven", 20)
+    assert await node.after(HOUR - 10) == []
+    node.clock.set_wall(START_US - 5 * HOUR * 10**6)
+    await node.add("oven", 40)
+    assert await node.after(60) == [FIRING]
+
+
+async def test_an_import_does_not_end_a_silence(node):
+    await node.add("oven", 20)
+    await node.set(QUIET, for_s=HOUR)
+    assert await node.after(3 * HOUR) == [SILENT]
+    await node.add("oven", 20, ago_s=YEAR)
+    await node.add("oven", 20, ago_s=2 * HOUR)
+    assert await node.after(5) == []
+    await node.add("oven", 20)
+    assert await node.after(5) == ["over: oven gets events again"]
+
+
+async def test_silence_ignores_restart_reports_and_other_types(node):
+    await node.add("oven", 20)
+    await node.set(QUIET, for_s=HOUR)
+    await node.set(QUIET | {"types": ["read"]}, for_s=2 * HOUR, name="typed")
+    assert await node.after(HOUR - 1) == []
+    for kind in ("device.booted", "device.crashed"):
+        await node.add("oven", None, kind=kind)
+    assert await node.after(1) == [SILENT]
+    await node.add("oven", None, kind="battery")
+    assert await node.after(1) == ["over: oven gets events again"]
+    assert "firing: oven has had no read event for 2 hours" in await node.after(HOUR)
+
+
+@pytest.mark.parametrize(
+    ("condition", "level_2"),
+    [
+        (HOT, False),
+        (HOT, True),
+        (QUIET, False),
+        (QUIET, True),
+        ({"kind": "silent", "stream": "device-a"}, True),
+        ({"kind": "silent", "stream": "misspelt"}, False),
+        ({"kind": "disk", "above": 90}, False),
+        ({"kind": "away"}, False),
+        ({"kind": "lag", "subscription": "gone", "above": 0}, False),
+    ],
+)
+async def test_a_wait_survives_restarts(tmp_path, monkeypatch, condition, level_2):
+    if level_2:
+        monkeypatch.setattr(store_alarms, "SEPARATE_ALARMS", 99)
+    clock, notices = FakeClock(), []
+    for start in range(3):
+        async with stepped(tmp_path, clock) as node:
+            node.members["n2"] = False
+            await node.add("device-a", None, kind="device.booted")
+            if not start:
+                await node.add("oven", 40)
+                await node.set(condition, for_s=HOUR)
+            notices.append(len(await node.after(1_250)))
+    assert notices == [0, 0, 1]
+
+
+async def test_a_stored_wait_reaches_further_back_than_the_events_that_are_read(tmp_path, monkeypatch):
+    monkeypatch.setattr(event_probes, "REPLAYED_EVENTS", 2)
+    clock = FakeClock()
+    async with stepped(tmp_path, clock) as node:
+        await node.set(HOT, for_s=HOUR)
+        for _ in range(11):
+            await node.add("oven", 40)
+            assert await node.after(300) == []
+    async with stepped(tmp_path, clock) as node:
+        assert await node.after(300) == [FIRING]
+
+
+@pytest.mark.parametrize("condition", [HOT, QUIET, {"kind": "silent", "stream": "misspelt"}])
+async def test_a_wait_survives_a_boot_in_1970(tmp_path, condition):
+    clock = FakeClock()
+    async with stepped(tmp_path, clock) as node:
+        await node.add("oven", 40)
+        await node.set(condition, for_s=HOUR)
+        assert await node.after(3_000) == []
+    clock.set_wall(0, "unknown")
+    async with stepped(tmp_path, clock) as node:
+        assert await node.after(100) == []
+        clock.set_wall(START_US + 3_100 * 10**6, "ntp")
+        assert await node.after(499) == []
+        assert len(await node.after(1)) == 1
+
+
+async def test_without_a_clock_the_last_event_of_the_store_shows_how_long_a_stream_was_silent(tmp_path):
+    clock = FakeClock()
+    async with stepped(tmp_path, clock) as node:
+        await node.add("oven", 40)
+        await node.set(QUIET, for_s=HOUR)
+        await node.after(3_000)
+        await node.add("other", 1)
+    clock.set_wall(0, "unknown")
+    async with stepped(tmp_path, clock) as node:
+        assert await node.after(600) == [SILENT]
+
+
+@pytest.mark.parametrize(
+    ("comparison", "value", "fires"),
+    [
+        ({"above": 0.5}, True, True),
+        ({"above": 0.5}, False, False),
+        ({"above": 30}, "45.5", True),
+        ({"equals": "ON"}, "ON", True),
+        ({"equals": "ON"}, "on", False),
+        ({"equals": "true"}, True, True),
+        ({"equals": "1"}, 1.0, True),
+        ({"equals": "7"}, "007", False),
+        ({"equals": ""}, "", True),
+        ({"equals": "x" * 256}, "x" * 300, False),
+    ],
+)
+async def test_booleans_numbers_in_strings_and_texts_are_compared(node, comparison, value, fires):
+    await node.add("oven", value)
+    shown = await node.set({"kind": "value", "field": "celsius", **comparison})
+    assert (bool(shown.firing), shown.warning) == (fires, None)
+
+
+async def test_an_alarm_that_sees_nothing_says_why(node):
+    assert (await node.set(HOT)).warning == "has seen no value: no event matches yet"
+    await node.add("oven", "ON")
+    assert "field Celsius; check its spelling" in (await node.set(HOT | {"field": "Celsius"})).warning
+    assert 'celsius in oven is "ON", which is no number' in (await node.set(HOT)).warning
+    await node.add("oven", 20)
+    assert (await node.set(HOT)).warning is None
+    await node.add("oven", {"inner": 20})
+    assert "is not a single value" in (await node.set(HOT)).warning
+    assert (await node.set(QUIET | {"stream": "ovn"}, HOUR)).warning == "no stream matches ovn"
+    assert "no raed event" in (await node.set(QUIET | {"types": ["raed"]}, HOUR)).warning
+    node.members = {"n1": False}
+    assert "no other member" in (await node.set({"kind": "away"})).warning
+    assert "disk of n1" in (await node.set({"kind": "disk", "above": 1})).warning
+    with pytest.raises(InvalidRequest, match="cannot be combined"):
+        await node.set(HOT | {"equals": "ON"})
+
+
+async def test_a_crowd_of_streams_hides_no_other(tmp_path, monkeypatch):
+    monkeypatch.setattr(evaluation, "MAX_FIRING", 2)
+    clock = FakeClock()
+    async with stepped(tmp_path, clock) as node:
+        await node.set(HOT)
+        for stream in ("k-1", "k-2", "k-3"):
+            await node.add(stream, 40)
+        assert (await node.after())[2:] == ["firing: and 1 more: k-3"]
+        await node.add("oven", 40)
+        assert await node.after() == []
+        assert node.alarms.get("a").view().more.count == 2
+        await node.add("oven", 20)
+        assert await node.after(1) == ["firing: and 2 more: oven, k-3"]
+    async with stepped(tmp_path, clock) as node:
+        assert await node.after(10) == []
+        await node.add("k-1", 20)
+        assert await node.after(10) == [
+            "over: celsius in k-1 is 20",
+            "firing: celsius in k-3 is 40, above 30",
+            "over: all that fire are reported one by one again",
+        ]
+
+
+async def test_an_event_is_decoded_once_for_all_alarms(node, monkeypatch):
+    decoded, decode = [], fields.decode_payload
+    monkeypatch.setattr(fields, "decode_payload", lambda *args: decoded.append(args) or decode(*args))
+    for number in range(10):
+        await node.set(HOT | {"field": f"f{number}" if number % 2 else "celsius"}, name=str(number))
+    await node.add("oven", 40)
+    assert await node.after() == [FIRING] * 5
+    assert len(decoded) == 1
+
+
+async def test_a_rare_type_is_found_behind_many_other_events(node, monkeypatch):
+    monkeypatch.setattr(event_probes, "REPLAYED_EVENTS", 500)
+    await node.add("oven", None, kind="battery")
+    node.clock.advance(HOUR * 1_000)
+    await node.add("oven", 40)
+    await node.store.streams.append("oven", ANY_VERSION, [NewEvent("battery", 3) for _ in range(600)])
+    node.clock.advance(3_000_000)
+    assert (await node.set(QUIET | {"types": ["read"]}, for_s=HOUR)).warning is None
+    assert await node.after(599) == []
+    assert await node.after(1) == ["firing: oven has had no read event for 1 hour"]
+
+
+async def test_a_sensor_whose_clock_was_reset_is_not_ignored_in_silence(node):
+    await node.add("oven", 20)
+    await node.set(HOT)
+    warnings = []
+    for ago_s in (YEAR, YEAR, None):
+        await node.add("oven", 25, ago_s)
+        await node.after(600)
+        warnings.append(node.alarms.get("a").view().warning)
+    assert [warning and warning.endswith("check their clock") for warning in warnings] == [None, True, None]

@@ -1,0 +1,175 @@
+"""`shoal backup` and `shoal restore`: a whole file or none, and words that say what to do."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import json
+import os
+import signal
+import sys
+from asyncio.subprocess import PIPE
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+
+from shoal.storage.transfer.importer import Importer
+from shoal_host.terminal.atomic_file import new_file
+from shoal_host.terminal.exits import Failure
+from tests.support.fakes.scripted_node import ScriptedBoard, problem
+from tests.support.fixtures.cli import run
+from tests.support.fixtures.http_node import running_board
+from tests.support.fixtures.nodes import opened, small
+
+
+async def shoal(*arguments: str | Path) -> tuple[int, str]:
+    """Exit code and output of a command, which runs on a loop of its own."""
+    result = await asyncio.to_thread(run, *map(str, arguments))
+    return result.exit_code, result.output
+
+
+async def test_a_board_comes_back_from_a_backup_and_its_increment(tmp_path: Path) -> None:
+    monday, tuesday, new = tmp_path / "monday", tmp_path / "tuesday", tmp_path / "new"
+    async with running_board(tmp_path / "data") as board:
+        await board.append("s", 1)
+        code, said = await shoal("backup", monday, "--url", board.url)
+        assert code == 0
+        assert said.startswith(f"{monday}: {monday.stat().st_size:,} bytes, SHA-256 ")
+        await board.append("s", 2)
+        code, said = await shoal("backup", tuesday, "--since", monday, "--json", "--url", board.url)
+        document = json.loads(said)
+        assert (code, document["file"], document["bytes"]) == (0, str(tuesday), tuesday.stat().st_size)
+        assert bytes.fromhex(document["sha256"]) == tuesday.read_bytes()[-32:]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["data", "monday", "tuesday"]
+
+    code, said = await shoal("restore", tuesday, "--data-dir", new)
+    assert code == 2
+    assert "continues the backup 'monday'" in said
+    assert not new.exists()
+    code, said = await shoal("restore", monday, tuesday, "--data-dir", new, "--node-id", "b9", "--json")
+    assert (code, json.loads(said)["node_id"]) == (0, "b9")
+    async with opened(small(new)) as node:
+        assert [event.data for event in await node.store("main").streams.read("s")] == [1, 2]
+    code, said = await shoal("restore", monday, "--data-dir", new)
+    assert (code, "is not empty" in said) == (2, True)
+
+
+async def test_an_interrupted_restore_says_how_to_go_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running_board(tmp_path / "data") as board:
+        assert (await shoal("backup", tmp_path / "monday", "--url", board.url))[0] == 0
+
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    command = ("restore", tmp_path / "monday", "--data-dir", tmp_path / "new")
+    with monkeypatch.context() as patch:
+        patch.setattr(Importer, "seal", interrupt)  # as good a moment as any
+        code, said = await shoal(*command)
+    assert code == 130
+    assert "new is not whole yet: run the same command again" in said
+    assert (await shoal(*command))[0] == 0
+
+
+async def test_what_is_there_is_never_replaced(tmp_path: Path) -> None:
+    (tmp_path / "monday").write_text("mine")
+    code, said = await shoal("backup", tmp_path / "monday", "--url", "http://127.0.0.1:1")
+    assert (code, "is there already: choose another name" in said) == (2, True)
+    assert (tmp_path / "monday").read_text() == "mine"
+
+
+async def test_a_damaged_file_is_told_before_a_board_is_asked(tmp_path: Path) -> None:
+    (tmp_path / "monday").write_bytes(b"SHOALBAK\1\0\0\0" + b"x" * 100)
+    code, said = await shoal("backup", tmp_path / "tuesday", "--since", tmp_path / "monday")
+    assert (code, "monday is damaged, or was not copied whole" in said) == (7, True)
+
+
+async def cut_short(request: web.BaseRequest) -> web.StreamResponse:
+    """Some of an answer, and the connection closes."""
+    response = web.StreamResponse()
+    await response.prepare(request)
+    await response.write(b"x" * 5_000)
+    assert request.transport is not None
+    request.transport.close()
+    return response
+
+
+async def wrong(_: web.BaseRequest) -> web.StreamResponse:
+    """An answer that is whole, and is no backup."""
+    return web.Response(body=b"x" * 5_000)
+
+
+@pytest.mark.parametrize(
+    ("step", "exit_code", "word"),
+    [
+        (cut_short, 5, "the connection broke after 5,000 bytes, and nothing was kept"),
+        (wrong, 1, "what came is not what the board sent, and nothing was kept"),
+        (problem(404, "not-found"), 4, "the board's release makes no backups: update it first"),
+        (problem(503, "no-leader"), 5, "--local"),
+        (problem(429, "too-busy"), 5, "try again"),
+    ],
+)
+async def test_without_a_whole_backup_there_is_no_file(
+    tmp_path: Path, step: object, exit_code: int, word: str
+) -> None:
+    async with ScriptedBoard(step) as board:  # type: ignore[arg-type] # one of the steps above
+        code, said = await shoal("backup", tmp_path / "monday", "--url", board.url)
+    assert (code, word in said) == (exit_code, True), said
+    assert list(tmp_path.iterdir()) == []
+
+
+async def test_another_board_is_asked_when_one_cannot(tmp_path: Path) -> None:
+    async with (
+        running_board(tmp_path / "data") as board,
+        ScriptedBoard(problem(503, "unavailable")) as witness,
+    ):
+        code, said = await shoal("backup", tmp_path / "monday", "--url", witness.url, "--url", board.url)
+    assert code == 0, said
+
+
+async def test_ctrl_c_leaves_nothing(tmp_path: Path) -> None:
+    async def stalls(request: web.BaseRequest) -> web.StreamResponse:
+        response = web.StreamResponse()
+        await response.prepare(request)
+        await response.write(b"x" * 100_000)
+        await asyncio.Event().wait()
+        return response
+
+    async with ScriptedBoard(stalls) as board:
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "shoal_host.cli", "backup", str(tmp_path / "monday"), "--url", board.url),
+            stdout=PIPE,
+            stderr=PIPE,
+        )
+        async with asyncio.timeout(60):
+            while not any(path.stat().st_size for path in tmp_path.iterdir()):  # noqa: ASYNC110 - a file tells nobody
+                await asyncio.sleep(0.01)
+        process.send_signal(signal.SIGINT)
+        _, err = await process.communicate()
+    assert (process.returncode, err) == (130, b"")
+    assert list(tmp_path.iterdir()) == []
+
+
+async def test_a_file_that_cannot_grow_is_told_and_gone(tmp_path: Path) -> None:
+    async with running_board(tmp_path / "data") as board:
+        assert (await board.append("s", "x" * 1_000_000)).status == 201
+        (tmp_path / "stick").mkdir()
+        command = f'ulimit -f 100; exec "{sys.executable}" -m shoal_host.cli backup monday --url {board.url}'
+        process = await asyncio.create_subprocess_exec(
+            "bash", "-c", command, stderr=PIPE, cwd=tmp_path / "stick"
+        )
+        _, err = await process.communicate()
+    assert process.returncode == 1
+    assert err == b"shoal: monday cannot be written (File too large): write it to another disk\n"
+    assert list((tmp_path / "stick").iterdir()) == []
+
+
+def test_a_full_disk_is_told_and_leaves_nothing(tmp_path: Path) -> None:
+    with (
+        pytest.raises(Failure, match=r"the disk has no room for .*monday: free some"),
+        new_file(tmp_path / "monday"),
+    ):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    assert list(tmp_path.iterdir()) == []

@@ -1,0 +1,122 @@
+"""Boards find each other wherever they are: behind published ports, after a move, by one that knows the others."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from shoal.cluster import cluster_node, members
+from shoal.peers import addresses
+from shoal.peers.wrong_port import http_port_advice
+from shoal_host.local.cluster_layout import free_ports
+from tests.support.fixtures.cluster import Reef, reef, until
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Reef]:
+    monkeypatch.setattr(cluster_node, "INTERFACES_S", 0.02)
+    async with reef(tmp_path, monkeypatch) as made:
+        yield made
+
+
+async def test_three_empty_boards_begin_with_one_common_seed(cluster: Reef) -> None:
+    seed = cluster.peer_address("n1")
+    for node_id in ("n1", "n2", "n3"):
+        await cluster.start(node_id, bootstrap_expect=3, seeds=[seed])
+    for node_id in cluster.up:
+        await cluster.ready(node_id)
+
+
+async def test_a_board_that_moved_is_found_by_the_one_that_knows_it(cluster: Reef) -> None:
+    """n3 and the leader have new addresses; each knows n1 alone, which follows."""
+    await cluster.grow()
+    for node_id in ("n2", "n3"):
+        await cluster.stop(node_id)
+        cluster._peers[node_id] = f"127.0.0.1:{free_ports(1)[0]}"
+    seeds = [cluster.peer_address("n1")]
+    await cluster.start("n2", seeds=seeds)
+    await cluster.ready("n2")
+    core = (first := cluster.up["n1"]).node._driver.core
+    await until(lambda: core.role != "leader" or core.followers()["n2"][0] == core.log.last_index)
+    if core.role == "leader":
+        await first.change("transfer-leader", node_id="n2")
+    await cluster.start("n3", seeds=seeds)
+    await cluster.ready("n3")
+
+
+async def test_where_a_seed_answers_is_enough_behind_published_ports(cluster: Reef) -> None:
+    """Nobody answers where the boards are told to be; clients are told the address that was named for them."""
+    nowhere = [f"127.0.0.1:{port}" for port in free_ports(2)]
+    seeds = [cluster.peer_address("n1"), cluster.peer_address("n2")]
+    for node_id, told in zip(("n1", "n2"), nowhere, strict=True):
+        await cluster.start(node_id, seeds=seeds, advertise_peer=told, advertise=f"{node_id}.example:80")
+    for node_id in cluster.up:
+        await cluster.ready(node_id)
+    view = (await cluster.up["n2"].view())["members"]
+    assert [each["addresses"] for each in view] == [[told] for told in nowhere]
+    assert [each["url"] for each in view] == ["http://n1.example:80", "http://n2.example:80"]
+
+
+async def test_an_address_that_changes_while_a_board_runs_is_told(
+    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host, _, port = cluster.peer_address("n2").partition(":")
+    monkeypatch.setattr(addresses, "interface_addresses", lambda: [host])
+    leader = await cluster.start("n1", bootstrap_expect=1)
+    await cluster.start("n2", peer_listen=f"0.0.0.0:{port}")
+    await leader.change("join", address=f"{host}:{port}")
+    await cluster.ready("n2")
+    monkeypatch.setattr(addresses, "interface_addresses", lambda: ["127.0.0.7"])
+
+    def told() -> tuple[str, ...]:
+        member = leader.node.members.find("n2")
+        return () if member is None else member.addresses
+
+    await until(lambda: told() == (f"127.0.0.7:{port}",))
+
+
+async def test_a_board_that_runs_and_cannot_be_reached_is_never_to_be_given_up(
+    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """n2 reaches n1, and n1 has no way back."""
+    first = await cluster.grow(2)
+    nowhere = f"127.0.0.1:{free_ports(1)[0]}"
+    await cluster.stop("n2")
+    monkeypatch.setattr(first.node.transport, "probe", lambda _: None)
+    monkeypatch.setattr(first.node.members, "where", lambda: {"n2": (nowhere,)})
+    await cluster.start("n2")
+    await until(first.node.members.running)
+    await until(lambda: first.node.members.margin < 0 and first.node._driver.leader is None)
+    ready = await first.board.call("GET", "/readyz")
+    assert (ready.status, ready.code) == (503, "no-quorum")
+    assert f"n2 at {nowhere}" in ready.json["detail"]
+    assert "recover" not in ready.json["detail"]
+    refused = await first.board.call("POST", "/v1/cluster/recover", {"node_id": "n1", "cluster_id": "reef"})
+    assert (refused.status, refused.code) == (400, "invalid-request")
+    assert "still run and are connected to this one: n2" in refused.json["detail"]
+
+
+async def test_who_names_an_http_port_for_boards_is_told_the_right_one(
+    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = await cluster.start("n1", bootstrap_expect=1)
+    http, peer = first.board.url.removeprefix("http://"), cluster.peer_address("n1")
+    await cluster.start("n2", seeds=[http])
+    told = (
+        f"{http} is an HTTP port, for clients. The board's port for other boards is {peer[10:]}: write {peer}"
+    )
+    await until(lambda: told in str(cluster.up["n2"].node.obstacle()))
+    monkeypatch.setattr(members, "MEET_S", 0.5)
+    await cluster.ready("n1")
+    joining = await first.board.call("POST", "/v1/cluster/join", {"address": http})
+    assert (joining.status, joining.json["detail"]) == (404, told)
+
+
+async def test_an_https_port_is_told_from_that_of_boards(cluster: Reef) -> None:
+    tls = {"http.tls": "cluster"}
+    first = await cluster.start("n1", bootstrap_expect=1, **tls)
+    http, peer = first.shoald.urls[0].removeprefix("https://"), cluster.peer_address("n1")
+    assert (await http_port_advice(http)).endswith(f"write {peer}")
+    assert await http_port_advice(peer) == ""

@@ -1,0 +1,88 @@
+"""Backups of a cluster, from any member that has stores; a board that is made of them begins a new cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+
+import pytest
+
+from shoal.config import Config
+from shoal.node.restore import restore
+from shoal.raft.log import Member
+from shoal.security.certificates import make_ca
+from shoal.storage.dependencies import Means
+from shoal.storage.transfer.backup_file import BackupFile, encode_since
+from tests.support.fixtures.cluster import Member as Running
+from tests.support.fixtures.cluster import Reef, reef, until, voters
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Reef]:
+    async with reef(tmp_path, monkeypatch) as made:
+        yield made
+
+
+async def back_up(member: Running, path: Path, since: BackupFile | None = None) -> BackupFile:
+    """What a member answers."""
+    query = "" if since is None else f"?since={encode_since(since.since)}"
+    reply = await member.board.call("GET", f"/v1/backup{query}")
+    assert reply.status == 200, reply.body
+    path.write_bytes(reply.body)
+    return await asyncio.to_thread(BackupFile, path)
+
+
+async def numbers(member: Running) -> list[int]:
+    found = await member.board.call("GET", "/v1/streams/s?limit=100")
+    return [event["data"] for event in found.json["events"]]
+
+
+def assert_anonymous(chain: Sequence[BackupFile], members: Sequence[Member]) -> None:
+    """Nothing in the files says who the members are."""
+    secrets = [secret for member in members for secret in (member.incarnation, member.key_hash)]
+    secrets += [address.encode() for member in members for address in (*member.addresses, member.url)]
+    for file in chain:
+        content = file.path.read_bytes()
+        assert not [secret for secret in secrets if secret in content]
+
+
+async def test_increments_of_any_members_make_the_first_board_of_a_new_cluster(
+    cluster: Reef, tmp_path: Path
+) -> None:
+    await cluster.grow(2)
+    first = await cluster.leader()
+    await cluster.start("w")
+    await first.change("join", address=cluster.peer_address("w"), role="witness")
+    await until(lambda: voters(first) == 3)
+    await cluster.ready("w")
+    follower = next(
+        member for member in cluster.up.values() if member.node.node.stores and member is not first
+    )
+    chain = []
+    for number, member in enumerate((follower, first, follower)):
+        assert (await first.board.append("s", number)).status == 201
+        chain.append(await back_up(member, tmp_path / f"backup-{number}", chain[-1] if chain else None))
+    refused = await cluster.up["w"].board.call("GET", "/v1/backup")
+    assert (refused.status, refused.code) == (503, "unavailable")
+    assert f"({first.board.url})" in refused.json["detail"]
+    await asyncio.to_thread(assert_anonymous, chain, first.node.members.configuration.members)
+
+    await cluster.close()
+    cluster.authority = make_ca("atoll")
+    config = Config(data_dir=tmp_path / "a1", node_id="a1", cluster_id="atoll")
+    await asyncio.to_thread(restore, chain, config, Means(), lambda _: None)
+    board = await cluster.start("a1", bootstrap_expect=1, seeds=None)
+    await cluster.ready("a1")
+    assert await numbers(board) == [0, 1, 2]
+    assert (await board.board.append("s", 3)).status == 201
+    second = await cluster.start("a2")
+    await board.change("join", address=cluster.peer_address("a2"))
+    await until(
+        second.node.must_reopen.is_set
+    )  # the journal of a restored board begins where the backup ends
+    await cluster.stop("a2")
+    await cluster.start("a2")
+    await until(lambda: voters(board) == 2)
+    await cluster.ready("a2")
+    assert await numbers(cluster.up["a2"]) == [0, 1, 2, 3]

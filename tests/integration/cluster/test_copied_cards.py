@@ -1,0 +1,134 @@
+"""Copies of a card: boards that are one and the same for others are told apart, named, and lose nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from shoal.security.authority import create_authority, load_authority
+from tests.support.fixtures.cli import run
+from tests.support.fixtures.cluster import Reef, reef, until, voters
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Reef]:
+    async with reef(tmp_path, monkeypatch) as made:
+        ca_dir = tmp_path / "ca"
+        await asyncio.to_thread(create_authority, ca_dir, "reef")
+        made.authority = (await asyncio.to_thread(load_authority, ca_dir)).signing
+        yield made
+
+
+def copy_card(cluster: Reef, original: str, copy: str) -> None:
+    """Copy a stopped board's data and keys."""
+    shutil.copytree(cluster.directory / original, cluster.directory / copy)
+    shutil.copytree(cluster.directory / "tls" / original, cluster.directory / "tls" / copy)
+
+
+async def rename(cluster: Reef, node_id: str, card: str) -> Any:
+    """`shoal ca rename`, on the card that is named."""
+    places = ("--to", str(cluster.directory / "tls" / card), "--data-dir", str(cluster.directory / card))
+    return await asyncio.to_thread(
+        run, "ca", "rename", node_id, *places, "--ca-dir", str(cluster.directory / "ca"), "--json"
+    )
+
+
+async def test_copies_of_a_card_name_each_other_until_they_are_renamed(
+    cluster: Reef, caplog: pytest.LogCaptureFixture
+) -> None:
+    await cluster.start("n1", bootstrap_expect=2)
+    await cluster.stop("n1")
+    await asyncio.to_thread(copy_card, cluster, "n1", "n2")
+    addresses = [cluster.peer_address(name) for name in ("n1", "n2")]
+    for card in ("n1", "n2"):
+        await cluster.start(card, bootstrap_expect=2, seeds=addresses)
+    for card, other in zip(("n1", "n2"), reversed(addresses), strict=True):
+        board, node = cluster.up[card].board, cluster.up[card].node
+        await until(node._twins.conflict)
+        ready = await board.call("GET", "/readyz")
+        told = ready.json["detail"]
+        assert (ready.status, ready.code) == (503, "no-leader")
+        assert told.startswith(f"another board, at {other}, has the same identity as this one, n1. ")
+        assert "shoal ca rename" in told
+        assert (await board.call("GET", "/v1/cluster")).json["conflict"] == told
+        assert (await board.call("GET", "/v1/health")).json["conflict"] == told
+        await until(lambda told=told: told in caplog.text)  # type: ignore[misc] # bound now
+    doctor = await asyncio.to_thread(run, "doctor", "--url", board.url, "--json")
+    steps = {step["step"]: step for step in json.loads(doctor.stdout)["steps"]}
+    assert (steps["identity"]["result"], "shoal ca rename" in steps["identity"]["do"]) == ("FAILS", True)
+    said = [record for record in caplog.records if "same identity" in record.getMessage()]
+    assert len(said) == 2, "it is logged when it changes, not while it lasts"
+
+    assert "data-dir-locked" in (await rename(cluster, "n2", "n2")).stderr
+    await cluster.stop("n2")
+    assert "another name" in (await rename(cluster, "n1", "n2")).stderr
+    renamed = json.loads((await rename(cluster, "n2", "n2")).stdout)
+    assert (renamed["node_id"], renamed["data_moved_to"]) == ("n2", None)
+    await cluster.start("n2", bootstrap_expect=2, seeds=addresses)
+    for card in ("n1", "n2"):
+        await cluster.ready(card)
+
+
+async def test_a_copy_of_a_member_becomes_a_board_of_its_own_and_is_added(cluster: Reef) -> None:
+    first = await cluster.start("n1", bootstrap_expect=1)
+    await cluster.ready("n1")
+    await first.board.append("s", 1)
+    await cluster.stop("n1")
+    await asyncio.to_thread(copy_card, cluster, "n1", "n2")
+    aside = Path(json.loads((await rename(cluster, "n2", "n2")).stdout)["data_moved_to"])
+    assert {path.name for path in aside.iterdir()} == {"journal", "db"}
+    first = await cluster.start("n1")
+    await cluster.start("n2")
+    await cluster.ready("n1")
+    await first.change("join", address=cluster.peer_address("n2"))
+    await cluster.ready("n2")
+    assert (await cluster.up["n2"].board.call("GET", "/v1/streams/s")).status == 200
+
+
+async def test_a_copy_of_a_living_member_does_not_take_its_place(cluster: Reef) -> None:
+    """It is refused, named by all, and its own data counts for nothing, however often it starts."""
+    first = await cluster.grow()
+    await cluster.stop("n3")
+    await asyncio.to_thread(copy_card, cluster, "n3", "copy")
+    third = await cluster.start("n3")
+    await cluster.ready("n3")
+    original, address = cluster.peer_address("n3"), cluster.peer_address("copy")
+    seeds = [cluster.peer_address("n1"), cluster.peer_address("n2")]
+    for _ in range(2):
+        copy = await cluster.start("copy", seeds=seeds)
+        await until(lambda copy=copy: address in str(copy.node.obstacle()))  # type: ignore[misc] # bound now
+        await until(lambda: address in first.node.view()["conflict"])
+        told = str(copy.node.obstacle())
+        assert f"another board, at {address}, has the same identity as n3, which is at" in told
+        assert "shoal ca rename" in told
+        await until(lambda copy=copy: copy.node.recognition.life.forgot)  # type: ignore[misc] # bound now
+        await cluster.stop("copy")
+    assert first.node.members.where()["n3"][0] == original
+    assert third.node.obstacle() is None
+    assert not third.node.recognition.life.forgot
+    assert voters(first) == 3
+
+
+async def test_a_member_comes_back_though_its_old_connection_still_stands(
+    cluster: Reef, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """As after a power cut: what is silent is no other board, and ends soon."""
+    first = await cluster.grow()
+    await cluster.stop("n3")
+    with monkeypatch.context() as standing:
+        for node_id in ("n1", "n2"):
+            standing.setattr(cluster.up[node_id].node.transport, "other_heard", lambda _: (0, "n3:4590"))
+        third = await cluster.start("n3")
+        await until(lambda: "an earlier connection of n3 has not ended yet" in caplog.text)
+    await cluster.ready("n3")
+    assert (third.node.recognition.life.forgot, first.node.view()["conflict"], voters(first)) == (
+        False,
+        "",
+        3,
+    )

@@ -1,0 +1,86 @@
+"""Positions in a cluster: what its leader has told counts on every board, and no longer once a board was recovered."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import shoal
+from shoal.errors import OtherHistory
+from shoal.types import EventFilter
+from tests.support.fixtures.cluster import Reef, reef, until
+
+ALL = EventFilter()
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Reef]:
+    async with reef(tmp_path, monkeypatch) as made:
+        yield made
+
+
+def condition(after: int) -> Any:
+    """An append to another stream, if nothing of a type came after a position."""
+    return {
+        "writes": [{"stream_id": "t", "events": [{"event_type": "t", "data": 1}]}],
+        "condition": {"query": {"items": [{"types": ["other"]}]}, "after": after},
+    }
+
+
+async def test_a_follower_takes_every_position_that_its_leader_has_told(cluster: Reef) -> None:
+    """Also one that it has not got to, and though the read asks for no more than is there."""
+    leader = await cluster.grow(2)
+    follower = cluster.up["n2"].board
+    for number in range(20):
+        position = (await leader.board.append("s", number)).json["position"]
+        read = await follower.call("GET", f"/v1/events?after={position}&consistency=local")
+        assert (read.status, read.json["events"]) == (200, []), read.body
+    for board in (leader.board, follower):
+        position = (await board.append("s", 1)).json["position"]
+        for other in (follower, leader.board):
+            assert (await other.call("POST", "/v1/append", condition(position))).status == 201
+    refused = await follower.call("POST", "/v1/append", condition(1_000))
+    assert (refused.status, refused.code) == (400, "invalid-request")
+    assert refused.json["head"] == leader.node.node.store("main").head
+
+
+async def test_who_saw_events_that_a_recovered_board_lacks_is_told(cluster: Reef) -> None:
+    await cluster.grow()
+    leader = await cluster.leader()
+    away = next(node_id for node_id in cluster.up if cluster.up[node_id] is not leader)
+    await leader.board.append("s", 1)
+    await until(lambda: cluster.up[away].node.node.store("main").head == 1)
+    await cluster.stop(away)
+    await leader.board.append("s", 2, 3)
+    async with shoal.connect(leader.board.url) as before:
+        page = await before.streams.read_events(ALL)
+        assert page.head == 3
+
+    for node_id in list(cluster.up):
+        await cluster.stop(node_id)
+        await cluster.wipe(node_id)
+    last = await cluster.start(away)
+    await until(lambda: last.node.members.margin < 0 and last.node._driver.leader is None)
+    await last.change("recover", node_id=away, cluster_id="reef")
+    await cluster.ready(away)
+    assert (await last.board.append("s", "two", "three", "four")).json["position"] == 4
+
+    async with shoal.connect(last.board.url) as after:
+        with pytest.raises(OtherHistory):
+            await after.streams.read_events(ALL, page.next, history=before.history)
+        assert len(await after.streams.read_all()) == 4
+        history = after.history
+    assert history != before.history
+
+    await cluster.stop(away)
+    last = await cluster.start(away)
+    await cluster.ready(away)
+    joined = await cluster.start("n9")
+    await last.change("join", address=cluster.peer_address("n9"))
+    await cluster.ready("n9")
+    for member in (last, joined):
+        answer = await member.board.call("GET", "/v1/events?after=4", headers={"Shoal-History": history})
+        assert (answer.status, answer.headers["Shoal-History"]) == (200, history)

@@ -1,0 +1,213 @@
+"""A member whose card was put into another board waits for one command; on the same machine it waits for nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from shoal.cluster.member_starts import LIVES_FILE
+from tests.support.fixtures.cli import run
+from tests.support.fixtures.cluster import Member, Reef, reef, until, voters
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Reef]:
+    async with reef(tmp_path, monkeypatch) as made:
+        made.serials = {f"n{number}": (f"board {number}", f"network {number}") for number in (1, 2, 3)}
+        yield made
+
+
+def edit_record(cluster: Reef, node_id: str, *, forgets: str, hardware_only: bool = False) -> None:
+    """Take what a stopped board knows of itself or another out of its file."""
+    path = cluster.directory / node_id / LIVES_FILE
+    record = json.loads(path.read_bytes())
+    life = next(each for each in record["lives"] if each["node_id"] == forgets)
+    record["lives"].remove(life)
+    assert life.pop("hardware")
+    if hardware_only:
+        record["lives"].append(life)
+    path.write_text(json.dumps(record))
+
+
+async def move(cluster: Reef, node_id: str) -> Member:
+    """Put a board's card into another machine, which also has another address."""
+    await cluster.stop(node_id)
+    cluster.serials[node_id] = (f"another board for {node_id}",)
+    del cluster._peers[node_id]
+    return await cluster.start(node_id)
+
+
+def waits(member: Member) -> bool:
+    return member.node.recognition.life.hardware.waits
+
+
+async def shoal(member: Member, *words: str) -> str:
+    """What a command prints that asks one board."""
+    result = await asyncio.to_thread(run, *words, "--url", member.board.url)
+    return result.stdout + result.stderr
+
+
+async def test_a_member_on_other_hardware_waits_for_one_command_at_any_board(
+    cluster: Reef, caplog: pytest.LogCaptureFixture
+) -> None:
+    first = await cluster.grow()
+    before = cluster.peer_address("n3")
+    third = await move(cluster, "n3")
+    await until(lambda: waits(third))
+    await first.board.append("s", 1)
+    told = third.node.view()["conflict"]
+    assert f"it is at {cluster.peer_address('n3')}, and was at {before}. Until you accept that" in told
+    assert "`shoal cluster accept n3`" in told
+    ready = await third.board.call("GET", "/readyz")
+    assert (ready.status, ready.json["detail"]) == (503, told)
+    await until(lambda: told in caplog.text)
+    for member in (first, third):
+        assert "shoal cluster accept n3" in await shoal(member, "cluster", "status")
+        assert "shoal cluster accept n3" in await shoal(member, "doctor")
+    assert (third.node._driver.leader, third.node._driver.core.abstains) == (None, True)
+    assert first.node._driver.core.followers()["n3"][0] < first.node._driver.commit_index
+
+    assert "knows of no member 'n2' that waits" in await shoal(first, "cluster", "accept", "n2")
+    assert "must never run again with its data" in await shoal(cluster.up["n2"], "cluster", "accept", "n3")
+    await cluster.ready("n3")
+    await until(lambda: first.node.view()["conflict"] == "")
+    assert voters(first) == 3
+    for node_id in ("n3", "n1"):
+        await cluster.stop(node_id)
+        await cluster.start(node_id)
+        await cluster.ready(node_id)
+    assert not waits(cluster.up["n3"])
+
+
+@pytest.mark.soak
+async def test_the_others_remember_what_a_card_does_not(cluster: Reef) -> None:
+    """Also one that remembers nothing hears that the board waits, and may be asked."""
+    await cluster.grow()
+    await cluster.stop("n3")
+    edit_record(cluster, "n3", forgets="n3")
+    await cluster.stop("n2")
+    edit_record(cluster, "n2", forgets="n3")
+    second = await cluster.start("n2")
+    await cluster.ready("n2")
+    cluster.serials["n3"] = ("another board",)
+    third = await cluster.start("n3")
+    await until(lambda: waits(third))
+    await until(lambda: "shoal cluster accept n3" in second.node.view()["conflict"])
+    await second.change("accept", node_id="n3")
+    await cluster.ready("n3")
+
+
+async def test_who_waits_acknowledges_nothing_to_boards_that_would_count_it(
+    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An earlier release refuses nobody for his hardware."""
+    first = await cluster.grow()
+    for node_id in ("n1", "n2"):
+        monkeypatch.setattr(cluster.up[node_id].node.recognition, "objection", lambda _: None)
+    third = await move(cluster, "n3")
+    await until(lambda: first.node.is_alive("n3") and third.node.is_alive("n1"))
+    had = third.node._driver.core.log.last_index
+    await first.board.append("s", 1)
+    await cluster.stop("n2")
+    await until(lambda: first.node._driver.leader is None)  # as nobody confirms that it leads
+    assert (waits(third), third.node._driver.core.log.last_index) == (True, had)
+    await third.change("accept", node_id="n3")
+    await until(lambda: third.node._driver.core.log.last_index > had)
+
+
+@pytest.mark.soak
+async def test_a_cluster_that_moved_as_a_whole_is_accepted_without_a_leader(cluster: Reef) -> None:
+    first = await cluster.grow()
+    await first.board.append("s", 1)
+    for node_id in ("n1", "n2", "n3"):
+        await cluster.stop(node_id)
+        cluster.serials[node_id] = (f"another board for {node_id}",)
+    for node_id in ("n1", "n2", "n3"):
+        await cluster.start(node_id)
+    members = list(cluster.up.values())
+    await until(lambda: all(map(waits, members)))
+    for node_id in cluster.up:
+        await members[0].change("accept", node_id=node_id)
+    for node_id in cluster.up:
+        await cluster.ready(node_id)
+    assert (await members[0].board.call("GET", "/v1/streams/s")).status == 200
+
+
+@pytest.mark.soak
+async def test_nobody_is_sent_to_recover_from_a_board_that_only_waits(cluster: Reef) -> None:
+    first = await cluster.grow(2)
+    await move(cluster, "n2")
+    await until(lambda: "needed" in str(first.node.obstacle()) and first.node.view()["conflict"])
+    ready = await first.board.call("GET", "/readyz")
+    assert (ready.code, "shoal cluster accept n2" in ready.json["detail"]) == ("no-quorum", True)
+    assert "recover" not in ready.json["detail"]
+    refused = await first.board.call("POST", "/v1/cluster/recover", {"node_id": "n1", "cluster_id": "reef"})
+    assert (refused.status, "shoal cluster accept n2" in refused.json["detail"]) == (400, True)
+    await first.change("accept", node_id="n2")
+    for node_id in cluster.up:
+        await cluster.ready(node_id)
+
+
+async def test_who_goes_on_alone_after_all_others_are_destroyed_waits_no_more(cluster: Reef) -> None:
+    await cluster.grow(2)
+    second = await move(cluster, "n2")
+    await until(lambda: waits(second))
+    await cluster.stop("n1")
+    await until(lambda: second.node._driver.leader is None and not second.node.is_alive("n1"))
+    await second.change("recover", node_id="n2", cluster_id="reef")
+    await cluster.ready("n2")
+    await until(lambda: not waits(second))
+
+
+@pytest.mark.parametrize("now", [("board 3", "another"), ("another", "network 3"), ()], ids=str)
+async def test_a_machine_that_is_the_same_or_unknown_waits_for_nothing(
+    cluster: Reef, now: tuple[str, ...]
+) -> None:
+    await cluster.grow()
+    await cluster.stop("n3")
+    cluster.serials["n3"] = now
+    third = await cluster.start("n3")
+    await cluster.ready("n3")
+    assert not waits(third)
+
+
+@pytest.mark.soak
+async def test_who_is_remembered_without_hardware_moves_without_a_question(cluster: Reef) -> None:
+    """As after an update: an earlier release kept nothing of it."""
+    await cluster.grow()
+    for node_id in ("n1", "n2", "n3"):
+        await cluster.stop(node_id)
+        edit_record(cluster, node_id, forgets="n3", hardware_only=True)
+    cluster.serials["n3"] = ("another board",)
+    for node_id in ("n1", "n2", "n3"):
+        await cluster.start(node_id)
+    for node_id in cluster.up:
+        await cluster.ready(node_id)
+    assert not waits(cluster.up["n3"])
+
+
+@pytest.mark.soak
+async def test_an_old_copy_in_another_machine_is_accepted_and_learns_what_it_forgot(cluster: Reef) -> None:
+    first = await cluster.grow()
+    await cluster.stop("n3")
+    image = cluster.directory / "image"
+    await asyncio.to_thread(shutil.copytree, cluster.directory / "n3", image)
+    await cluster.start("n3")
+    await cluster.ready("n3")
+    await first.board.append("s", 1)
+    await cluster.stop("n3")
+    await cluster.wipe("n3")
+    image.rename(cluster.directory / "n3")
+    cluster.serials["n3"] = ("another board",)
+    third = await cluster.start("n3")
+    await until(lambda: waits(third) and third.node.recognition.life.forgot)
+    await until(lambda: "shoal cluster accept n3" in first.node.view()["conflict"])
+    await first.change("accept", node_id="n3")
+    await until(lambda: not third.node.recognition.life.forgot and voters(first) == 3)
+    await cluster.ready("n3")
+    assert (await third.board.call("GET", "/v1/streams/s")).status == 200

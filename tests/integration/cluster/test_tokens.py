@@ -1,0 +1,385 @@
+"""Tokens of a cluster: what was made on one board is good at all, and what was revoked on one lives on at none."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+from collections.abc import AsyncIterator, Iterable
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from shoal.config import Config
+from shoal.errors import ConfigError
+from shoal.model.machine.shared_tokens import SharedTokens
+from shoal.node import feature_level
+from shoal.node.node import Node
+from shoal.node.restore import restore
+from shoal.security.token_record import RECORD_FILE, TokenRecord, load_record
+from shoal.security.tokens import TOKENS_FILE, TokenFile, find
+from shoal.server.shoald import require_tokens
+from shoal.storage.dependencies import Means
+from shoal.storage.transfer.backup_file import BackupFile
+from shoal_host.group import main
+from tests.support.fixtures.cluster import PATIENCE_S, Member, Reef, reef, until, voters
+from tests.support.fixtures.http_node import running_board
+from tests.support.fixtures.tokens import add, bearer, revoke
+
+INFO = "/v1/info"
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Reef]:
+    async with reef(tmp_path, monkeypatch) as made:
+        yield made
+
+
+def place(member: Member) -> Path:
+    return member.node.config.data_dir
+
+
+async def lets_in(member: Member, token: str | None) -> bool:
+    headers = {} if token is None else bearer(token)
+    return (await member.board.call("GET", INFO, headers=headers)).status == 200
+
+
+async def join(cluster: Reef, first: Member, node_id: str, token: str, **more: str) -> Member:
+    """Start a board and add it; where nobody leads for a moment it is asked again."""
+    added = await cluster.start(node_id)
+    asked = {"address": cluster.peer_address(node_id), **more}
+    async with asyncio.timeout(PATIENCE_S):
+        while True:
+            reply = await first.board.call("POST", "/v1/cluster/join", asked, headers=bearer(token))
+            if reply.status != 503:
+                break
+            await asyncio.sleep(0.05)
+    assert reply.status == 200, reply.body
+    return added
+
+
+async def until_known(members: Iterable[Member], token: str, *, known: bool = True) -> None:
+    """Until each board's own file has the token, or has it no more; then the board does as its file says."""
+
+    def agree() -> bool:
+        held = [find(TokenFile(place(member)).tokens(), token) is not None for member in members]
+        return all(each is known for each in held)
+
+    members = list(members)
+    async with asyncio.timeout(PATIENCE_S):
+        while not await asyncio.to_thread(agree):  # noqa: ASYNC110 - files tell nobody
+            await asyncio.sleep(0.01)
+        for member in members:
+            # A node that has not read its first token yet lets everybody in, also with that token.
+            while await lets_in(member, token) is not known or await lets_in(member, None):  # noqa: ASYNC110 - it polls
+                await asyncio.sleep(0.05)
+
+
+async def record_of(member: Member) -> TokenRecord:
+    return await asyncio.to_thread(load_record, place(member)) or TokenRecord()
+
+
+async def until_shared(member: Member) -> None:
+    """Until whoever changes tokens there can see that the boards share them."""
+    async with asyncio.timeout(PATIENCE_S):
+        while not (await record_of(member)).shared:  # noqa: ASYNC110 - files tell nobody
+            await asyncio.sleep(0.01)
+
+
+async def until_reached(member: Member, *waits_for: str) -> None:
+    """Until the board says that only these may not have heard of its last change."""
+    async with asyncio.timeout(PATIENCE_S):
+        while True:
+            record = await record_of(member)
+            if record.index > 0 and not record.unshared and record.waits_for == waits_for:
+                return
+            await asyncio.sleep(0.01)
+
+
+async def test_a_token_made_on_one_board_is_good_at_all_until_it_is_revoked_on_any(cluster: Reef) -> None:
+    await cluster.grow()
+    token = await add(cluster.directory / "n2", "admin")
+    await until_known(cluster.up.values(), token)
+    assert [await lets_in(member, None) for member in cluster.up.values()] == [False] * 3
+    await revoke(cluster.directory / "n3", token)
+    await until_known(cluster.up.values(), token, known=False)
+    assert [await lets_in(member, None) for member in cluster.up.values()] == [False] * 3, "it was the last"
+
+
+async def test_changes_on_several_boards_at_once_all_count(cluster: Reef) -> None:
+    await cluster.grow()
+    places = [place(member) for member in cluster.up.values()]
+    old = await asyncio.gather(*(add(directory, "read") for directory in places))
+    for token in old:
+        await until_known(cluster.up.values(), token)
+    new = await asyncio.gather(
+        *(add(directory, "read") for directory in places * 3),
+        *(revoke(directory, token) for directory, token in zip(places, old, strict=True)),
+    )
+    for token in new[: len(places) * 3]:
+        assert token is not None
+        await until_known(cluster.up.values(), token)
+    for token in old:
+        await until_known(cluster.up.values(), token, known=False)
+
+
+async def test_a_board_that_was_off_is_named_and_refuses_a_revoked_token_when_it_is_back(
+    cluster: Reef,
+) -> None:
+    first = await cluster.grow()
+    token, other = await add(place(first), "admin"), await add(place(first), "read")
+    await until_known(cluster.up.values(), token)
+    await until_known(cluster.up.values(), other)
+    await until_reached(first)
+    away = place(cluster.up["n3"])
+    await cluster.stop("n3")
+    await revoke(place(first), token)
+    await until_reached(first, "n3")
+    made, left = await add(away, "append"), len(await asyncio.to_thread(TokenFile(away).tokens))
+    assert left == 3, "it does not know yet"
+    await cluster.start("n3")
+    await until_known(cluster.up.values(), made)
+    await until_known(cluster.up.values(), token, known=False)
+    await until_known(cluster.up.values(), other)
+    await until_reached(first)
+
+
+@pytest.mark.soak
+async def test_a_token_revoked_on_a_board_that_was_off_is_out_everywhere(cluster: Reef) -> None:
+    first = await cluster.grow()
+    token = await add(place(first), "admin")
+    await until_known(cluster.up.values(), token)
+    away = place(cluster.up["n3"])
+    await cluster.stop("n3")
+    await revoke(away, token)
+    await cluster.start("n3")
+    await until_known(cluster.up.values(), token, known=False)
+
+
+@pytest.mark.soak
+async def test_without_a_leader_a_board_lets_in_whom_its_file_names(cluster: Reef) -> None:
+    first = await cluster.grow()
+    token = await add(place(first), "admin")
+    await until_known(cluster.up.values(), token)
+    await cluster.stop("n2")
+    await cluster.stop("n3")
+    made = await add(place(first), "admin")
+    await until_known([first], token)
+    await until_known([first], made)
+    await revoke(place(first), token)
+    await until_known([first], token, known=False)
+
+
+@pytest.mark.soak
+async def test_a_witness_has_the_tokens_and_shares_its_own(cluster: Reef) -> None:
+    first = await cluster.grow(2)
+    old = await add(place(first), "admin")
+    await until_known(cluster.up.values(), old)
+    witness = await join(cluster, first, "w", old, role="witness")
+    await until_known([witness], old)
+    made = await add(place(witness), "admin")
+    await until_known(cluster.up.values(), made)
+    await revoke(place(witness), old)
+    await until_known(cluster.up.values(), old, known=False)
+    await until_reached(first)
+    for node_id in ("w", "n2", "n1"):
+        await cluster.stop(node_id)
+    await asyncio.to_thread((place(witness) / TOKENS_FILE).unlink)
+    witness = await cluster.start("w")
+    assert not await lets_in(witness, None), "it does not know its cluster's level before a leader tells"
+    for node_id in ("n1", "n2"):
+        await cluster.start(node_id)
+    await until_known([witness], made)
+    last = await add(place(witness), "read")
+    await until_known(cluster.up.values(), last)
+
+
+async def test_a_board_added_later_gets_the_tokens_and_brings_no_revoked_one(cluster: Reef) -> None:
+    """Also with a file that was copied there before, and while it applies a log in which the token was still good."""
+    first = await cluster.grow(2)
+    revoked, good = await add(place(first), "admin"), await add(place(first), "admin")
+    await until_known(cluster.up.values(), revoked)
+    await until_known(cluster.up.values(), good)
+    later = cluster.directory / "n3"
+    await asyncio.to_thread(later.mkdir)
+    await asyncio.to_thread(shutil.copy, place(first) / TOKENS_FILE, later)
+    await revoke(place(first), revoked)
+    await until_known(cluster.up.values(), revoked, known=False)
+    own = await add(later, "read")
+    added = await join(cluster, first, "n3", good)
+    await until(lambda: voters(first) == 3)
+    await until_known([added], revoked, known=False)
+    await until_known(cluster.up.values(), own)
+    assert not await lets_in(first, revoked)
+
+
+@pytest.mark.soak
+async def test_files_as_they_were_before_a_revocation_bring_no_token_back(cluster: Reef) -> None:
+    """The power may go between the log and the file, or between the file and what is remembered of it."""
+    first = await cluster.grow()
+    token = await add(place(first), "admin")
+    await until_known(cluster.up.values(), token)
+    await until_reached(cluster.up["n2"])
+    data_dir = place(cluster.up["n2"])
+    before = {
+        name: await asyncio.to_thread((data_dir / name).read_bytes) for name in (TOKENS_FILE, RECORD_FILE)
+    }
+    await revoke(place(first), token)
+    await until_known(cluster.up.values(), token, known=False)
+    for names in ((TOKENS_FILE,), (RECORD_FILE,), (TOKENS_FILE, RECORD_FILE)):
+        await cluster.stop("n2")
+        for name in names:
+            await asyncio.to_thread((data_dir / name).write_bytes, before[name])
+        await cluster.start("n2")
+        await until_known(cluster.up.values(), token, known=False)
+
+
+@pytest.mark.soak
+async def test_a_board_that_is_copied_anew_has_the_tokens_of_now(cluster: Reef) -> None:
+    first = await cluster.grow(2, **{"storage.segment_bytes": 64 * 1024, "storage.commit_rows": 5})
+    revoked, good = await add(place(first), "admin"), await add(place(first), "admin")
+    await until_known(cluster.up.values(), revoked)
+    await until_known(cluster.up.values(), good)
+    await revoke(place(first), revoked)
+    await until_known(cluster.up.values(), revoked, known=False)
+    for _ in range(30):
+        reply = await first.board.append("s", "x" * 8_000, headers=bearer(good))
+        assert reply.status == 201, reply.body
+    await until(lambda: first.node.node._journal.first_index > 1)
+    await join(cluster, first, "n3", good)
+    async with asyncio.timeout(PATIENCE_S):
+        await cluster.up["n3"].node.must_reopen.wait()
+    await cluster.stop("n3")
+    await cluster.start("n3")
+    await until_known(cluster.up.values(), good)
+    await until_known(cluster.up.values(), revoked, known=False)
+
+
+async def test_a_board_whose_token_file_is_gone_stays_closed(cluster: Reef) -> None:
+    first = await cluster.grow()
+    token = await add(place(first), "admin")
+    await until_known(cluster.up.values(), token)
+    await until_reached(first)
+    data_dir = place(cluster.up["n2"])
+    await cluster.stop("n2")
+    await asyncio.to_thread((data_dir / TOKENS_FILE).unlink)
+    back = await cluster.start("n2")
+    assert not await lets_in(back, None)
+    await until_known([back], token)
+
+
+async def test_a_damaged_token_file_is_left_alone_and_lets_nobody_in(cluster: Reef) -> None:
+    first = await cluster.grow()
+    token = await add(place(first), "admin")
+    await until_known(cluster.up.values(), token)
+    path = place(cluster.up["n2"]) / TOKENS_FILE
+    whole = await asyncio.to_thread(path.read_bytes)
+    await asyncio.to_thread(path.write_bytes, whole[:-20])
+    async with asyncio.timeout(PATIENCE_S):
+        while await lets_in(cluster.up["n2"], token):  # noqa: ASYNC110 - it looks again soon
+            await asyncio.sleep(0.05)
+    other = await add(place(first), "admin")
+    await until_reached(first, "n2")
+    assert await asyncio.to_thread(path.read_bytes) == whole[:-20]
+    await asyncio.to_thread(path.write_bytes, whole)
+    await until_known(cluster.up.values(), other)
+
+
+async def test_before_the_level_is_confirmed_each_board_has_its_own_and_a_revoked_one_stays_out(
+    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(feature_level, "LATEST_LEVEL", 1)
+    first = await cluster.grow()
+    monkeypatch.setattr(feature_level, "LATEST_LEVEL", 2)
+    own, common = await add(place(first), "admin"), await add(place(first), "admin")
+    for node_id in ("n2", "n3"):  # as it was to be done then
+        await asyncio.to_thread(shutil.copy, place(first) / TOKENS_FILE, place(cluster.up[node_id]))
+    third = await add(place(cluster.up["n3"]), "admin")
+    await until_known([first, cluster.up["n3"]], common)
+    async with asyncio.timeout(PATIENCE_S):
+        while len((await record_of(first)).seen) < 2:  # noqa: ASYNC110 - files tell nobody
+            await asyncio.sleep(0.01)
+    await revoke(place(first), own)
+    await until_known([cluster.up["n2"]], own)
+    assert not (await record_of(first)).shared
+    confirmed = await first.board.call("POST", "/v1/cluster/confirm", {"level": 2}, headers=bearer(common))
+    assert confirmed.status == 200, confirmed.body
+    await until_known(cluster.up.values(), third)
+    await until_known(cluster.up.values(), own, known=False)
+    await until_known(cluster.up.values(), common)
+
+
+async def shoal(*arguments: str) -> Result:
+    return await asyncio.to_thread(CliRunner().invoke, main, arguments)
+
+
+@pytest.mark.soak
+async def test_the_command_names_boards_that_do_not_know_yet_and_ends_when_all_do(cluster: Reef) -> None:
+    first = await cluster.grow()
+    where = ("--data-dir", str(place(first)))
+    await until_shared(first)
+    made = await shoal("tokens", "create", "--role", "admin", *where)
+    assert (made.exit_code, "every board of the cluster has the token" in made.stderr) == (0, True), (
+        made.stderr
+    )
+    for member in cluster.up.values():
+        assert find(await asyncio.to_thread(TokenFile(place(member)).tokens), made.stdout.strip())
+    listed = await shoal("tokens", "list", "--json", "--data-dir", str(place(cluster.up["n2"])))
+    token_id = json.loads(listed.stdout)["tokens"][0]["id"]
+    other = await shoal("tokens", "create", "--role", "admin", "--json", *where)
+    await cluster.stop("n3")
+    short = await shoal("tokens", "revoke", json.loads(other.stdout)["id"], "--wait", "1", *where)
+    assert (short.exit_code, "waiting for n3" in short.stderr) == (5, True), short.stderr
+    revoking = asyncio.create_task(shoal("tokens", "revoke", token_id, *where))
+    await until_reached(first, "n3")
+    await cluster.start("n3")
+    revoked = await revoking
+    assert (revoked.exit_code, "every board of the cluster refuses the token" in revoked.stderr) == (0, True)
+
+
+async def test_a_backup_of_a_cluster_has_no_tokens(cluster: Reef, tmp_path: Path) -> None:
+    first = await cluster.grow(2)
+    token, revoked = await add(place(first), "admin"), await add(place(first), "read")
+    await until_known(cluster.up.values(), token)
+    await until_known(cluster.up.values(), revoked)
+    kept = await asyncio.to_thread(TokenFile(place(first)).tokens)
+    await revoke(place(first), revoked)
+    await until_known(cluster.up.values(), revoked, known=False)
+    backup = await first.board.call("GET", "/v1/backup", headers=bearer(token))
+    assert backup.status == 200
+    assert not [each.id for each in kept if each.id.encode() in backup.body]
+    await asyncio.to_thread((tmp_path / "backup").write_bytes, backup.body)
+    file, config = await asyncio.to_thread(BackupFile, tmp_path / "backup"), Config(data_dir=tmp_path / "new")
+    await asyncio.to_thread(restore, [file], config, Means(), lambda _: None)
+    async with await Node.open(config) as restored:
+        assert restored.stores
+        assert restored.shared_tokens == SharedTokens()
+
+
+async def test_a_board_that_runs_by_itself_again_waits_for_nobody_and_stays_closed(cluster: Reef) -> None:
+    first = await cluster.start("n1", bootstrap_expect=1)
+    token = await add(place(first), "admin")
+    await until_reached(first)
+    await cluster.stop("n1")
+    async with running_board(place(first)) as board:
+        where = ("--data-dir", str(place(first)))
+        listed = json.loads((await shoal("tokens", "list", "--json", *where)).stdout)["tokens"]
+        revoked = await shoal("tokens", "revoke", listed[0]["id"], *where)
+        assert (revoked.exit_code, "waiting" in revoked.stderr) == (0, False)
+        await asyncio.to_thread((place(first) / TOKENS_FILE).unlink)
+        assert (await board.call("GET", INFO)).status == 401
+    again = await cluster.start("n1")
+    await until_known([again], token, known=False)
+    assert not await lets_in(again, None)
+
+
+def test_a_board_of_a_cluster_waits_for_its_tokens_where_others_can_reach_it(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """It lets nobody in meanwhile; a board alone would wait in vain."""
+    tokens = TokenFile(tmp_path)
+    require_tokens(Config(data_dir=tmp_path, listen="0.0.0.0:4589", mode="cluster"), tokens)
+    assert f"shoal tokens create --role admin --data-dir {tmp_path}" in caplog.text
+    with pytest.raises(ConfigError, match="there are no access tokens"):
+        require_tokens(Config(data_dir=tmp_path, listen="0.0.0.0:4589"), tokens)

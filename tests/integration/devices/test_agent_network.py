@@ -1,0 +1,93 @@
+"""The repair port and mDNS, on loopback."""
+
+import asyncio
+import os
+import socket
+from random import Random
+
+import aiohttp
+import pytest
+from zeroconf import DNSIncoming, DNSOutgoing, DNSQuestion
+
+from shoal.firmware.status import REPAIR_PORT
+from shoal.security.tokens import TokenFile
+from shoal_device import mdns
+from shoal_device.api import DeviceApi
+from shoal_device.repair import PATIENCE_S, RepairPort
+from shoal_device.updates.rauc import RaucEngine
+from shoal_device.updates.service import UpdateService
+from tests.support.fixtures.board_files import board_paths, publish
+from tests.support.fixtures.http_node import running_board
+
+HOST = socket.inet_ntoa(b"\x7f" + os.getpid().to_bytes(3))
+"""The port is fixed, so each test process has its own loopback address."""
+
+
+async def ask(token=""):
+    async with aiohttp.request(
+        "GET", f"http://{HOST}:{REPAIR_PORT}/v1/device", headers={"Authorization": f"Bearer {token}"}
+    ) as answer:
+        return answer.status, (await answer.json()).get("detail")
+
+
+async def test_the_repair_port_listens_only_when_needed_and_only_to_admins(tmp_path):
+    paths = await asyncio.to_thread(board_paths, tmp_path)
+    paths.store_config.write_text(f'listen = "{HOST}:1"\n')
+    port, tokens = (
+        RepairPort(paths, DeviceApi(paths, UpdateService(paths, RaucEngine)).handle, print),
+        TokenFile(paths.store),
+    )
+    waiting = publish(paths, store_ready=False)
+    await port.update(waiting, 0)
+    with pytest.raises(aiohttp.ClientConnectorError):
+        await ask()
+    await port.update(waiting, PATIENCE_S)
+    assert await ask() == (401, "This board needs repair because its store does not become ready.")
+    for role, streams, expected in (("append", [], 403), ("admin", ["a"], 403), ("admin", [], 200)):
+        token = await asyncio.to_thread(tokens.add, role, streams=streams)
+        while (status := (await ask(token))[0]) == 401:  # tokens are cached for a moment
+            pass
+        assert status == expected
+    await port.update(publish(paths), 100)
+    with pytest.raises(aiohttp.ClientConnectorError):
+        await ask()
+    paths.store_config.write_text(f'listen = "{HOST}:1"\nhttp.tls_cert = "lost"\nhttp.tls_key = "lost"\n')
+    await port.update(publish(paths, repair=True), 101)
+    assert (await ask(token))[0] == 401
+    await port.close()
+
+
+async def test_a_node_without_an_agent_says_so(tmp_path):
+    async with running_board(tmp_path / "data") as board:
+        answer = await board.call("GET", "/v1/device")
+        assert (answer.status, "has no agent" in answer.json["detail"]) == (404, True)
+
+
+def query(*names):
+    outgoing = DNSOutgoing(0, multicast=False, id_=7)
+    for name in names:
+        outgoing.add_question(DNSQuestion(name, 1, 1))
+    return outgoing.packets()[0]
+
+
+async def test_mdns_answers_with_the_current_address():
+    node = f"Barn{os.getpid()}"
+    responder, loop = mdns.MdnsResponder(node, print), asyncio.get_running_loop()
+    with socket.socket(type=socket.SOCK_DGRAM) as client:
+        client.setblocking(False)
+        client.bind(("127.0.0.1", 0))
+        client.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton("127.0.0.1"))
+        for address in ("127.0.0.2", "127.0.0.3"):
+            await responder.update({mdns.Interface("lo", socket.if_nametoindex("lo"), (address,))})
+            client.sendto(query("other.local.", f"{node.upper()}.local."), mdns.GROUP)
+            answer = DNSIncoming(await loop.sock_recv(client, 1500))
+            assert (answer.id, answer.answers()[0].address) == (7, socket.inet_aton(address))
+    await responder.update(set())
+
+
+def test_mdns_ignores_other_names_and_damaged_packets():
+    random, name = Random(1), mdns.encode_name("barn")
+    for _ in range(3000):
+        packet = bytearray(query("shed.local.", "house.local."))
+        packet[random.randrange(len(packet))] = random.randrange(256)
+        assert mdns.question_about(name, bytes(packet[: random.randrange(80)])) is None

@@ -1,0 +1,170 @@
+"""`GET /v1/backup`: who gets one, what it holds, and what it costs the board while somebody reads it."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from contextlib import aclosing
+from functools import partial
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from shoal.errors import InvalidRequest, Unavailable
+from shoal.node.backups import Backups
+from shoal.node.node import Means, Node
+from shoal.security.tokens import TokenFile
+from shoal.server.shoald import DRAIN_S
+from shoal.storage.disk.workers import run_job
+from shoal.storage.transfer.backup_file import BackupFile, encode_since
+from shoal.testing.clock import FakeClock
+from shoal.types import ANY_VERSION
+from tests.support.fixtures.backups import back_up, fill, restored
+from tests.support.fixtures.http_node import Board, running_board
+from tests.support.fixtures.nodes import FailingFiles, events, everything, opened, small
+from tests.support.fixtures.tokens import add, bearer
+
+
+async def saved(board: Board, path: Path, query: str = "") -> BackupFile:
+    """What the board answers, as a file."""
+    reply = await board.call("GET", f"/v1/backup{query}")
+    assert reply.status == 200, reply.body
+    assert reply.headers["Content-Type"] == "application/octet-stream"
+    path.write_bytes(reply.body)
+    return await asyncio.to_thread(BackupFile, path)
+
+
+async def test_the_answer_is_a_backup_file_and_needs_an_admin_for_all_streams(tmp_path: Path) -> None:
+    data_dir = tmp_path / "data"
+    admin, confined = await add(data_dir, "admin"), await add(data_dir, "admin", streams=["a"])
+    append = await add(data_dir, "append")
+    async with running_board(data_dir) as board:
+        assert (await board.append("a", 1, headers=bearer(admin))).status == 201
+        for text, status in ((append, 403), (confined, 403), ("nobody", 401)):
+            assert (await board.call("GET", "/v1/backup", headers=bearer(text))).status == status
+        reply = await board.call("GET", "/v1/backup", headers=bearer(admin))
+        info = (await board.call("GET", "/v1/info", headers=bearer(admin))).json["node"]
+    (tmp_path / "saved").write_bytes(reply.body)
+    config = await restored([await asyncio.to_thread(BackupFile, tmp_path / "saved")], tmp_path / "new")
+    async with opened(config) as node:
+        (event,) = await node.store("main").streams.read("a")
+        assert event.data == 1
+    secrets = [admin, info["node_id"], info["cluster_id"], info["incarnation"], str(data_dir)]
+    secrets += [token.sha256 for token in await asyncio.to_thread(TokenFile(data_dir).tokens)]
+    for secret in secrets:
+        assert secret.encode() not in reply.body
+    assert bytes.fromhex(info["incarnation"]) not in reply.body
+    assert not (tmp_path / "new" / "tokens.json").exists()
+
+
+async def test_a_reader_that_leaves_makes_room_for_the_next_one(tmp_path: Path) -> None:
+    async with running_board(tmp_path / "data") as board:
+        for number in range(8):
+            assert (await board.append("s", "x" * 1_000_000 + str(number))).status == 201
+        for _ in range(3):
+            async with board.session.get(f"{board.url}/v1/backup") as answer:
+                assert answer.status == 200
+                await answer.content.readexactly(300_000)
+                second = await board.call("GET", "/v1/backup")
+                assert (second.status, second.code) == (429, "too-busy")
+                assert "another backup of this board is being made" in second.json["detail"]
+                answer.close()
+            async with asyncio.timeout(20):
+                while (await board.call("GET", "/v1/backup")).status == 429:  # noqa: ASYNC110 - the board tells nobody
+                    await asyncio.sleep(0.01)
+
+
+async def test_a_node_that_closes_ends_the_backup_at_once(tmp_path: Path) -> None:
+    async with aiohttp.ClientSession() as session:
+        async with running_board(tmp_path / "data") as board:
+            for number in range(8):
+                assert (await board.append("s", "x" * 1_000_000 + str(number))).status == 201
+            answer = await session.get(f"{board.url}/v1/backup")
+            await answer.content.readexactly(100)
+            began = asyncio.get_running_loop().time()
+        assert asyncio.get_running_loop().time() - began < DRAIN_S / 2
+        with pytest.raises(aiohttp.ClientError):
+            await answer.read()
+
+
+def wal_bytes(node: Node) -> int:
+    """What is left of the logs of SQLite when all that is committed is moved into the files."""
+    node._engine.commit()
+    databases = [node._engine.catalog, *(store.db for store in node._engine.stores.values())]
+    for database in databases:
+        database.connection.set_busy_timeout(0)
+        database.shrink_wal()
+    return sum(database.wal_bytes() for database in databases)
+
+
+@pytest.mark.parametrize("free", [None, 0])
+async def test_a_slow_reader_holds_no_log_of_sqlite_unless_the_disk_is_full(
+    tmp_path: Path, free: int | None
+) -> None:
+    """What must be of one entry is set aside; the same bytes come where there is no room for that."""
+    files = FailingFiles()
+    async with opened(small(tmp_path / "data"), Means(clock=FakeClock(), files=files)) as node:  # type: ignore[arg-type] # answers what the real ones do
+        await fill(node)
+        store = node.store("main")
+        for number in range(4):
+            await store.snapshots.save("a", number, "x" * 400_000)
+        files.free = free
+        shown, held, parts = await everything(node), [], []
+        async with aclosing(Backups(node).parts(None)) as made:
+            async for part in made:
+                parts.append(part)
+                held.append(await run_job(node._threads.writer, partial(wal_bytes, node)))
+                if free is None:
+                    await store.streams.append("later", ANY_VERSION, events(1))
+    assert any(held) is (free == 0)
+    (tmp_path / "saved").write_bytes(b"".join(parts))
+    async with opened(
+        await restored([await asyncio.to_thread(BackupFile, tmp_path / "saved")], tmp_path / "new")
+    ) as new:
+        again = await everything(new)
+    if free is None:
+        assert 20 < again["main"]["head"] <= 24
+        again["main"] = shown["main"] = None
+    assert again == shown
+
+
+class TestSince:
+    async def test_over_http_it_makes_an_increment(self, tmp_path: Path) -> None:
+        async with running_board(tmp_path / "data") as board:
+            await board.append("s", 1)
+            whole = await saved(board, tmp_path / "whole")
+            await board.append("s", 2)
+            increment = await saved(board, tmp_path / "increment", f"?since={encode_since(whole.since)}")
+            assert increment.head.base == whole.digest
+            assert (await board.call("GET", "/v1/backup?since=monday.shoal")).code == "invalid-request"
+        async with opened(await restored([whole, increment], tmp_path / "new")) as node:
+            assert [event.data for event in await node.store("main").streams.read("s")] == [1, 2]
+
+    async def test_a_backup_of_another_board_is_refused(self, tmp_path: Path) -> None:
+        async with opened(small(tmp_path / "a")) as node:
+            await fill(node)
+            whole = await back_up(node, tmp_path / "whole")
+        for config in (small(tmp_path / "b"), await restored([whole], tmp_path / "new")):
+            async with opened(config) as node:
+                with pytest.raises(
+                    InvalidRequest, match=r"whole is a backup of another board .* without --since"
+                ):
+                    await back_up(node, tmp_path / "increment", whole)
+
+    async def test_a_data_directory_that_was_put_back_by_hand_is_found_out(self, tmp_path: Path) -> None:
+        """Nothing tells its history from the other one but the events themselves."""
+        async with opened(small(tmp_path / "data")) as node:
+            await node.store("main").streams.append("s", ANY_VERSION, events(3))
+        copy = tmp_path / "copy"
+        await asyncio.to_thread(shutil.copytree, tmp_path / "data", copy)
+        async with opened(small(tmp_path / "data")) as node:
+            await node.store("main").streams.append("s", ANY_VERSION, events(2))
+            whole = await back_up(node, tmp_path / "whole")
+        async with opened(small(copy)) as node:
+            with pytest.raises(Unavailable, match="does not have everything yet that is in whole"):
+                await back_up(node, tmp_path / "increment", whole)
+            await node.store("main").streams.append("t", ANY_VERSION, events(4))
+            await node.store("main").streams.append("t", ANY_VERSION, events(4))
+            with pytest.raises(InvalidRequest, match="the events of store main are not those that whole has"):
+                await back_up(node, tmp_path / "increment", whole)

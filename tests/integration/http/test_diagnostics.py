@@ -1,0 +1,90 @@
+"""What a board tells about a token, its disk, its certificates and its log."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import signal
+import ssl
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from shoal.http.routes.admin.diagnostics import Diagnostics
+from shoal.observe import wear
+from shoal.security.identity import issue
+from shoal.security.tokens import TokenFile
+from shoal.server import shoald
+from tests.support.fixtures.cluster import reef
+from tests.support.fixtures.http_node import Board, running_board
+from tests.support.fixtures.tokens import add, bearer
+from tests.support.processes.shoald import Shoald
+
+
+async def test_a_token_is_told_its_own_rights(tmp_path: Path) -> None:
+    named = await asyncio.to_thread(TokenFile(tmp_path).add, "append", name="barn", streams=["barn-*"])
+    plain = await add(tmp_path, "read")
+    async with running_board(tmp_path) as board:
+        told = [(await board.call("GET", "/v1/access", headers=bearer(each))).json for each in (named, plain)]
+    assert told == [
+        {"role": "append", "streams": ["barn-*"], "name": "barn"},
+        {"role": "read", "streams": [], "name": None},
+    ]
+
+
+async def test_a_new_board_describes_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shoald, "WARM_UP_S", 0)
+    monkeypatch.setattr(wear, "SAMPLE_S", 1e-9)
+    async with running_board(tmp_path) as board:
+        assert (await board.call("GET", "/v1/access")).json == {"role": "admin", "streams": [], "name": None}
+        await board.append("s", "x" * 100)
+        told, metrics = (await board.call("GET", "/v1/board")).json, await board.call("GET", "/metrics")
+    assert (told["firmware"], told["certificates"]) == (False, [])
+    assert told["data_bytes"] > 256 * 1024
+    assert f"shoal_event_bytes_total {told['wear']['payload_bytes']}.0" in metrics.body.decode()
+    assert (told["wear"]["bytes_per_day"] is None) == (told["wear"]["written_bytes"] is None)
+
+
+async def test_the_certificates_are_those_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with reef(tmp_path, monkeypatch) as cluster:
+        member, keys = await cluster.start("n1", **{"http.tls": "cluster"}), tmp_path / "tls" / "n1"
+
+        async def certificates() -> list[dict[str, str]]:
+            return list((await member.board.call("GET", "/v1/board", ssl=False)).json["certificates"])
+
+        before = await certificates()
+        await asyncio.to_thread(issue, cluster.authority, "n1", keys, hosts=["barn.lan"])
+        assert await certificates() == before
+        await member.shoald.reload()
+        https, peers = await certificates()
+    assert https == peers | {"use": "https"}
+    assert (peers["use"], peers["not_after"]) == ("cluster", "9999-12-31T23:59:59Z")
+    assert "CN=n1" in https["subject"] != https["issuer"]
+    assert {"barn.lan", "127.0.0.1"} <= set(https["names"])
+    der = ssl.PEM_cert_to_DER_cert((keys / "cert.pem").read_text())
+    assert https["sha256"] == hashlib.sha256(der).hexdigest()
+
+
+def test_a_certificate_that_cannot_be_described_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    assert Diagnostics(certificates={"https": lambda: b"odd"}).summarize_certificates() == []
+    assert "https certificate is in use, but cannot be described" in caplog.text
+
+
+async def test_a_process_shows_its_log_and_loads_no_cryptography_without_certificates(tmp_path: Path) -> None:
+    process = Shoald(tmp_path / "data")
+    try:
+        await process.start()
+        async with aiohttp.ClientSession() as session, asyncio.timeout(20):
+            board = Board(process.url, session)
+            ready = (await board.call("GET", "/v1/log")).json["lines"][-1]
+            assert ready["message"].startswith(f"shoald ready on {process.url}")
+            os.kill(process.pid, signal.SIGHUP)
+            while not (lines := (await board.call("GET", f"/v1/log?after={ready['number']}")).json["lines"]):
+                pass
+            assert lines[0]["message"].startswith("SIGHUP")
+            assert (await board.call("GET", "/v1/board")).status == 200
+        assert "/cryptography/" not in await asyncio.to_thread(Path(f"/proc/{process.pid}/maps").read_text)
+    finally:
+        await process.close()

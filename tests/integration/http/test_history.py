@@ -1,0 +1,105 @@
+"""`Shoal-History`: every answer about a store names the history of its positions, and those of another are refused."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from shoal.http.protocol.context import HISTORY
+from shoal.http.service import ROUTES
+from tests.support.fakes.served_subscriptions import Served, subscription_board
+
+OF_STORE = [route for route in ROUTES if route.of_store]
+REQUIRED = {"/streams/{stream_id}/version_at": "?at=1", "/scavenge": "?pattern=s", "/series": "?field=n"}
+IDS = {"stream_id": "orders", "version": "0", "event_id": "id", "name": "s", "correction": "c"}
+
+
+def path_of(route: Any) -> str:
+    return f"/v1{route.path}{REQUIRED.get(route.path, '')}".format(**IDS)
+
+
+@pytest_asyncio.fixture
+async def served(tmp_path: Path) -> AsyncIterator[Served]:
+    async with subscription_board(tmp_path, {"http.heartbeat_ms": 100}) as made:
+        assert (await made.board.append("orders", 1, 2)).status == 201
+        yield made
+
+
+@pytest.mark.parametrize("route", OF_STORE, ids=lambda route: f"{route.method} {route.path}")
+async def test_every_answer_names_the_history_and_every_route_refuses_another(
+    served: Served, route: Any
+) -> None:
+    """Whatever else is wrong with the request."""
+    board = served.board
+    served.subscriptions.events = []
+    answer = await board.call(route.method, path_of(route), headers={"Accept": "application/json"})
+    assert answer.headers[HISTORY] == "memory"
+    refused = await board.call(route.method, path_of(route), headers={HISTORY: "before"})
+    assert refused.status == 409
+    if route.method != "HEAD":
+        assert refused.code == "other-history"
+        told = refused.json
+        assert (told["expected_history"], told["actual_history"]) == ("before", "memory")
+
+
+@pytest.mark.parametrize("path", ["/v1/events", "/v1/subscriptions/s/parked", "/v1/subscriptions/s/events"])
+async def test_who_cannot_send_headers_names_the_history_in_the_query(served: Served, path: str) -> None:
+    headers = {"Accept": "text/event-stream, application/json"}
+    refused = await served.board.call("GET", f"{path}?history=before", headers=headers)
+    assert (refused.status, refused.code) == (409, "other-history")
+    headers[HISTORY] = "memory"
+    refused = await served.board.call("GET", f"{path}?history=before", headers=headers)
+    assert refused.code == "other-history"
+
+
+async def test_live_answers_name_the_history(served: Served) -> None:
+    for path in ("/v1/events", "/v1/streams/orders", "/v1/subscriptions/s/events"):
+        url, headers = served.board.url + path, {"Accept": "text/event-stream", HISTORY: "memory"}
+        async with served.board.session.get(url, headers=headers) as answer:
+            assert (answer.status, answer.headers[HISTORY]) == (200, "memory")
+
+
+async def test_a_tail_ends_when_its_store_begins_another_history(served: Served) -> None:
+    """As a recovered board does: whoever resumes the tail is refused then."""
+    async with served.board.session.get(
+        f"{served.board.url}/v1/events", headers={"Accept": "text/event-stream"}
+    ) as answer:
+        await answer.content.readuntil(b"caught-up")
+        store: Any = served.service.context.node.store("main")
+        store.history = "after"
+        async with asyncio.timeout(10):
+            await answer.content.read()
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body", "headers", "pointer"),
+    [
+        ("GET", "/v1/events?after=3", None, {}, "after"),
+        ("GET", "/v1/events?after=4&direction=backward", None, {}, "after"),
+        ("GET", "/v1/events?after=3", None, {"Accept": "text/event-stream"}, "after"),
+        ("GET", "/v1/events", None, {"Accept": "text/event-stream", "Last-Event-ID": "3"}, "Last-Event-ID"),
+        ("GET", "/v1/streams/orders", None, {"Last-Event-ID": "3"}, "Last-Event-ID"),
+        ("POST", "/v1/query", {"items": [{"types": ["t"]}], "after": 3}, {}, "/after"),
+        (
+            "POST",
+            "/v1/append",
+            {
+                "writes": [{"stream_id": "s", "events": [{"event_type": "t", "data": 1}]}],
+                "condition": {"query": {"items": [{"types": ["x"]}]}, "after": 3},
+            },
+            {},
+            "/condition/after",
+        ),
+    ],
+)
+async def test_a_position_after_the_head_is_refused_and_the_head_told(
+    served: Served, method: str, path: str, body: Any, headers: dict[str, str], pointer: str
+) -> None:
+    refused = await served.board.call(method, path, body, headers=headers)
+    assert (refused.status, refused.code) == (400, "invalid-request")
+    assert (refused.json["head"], refused.json["pointer"]) == (2, pointer)

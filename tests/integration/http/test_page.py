@@ -1,0 +1,57 @@
+"""How the files of the web page are served. tests/page tries the page in a browser."""
+
+from __future__ import annotations
+
+import re
+
+from shoal.http.page import FILES
+from tests.support.fixtures import tokens
+from tests.support.fixtures.http_node import running_board
+
+CONTENTS = {path.relative_to(FILES).as_posix(): path.read_bytes() for path in FILES.rglob("*.*")}
+
+
+def test_the_page_is_small_and_never_parses_text_as_html() -> None:
+    everything = b"".join(CONTENTS.values())
+    assert len(everything) < 150_000
+    assert re.findall(rb"innerHTML|outerHTML|insertAdjacentHTML|document\.write|DOMParser", everything) == []
+
+
+async def test_every_file_is_served_with_its_policy_and_can_be_cached(tmp_path) -> None:
+    async with running_board(tmp_path) as board:
+        for name, content in CONTENTS.items():
+            path = "/" if name == "index.html" else f"/page/{name}"
+            reply = await board.call("GET", path, headers={"If-None-Match": '"of an earlier release"'})
+            assert reply.body == content
+            policy = set(reply.headers["Content-Security-Policy"].split("; "))
+            assert {"default-src 'none'", "script-src 'self'", "frame-ancestors 'none'"} <= policy
+            assert (
+                await board.call("GET", path, headers={"If-None-Match": reply.headers["ETag"]})
+            ).status == 304
+
+
+async def test_nothing_else_is_served(tmp_path) -> None:
+    async with running_board(tmp_path) as board:
+        for path in ("/page/none.js", "/page/", "/page/../types.py", "/page/../page/api.js", "/page/%00.js"):
+            assert (await board.call("GET", path)).code == "not-found"
+        assert (await board.call("POST", "/")).status == 405
+
+
+async def test_other_sites_may_link_to_the_page_but_not_serve_it_under_their_name(tmp_path) -> None:
+    async with running_board(tmp_path) as board:
+        assert (await board.call("GET", "/", headers={"Sec-Fetch-Site": "cross-site"})).status == 200
+        assert (await board.call("GET", "/", headers={"Host": "other.example"})).code == "forbidden"
+
+
+async def test_a_board_with_tokens_serves_a_page_that_asks_for_one(tmp_path) -> None:
+    await tokens.add(tmp_path, "admin")
+    async with running_board(tmp_path) as board:
+        assert (
+            b"<body data-needs-token>" in (await board.call("GET", "/", headers={"Host": "barn.local"})).body
+        )
+
+
+async def test_the_page_can_be_switched_off(tmp_path) -> None:
+    async with running_board(tmp_path, {"http.page": False}) as board:
+        for path in ("/", "/page/main.js"):
+            assert (await board.call("GET", path)).code == "not-found"

@@ -1,0 +1,179 @@
+"""`If-Match` and `If-None-Match` are honoured or refused on every route, and HEAD is answered wherever GET is."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from shoal.http.protocol.context import HISTORY
+from shoal.http.protocol.preconditions import MATCH, NONE_MATCH
+from shoal.http.service import ROUTES
+from tests.support.fakes.served_subscriptions import Served, subscription_board
+from tests.support.fixtures.http_node import Board
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+IDS = {
+    "device": "pump",
+    "log": "0" * 16,
+    "target": "default",
+    "file": "log.py",
+    "stream_id": "s",
+    "version": "0",
+    "event_id": "id",
+    "name": "s",
+    "store": "main",
+    "correction": "c",
+    "service": "store",
+    "sha256": "0" * 64,
+}
+REFUSING = [route for route in ROUTES if route.method not in {"GET", "HEAD"} and MATCH not in route.headers]
+READING = [route for route in ROUTES if route.method == "GET"]
+CBOR = {"Accept": "application/cbor"}
+
+
+def named(route: Any) -> str:
+    return f"{route.method} {route.path}"
+
+
+def path_of(route: Any) -> str:
+    return route.paths()[0].format(**IDS)
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def served(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Served]:
+    """One for all tests, none of which changes what others look at."""
+    async with subscription_board(tmp_path_factory.mktemp("served"), {}) as made:
+        assert (
+            await made.board.append("s", {"event_type": "t", "data": 1, "event_id": "id"}, 2)
+        ).status == 201
+        yield made
+
+
+@pytest.mark.parametrize("header", [{MATCH: '"7"'}, {MATCH: "*"}, {NONE_MATCH: "*"}])
+@pytest.mark.parametrize("route", REFUSING, ids=named)
+async def test_a_route_that_honours_no_condition_refuses_it(
+    served: Served, route: Any, header: dict[str, str]
+) -> None:
+    board = served.board
+    served.subscriptions.calls.clear()
+    refused = await board.call(route.method, path_of(route), headers=header)
+    assert (refused.status, refused.code) == (400, "invalid-request")
+    assert refused.json["pointer"] == next(iter(header))
+    assert served.subscriptions.calls == []
+    assert (await board.call("GET", "/v1/streams/s")).json["version"] == 1
+
+
+@pytest.mark.parametrize("header", ["If-Unmodified-Since", "Content-Range", "Idempotency-Key"])
+async def test_what_no_route_understands_is_refused_by_changes_alone(served: Served, header: str) -> None:
+    for method in ("POST", "DELETE"):
+        refused = await served.board.call(method, "/v1/streams/s", [], headers={header: "x"})
+        assert (refused.code, refused.json["pointer"]) == ("invalid-request", header)
+    assert (await served.board.call("GET", "/v1/streams/s", headers={header: "x"})).status == 200
+
+
+@pytest.mark.parametrize(
+    ("headers", "query", "status"),
+    [
+        ({MATCH: '"0"'}, "", 412),
+        ({MATCH: '"2"'}, "?hard=true", 412),
+        ({NONE_MATCH: "*"}, "", 412),
+        ({MATCH: "1"}, "", 400),
+        ({MATCH: 'W/"1"'}, "", 400),
+        ({MATCH: '"1"'}, "?expected_version=1", 400),
+        ({}, "?expected_version=0", 409),
+        ({}, "?expected_version=-3", 400),
+        ({MATCH: '"1"'}, "", 204),
+        ({MATCH: "*"}, "?hard=true", 204),
+    ],
+)
+async def test_a_stream_is_deleted_only_at_the_version_that_is_expected(
+    board: Board, headers: dict[str, str], query: str, status: int
+) -> None:
+    await board.append("s", 1, 2)
+    reply = await board.call("DELETE", f"/v1/streams/s{query}", headers=headers)
+    assert reply.status == status
+    if status in {409, 412}:
+        assert (reply.code, reply.json["actual_version"]) == ("wrong-expected-version", 1)
+    left = await board.call("GET", "/v1/streams/s")
+    assert (left.status == 200) is (status != 204)
+
+
+async def test_a_stream_that_is_missing_is_at_no_version(board: Board) -> None:
+    for condition in ('"0"', "*"):
+        assert (await board.call("DELETE", "/v1/streams/s", headers={MATCH: condition})).status == 412
+    assert (await board.call("DELETE", "/v1/streams/s", headers={NONE_MATCH: "*"})).status == 204
+
+
+@pytest.mark.parametrize("accept", ["application/json", "application/cbor", "application/x-ndjson"])
+@pytest.mark.parametrize("method", ["GET", "HEAD"])
+async def test_who_has_a_stream_as_it_is_gets_no_body(board: Board, method: str, accept: str) -> None:
+    await board.append("s", 1, 2)
+    whole = await board.call(method, "/v1/streams/s", headers={"Accept": accept})
+    etag = whole.headers["ETag"]
+    for known in (etag, f"W/{etag}", f'"0", {etag}', "*"):
+        same = await board.call(method, "/v1/streams/s", headers={"Accept": accept, NONE_MATCH: known})
+        assert (same.status, same.body, same.headers["ETag"]) == (304, b"", etag)
+        assert same.headers[HISTORY] == whole.headers[HISTORY]
+        assert same.headers["Vary"] == "Accept"
+    await board.append("s", 3)
+    for header in ({NONE_MATCH: etag}, {MATCH: '"2"'}, {MATCH: "*"}):
+        changed = await board.call(method, "/v1/streams/s", headers={"Accept": accept, **header})
+        assert (changed.status, changed.headers["ETag"]) == (200, '"2"')
+    for header, status in (({MATCH: etag}, 412), ({NONE_MATCH: "2"}, 400), ({MATCH: "x"}, 400)):
+        assert (await board.call(method, "/v1/streams/s", headers=header)).status == status
+    assert (await board.call(method, "/v1/streams/none", headers={NONE_MATCH: "*"})).status == 404
+
+
+async def test_what_has_no_etag_is_answered_whole_to_who_knows_another(board: Board) -> None:
+    await board.append("s", 1)
+    for path in ("/v1/events", "/v1/streams/s/0", "/v1/streams"):
+        assert (await board.call("GET", path, headers={NONE_MATCH: '"0"'})).status == 200
+        for header in ({NONE_MATCH: "*"}, {MATCH: '"0"'}):
+            assert (await board.call("GET", path, headers=header)).code == "invalid-request"
+    live = {"Accept": "text/event-stream", MATCH: '"0"'}
+    assert (await board.call("GET", "/v1/streams/s", headers=live)).code == "invalid-request"
+
+
+@pytest.mark.parametrize("route", READING, ids=named)
+async def test_head_is_answered_wherever_get_is_and_takes_no_effect(served: Served, route: Any) -> None:
+    board, path = served.board, path_of(route)
+    served.subscriptions.calls.clear()
+    live = route.offers == ("text/event-stream",)
+    if not live and path != "/v1/backup":
+        whole = await board.call("GET", path)
+        told = await board.call("HEAD", path)
+        assert (told.status, told.body) == (whole.status, b"")
+        for name in (HISTORY, "Shoal-Position", "ETag", "Vary"):
+            assert told.headers.get(name) == whole.headers.get(name)
+    if (
+        "text/event-stream" in route.offers and route.path != "/streams/{stream_id}"
+    ):  # which has a HEAD of its own
+        told = await board.call("HEAD", path, headers={"Accept": "text/event-stream"})
+        assert (told.status, told.body) == (200, b"")
+        assert told.headers["Content-Type"].startswith("text/event-stream")
+        assert told.headers[HISTORY] == "memory"
+    assert [call for call in served.subscriptions.calls if call[0] == "push"] == []
+
+
+@pytest.mark.parametrize("route", [route for route in ROUTES if len(route.offers) > 1], ids=named)
+async def test_what_depends_on_accept_says_so(served: Served, route: Any) -> None:
+    """Refusals too, so that no cache gives one form to who asks for the other."""
+    served.subscriptions.events = []
+    reply = await served.board.call(route.method, path_of(route), headers=CBOR)
+    assert reply.headers["Vary"] == "Accept"
+
+
+async def test_an_append_says_so_too(board: Board) -> None:
+    assert (await board.append("s", 1)).headers["Vary"] == "Accept"
+
+
+@pytest.mark.parametrize("accept", ["application/json", "application/cbor", "application/x-ndjson"])
+async def test_caches_may_not_keep_a_page_whose_etag_outlives_its_events(board: Board, accept: str) -> None:
+    """A browser would ask with the ETag by itself, get 304, and go on showing events that were removed."""
+    await board.append("s", 1, 2)
+    page = await board.call("GET", "/v1/streams/s", headers={"Accept": accept})
+    assert page.headers.get("Cache-Control") == "no-store"

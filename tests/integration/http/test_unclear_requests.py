@@ -1,0 +1,77 @@
+"""Requests that would be misread are refused with the remedy: times in other units, and slashes in ids."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import cbor2
+import pytest
+
+from tests.support.fixtures import tokens as token_kit
+from tests.support.fixtures.http_node import Board, running_board
+
+SECONDS = 1_768_039_200
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+
+@pytest.mark.parametrize("time", [SECONDS, str(SECONDS * 10**3), SECONDS * 10**9, SECONDS + 0.5])
+async def test_occurred_at_is_refused_with_its_unit_in_json_and_cbor(board: Board, time: object) -> None:
+    events = [{"event_type": "t", "data": 1, "occurred_at": time}]
+    for path, body in (("streams/s", events), ("append", {"writes": [{"stream_id": "s", "events": events}]})):
+        for sent, headers in ((body, {}), (cbor2.dumps(body), {"Content-Type": "application/cbor"})):
+            refused = await board.call("POST", f"/v1/{path}", sent, headers=headers)
+            assert refused.status == 400
+            assert refused.json["pointer"].endswith("/0/occurred_at")
+            assert "microseconds since 1970" in refused.json["detail"]
+
+
+@pytest.mark.parametrize(
+    ("path", "name"),
+    [
+        ("streams/s?", "since"),
+        ("streams/s/version_at?", "at"),
+        ("streams/s/aggregate?", "until"),
+        ("events?", "until"),
+        ("series?stream=s&field=n&", "from"),
+    ],
+)
+async def test_a_bound_in_milliseconds_is_refused_by_name(board: Board, path: str, name: str) -> None:
+    await board.append("s", 1)
+    refused = await board.call("GET", f"/v1/{path}{name}={SECONDS}000")
+    assert (refused.status, refused.json["pointer"]) == (400, name)
+    assert "looks like milliseconds" in refused.json["detail"]
+
+
+async def test_a_live_read_is_refused_before_it_begins(board: Board) -> None:
+    refused = await board.call("GET", f"/v1/events?since={SECONDS}", headers={"Accept": "text/event-stream"})
+    assert refused.status == 400
+
+
+async def test_a_token_does_not_learn_that_other_streams_have_events_of_1970(tmp_path: Path) -> None:
+    async with running_board(tmp_path) as board:
+        await board.append("own", 1)
+        await board.append("other", {"event_type": "t", "data": 1, "occurred_at": "1970-01-02T00:00:00Z"})
+        tokens = [await token_kit.add(tmp_path, "admin", streams) for streams in ((), ("own",))]
+        for token, status in zip(tokens, (200, 400), strict=True):
+            headers = token_kit.bearer(token)
+            while (await board.call("GET", "/v1/streams/own")).status == 200 or (
+                await board.call("GET", "/v1/streams/own", headers=headers)
+            ).status == 401:
+                pass  # the node has not read this token yet
+            read = await board.call("GET", f"/v1/streams/own?since={SECONDS}", headers=headers)
+            removal = await board.call(
+                "POST", "/v1/streams/own/scavenge", {"before": SECONDS}, headers=headers
+            )
+            assert (read.status, removal.status) == (status, status)
+
+
+@pytest.mark.parametrize("method", ["GET", "POST", "DELETE"])
+@pytest.mark.parametrize(
+    "path", ["streams/a/b", "streams/a/b/c", "stores/main/streams/a/b/aggregate", "events/a/b"]
+)
+async def test_a_slash_in_an_id_is_explained(board: Board, method: str, path: str) -> None:
+    refused = await board.call(method, f"/v1/{path}")
+    assert refused.status in {400, 404, 405}
+    assert "%2F" in refused.json["detail"]
+    assert "%2F" not in (await board.call("PUT", "/v1/streams/a")).json["detail"]

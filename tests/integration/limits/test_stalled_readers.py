@@ -1,0 +1,232 @@
+"""Live readers that stop reading hold no events in memory, delay nobody, and miss nothing when they continue."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import io
+import json
+import socket
+import tracemalloc
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from shoal.http import leader_proxy
+from shoal.http.protocol import live_writer, pacing
+from shoal.http.protocol.connections import Connection
+from tests.support.fixtures.cluster import reef, until
+from tests.support.fixtures.http_node import Board, running_board
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+SETTINGS = {"storage.segment_bytes": 16 * 1024 * 1024, "http.heartbeat_ms": 20}
+STREAM, ALL, PUSH = "/v1/streams/s", "/v1/events", "/v1/subscriptions/jobs/events"
+
+
+class Stalls:
+    """Counts the live responses that wait for their clients after their events were dropped."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.changed = asyncio.Event()
+
+    async def reach(self, count: int) -> None:
+        async with asyncio.timeout(20):
+            while self.count < count:
+                self.changed.clear()
+                await self.changed.wait()
+
+
+@pytest.fixture
+def stalls(monkeypatch: pytest.MonkeyPatch) -> Stalls:
+    """The budget is used up, so a response drops its events as soon as its socket is full."""
+    monkeypatch.setattr(pacing, "_LIVE_BYTES", 0)
+    found, writable = Stalls(), Connection.writable
+
+    async def counted(connection: Connection) -> None:
+        found.count += 1
+        found.changed.set()
+        try:
+            await writable(connection)
+        finally:
+            found.count -= 1
+
+    monkeypatch.setattr(Connection, "writable", counted)
+    return found
+
+
+@pytest.fixture
+def traced() -> Iterator[None]:
+    yield
+    tracemalloc.stop()
+    gc.enable()
+
+
+async def fill(board: Board, count: int, size: int) -> list[Any]:
+    data = [[number, "x" * size] for number in range(count)]
+    body = io.BytesIO(json.dumps([{"event_type": "t", "data": each} for each in data]).encode())
+    reply = await board.call("POST", STREAM, headers={"Content-Type": "application/json"}, data=body)
+    assert reply.status == 201
+    return data
+
+
+async def subscribe(board: Board, name: str) -> None:
+    reply = await board.call("PUT", f"/v1/subscriptions/{name}", {"type": "stream", "selector": "s"})
+    assert reply.status == 201
+
+
+@asynccontextmanager
+async def asked(board: Board, path: str) -> AsyncIterator[socket.socket]:
+    """A socket that has asked for a live response, and reads nothing by itself. HTTP/1.0 has no chunks to decode."""
+    loop = asyncio.get_running_loop()
+    with socket.socket() as sock:
+        sock.setblocking(False)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 * 1024)
+        await loop.sock_connect(sock, board.address)
+        await loop.sock_sendall(
+            sock, f"GET {path} HTTP/1.0\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n".encode()
+        )
+        yield sock
+
+
+async def events_of(sock: socket.socket, count: int) -> list[dict[str, Any]]:
+    """The next `count` events, or those that arrive whole before the connection ends."""
+    reader, writer = await asyncio.open_connection(sock=sock.dup(), limit=2**23)
+    events: list[dict[str, Any]] = []
+    try:
+        async with asyncio.timeout(20):
+            while len(events) < count:
+                line = await reader.readuntil(b"\n")
+                if line.startswith(b'data: {"stream_id'):
+                    events.append(json.loads(line.removeprefix(b"data: ")))
+    except (asyncio.IncompleteReadError, ConnectionResetError):
+        pass
+    finally:
+        writer.close()
+    return events
+
+
+@pytest.mark.parametrize("path", [STREAM, ALL, PUSH])
+@pytest.mark.parametrize(("count", "size"), [(900, 1_000), (2, 1_000_000)])
+async def test_dropped_events_arrive_whole_and_in_order(
+    tmp_path: Path, stalls: Stalls, path: str, count: int, size: int
+) -> None:
+    async with running_board(tmp_path, SETTINGS) as board:
+        data = await fill(board, count, size)
+        await subscribe(board, "jobs")
+        async with asked(board, f"{path}?prefetch=1000" if path == PUSH else path) as sock:
+            await stalls.reach(1)
+            events = await events_of(sock, count)
+            assert [event["data"] for event in events] == data
+            if path == PUSH:
+                leases = [event["lease"] for event in events]
+                acked = await board.call("POST", "/v1/subscriptions/jobs/ack", {"leases": leases})
+                assert acked.json == {"checkpoint": count}
+
+
+@pytest.mark.usefixtures("traced")
+async def test_stalled_readers_hold_no_events_and_delay_nobody(tmp_path: Path, stalls: Stalls) -> None:
+    async with running_board(tmp_path, SETTINGS) as board:
+        data = await fill(board, 2, 2_000_000)
+    # After a restart the events are in SQLite only, so each reader gets its own copy.
+    async with running_board(tmp_path, SETTINGS) as board, AsyncExitStack() as stack:
+        for number in range(4):
+            await subscribe(board, f"jobs{number}")
+        tracemalloc.start()
+        for number in range(4):
+            for path in (STREAM, ALL, f"/v1/subscriptions/jobs{number}/events"):
+                await stack.enter_async_context(asked(board, path))
+        await stalls.reach(12)
+        assert tracemalloc.get_traced_memory()[0] < 4_000_000
+        async with asked(board, STREAM) as sock:
+            assert [event["data"] for event in await events_of(sock, 2)] == data
+
+
+@pytest.mark.parametrize("path", [STREAM, ALL, PUSH])
+async def test_an_event_that_is_deleted_while_half_sent_ends_the_connection(
+    tmp_path: Path, stalls: Stalls, path: str
+) -> None:
+    """Its beginning must not be continued with another event."""
+    async with running_board(tmp_path, SETTINGS) as board:
+        await fill(board, 1, 2_000_000)
+        await subscribe(board, "jobs")
+        async with asked(board, path) as sock:
+            await stalls.reach(1)
+            assert (await board.call("DELETE", STREAM)).status == 204
+            await fill(board, 1, 2_000_000)
+            assert await events_of(sock, 1) == []
+
+
+async def test_events_wait_for_a_stalled_reader_only_briefly(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(live_writer, "HOLD_S", 0.02)
+    free: asyncio.Queue[int] = asyncio.Queue()
+
+    class Watched(pacing.LiveBudget):
+        def __setattr__(self, name: str, value: Any) -> None:
+            super().__setattr__(name, value)
+            if name == "free":
+                free.put_nowait(value)
+
+    monkeypatch.setattr(pacing, "LiveBudget", Watched)
+    async with running_board(tmp_path, SETTINGS) as board:
+        await fill(board, 1, 2_000_000)
+        async with asked(board, STREAM), asyncio.timeout(20):
+            whole, holding, after = [await free.get() for _ in range(3)]
+    assert whole - holding > 2_000_000
+    assert after == whole
+
+
+@pytest.mark.usefixtures("traced")
+async def test_a_pull_whose_client_leaves_frees_its_response_without_a_garbage_collection(
+    tmp_path: Path,
+) -> None:
+    async with running_board(tmp_path, SETTINGS | {"limits.event_bytes": 9_000_000}) as board:
+        await fill(board, 1, 8_000_000)
+        await subscribe(board, "jobs")
+        gc.disable()
+        tracemalloc.start()
+        async with board.session.post(
+            f"{board.url}/v1/subscriptions/jobs/pull", json={"count": 10_000}
+        ) as answer:
+            assert (answer.content_length or 0) > 8_000_000
+            answer.close()
+        await until(lambda: tracemalloc.get_traced_memory()[0] < 4_000_000)
+
+
+async def test_a_follower_keeps_only_so_many_stalled_responses(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(leader_proxy, "MOST_STALLED", 1)
+    monkeypatch.setattr(leader_proxy, "STALLED_AFTER_S", 0.05)
+    async with reef(tmp_path, monkeypatch) as cluster, AsyncExitStack() as stack:
+        leader = await cluster.grow(2)
+        for _ in range(8):
+            await fill(leader.board, 1, 100_000)
+        sockets = []
+        for name in ("one", "two"):
+            await subscribe(leader.board, name)
+            path = f"/v1/subscriptions/{name}/events"
+            sockets.append(await stack.enter_async_context(asked(cluster.up["n2"].board, path)))
+        await until(lambda: "does not read its response" in caplog.text)
+        counts = sorted([len(await events_of(sock, 8)) for sock in sockets])
+        assert counts[0] < counts[1] == 8
+
+
+async def test_a_follower_holds_only_so_many_large_requests_that_wait(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with reef(tmp_path, monkeypatch) as cluster:
+        leader = await cluster.grow(2, **{"limits.body_bytes": 150_000, "limits.event_bytes": 100_000})
+        await subscribe(leader.board, "jobs")
+        body = b'{"wait_ms":20000}' + b" " * 100_000
+        pull = partial(cluster.up["n2"].board.call, "POST", "/v1/subscriptions/jobs/pull", body)
+        pulls = asyncio.as_completed([pull(), pull()])
+        assert (await next(pulls)).code == "too-busy"
+        await leader.board.append("s", 1)
+        assert len((await next(pulls)).json["events"]) == 1

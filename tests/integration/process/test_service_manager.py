@@ -1,0 +1,166 @@
+"""systemd learns when a board is ready, how it is, and that it lives: here the test is systemd."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+import sys
+from asyncio.subprocess import DEVNULL
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from shoal.server.service_manager import STATUS_S, ServiceManager
+from shoal.server.signals import Daemon
+from shoal.storage.disk.disk_probe import read_past_cache
+from shoal.system.safe_output import LogFiles
+from tests.support.processes.shoald import clean_environ, free_port
+
+
+class Manager:
+    """A socket for what is told."""
+
+    def __init__(self, address: str) -> None:
+        self.name = address.replace("\0", "@", 1)
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        self._socket.bind(address)
+
+    async def until(self, **wanted: str) -> dict[str, str]:
+        """Wait for a message that has all of `wanted`."""
+        async with asyncio.timeout(20):
+            while True:
+                told = await self.next()
+                if wanted.items() <= told.items():
+                    return told
+
+    async def next(self) -> dict[str, str]:
+        """The next message."""
+        text = (await asyncio.get_running_loop().sock_recv(self._socket, 4096)).decode()
+        return dict(line.split("=", 1) for line in text.splitlines())
+
+    def close(self) -> None:
+        self._socket.close()
+
+
+@asynccontextmanager
+async def manager(address: str) -> AsyncIterator[Manager]:
+    made = Manager(address)
+    try:
+        yield made
+    finally:
+        made.close()
+
+
+async def test_a_board_tells_its_manager_how_it_goes(tmp_path: Path) -> None:
+    """By an abstract name, as systemd gives user services one."""
+    listen = f"127.0.0.1:{free_port()}"
+    async with manager(f"\0shoal-test-{os.getpid()}") as systemd:
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "shoal", "--data-dir", str(tmp_path / "data"), "--listen", listen),
+            stdout=DEVNULL,
+            stderr=DEVNULL,
+            env={**clean_environ(), "NOTIFY_SOCKET": systemd.name, "WATCHDOG_USEC": "400000"},
+        )
+        try:
+            ready = await systemd.until(READY="1")
+            assert ready["STATUS"] == f"answers at http://{listen}"
+            await systemd.until(WATCHDOG="1")
+            process.send_signal(signal.SIGHUP)
+            assert int((await systemd.until(RELOADING="1"))["MONOTONIC_USEC"]) > 0
+            await systemd.until(READY="1")
+            process.terminate()
+            await systemd.until(STOPPING="1")
+            assert await asyncio.wait_for(process.wait(), 20) == 0
+        finally:
+            if process.returncode is None:
+                process.kill()
+                await process.wait()
+
+
+class Board:
+    """A node whose disk does what the test says."""
+
+    def __init__(self) -> None:
+        self.hangs = False
+        self.broken: OSError | None = None
+
+    async def __aenter__(self) -> Board:
+        return self
+
+    async def __aexit__(self, *_exc: object) -> None:
+        """Nothing is open."""
+
+    def ready_line(self) -> str:
+        return "ready"
+
+    def status(self) -> str:
+        return "well\nand good"
+
+    async def run(self, stop: asyncio.Event) -> None:
+        await stop.wait()
+
+    async def reload(self) -> None:
+        """It has no files."""
+
+    async def touch_disk(self) -> None:
+        if self.broken is not None:
+            raise self.broken
+        if self.hangs:
+            await asyncio.Event().wait()
+
+
+async def test_the_watchdog_is_not_fed_while_the_disk_does_not_answer(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    board = Board()
+    async with manager(str(tmp_path / "notify")) as systemd:
+        told = ServiceManager({"NOTIFY_SOCKET": systemd.name, "WATCHDOG_USEC": "40000"}, 1)
+        with Daemon(lambda _: None, await asyncio.to_thread(LogFiles), told) as daemon:
+            running = asyncio.create_task(daemon.run(lambda: board))
+            assert (await systemd.until(READY="1"))["STATUS"] == "well and good"
+            await systemd.until(WATCHDOG="1")
+            board.hangs = True
+            for trouble in ("no response within 0.01 s", "[Errno 5] Input/output error"):
+                for _ in range(3):
+                    await systemd.until(STATUS=f"the disk does not respond: {trouble}")
+                assert await systemd.next() == {"STATUS": f"the disk does not respond: {trouble}"}
+                board.broken = OSError(5, "Input/output error")
+            assert len(caplog.records) == 2  # a state is logged when it changes
+            board.hangs, board.broken = False, None
+            await systemd.until(WATCHDOG="1")
+            daemon.stop.set()
+            await running
+
+
+@pytest.mark.parametrize(
+    ("environ", "turn_s"),
+    [
+        ({}, None),
+        ({"WATCHDOG_USEC": "1000000"}, None),
+        ({"NOTIFY_SOCKET": "vsock:2:1234"}, None),
+        ({"NOTIFY_SOCKET": "/run/nowhere"}, STATUS_S),
+        ({"NOTIFY_SOCKET": "/run/nowhere", "WATCHDOG_USEC": "120000000"}, 30.0),
+        ({"NOTIFY_SOCKET": "/run/nowhere", "WATCHDOG_USEC": "4000000", "WATCHDOG_PID": "7"}, 1.0),
+        ({"NOTIFY_SOCKET": "/run/nowhere", "WATCHDOG_USEC": "4000000", "WATCHDOG_PID": "8"}, STATUS_S),
+        ({"NOTIFY_SOCKET": "/run/nowhere", "WATCHDOG_USEC": "soon"}, STATUS_S),
+    ],
+)
+def test_a_manager_is_told_as_often_as_it_asks_and_may_be_gone(
+    environ: dict[str, str], turn_s: float | None
+) -> None:
+    told = ServiceManager(environ, 7)
+    assert told.turn_s == turn_s
+    told.tell(READY=1)
+
+
+def test_the_disk_is_asked_without_writing(tmp_path: Path) -> None:
+    read_past_cache(tmp_path)  # there is nothing yet
+    segment = tmp_path / "1.seg"
+    segment.write_bytes(b"x" * 5000)
+    before = segment.stat().st_mtime_ns
+    read_past_cache(tmp_path)
+    assert segment.stat().st_mtime_ns == before

@@ -1,0 +1,41 @@
+"""What is restored is what was backed up, whatever happened before, between and during the backups."""
+
+from __future__ import annotations
+
+from shoal.model.machine.commands import Settle
+from shoal.types import ANY_VERSION
+from tests.support.fixtures.backups import back_up, fill, restored
+from tests.support.fixtures.nodes import events, everything, opened, small, submit
+
+
+async def test_a_restored_board_has_everything_and_goes_on(tmp_path):
+    async with opened(small(tmp_path / "old")) as node:
+        await fill(node)
+        whole = await back_up(node, tmp_path / "whole")
+        was = await everything(node)
+    async with opened(await restored([whole], tmp_path / "new")) as again:
+        assert await everything(again) == was
+        appended = await again.store("main").streams.append("a", 4, events(1))
+        assert appended.position == 21
+
+
+async def test_increments_have_what_was_deleted_acked_changed_dropped_and_made(tmp_path):
+    async with opened(small(tmp_path / "old")) as node:
+        await fill(node)
+        chain = [await back_up(node, tmp_path / "0")]
+        main = node.store("main")
+        await main.streams.append("a", ANY_VERSION, events(3))
+        await main.streams.delete("d")
+        await main.snapshots.delete("a")
+        life = main._context.memory.subscriptions["mail"].life
+        await submit(main, Settle("main", "mail", life, 9, [], []))
+        chain.append(await back_up(node, tmp_path / "1", chain[-1]))
+        await node.drop_store("second")
+        await node.create_store("second")
+        await node.store("second").streams.append("new", ANY_VERSION, events(2))
+        await node.create_store("third")
+        chain.append(await back_up(node, tmp_path / "2", chain[-1]))
+        chain.append(await back_up(node, tmp_path / "3", chain[-1]))
+        was = await everything(node)
+    async with opened(await restored(chain, tmp_path / "new")) as again:
+        assert await everything(again) == was

@@ -1,0 +1,347 @@
+"""Files of the first release cannot give room back: they are copied to others while the board goes on."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import apsw
+import pytest
+
+from shoal.config import Config, StoreConfig
+from shoal.node.node import Node
+from shoal.storage import recovery
+from shoal.storage.disk.workers import run_job
+from shoal.storage.engine import writer
+from shoal.storage.engine.engine import Engine
+from shoal.storage.tables.database import LEAST_PAGES
+from shoal.storage.transfer import live_copy
+from shoal.storage.transfer.install import INSTALL, remove_replaced
+from shoal.storage.transfer.live_copy import Copy, CopyStopped
+from shoal.types import ANY_VERSION
+from tests.support.fixtures.nodes import commit, events, everything, image, opened, settle, small
+
+PAD = 900
+EVENTS = 2_500
+
+
+@pytest.fixture(autouse=True)
+def _quick_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(writer, "STEP_PAUSE_S", 0.001)
+
+
+def as_the_first_release_made_them(directory: Path) -> None:
+    """Its files cannot give pages back; the store `own` was made later."""
+    for path in (path for path in directory.rglob("*.db") if "own-" not in path.name):
+        connection = apsw.Connection(str(path))
+        for sql in ("journal_mode=DELETE", "auto_vacuum=NONE"):
+            connection.execute(f"PRAGMA {sql}").fetchall()
+        connection.execute("VACUUM")
+        assert connection.pragma("auto_vacuum") == 0
+        connection.close()
+
+
+def with_own_directory(tmp_path: Path) -> Config:
+    """The store `own` lies elsewhere."""
+    return small(tmp_path / "data", "main", StoreConfig("own", data_dir=tmp_path / "own"))
+
+
+@asynccontextmanager
+async def filled(config: Config) -> AsyncIterator[Node]:
+    """A board with old files, of which most is about to be deleted."""
+    async with opened(config) as node:
+        for name in ("main", "own"):
+            await node.store(name).streams.append("kept", ANY_VERSION, events(5, tags=["t"]))
+            await node.store(name).streams.append("gone", ANY_VERSION, events(EVENTS, size=PAD, tags=["t"]))
+    await asyncio.to_thread(as_the_first_release_made_them, config.data_dir.parent)
+    async with opened(config) as node:
+        yield node
+
+
+def files_in(directory: Path) -> dict[str, int]:
+    """Databases below a directory, with their sizes."""
+    return {str(path.relative_to(directory)): path.stat().st_size for path in directory.rglob("*.db")}
+
+
+async def until(node: Node, condition: Callable[[], bool]) -> None:
+    """Wait while the board works."""
+    async with asyncio.timeout(30):
+        while not await asyncio.to_thread(condition):
+            await asyncio.sleep(0.01)
+            assert not node.failed.done(), node.failed.exception()
+
+
+async def test_old_files_get_smaller_while_events_are_appended_and_read(tmp_path: Path) -> None:
+    config = with_own_directory(tmp_path)
+    current = config.data_dir / "db" / "CURRENT"
+    async with filled(config) as node:
+        before = await asyncio.to_thread(files_in, tmp_path)
+        assert sum(before.values()) > 2 * EVENTS * PAD
+        store = node.store("main")
+        for name in ("main", "own"):
+            await node.store(name).streams.delete("gone", hard=True)
+        appended = 0
+        done = False
+        while not done:
+            assert await store.streams.append("new", ANY_VERSION, events(1)) == appended
+            appended += 1
+            assert len(await store.streams.read_all(count=10_000)) == 5 + appended
+            assert not node.failed.done(), node.failed.exception()
+            done = await asyncio.to_thread(
+                lambda: current.read_text() == "g2" and not (config.data_dir / "db" / INSTALL).exists()
+            )
+        after = await asyncio.to_thread(files_in, tmp_path)
+        assert sorted(after) == ["data/db/g2/catalog.db", "data/db/g2/main-4.db", "own/db/g2/own-5.db"]
+        assert sum(after.values()) < sum(before.values()) // 10
+        await node.create_store("later")
+        await node.store("own").streams.append("new", ANY_VERSION, events(3))
+        await commit(node)
+        assert (await node.verify()).problems == []
+        live = await everything(node)
+    async with opened(config) as again:
+        assert await everything(again) == live
+        kinds = {each.connection.pragma("auto_vacuum") for each in again._engine._databases()}
+        assert kinds == {2}  # incremental: free pages stay until they are asked for
+
+
+async def test_deletes_commit_early_only_if_that_gives_room_back(tmp_path: Path) -> None:
+    """Each commit writes to the flash, and a little that is free in an old file stays there."""
+    async with filled(with_own_directory(tmp_path)) as node:
+        streams, database = node.store("main").streams, node._engine.stores["main"].db
+        await streams.append("some", ANY_VERSION, events(700, size=PAD))
+        await commit(node)
+        await streams.delete("some")
+        await settle(node)
+        assert await run_job(node._threads.writer, lambda: database.surplus_pages) > LEAST_PAGES
+        assert not await run_job(node._threads.writer, lambda: database.has_much_free)
+        await streams.delete("gone")
+        await until(node, lambda: not database.path.exists())
+
+
+async def test_a_store_made_meanwhile_is_not_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """What was copied lacks it, and is thrown away."""
+    config = with_own_directory(tmp_path)
+    made = asyncio.Event()
+    async with filled(config) as node:
+        loop, make = asyncio.get_running_loop(), Copy.make
+
+        def make_slowly(copy: Copy) -> None:
+            make(copy)
+            asyncio.run_coroutine_threadsafe(node.create_store("meanwhile"), loop).result()
+            loop.call_soon_threadsafe(made.set)
+
+        monkeypatch.setattr(Copy, "make", make_slowly)
+        await node.store("main").streams.delete("gone", hard=True)
+        async with asyncio.timeout(30):
+            await made.wait()
+        await until(node, lambda: node._compaction._task is None)
+        assert sorted(await asyncio.to_thread(files_in, config.data_dir / "db")) == [
+            "g1/catalog.db", "g1/main-4.db", f"g1/meanwhile-{node._engine.created['meanwhile']}.db",
+        ]  # fmt: skip
+        await node.store("meanwhile").streams.append("s", ANY_VERSION, events(1))
+        live = await everything(node)
+    async with opened(config) as again:
+        assert await everything(again) == live
+
+
+async def test_a_store_dropped_meanwhile_ends_only_the_copy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Its file is gone before it is copied."""
+    caplog.set_level("INFO")
+    config = with_own_directory(tmp_path)
+    async with filled(config) as node:
+        await node.create_store("extra")
+        path = node._engine.path_of("extra")
+        loop, make = asyncio.get_running_loop(), Copy.make
+
+        async def drop() -> None:
+            await node.drop_store("extra")
+            await commit(node)
+
+        def make_without_it(copy: Copy) -> None:
+            asyncio.run_coroutine_threadsafe(drop(), loop).result()
+            assert not path.exists()
+            make(copy)
+
+        monkeypatch.setattr(Copy, "make", make_without_it)
+        await node.store("main").streams.delete("gone", hard=True)
+        await until(node, lambda: "stores were made or dropped meanwhile" in caplog.text)
+        await until(node, lambda: node._compaction._task is None)
+        live = await everything(node)
+    async with opened(config) as again:
+        assert await everything(again) == live
+
+
+@pytest.mark.parametrize(
+    "why", ["the disk has no room", "appends need the room", "too much is appended", "it closes"]
+)
+async def test_a_copy_that_cannot_be_made_leaves_all_as_it_was(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO")
+    config = with_own_directory(tmp_path)
+    monkeypatch.setattr(live_copy, "STEPS", 100)
+    if why == "the disk has no room":
+        monkeypatch.setattr(live_copy, "MARGIN_BYTES", 1 << 60)
+    elif why == "too much is appended":
+        monkeypatch.setattr(live_copy, "ROUNDS", 0)
+    async with filled(config) as node:
+        if why == "appends need the room":
+            node._room._needed_bytes = 1 << 60
+        elif why == "it closes":
+            node._compaction._make_copy.keywords["stopping"] = lambda: True
+        await node.store("main").streams.delete("gone", hard=True)
+        await until(node, lambda: "copied later" in caplog.text)
+        await until(node, lambda: node._compaction._task is None)
+        assert sorted(await asyncio.to_thread(files_in, config.data_dir / "db")) == [
+            "g1/catalog.db",
+            "g1/main-4.db",
+        ]
+        live: dict[str, Any] = await everything(node)
+    async with opened(config) as again:
+        assert await everything(again) == live
+
+
+async def test_a_start_removes_a_copy_that_was_cut(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It would keep its room for ever, and the databases may need that to open."""
+    config = with_own_directory(tmp_path)
+    copied = asyncio.Event()
+    async with filled(config) as node:
+        loop, make = asyncio.get_running_loop(), Copy.make
+
+        def make_and_tell(copy: Copy) -> None:
+            make(copy)
+            loop.call_soon_threadsafe(copied.set)
+            raise CopyStopped("power is cut")
+
+        monkeypatch.setattr(Copy, "make", make_and_tell)
+        monkeypatch.setattr(Copy, "close", lambda copy: copy._copied.close())
+        await node.store("main").streams.delete("gone", hard=True)
+        async with asyncio.timeout(30):
+            await copied.wait()
+        await until(node, lambda: node._compaction._task is None)
+        live = await everything(node)
+    assert "data/db/g2/catalog.db" in await asyncio.to_thread(files_in, tmp_path)
+    open_databases = recovery.open_databases
+
+    def open_with_room(*arguments: Any, **options: Any) -> Engine:
+        assert not any((config.data_dir / "db" / "g2").iterdir())
+        return open_databases(*arguments, **options)
+
+    monkeypatch.setattr(recovery, "open_databases", open_with_room)
+    async with opened(config) as again:
+        assert sorted(await asyncio.to_thread(files_in, tmp_path)) == [
+            "data/db/g1/catalog.db", "data/db/g1/main-4.db", "own/db/own-5.db",
+        ]  # fmt: skip
+        assert await everything(again) == live
+
+
+async def test_a_power_cut_while_the_old_files_are_removed_loses_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Until they are gone, a start puts the copy in their place once more, and applies what the journal has since."""
+    remove_old, cut = Copy.remove_old, asyncio.Event()
+    live: dict[str, Any] = {}
+    async with filled(with_own_directory(tmp_path / "board")) as node:
+        loop = asyncio.get_running_loop()
+
+        async def go_on() -> None:
+            for _ in range(3):
+                await node.store("main").streams.append("new", ANY_VERSION, events(100, size=PAD))
+                await node._writer.commit_and(lambda: None)
+                await commit(node)
+                await run_job(node._threads.journal, lambda: None)
+            live.update(await everything(node))
+
+        def remove_later(copy: Copy) -> None:
+            asyncio.run_coroutine_threadsafe(go_on(), loop).result()
+            image(tmp_path / "board", tmp_path / "cut")
+            remove_old(copy)
+            loop.call_soon_threadsafe(cut.set)
+
+        monkeypatch.setattr(Copy, "remove_old", remove_later)
+        await node.store("main").streams.delete("gone", hard=True)
+        async with asyncio.timeout(30):
+            await cut.wait()
+        await until(node, lambda: node._compaction._task is None)
+        await node.store("main").streams.append("new", ANY_VERSION, events(1))
+        await commit(node)
+        await run_job(node._threads.journal, lambda: None)
+        assert node._journal.segment_count < 5  # it is shortened again
+    async with opened(with_own_directory(tmp_path / "cut")) as again:
+        assert await everything(again) == live
+
+
+async def test_a_disk_that_fails_at_the_very_end_leaves_the_files_in_use(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = with_own_directory(tmp_path)
+
+    def remove_and_fail(*arguments: Any) -> None:
+        remove_replaced(*arguments)
+        raise OSError(errno.EIO, "it cannot be synced")
+
+    monkeypatch.setattr(live_copy, "remove_replaced", remove_and_fail)
+    async with filled(config) as node:
+        await node.store("main").streams.delete("gone", hard=True)
+        async with asyncio.timeout(30):
+            await asyncio.wait({node.failed})
+        assert "it cannot be synced" in str(node.failed.exception())
+        live = await everything(node)
+    async with opened(config) as again:
+        assert await everything(again) == live
+
+
+@pytest.mark.parametrize("last_entries", [-1, 200])
+async def test_a_disk_that_fills_up_while_a_copy_catches_up_ends_only_the_copy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, last_entries: int
+) -> None:
+    """Beside the writer, or where little is left to be applied, on its thread."""
+    caplog.set_level("INFO")
+    config = with_own_directory(tmp_path)
+
+    def fill_up(_copy: Copy, _copied: Engine) -> None:
+        raise apsw.FullError("database or disk is full")
+
+    monkeypatch.setattr(live_copy, "LAST_ENTRIES", last_entries)
+    monkeypatch.setattr(Copy, "_apply_again", fill_up)
+    async with filled(config) as node:
+        await node.store("main").streams.delete("gone", hard=True)
+        await until(node, lambda: "the disk has no room for it" in caplog.text)
+        await until(node, lambda: node._compaction._task is None)
+        await node.store("main").streams.append("new", ANY_VERSION, events(3))
+        assert "g2" not in str(await asyncio.to_thread(files_in, tmp_path))
+        live = await everything(node)
+    async with opened(config) as again:
+        assert await everything(again) == live
+
+
+async def test_the_databases_of_another_board_wait_until_a_copy_has_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both would be the next generation."""
+    making, make = asyncio.Event(), Copy.make
+    async with filled(with_own_directory(tmp_path)) as node:
+        loop = asyncio.get_running_loop()
+
+        def make_when_asked(copy: Copy) -> None:
+            loop.call_soon_threadsafe(making.set)
+            while not node._compaction._stopping:
+                time.sleep(0.001)
+            make(copy)
+
+        monkeypatch.setattr(Copy, "make", make_when_asked)
+        await node.store("main").streams.delete("gone", hard=True)
+        async with asyncio.timeout(30):
+            await making.wait()
+        importer = await asyncio.to_thread(node.make_importer)
+        assert importer._building.replaces == node._engine.directory.name  # and not that of the copy
+        await asyncio.to_thread(importer.close)
+        await commit(node)
+        assert (await asyncio.to_thread(node.make_importer)).cursor  # it may be asked for again

@@ -1,0 +1,79 @@
+"""Named private documents: each is saved on its own, and the move from the shared document loses nothing."""
+
+from __future__ import annotations
+
+import pytest
+
+from shoal.errors import OutcomeUnknown
+from shoal.store.documents import Item, PrivateCollection, PrivateDocument
+from tests.support.fixtures.http_node import configured
+from tests.support.fixtures.nodes import opened
+
+ITEMS = {name: Item(b'{"name":"%s"}' % name.encode(), b'["secret"]') for name in "abc"}
+
+
+@pytest.fixture
+async def load(tmp_path):
+    async with opened(configured(tmp_path)) as node:
+
+        async def load(*, separate=True):
+            collection = PrivateCollection(
+                node.store("main").private_document, "things", 1 if separate else 99
+            )
+            return collection, await collection.load()
+
+        yield load
+
+
+@pytest.fixture
+def saves(monkeypatch):
+    """The contents that were saved."""
+    found, save = [], PrivateDocument.save
+
+    async def recording(document, content, secrets):
+        await save(document, content, secrets)
+        found.append(content)
+
+    monkeypatch.setattr(PrivateDocument, "save", recording)
+    return found
+
+
+async def test_saving_one_item_writes_no_other(load, saves):
+    collection, _ = await load()
+    await collection.save(ITEMS)
+    saves.clear()
+    await collection.save({"b": Item(b"2", None)})
+    assert saves == [b'{"b":2}']
+    assert (await load())[1] == ITEMS | {"b": Item(b"2", None)}
+
+
+async def test_the_slot_of_a_removed_item_is_reused(load):
+    collection, _ = await load()
+    await collection.save(ITEMS)
+    await collection.save({"a": None})
+    collection, items = await load()
+    assert sorted(items) == ["b", "c"]
+    await collection.save({"d": ITEMS["a"]})
+    collection, items = await load()
+    assert (sorted(items), len(collection._slots)) == (["b", "c", "d"], 4)
+
+
+@pytest.mark.parametrize("saved", range(len(ITEMS) + 1))
+async def test_a_move_that_is_interrupted_loses_nothing(load, monkeypatch, saved):
+    await (await load(separate=False))[0].save(ITEMS)
+    collection, _ = await load()
+    left, save = iter(range(saved)), PrivateDocument.save
+
+    async def failing(document, content, secrets):
+        if next(left, None) is None:
+            raise OutcomeUnknown("the power has failed")
+        await save(document, content, secrets)
+
+    with monkeypatch.context() as broken:
+        broken.setattr(PrivateDocument, "save", failing)
+        with pytest.raises(OutcomeUnknown):
+            await collection.save({})
+    collection, items = await load()
+    assert items == ITEMS
+    await collection.save({"a": None})
+    assert (await load())[1] == {name: ITEMS[name] for name in "bc"}

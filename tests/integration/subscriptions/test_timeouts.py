@@ -1,0 +1,138 @@
+"""How long a consumer of a real node keeps its place: slow ones do, frozen ones and those that have ended do not."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import aclosing
+from typing import Any
+
+import pytest
+
+from shoal.errors import AlreadyExists, LeaseExpired
+from shoal.node.node import Means
+from shoal.testing.clock import FakeClock
+from tests.support.fixtures.nodes import opened, small
+from tests.support.fixtures.subscribed_node import LONG_MS, append, leases, places, until
+
+
+@pytest.fixture
+def clock():
+    return FakeClock()
+
+
+@pytest.fixture
+async def node(tmp_path, clock):
+    async with opened(small(tmp_path), Means(clock=clock)) as running:
+        yield running
+
+
+@pytest.fixture
+def subscriptions(node):
+    return node.store("main").subscriptions
+
+
+def later(subscriptions: Any, clock: Any, more_ms: int) -> None:
+    clock.advance(more_ms)
+    subscriptions._pumps["sub"]._tick()
+
+
+async def test_the_turn_of_a_frozen_push_passes_to_the_standby(node, subscriptions, clock, caplog):
+    """Its connection takes bytes, but it settles nothing."""
+    caplog.set_level(logging.INFO, "shoal.store.subscriptions.delivery_log")
+    await append(node)
+    await subscriptions.create("all", None, "sub", ack_timeout_ms=20_000, consumer_timeout_ms=10_000)
+    async with aclosing(subscriptions.push("sub", "frozen")) as frozen:
+        batch = await anext(frozen)
+        more = asyncio.create_task(anext(frozen))
+        standby = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "standby"))
+        await until(lambda: len(subscriptions._pumps["sub"]._visits.waiting) == 2)
+        with pytest.raises(AlreadyExists):  # it is connected all the same
+            await anext(subscriptions.push("sub", "frozen"))
+        later(subscriptions, clock, 20_000)
+        later(subscriptions, clock, 9_999)
+        assert (await subscriptions.stats("sub")).consumers == ["frozen", "standby"]
+        later(subscriptions, clock, 1)
+        found = await standby
+        assert (places(found), found[0].attempt) == ([1], 2)
+        with pytest.raises(LeaseExpired, match="Connect again"):
+            await more
+        with pytest.raises(LeaseExpired):
+            await subscriptions.ack_leases("sub", leases(batch))
+        assert await subscriptions.pull("sub", 10, 0, "frozen") == []
+    told = [
+        record.getMessage()
+        for record in caplog.records
+        if record.name == "shoal.store.subscriptions.delivery_log"
+    ]
+    assert (
+        len(
+            [text for text in told if "'frozen' has not acked s@0" in text and "raise ack_timeout_ms" in text]
+        )
+        == 1
+    )
+    assert len([text for text in told if "'standby' waits: 'frozen'" in text]) == 1
+
+
+async def test_a_consumer_whose_last_connection_ended_is_gone_at_once(node, subscriptions):
+    await append(node, 2)
+    await subscriptions.create("all", None, "sub")
+    attending = [asyncio.create_task(subscriptions.attend("sub", "me", LONG_MS)) for _ in range(2)]
+    assert places(await subscriptions.pull("sub", 1, 0, "me")) == [1]
+    standby = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "next"))
+    await until(lambda: subscriptions._pumps["sub"]._visits.waiting)
+    assert await subscriptions.attend("sub", "next", 0) == "me"
+    for task in attending:
+        assert not standby.done()
+        task.cancel()
+        await asyncio.wait([task])
+    assert places(await standby) == [1, 2]
+
+
+async def test_who_stops_waiting_and_has_nothing_is_gone_at_once(node, subscriptions):
+    await subscriptions.create("all", None, "sub")
+    stopped = asyncio.create_task(subscriptions.pull("sub", 1, LONG_MS, "me"))
+    await until(lambda: subscriptions._exchange._count)
+    stopped.cancel()
+    await asyncio.wait([stopped])
+    await append(node)
+    assert places(await subscriptions.pull("sub", 10, 0, "next")) == [1]
+
+
+async def test_a_slow_push_goes_on_and_its_acks_count(node, subscriptions, clock):
+    await append(node, 3)
+    await subscriptions.create(
+        "all", None, "sub", ack_timeout_ms=1_000, consumer_timeout_ms=10_000, max_retries=0
+    )
+    async with aclosing(subscriptions.push("sub", "slow", 3)) as slow:
+        batch = await anext(slow)
+        await append(node)
+        more = asyncio.create_task(anext(slow))
+        for event in batch:
+            later(subscriptions, clock, 5_000)
+            assert not more.done()
+            await subscriptions.ack_leases("sub", [event.lease])
+            if event is batch[0]:
+                assert places(await more) == [4]
+                await append(node)
+                more = asyncio.create_task(anext(slow))
+                await asyncio.sleep(0)
+            else:
+                break
+        assert places(await more) == [5]
+        assert (await subscriptions.stats("sub")).redeliveries == 0
+
+
+async def test_who_extends_is_heard_of_and_gets_more(node, subscriptions, clock):
+    await append(node, 2)
+    await subscriptions.create("all", None, "sub", ack_timeout_ms=1_000, consumer_timeout_ms=1_000)
+    async with aclosing(subscriptions.push("sub", "me", 5)) as pushed:
+        batch = await anext(pushed)
+        more = asyncio.create_task(anext(pushed))
+        later(subscriptions, clock, 1_000)
+        await append(node)
+        for _ in range(5):
+            later(subscriptions, clock, 900)
+            assert await subscriptions.extend("sub", leases(batch[:1])) == 0
+        assert places(await more) == [3]
+        assert await subscriptions.ack_leases("sub", leases(batch)) == 2

@@ -1,0 +1,160 @@
+"""Events that a wrong clock has stamped get their right time later, wherever they are read."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+
+from shoal.model.time.corrections import CORRECTIONS_MAX, Correction
+from shoal.node import feature_level
+from shoal.node.node import Means
+from shoal.server.shoald import Shoald
+from shoal.storage.tables.time_index import BLOCK
+from shoal.testing.clock import START_US, FakeClock
+from shoal.testing.memory_store import MemoryStore
+from shoal.types import ANY_VERSION, NewEvent
+from tests.support.fixtures.backups import back_up, restored
+from tests.support.fixtures.http_node import Board, configured
+from tests.support.fixtures.nodes import events, opened, small
+
+DAY_US = 86_400_000_000
+
+
+async def days(board: Board, path: str = "/v1/events", **asked: str) -> list[float]:
+    """When the events happened that a read finds, in days from the start."""
+    reply = await board.call("GET", f"{path}?" + "&".join(f"{name}={value}" for name, value in asked.items()))
+    assert reply.status == 200, reply.body
+    at_us = [event.get("clock_time", event["timestamp"]) for event in reply.json["events"]]
+    return [_days(text) for text in at_us]
+
+
+def _days(text: str) -> float:
+    from shoal.model.time.timestamps import moment
+
+    return (moment(text, "") - START_US) / DAY_US
+
+
+async def test_a_stretch_gets_its_right_time_everywhere_and_back(tmp_path: Path) -> None:
+    clock = FakeClock(START_US)
+    config = configured(tmp_path)
+    async with Shoald(config, Means(clock=clock)) as shoald, aiohttp.ClientSession() as session:
+        board = Board(shoald.urls[0], session)
+        await board.append("s", 1)
+        clock.set_wall(START_US + 400 * DAY_US)
+        await board.append("s", 2)
+        shoald._node._writer.commit()  # one event is in the database, the next one in memory
+        await board.append("other", 3)
+        clock.set_wall(START_US + DAY_US)
+        await board.append("s", 4)
+        before = (await board.call("GET", "/v1/events")).json["events"]
+        assert await days(board) == [0, 400, 400, 1]
+        sent = {"from_position": 2, "to_position": 3, "shift_us": -400 * DAY_US + 5 * DAY_US // 10, "id": "a"}
+        for _ in range(2):  # the same once more is the same
+            assert (await board.call("POST", "/v1/corrections", sent)).json == sent
+        assert await days(board) == [0, 0.5, 0.5, 1]
+        assert await days(board, "/v1/streams/s") == [0, 0.5, 1]
+        span = {"since": str(START_US + DAY_US // 4), "until": str(START_US + DAY_US // 4 * 3)}
+        assert await days(board, **span) == [0.5, 0.5]
+        assert await days(board, since=str(START_US + 2 * DAY_US)) == []
+        after = (await board.call("GET", "/v1/events")).json["events"]
+        for event in (*before, *after):
+            event.pop("clock_time", None)
+        assert before == after
+    async with Shoald(config, Means(clock=clock)) as shoald, aiohttp.ClientSession() as session:
+        board = Board(shoald.urls[0], session)
+        assert await days(board) == [0, 0.5, 0.5, 1]
+        assert (await shoald._node.verify()).problems == []
+        assert (await board.call("GET", "/v1/corrections")).json == {"corrections": [sent]}
+        for _ in range(2):
+            assert (await board.call("DELETE", "/v1/corrections/a")).status == 204
+        assert await days(board) == [0, 400, 400, 1]
+
+
+async def test_what_cannot_be_a_correction_is_refused(tmp_path: Path) -> None:
+    async with Shoald(configured(tmp_path)) as shoald, aiohttp.ClientSession() as session:
+        board = Board(shoald.urls[0], session)
+        await board.append("s", 1, 2, 3)
+
+        async def answer(**changed: Any) -> int:
+            sent = {"from_position": 1, "to_position": 2, "shift_us": 5, **changed}
+            return (await board.call("POST", "/v1/corrections", sent)).status
+
+        for wrong in (
+            {"from_position": 0},
+            {"from_position": 3},
+            {"to_position": 4},
+            {"shift_us": 0},
+            {"shift_us": 2**60},
+            {"id": "a b"},
+            {"more": 1},
+        ):
+            assert await answer(**wrong) == 400, wrong
+        for number in range(CORRECTIONS_MAX):
+            assert await answer(id=f"c{number}") == 200
+        assert await answer(id="c0", shift_us=6) == 400
+        assert await answer() == 400
+
+
+async def test_at_feature_level_1_a_correction_is_refused_before_it_is_proposed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(feature_level, "LATEST_LEVEL", 1)
+    async with Shoald(configured(tmp_path)) as shoald, aiohttp.ClientSession() as session:
+        board = Board(shoald.urls[0], session)
+        await board.append("s", 1)
+        index = shoald._node.info()["commit_index"]
+        sent = {"from_position": 1, "to_position": 1, "shift_us": 5}
+        reply = await board.call("POST", "/v1/corrections", sent)
+        assert (reply.status, "shoal cluster confirm" in reply.json["detail"]) == (400, True)
+        assert shoald._node.info()["commit_index"] == index
+        assert await board.call("GET", "/v1/events")
+
+
+async def test_blocks_lead_to_corrected_times(tmp_path: Path) -> None:
+    clock = FakeClock(START_US)
+    async with Shoald(configured(tmp_path), Means(clock=clock)) as shoald, aiohttp.ClientSession() as session:
+        board = Board(shoald.urls[0], session)
+        for _ in range(3):
+            await board.append("s", *range(BLOCK))
+            clock.advance(DAY_US / 1000)
+        shoald._node._writer.commit()
+        first = BLOCK + BLOCK // 2
+        store = shoald._node.store("main")
+        await store.corrections.add(Correction("a", first, first + 9, -300 * DAY_US))
+        await store.corrections.add(Correction("b", first, first + 4, -100 * DAY_US))
+        assert len(set(await days(board, until=str(START_US - 1), limit="100"))) == 2
+        assert len(await days(board, until=str(START_US - 350 * DAY_US), limit="100")) == 5
+        assert len(await days(board, since=str(START_US), limit="10000")) == 3 * BLOCK - 10
+
+
+async def test_backups_and_increments_have_corrections_and_consumers_get_the_right_time(
+    tmp_path: Path,
+) -> None:
+    clock = FakeClock(START_US)
+    async with opened(small(tmp_path / "from"), Means(clock=clock)) as node:
+        store = node.store("main")
+        await store.streams.append("s", ANY_VERSION, events(3))
+        await store.corrections.add(Correction("a", 2, 3, DAY_US))
+        whole = await back_up(node, tmp_path / "whole")
+        await store.corrections.add(Correction("b", 3, 3, DAY_US))
+        await store.subscriptions.create("all", None, "everything", start_from="beginning")
+        increment = await back_up(node, tmp_path / "increment", whole)
+        delivered = await store.subscriptions.pull("everything", 3)
+        assert [(event.clock_us - START_US) // DAY_US for event in delivered] == [0, 1, 2]
+    for backups, expected in (([whole], [0, 1, 1]), ([whole, increment], [0, 1, 2])):
+        config = await restored(backups, tmp_path / f"to-{len(backups)}")
+        async with opened(config) as node:
+            found = await node.store("main").streams.read_all()
+            assert [(event.clock_us - START_US) // DAY_US for event in found] == expected
+
+
+async def test_a_store_in_memory_has_corrections_too() -> None:
+    store = MemoryStore("main", FakeClock(START_US))
+    await store.streams.append("s", ANY_VERSION, [NewEvent("t", 1), NewEvent("t", 2)])
+    await store.corrections.add(Correction("a", 2, 2, 7))
+    assert [event.clock_us for event in await store.streams.read_all()] == [START_US, START_US + 7]
+    await store.corrections.take_back("a")
+    assert [event.clock_us for event in await store.streams.read_all()] == [START_US, START_US]

@@ -1,0 +1,70 @@
+"""When events happened, as far as is known, whatever clocks have said meanwhile."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+
+from shoal.node.node import Means, Node
+from shoal.server.shoald import Shoald
+from shoal.testing.clock import START_US, FakeClock
+from shoal.types import ANY_VERSION, Event
+from shoal_host.commands.cluster.doctor import event_times
+from tests.support.fixtures.http_node import Board, configured
+from tests.support.fixtures.nodes import events, opened, small
+
+DAY_US = 86_400_000_000
+
+
+async def appended(node: Node) -> Event:
+    """An event that happens now."""
+    streams = node.store("main").streams
+    return await streams.read_event("s", (await streams.append("s", ANY_VERSION, events(1))).version)
+
+
+async def test_one_wrong_clock_moves_the_order_and_not_the_time_of_later_events(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "shoal.store")
+    clock = FakeClock(START_US + 400 * DAY_US)
+    async with opened(small(tmp_path), Means(clock=clock)) as node:
+        wrong = await appended(node)
+        assert wrong.clock_us == wrong.epoch_us >= START_US + 400 * DAY_US
+        clock.set_wall(START_US)
+        assert [(await appended(node)).clock_us for _ in range(2)] == [START_US] * 2
+    (said,) = (record.message for record in caplog.records if "clock_time" in record.message)
+    assert wrong.timestamp[:10] in said
+    clock = FakeClock(START_US + DAY_US, "rtc")  # after a restart, and not synchronised
+    async with opened(small(tmp_path), Means(clock=clock)) as node:
+        await appended(node)
+        clock.advance(1500)
+        await appended(node)
+        found = await node.store("main").streams.read("s", 0, 10)
+    days = [(event.clock_us - START_US) / DAY_US for event in found]
+    assert days == [400, 0, 0, 1, 1 + 1_500_000 / DAY_US]
+    assert [event.epoch_us - wrong.epoch_us for event in found] == [0, 1, 2, 3, 4]
+
+
+async def test_health_and_doctor_say_that_clocks_disagree(tmp_path: Path) -> None:
+    clock = FakeClock(START_US + 400 * DAY_US)
+    async with Shoald(configured(tmp_path), Means(clock=clock)) as shoald, aiohttp.ClientSession() as session:
+        board = Board(shoald.urls[0], session)
+
+        async def told() -> tuple[Any, list[str]]:
+            await board.append("s", 1)
+            health = (await board.call("GET", "/v1/health")).json
+            return health["clock"], [advice for *_, advice in event_times(health)]
+
+        assert await told() == ({"quality": "ntp", "disagreement": None}, [])
+        clock.set_wall(START_US)
+        said, (advice,) = await told()
+        assert said == {"quality": "ntp", "disagreement": "order-ahead"}
+        assert "clock_time" in advice
+        clock.set_wall(START_US - 9 * DAY_US, "unknown")
+        said, (advice,) = await told()
+        assert said == {"quality": "unknown", "disagreement": "clock-not-believed"}
+        assert "synchronised" in advice

@@ -1,0 +1,122 @@
+"""Times in files of feature level 1, after the level was raised, after a crash, in copies; and a changed byte."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from shoal.errors import EventIdReused, InvalidRequest
+from shoal.model.time.corrections import Correction
+from shoal.node import feature_level
+from shoal.node.node import Means, Node
+from shoal.storage.tables.time_index import BLOCK
+from shoal.testing.clock import START_US, FakeClock
+from shoal.types import ANY_VERSION, NewEvent
+from tests.support.fixtures.backups import back_up, restored
+from tests.support.fixtures.nodes import events, everything, image, opened, small
+from tests.support.fixtures.subscribed_node import until
+
+HOUR_US = 3_600_000_000
+OLD = NewEvent("measured", 21.5, event_id="m-1", occurred_at="2015-05-01T00:00:00Z")
+
+
+async def fill(node: Node, clock: FakeClock, hours: int = 20) -> None:
+    """Some thousand events, so many in each hour."""
+    for _ in range(hours):
+        await node.store("main").streams.append("s", ANY_VERSION, events(300))
+        clock.advance(HOUR_US / 1000)
+
+
+async def in_hour(node: Node, number: int) -> int:
+    """How many events are found that happened in an hour of `fill`."""
+    since = START_US + number * HOUR_US
+    found = await node.store("main").streams.read_range("s", since, since + HOUR_US - 1)
+    assert {event.clock_us for event in found} <= {since}
+    return len(found)
+
+
+async def test_files_of_the_first_level_answer_too_and_what_is_new_comes_with_the_next(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(feature_level, "LATEST_LEVEL", 1)
+    clock = FakeClock()
+    async with opened(small(tmp_path / "old"), Means(clock=clock)) as node:
+        await fill(node, clock)
+        whole = await back_up(node, tmp_path / "whole")
+        assert [await in_hour(node, number) for number in (0, 7, 19, 20)] == [300, 300, 300, 0]
+        streams = node.store("main").streams
+        with pytest.raises(InvalidRequest, match="shoal cluster confirm"):
+            await streams.append("s", ANY_VERSION, [OLD])
+        monkeypatch.setattr(feature_level, "LATEST_LEVEL", 2)
+        await node.feature_level.confirm(2)
+        await streams.append("s", ANY_VERSION, [OLD])
+        node._writer.commit()
+        await until(lambda: not node._engine.stores["main"].lacks_blocks)
+        assert [await in_hour(node, number) for number in (0, 7, 19, 20)] == [300, 300, 300, 0]
+        assert [event.data for event in await streams.read_until("s", "2015-12-31T00:00:00Z")] == [21.5]
+        assert (await node.verify()).problems == []
+        increment = await back_up(node, tmp_path / "increment", whole)
+        was = await everything(node)
+    size = (tmp_path / "increment").stat().st_size
+    assert size < (tmp_path / "whole").stat().st_size / 10, "it has the new event only"
+    async with opened(await restored([whole, increment], tmp_path / "new")) as again:
+        assert await everything(again) == was
+
+
+async def test_a_killed_node_knows_what_senders_said(tmp_path: Path) -> None:
+    clock = FakeClock()
+    async with opened(small(tmp_path / "a"), Means(clock=clock)) as node:
+        await node.store("main").streams.append("s", ANY_VERSION, [*events(2), OLD])
+        clock.advance(1)
+        await node.store("main").streams.append("s", ANY_VERSION, events(1))
+        was = await everything(node)
+        copy = image(tmp_path / "a", tmp_path / "b")
+    async with opened(small(copy), Means(clock=clock)) as node:
+        assert await everything(node) == was
+        streams = node.store("main").streams
+        assert (await streams.append("s", ANY_VERSION, [OLD])).duplicate
+        with pytest.raises(EventIdReused):
+            await streams.append("s", ANY_VERSION, [NewEvent("measured", 21.5, event_id="m-1")])
+        last = await streams.read_event("s", (await streams.append("s", ANY_VERSION, events(1))).version)
+        assert last.clock_us == START_US + 1000, "what a sender says is nobody's clock"
+
+
+async def test_a_correction_is_of_clocks_and_not_of_what_a_sender_said(tmp_path: Path) -> None:
+    async with opened(small(tmp_path)) as node:
+        store = node.store("main")
+        await store.streams.append("s", ANY_VERSION, [OLD, *events(BLOCK)])
+        for is_stored in (False, True):
+            if is_stored:
+                await store.corrections.take_back("late")
+                node._writer.commit()
+            await store.corrections.add(Correction("late", 1, BLOCK, -HOUR_US))
+            found = await store.streams.read("s", 0, 3)
+            assert [event.clock_us - START_US for event in found[1:]] == [-HOUR_US] * 2
+            assert found[0].clock_time == "2015-05-01T00:00:00.000000Z"
+            assert len(await store.streams.read_until("s", START_US - 1)) == BLOCK
+            assert len(await store.streams.read_until("s", "2015-05-01T00:00:00Z")) == 1
+        assert (await node.verify()).problems == []
+
+
+@pytest.mark.parametrize(
+    ("change", "told"),
+    [
+        (
+            "UPDATE event SET occurred_us = occurred_us + 1 WHERE occurred_us IS NOT NULL",
+            "not what was stored",
+        ),
+        ("UPDATE clock_block SET lowest_us = lowest_us + 1", "happened at other times"),
+        ("UPDATE clock_block SET highest_us = NULL", "happened at other times"),
+    ],
+)
+async def test_a_changed_time_is_found(tmp_path: Path, change: str, told: str) -> None:
+    async with opened(small(tmp_path)) as node:
+        await node.store("main").streams.append("s", ANY_VERSION, [OLD, *events(BLOCK)])
+        node._writer.commit()
+        assert (await node.verify()).problems == []
+        await node._writer.commit_and(
+            lambda: node._engine.stores["main"].db.connection.execute(change).close()
+        )
+        (problem,) = (await node.verify()).problems
+        assert told in problem.what

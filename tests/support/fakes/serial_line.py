@@ -1,0 +1,84 @@
+"""The real MicroPython at the end of a serial line that can damage what it carries."""
+
+import os
+import select
+import signal
+import subprocess
+import threading
+import tty
+from contextlib import contextmanager
+
+from tests.support.fixtures.micropython import command
+
+
+@contextmanager
+def terminal():
+    """Both ends of a new pseudo-terminal."""
+    master, slave = os.openpty()
+    tty.setraw(slave)
+    try:
+        yield master, slave
+    finally:
+        os.close(master)
+        os.close(slave)
+
+
+def _read_until(descriptor, text):
+    printed = b""
+    while text not in printed:
+        assert select.select([descriptor], [], [], 30)[0], printed
+        printed += os.read(descriptor, 4096)
+
+
+def damaging(text: bytes, damaged: bytes, times=1):
+    """A line that changes `text` the first `times` times that it passes."""
+
+    def carry(data: bytes) -> bytes:
+        nonlocal times
+        if times and text in data:
+            times -= 1
+            return data.replace(text, damaged, 1)
+        return data
+
+    return carry
+
+
+@contextmanager
+def serial_port(flash, to_device=bytes, to_host=bytes, *, running=False):
+    """Yield the port of a REPL whose files are in `flash`. The unix port takes a restart for the end.
+
+    With `running`, it first runs main.py, whose application has to print "running".
+    """
+    flash.mkdir(exist_ok=True)
+    with terminal() as (host, port), terminal() as (device, console):
+        process = subprocess.Popen(
+            command(*(["-i", "main.py"] if running else []), heap="256k"),
+            cwd=flash,
+            env={"HOME": str(flash.parent)},
+            stdin=console,
+            stdout=console,
+            stderr=console,
+        )
+        routes = {host: (device, to_device), device: (host, to_host)}
+
+        def relay():
+            nonlocal running
+            while process.poll() is None:
+                for source in select.select(routes, [], [], 0.02)[0]:
+                    destination, carry = routes[source]
+                    data = carry(os.read(source, 4096))
+                    if running and b"\x03" in data:  # as a board's serial driver does for Ctrl-C
+                        running = False
+                        process.send_signal(signal.SIGINT)
+                        _read_until(device, b">>> ")
+                    os.write(destination, data)
+
+        _read_until(device, b"running" if running else b">>> ")
+        thread = threading.Thread(target=relay)
+        thread.start()
+        try:
+            yield os.ttyname(port)
+            process.wait(10)  # fails unless the command has restarted the device
+        finally:
+            process.kill()
+            thread.join()

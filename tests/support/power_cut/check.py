@@ -1,0 +1,248 @@
+"""What the power-cut suite asks of a reopened image. The reference is the same run, never cut."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+import apsw
+
+from shoal.config import Config, StoreConfig
+from shoal.storage.disk.files import RealFiles
+from shoal.storage.disk.generation import places_of
+from shoal.storage.engine.engine import Settings
+from shoal.storage.journal.segment import Identity
+from shoal.storage.recovery import Opened, open_storage
+from shoal.storage.tables.deletions_db import deletion_of, deletion_table, has_deletions
+from shoal.storage.tables.hash_chain import GENESIS, link
+from shoal.types import Event
+from tests.support.power_cut.model import Model, State, StoredEvent, StreamState
+from tests.support.power_cut.subscriptions import Subscribed, differences, read_subscribed
+from tests.support.power_cut.workload import Answered, Asked
+
+MAIN, LATE = "main", "late"
+OWN = "own"
+SEGMENT_BYTES = 16 * 1024
+COMMIT_ROWS = 12
+
+_EVENTS = """
+    SELECT stream.name, event.version, position, event_id, type.name, epoch_us, data, content_type,
+           metadata, metadata_type, tags, own_id, coalesce(reading_us, epoch_us), event.chain
+    FROM event JOIN stream ON stream.id = event.stream JOIN type ON type.id = event.type
+    WHERE event.version >= visible_from AND NOT tombstoned
+    ORDER BY position
+"""
+_ITS_STREAM = "JOIN stream s ON s.id = d.stream"
+_COUNTS = """
+    SELECT (SELECT count(*) FROM event), (SELECT total(events) FROM type),
+           (SELECT count(*) FROM tagged), (SELECT total(events) FROM tag)
+"""
+
+
+class Found(NamedTuple):
+    """What a store's file holds; a row is an Event's fields, whether the caller gave the id, the clock, the chain.
+
+    Rows of deleted events are not among them: they are removed at any pace. `bases` are where a stream's chain goes on.
+    """
+
+    position: int
+    rows: list[tuple[Any, ...]]
+    streams: dict[str, StreamState]
+    heads: dict[str, bytes]
+    snapshots: frozenset[tuple[str, int, str]]
+    counts: tuple[int, ...]
+    subscribed: Subscribed = Subscribed()
+    bases: Mapping[str, bytes] = MappingProxyType({})
+    removed: frozenset[tuple[str, str, int]] = frozenset()
+
+    @property
+    def state(self) -> State:
+        """As the model has it."""
+        return State(
+            self.position, frozenset(self.streams.items()), self.snapshots, self.subscribed, self.removed
+        )
+
+
+class Problem(AssertionError):
+    """The image is not one that a correct store may leave."""
+
+
+def reopen(data_dir: Path) -> Opened:
+    """Recover a data directory with the real files and SQLite's own VFS."""
+    places = places_of(Config(data_dir=data_dir, stores=stores_in(data_dir)))
+    return open_storage(
+        RealFiles(),
+        data_dir,
+        Settings(COMMIT_ROWS, 1 << 20, 1 << 18, 1 << 20),
+        lambda: Identity("cluster", "node", bytes(16)),
+        segment_bytes=SEGMENT_BYTES,
+        floor_bytes=0,
+        store_directory=places.store_directory,
+        other_directories=places.other_directories,
+    )
+
+
+def stores_in(data_dir: Path) -> tuple[StoreConfig, ...]:
+    """The store `main` has a directory of its own; the others lie beside the catalogue."""
+    return (StoreConfig(MAIN, data_dir=data_dir / OWN),)
+
+
+def read(opened: Opened, name: str) -> Found:
+    """Everything in a store that can be read; nothing where there is no such store."""
+    store = opened.engine.stores.get(name)
+    if store is None:
+        return Found(0, [], {}, {}, frozenset(), (0, 0, 0, 0))
+    return read_file(store.db.connection, store.state.position)
+
+
+def read_file(connection: apsw.Connection, position: int) -> Found:
+    """The same, of one SQLite file."""
+    streams: dict[str, StreamState] = {}
+    heads: dict[str, bytes] = {}
+    query = "SELECT id, name, version, visible_from, tombstoned, chain FROM stream"
+    for number, name, version, visible_from, tombstoned, chain in connection.execute(query):
+        deletion = None if tombstoned else deletion_of(connection, number)
+        life_from = None if deletion is None else deletion.life_from
+        streams[name] = StreamState(
+            version, visible_from, bool(tombstoned), visible_from if life_from is None else life_from
+        )
+        heads[name] = chain
+    snapshots = frozenset(
+        (name, version, data.decode().strip('"'))
+        for name, version, data in connection.execute("SELECT stream, version, data FROM snapshot")
+    )
+    (counts,) = connection.execute(_COUNTS)
+    return Found(
+        position,
+        list(connection.execute(_EVENTS)),
+        streams,
+        heads,
+        snapshots,
+        counts,
+        read_subscribed(connection),
+        dict(connection.execute(f"SELECT s.name, d.chain FROM {deletion_table(connection)} d {_ITS_STREAM}")),
+        frozenset(connection.execute("SELECT kind, name, position FROM removed"))
+        if has_deletions(connection)
+        else frozenset(),
+    )
+
+
+class Reference:
+    """A store of the uncut run, its rows and its history, made ready for comparing thousands of images with it.
+
+    The disk held step `base` of the history when the recording began.
+    """
+
+    def __init__(self, name: str, found: Found, model: Model, base: int, marks: Iterable[object]) -> None:
+        _check_uncut(found, model)
+        self.name = name
+        self.model = model
+        self._bounds = list(bounds(name, base, marks))
+        self.rows = found.rows
+        self._by_position = {row[2]: row for row in found.rows}
+        self._steps: dict[State, list[int]] = {}
+        for step, state in enumerate(model.states):
+            self._steps.setdefault(state, []).append(step)
+
+    def check(self, found: Found, marks: Sequence[object]) -> int:
+        """The image is one moment of the history: not before the last answer, not after the last question.
+
+        Returns the step of the history. Raises Problem.
+        """
+        least, most = self._bounds[len(marks)]
+        steps = self._steps.get(found.state, [])
+        fitting = [step for step in steps if least <= step <= most]
+        if not fitting:
+            raise Problem(_explain(found, least, most, steps, self.model))
+        if found.rows != self.rows[: found.position]:
+            check_rows(found, self._by_position)
+            for row in found.rows:
+                if row[2] not in self._by_position:  # it was deleted later
+                    _check_content(row, self.model)
+        rows, by_type, tagged, by_tag = found.counts
+        if (rows, tagged) != (by_type, by_tag):
+            raise Problem(f"the counts do not agree: {found.counts}")
+        return fitting[0]
+
+
+def bounds(name: str, least: int, marks: Iterable[object]) -> Iterator[tuple[int, int]]:
+    """After each number of marks: the step last answered, and the last one that may have been reached."""
+    open_questions = 0
+    yield least, least
+    for mark in marks:
+        if isinstance(mark, Asked) and mark.store == name:
+            open_questions += 1
+        elif isinstance(mark, Answered) and mark.store == name:
+            open_questions -= 1
+            least = mark.step
+        yield least, least + open_questions
+
+
+def _check_uncut(found: Found, model: Model) -> None:
+    """The run that was never cut holds what its answers said, event by event, and its chains are right."""
+    if found.state != model.states[-1]:
+        raise Problem("the uncut run is not what its answers say")
+    check_chains(found)
+    check_rows(found, {})
+    for row in found.rows:
+        _check_content(row, model)
+
+
+def _check_content(row: tuple[Any, ...], model: Model) -> None:
+    event, stored = Event(*row[:11]), model.events[row[2] - 1]
+    seen = StoredEvent(
+        event.stream_id,
+        event.version,
+        event.event_id if row[11] else None,
+        event.event_type,
+        event.data,
+        event.metadata or None,
+        event.tags or None,
+    )
+    if seen != stored:
+        raise Problem(f"position {row[2]} holds {seen}, not {stored}")
+
+
+def check_rows(found: Found, reference: dict[int, tuple[Any, ...]]) -> None:
+    """Each stream has all versions that can be read, and every stored byte is that of the uncut run."""
+    versions = {name: stream.visible_from - 1 for name, stream in found.streams.items()}
+    for row in found.rows:
+        name, version, position = row[:3]
+        if version != versions[name] + 1:
+            raise Problem(f"{name} goes on with version {version} after {versions[name]}")
+        versions[name] = version
+        # Rows that the uncut run deleted later are not in the reference.
+        if reference.get(position, row) != row:
+            raise Problem(f"position {position} holds {row}, not {reference[position]}")
+    for name, stream in found.streams.items():
+        if not stream.tombstoned and stream.version != versions[name]:
+            raise Problem(f"{name} says {stream}, its last event is {versions[name]}")
+
+
+def check_chains(found: Found) -> None:
+    """Each stream's hash chain, from the first event to the head. Raises Problem."""
+    chains = dict(found.bases)
+    gone = {name for name, stream in found.streams.items() if stream.tombstoned}
+    for row in found.rows:
+        *fields, own, reading, chain = row
+        if chain != link(chains.get(row[0], GENESIS), tuple(fields), bool(own), reading):
+            raise Problem(f"the chain of {row[0]} breaks at position {row[2]}")
+        chains[row[0]] = chain
+    for name, head in found.heads.items():
+        if name not in gone and head != chains.get(name, GENESIS):
+            raise Problem(f"the head of {name} is not the chain value of its last event")
+
+
+def _explain(found: Found, least: int, most: int, steps: list[int], model: Model) -> str:
+    oldest, newest = model.states[least], model.states[min(most, len(model.states) - 1)]
+    lines = [
+        f"found a state of steps {steps}, answered {least}, asked for {most} of {len(model.states) - 1}",
+        f"  positions: found {found.position}, answered {oldest.position}, asked for {newest.position}",
+        f"  streams not as answered: {sorted(oldest.streams ^ found.state.streams)}",
+        f"  snapshots not as answered: {sorted((s, v) for s, v, _ in oldest.snapshots ^ found.snapshots)}",
+        f"  last removed positions not as answered: {sorted(oldest.removed ^ found.removed)}",
+        *differences(oldest.subscribed, found.subscribed),
+    ]
+    return "\n".join(lines)

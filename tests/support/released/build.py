@@ -1,0 +1,79 @@
+"""Earlier releases, built from this repository's history and run in today's Python environment."""
+
+from __future__ import annotations
+
+import fcntl
+import shutil
+import subprocess
+import sys
+import tarfile
+from io import BytesIO
+from pathlib import Path
+from zipfile import ZipFile
+
+from tests.support import ROOT
+from tests.support.processes.shoald import clean_environ
+
+BUILDS = ROOT / "build" / "released"
+
+
+class NoHistory(Exception):
+    """The release cannot be built here; the message says why."""
+
+
+def build(commit: str) -> Path:
+    """The folder with the packages of a release, made from its wheel the first time. Raises NoHistory.
+
+    It stays below `build/`, so that later runs of the tests find it.
+    """
+    folder = BUILDS / commit
+    BUILDS.mkdir(parents=True, exist_ok=True)
+    with (BUILDS / f"{commit}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # several workers of pytest may want it at once
+        if not folder.exists():
+            _build(commit, folder)
+    return folder
+
+
+def _build(commit: str, folder: Path) -> None:
+    work = folder.with_suffix(".making")
+    shutil.rmtree(work, ignore_errors=True)
+    source, wheels, unpacked = work / "source", work / "wheels", work / "unpacked"
+    with tarfile.open(fileobj=BytesIO(_archive(commit))) as archive:
+        archive.extractall(source, filter="data")
+    command = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", wheels]
+    subprocess.run(command, cwd=source, check=True, capture_output=True)
+    (wheel,) = wheels.glob("*.whl")
+    with ZipFile(wheel) as packed:
+        packed.extractall(unpacked)  # noqa: S202 - it was made just now
+    unpacked.rename(folder)
+    shutil.rmtree(work)
+
+
+def _archive(commit: str) -> bytes:
+    if not (ROOT / ".git").exists():
+        raise NoHistory(f"release {commit} is built from git's history, and this is no git repository")
+    if shutil.which("git") is None:
+        raise NoHistory(f"release {commit} is built from git's history, and git is not installed")
+    done = subprocess.run(["git", "-C", ROOT, "archive", commit], capture_output=True, check=False)
+    if done.returncode != 0:
+        raise NoHistory(
+            f"this clone has no commit {commit}, from which the release is built: "
+            f"fetch the whole history with `git fetch --unshallow`. git said: {done.stderr.decode().strip()}"
+        )
+    return done.stdout
+
+
+def environ_of(release: Path | None) -> dict[str, str]:
+    """The environment in which Python imports a release instead of today's code; None: today's code."""
+    environ = clean_environ()
+    environ.pop("PYTHONPATH", None)
+    return environ if release is None else {**environ, "PYTHONPATH": str(release)}
+
+
+def imported_from(release: Path | None) -> set[Path]:
+    """The folders from which processes of a release import the packages of shoal."""
+    script = "import shoal, shoal_device, shoal_host as h; print(shoal.__file__, shoal_device.__file__, h.__file__)"
+    command = [sys.executable, "-c", script]
+    said = subprocess.run(command, env=environ_of(release), check=True, capture_output=True, text=True).stdout
+    return {Path(path).parents[1] for path in said.split()}

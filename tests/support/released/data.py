@@ -1,0 +1,66 @@
+"""The files kept of each release below `tests/released/COMMIT`: data directories, and what they must show."""
+
+from __future__ import annotations
+
+import json
+import re
+import tarfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from tests.support import ROOT
+
+FOLDER = ROOT / "tests/released"
+
+OFFERS = "offers.json"
+BOARD = "board"
+LOG = "log"
+BACKUP = "backup.xz"
+
+TOO_NEW = re.compile(r"written by a later release|understands levels up to \d")
+"""What a release says of data that is too new for it, depending on whether it sees the files or the log first."""
+
+UNWANTED = {"LOCK", "spare"}
+"""What a board makes again, and what says nothing about its data."""
+
+
+def released_commits() -> list[str]:
+    """The releases of which files are kept."""
+    return sorted(path.parent.name for path in FOLDER.glob(f"*/{OFFERS}"))
+
+
+def read(commit: str, name: str) -> Any:
+    """A document about a release; numbers with a fraction are text."""
+    return json.loads((FOLDER / commit / name).read_text(encoding="utf-8"), parse_float=str)
+
+
+def write(commit: str, name: str, content: Mapping[str, Any]) -> None:
+    """Write a document, each of its items on a line of its own."""
+    lines = [f"{json.dumps(key)}: {json.dumps(value, ensure_ascii=False)}" for key, value in content.items()]
+    place = FOLDER / commit / name
+    place.parent.mkdir(exist_ok=True)
+    place.write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")
+
+
+def pack(data_dir: Path, commit: str, name: str) -> None:
+    """Keep a data directory as its process left it."""
+    with tarfile.open(FOLDER / commit / f"{name}.tar.xz", "w:xz") as archive:
+        archive.add(data_dir, arcname=".", filter=_wanted)
+
+
+def _wanted(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
+    """Without the owner's name, and without what SQLite makes again beside a file."""
+    name = Path(member.name).name
+    if name in UNWANTED or name.endswith("-shm"):
+        return None
+    member.uid = member.gid = 0
+    member.uname = member.gname = ""
+    return member
+
+
+def unpack(commit: str, name: str, data_dir: Path) -> Path:
+    """A data directory of a release, as it was kept."""
+    with tarfile.open(FOLDER / commit / f"{name}.tar.xz") as archive:
+        archive.extractall(data_dir, filter="data")
+    return data_dir

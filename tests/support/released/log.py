@@ -1,0 +1,148 @@
+"""A log of every command kind: written by a release with the outcome of each command, decided again by today's code."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections import defaultdict
+from collections.abc import Sequence
+from concurrent.futures import Future
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from shoal.errors import ShoalError
+from shoal.model.machine.commands import Origin, Proposal, StateDigest, decode, encode
+from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal.model.machine.subscriptions import SubscriptionAnswer
+from shoal.raft.entries import encode_configuration
+from shoal.raft.log import Configuration, Kind, Member
+from shoal.raft.messages import Entry
+from shoal.storage.disk.files import RealFiles
+from shoal.storage.journal.journal import Journal, open_journal
+from shoal.storage.journal.segment import Identity
+from shoal.store.common.ports import ApplyEntry, Proposed, ReadSet
+from shoal.store.pipeline.decider import Decider, committed_entry
+from shoal.store.pipeline.state_digest import FORM, digest_of
+from shoal.types import AppendedMany
+from tests.support.released.commands import entries
+
+OWN = Identity("released", "recorder", b"released".ljust(16))
+CLOCK_US = 1_800_000_000_000_000
+ENTRY_US = 1_000
+DIGEST_EVERY = 5
+
+
+class _Database:
+    """Takes what is decided, and never has any of it: all stays in the memory of the stores."""
+
+    backlog = 0
+
+    def apply(self, entries: Sequence[ApplyEntry]) -> None:
+        pass
+
+
+class Machine:
+    """Decides the entries of a log, as every board does that holds it."""
+
+    def __init__(self) -> None:
+        self.decider = Decider(_Database())
+        self.outcomes: list[list[Any]] = []
+        """Of each entry with commands, that of each command."""
+
+    def decide(self, kind: Kind, index: int, term: int, payload: bytes) -> None:
+        """Decide the next entry. Raises StateDiverged if it has another digest of the state before it."""
+        entry, _ = committed_entry(Entry(index, term, int(kind), payload), lambda _: {})
+        answers: list[Future[Any]] = [Future() for _ in entry.futures]
+        entry.futures = answers
+        needs = self.decider.needs(entry.proposal.commands)
+        nothing = {
+            need.store: ReadSet(dict.fromkeys(need.heads), revisions=defaultdict(int)) for need in needs
+        }
+        self.decider.decide(Proposed(index, term), entry, nothing)
+        if answers:
+            self.outcomes.append([_outcome(answer) for answer in answers])
+
+    def came_to(self) -> dict[str, Any]:
+        """All outcomes, and the digest of the state after the last entry."""
+        state = {"form": FORM, "digest": f"{digest_of(self.decider.stores):016x}"}
+        return {"outcomes": self.outcomes, "state": state}
+
+
+def _outcome(answer: Future[Any]) -> Any:
+    """What a caller is told, as JSON has it."""
+    error = answer.exception(timeout=0)
+    if isinstance(error, ShoalError):
+        return {"refused": error.code, **error.facts}
+    match answer.result():
+        case AppendedMany() as result:
+            places = [[each.stream_id, each.first_version, each.version] for each in result.results]
+            return {"position": result.position, "duplicate": result.duplicate, "results": places}
+        case SubscriptionAnswer(state=state, created=created):
+            fields = ("life", "checkpoint", "settled", "attempts", "advanced_us")
+            options = msgspec.structs.asdict(state.options)
+            return {"created": created, "options": options} | {name: getattr(state, name) for name in fields}
+        case result:
+            return msgspec.to_builtins(result)
+
+
+def write_log(data_dir: Path) -> dict[str, Any]:
+    """Write the log into a new data directory that has nothing else; what it came to.
+
+    All its commands are decided at the latest feature level that the release has.
+    """
+    journal, machine = _journal_in(data_dir), Machine()
+
+    def add(kind: Kind, payload: bytes) -> None:
+        record = (kind, journal.last_index + 1, 1, payload)
+        machine.decide(*record)
+        journal.append_records([record])
+
+    members = (Member(OWN.node_id, OWN.incarnation),)
+    add(Kind.CONFIGURATION, encode_configuration(Configuration(members, LATEST_LEVEL)))
+    for commands in entries(lambda name: machine.decider.stores["main"].subscriptions[name].life):
+        index = journal.last_index + 1
+        clock_us = CLOCK_US + index * ENTRY_US
+        origins = [Origin(place, "n2", index * 100 + place) for place in range(0, len(commands), 2)]
+        digest = None
+        if index % DIGEST_EVERY == 0:
+            digest = StateDigest(index - 1, digest_of(machine.decider.stores), FORM)
+        add(Kind.NORMAL, encode(Proposal(clock_us, clock_us - 7, commands, origins, digest)))
+    journal.close()
+    return machine.came_to()
+
+
+def decide_again(data_dir: Path) -> dict[str, Any]:
+    """What the log of a release comes to, decided by the code that runs."""
+    journal, machine = _journal_in(data_dir), Machine()
+    for record in journal.read(0):
+        machine.decide(record.kind, record.index, record.term, record.payload)
+    journal.close()
+    return machine.came_to()
+
+
+def command_kinds(data_dir: Path) -> set[str]:
+    """The names of the commands in a log."""
+    journal = _journal_in(data_dir)
+    proposals = [decode(record.payload) for record in journal.read(0) if record.kind is Kind.NORMAL]
+    kinds = {type(command).__name__ for proposal in proposals for command in proposal.commands}
+    journal.close()
+    return kinds
+
+
+def _journal_in(data_dir: Path) -> Journal:
+    return open_journal(
+        RealFiles(),
+        data_dir / "journal",
+        lambda: OWN,
+        segment_bytes=64 * 1024,
+        floor_bytes=0,
+        may_create=True,
+    )
+
+
+if __name__ == "__main__":  # as a release runs it, for its own log
+    directory = Path(sys.argv[1])
+    directory.mkdir()
+    print(json.dumps(write_log(directory)))  # noqa: T201 - that is what it is run for

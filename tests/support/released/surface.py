@@ -1,0 +1,177 @@
+"""What a release offers to programs and people: Python names, commands, configuration keys, HTTP routes.
+
+    python -m tests.support.released.surface    prints it as JSON, of the release that this Python imports
+
+All is one mapping from a name to its signature. A parameter is written `name`, with `=` when it may be left out, after
+`/` when it has no name for callers, and after `*` when it goes by name only; `*` and `**` alone take any others. What
+is no call has the signature null.
+"""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import json
+import re
+from collections.abc import Iterator
+from types import ModuleType
+from typing import Any
+
+import click
+
+from shoal.__main__ import parser
+from shoal.config import CONFIGURATION
+from shoal.http.openapi import document
+from shoal.http.service import ROUTES
+from shoal.types import Limits
+from shoal_host.group import main as commands
+
+MODULES = (
+    *("shoal", "shoal.aggregator", "shoal.errors", "shoal.gateway", "shoal.store.api", "shoal.sync"),
+    *("shoal.telemetry", "shoal.types", "shoal.testing", "shoal.clock"),
+    *("shoal.accel.aggregate", "shoal.accel.filter", "shoal.accel.hash"),
+)
+MARKS = {
+    inspect.Parameter.POSITIONAL_ONLY: "/",
+    inspect.Parameter.POSITIONAL_OR_KEYWORD: "",
+    inspect.Parameter.KEYWORD_ONLY: "*",
+}
+
+Signature = list[str] | None
+Offers = dict[str, Signature]
+
+
+def offers() -> Offers:
+    """All that the release offers which is imported here."""
+    return dict(sorted([*_python(), *_commands("shoal", commands), *_configuration(), *_routes()]))
+
+
+def _python() -> Iterator[tuple[str, Signature]]:
+    for name in MODULES:
+        module = importlib.import_module(name)
+        for public in getattr(module, "__all__", _own_names(module)):
+            value = getattr(module, public)
+            yield f"{name}.{public}", _signature(value)
+            if inspect.isclass(value):
+                for member in sorted(_members(value)):
+                    yield f"{name}.{public}.{member}", _signature(getattr(value, member))
+
+
+def _own_names(module: ModuleType) -> list[str]:
+    """What a module without `__all__` defines itself."""
+    return [
+        name
+        for name, value in vars(module).items()
+        if not name.startswith("_")
+        and not inspect.ismodule(value)
+        and getattr(value, "__module__", module.__name__) == module.__name__
+    ]
+
+
+def _members(of: type) -> set[str]:
+    """Public names of a class, but for those that every Python has."""
+    own = [base for base in of.__mro__ if base.__module__ not in {"builtins", "msgspec", "typing"}]
+    return {name for base in own for name in vars(base) if not name.startswith("_")}
+
+
+def _signature(value: Any) -> Signature:
+    if not callable(value):
+        return None
+    try:
+        parameters = inspect.signature(value).parameters
+    except (TypeError, ValueError):  # of a builtin class
+        return None
+    return [_written(parameter) for name, parameter in parameters.items() if not name.startswith("_")]
+
+
+def _written(parameter: inspect.Parameter) -> str:
+    if parameter.kind is inspect.Parameter.VAR_POSITIONAL:
+        return "*"
+    if parameter.kind is inspect.Parameter.VAR_KEYWORD:
+        return "**"
+    return MARKS[parameter.kind] + parameter.name + ("" if parameter.default is parameter.empty else "=")
+
+
+def _commands(path: str, command: click.Command) -> Iterator[tuple[str, Signature]]:
+    """A command with its arguments and options, its groups' commands, and the values that options take."""
+    signature = []
+    for parameter in command.params:
+        mark = "/" if isinstance(parameter, click.Argument) else "*"
+        for option in [*parameter.opts, *parameter.secondary_opts]:
+            signature.append(mark + option + ("" if parameter.required else "="))
+            if isinstance(parameter.type, click.Choice):
+                yield from ((f"{path} {option} {choice}", None) for choice in parameter.type.choices)
+    yield path, signature
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            found = command.get_command(context, name)
+            if found is not None:
+                yield from _commands(f"{path} {name}", found)
+
+
+def _configuration() -> Iterator[tuple[str, Signature]]:
+    yield "shoald", [f"*{option}=" for action in parser()._actions for option in action.option_strings]
+    for key in CONFIGURATION:
+        yield f"configuration key {key.path}", None
+        yield f"environment variable {key.variable}", None
+
+
+def _routes() -> Iterator[tuple[str, Signature]]:
+    """Every route with its parameters in query and headers; what stands in a path has no name for callers."""
+    for path, methods in json.loads(document(ROUTES, Limits()))["paths"].items():
+        for method, operation in methods.items():
+            if method == "parameters":
+                continue
+            sent = [each for each in operation.get("parameters", []) if each.get("in") in {"query", "header"}]
+            signature = [f"*{each['name']}" + ("" if each.get("required") else "=") for each in sent]
+            yield f"{method.upper()} {re.sub(r'{[^}]*}', '{}', path)}", signature
+
+
+def missing(old: Offers, new: Offers) -> list[str]:
+    """What worked with `old` and does not with `new`, as sentences."""
+    found = []
+    for name, signature in old.items():
+        if name not in new:
+            found.append(f"{name} is gone")
+        elif signature is not None:
+            later = new[name]
+            problems = ["it cannot be called"] if later is None else _broken_calls(signature, later)
+            found += [f"{name}: {problem}" for problem in problems]
+    return found
+
+
+def _broken_calls(old: list[str], new: list[str]) -> Iterator[str]:
+    """Calls that were right for the one signature, and are not for the other."""
+    places = [each for each in old if each[0] != "*"]
+    later_places = [each for each in new if each[0] != "*"]
+    for at, parameter in enumerate(places):
+        if at >= len(later_places):
+            if "*" not in new:
+                yield f"{_bare(parameter)} is not taken in place {at + 1}"
+        elif parameter[0] != "/" and _bare(parameter) != _bare(later_places[at]):
+            yield f"{_bare(later_places[at])} has the place of {_bare(parameter)}"
+    named = {_bare(each): each for each in new if each not in {"*", "**"} and each[0] != "/"}
+    for parameter in old:
+        name = _bare(parameter)
+        if parameter in {"*", "**"}:
+            if parameter not in new:
+                yield f"it takes no other arguments ({parameter})"
+        elif parameter[0] != "/" and name not in named and "**" not in new:
+            yield f"{name} is gone"
+    could_be_left_out = {_bare(each) for each in old if each.endswith("=")}
+    known = {_bare(each) for each in old}
+    for name, parameter in named.items():
+        if not parameter.endswith("=") and (name not in known or name in could_be_left_out):
+            yield f"{name} must be given"
+    required_places = sum(not each.endswith("=") for each in later_places if each[0] == "/")
+    if required_places > sum(not each.endswith("=") for each in places):
+        yield "more arguments must be given"
+
+
+def _bare(parameter: str) -> str:
+    return parameter.lstrip("/*").removesuffix("=")
+
+
+if __name__ == "__main__":
+    print(json.dumps(offers()))  # noqa: T201 - that is what it is run for

@@ -1,0 +1,364 @@
+"""How long an event stays with its consumer: slow ones keep theirs, dead ones do not."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from shoal.errors import LeaseExpired
+from tests.support.fixtures.delivery import Bench
+
+HEAD = 1_000
+
+
+def pushed(streams: str, **options: Any) -> Bench:
+    """`me` is connected, and was sent everything; the timeouts are 100 ms."""
+    bench = Bench("", "first", **{"ack_timeout_ms": 100, "consumer_timeout_ms": 100, **options})
+    bench.delivery.leave("first", 0, lost=False)
+    bench.delivery.consumers.begin_call("me", 0, pushed=True)
+    bench.append(streams)
+    assert bench.more("me") == list(range(1, len(streams) + 1))
+    return bench
+
+
+def failures(bench: Bench, *positions: int) -> list[int]:
+    return [bench.delivery._window.get(position).failures for position in positions]
+
+
+# -- slow is not stuck -------------------------------------------------------------------------------
+
+
+def test_the_timeout_runs_for_the_event_that_its_consumer_is_at() -> None:
+    bench = pushed("a" * 10)
+    for position in range(1, 11):
+        bench.later(99)
+        assert bench.more("me") == []
+        bench.ack(position)
+    assert bench.settle().checkpoint == 10
+    assert bench.delivery.redeliveries == 0
+
+
+@pytest.mark.parametrize("strategy", ["single", "round_robin", "by_stream"])
+@pytest.mark.parametrize("ordered", [False, True])
+def test_who_needs_longer_than_the_timeout_for_each_event_gets_each_once(
+    strategy: str, ordered: bool
+) -> None:
+    bench = pushed("abcabc", strategy=strategy, ordered=ordered, max_retries=0)
+    for position in range(1, 7):
+        bench.later(150)
+        assert bench.more("me") == []
+        bench.ack(position)
+    assert bench.settle().checkpoint == 6
+    assert bench.parked() == []
+
+
+def test_what_nobody_else_took_is_its_consumers_again_when_it_is_heard_of() -> None:
+    bench = pushed("aaaa", strategy="round_robin", consumer_timeout_ms=1_000)
+    bench.enter("other")
+    bench.later(100)
+    assert bench.lease("other", 2) == [1, 2]
+    bench.ack(2)
+    bench.delivery.extend(bench.tokens(3), bench.now_ms, HEAD)
+    assert bench.lease("other") == []
+    bench.ack(3, 4, 1)
+    assert bench.settle().checkpoint == 4
+
+
+def test_who_may_still_work_on_an_event_keeps_it_rather_than_have_it_parked() -> None:
+    bench = pushed("aa", strategy="round_robin", max_retries=0, consumer_timeout_ms=250)
+    bench.enter("other")
+    bench.later(100)
+    assert bench.lease("other") == [2]
+    bench.later(100)
+    bench.ack(1, 2)
+    assert bench.settle().checkpoint == 2
+    assert bench.parked() == []
+
+
+def test_what_would_be_parked_is_so_when_its_consumer_is_gone() -> None:
+    bench = pushed("a", strategy="round_robin", max_retries=0, consumer_timeout_ms=250)
+    for _ in range(5):
+        bench.later(100)
+        bench.enter("other") if "other" not in bench.delivery.consumers.names else None
+        assert bench.lease("other") == []
+    assert bench.delivery.consumers.names == ["other"]
+    bench.settle()
+    assert bench.parked() == [1]
+
+
+def test_what_another_took_is_the_others() -> None:
+    bench = pushed("aa", strategy="round_robin")
+    late = bench.tokens(1, 2)
+    bench.enter("other")
+    bench.later(100)
+    assert bench.lease("other", 1) == [1]
+    for call in (bench.delivery.ack, bench.delivery.extend):
+        with pytest.raises(LeaseExpired) as caught:
+            call(late, bench.now_ms, HEAD)
+        assert caught.value.facts["leases"] == [late[0].token]
+    assert failures(bench, 1, 2) == [1, 0]
+
+
+def test_an_event_that_was_passed_by_comes_again_and_the_rest_stays() -> None:
+    bench = pushed("aaaa", consumer_timeout_ms=1_000)
+    first = bench.tokens(1)
+    bench.later(60)
+    bench.ack(2)
+    bench.later(40)
+    assert bench.more("me") == [1]
+    assert bench.delivery.in_flight == 3
+    bench.delivery.ack(first, bench.now_ms, HEAD)  # it is the same connection: whichever of the two it acks
+    assert bench.delivery.is_settled(1)
+
+
+def test_a_lost_pull_comes_again_while_its_consumer_works_on_the_next() -> None:
+    bench = Bench("a" * 6, ack_timeout_ms=100)
+    assert bench.lease(count=3) == [1, 2, 3]
+    bench.later(50)
+    assert bench.lease(count=2) == [4, 5]
+    bench.later(50)
+    bench.ack(4)
+    assert bench.lease() == [1, 2, 3, 6]
+    assert failures(bench, 1, 2, 3, 5) == [1, 0, 0, 0]
+
+
+def test_two_pulls_of_one_name_do_not_end_each_others_time() -> None:
+    bench = Bench("aa", ack_timeout_ms=100)
+    bench.lease(count=1)
+    bench.later(90)
+    bench.lease(count=1)
+    bench.later(10)
+    assert bench.lease() == [1]
+    bench.later(90)
+    assert bench.lease() == [2]
+
+
+def test_who_asks_for_more_while_it_works_gets_each_event_once() -> None:
+    bench = Bench("a" * 9, ack_timeout_ms=100, max_retries=0)
+    assert (bench.lease(count=3), bench.lease(count=3)) == ([1, 2, 3], [4, 5, 6])
+    for position in range(1, 10):
+        bench.later(90)
+        bench.ack(position)
+        if position == 3:
+            assert bench.lease() == [7, 8, 9]
+    assert bench.settle().checkpoint == 9
+    assert bench.delivery.redeliveries == 0
+
+
+def test_a_late_ack_counts_also_when_its_consumer_was_given_the_event_again() -> None:
+    bench = Bench("aa", ack_timeout_ms=100)
+    bench.lease()
+    late = bench.tokens(1, 2)
+    bench.later(100)
+    assert bench.lease() == [1, 2]
+    bench.delivery.ack(late, bench.now_ms, HEAD)
+    bench.ack(1, 2)
+    assert bench.settle().checkpoint == 2
+
+
+# -- work that takes longer --------------------------------------------------------------------------
+
+
+def test_what_is_extended_runs_anew() -> None:
+    bench = pushed("aaa")
+    for _ in range(5):
+        bench.later(90)
+        bench.delivery.extend(bench.tokens(1), bench.now_ms, HEAD)
+    assert bench.delivery.next_deadline_ms() == 550
+    bench.ack(1, 2, 3)
+    assert bench.settle().checkpoint == 3
+
+
+def test_who_extends_one_event_keeps_what_waits_behind_it() -> None:
+    """A pool works on the first two, and has not come to the third."""
+    bench = pushed("aaa", strategy="round_robin")
+    bench.enter("other")
+    bench.ack(2)
+    for _ in range(3):
+        bench.later(90)
+        bench.delivery.extend(bench.tokens(1), bench.now_ms, HEAD)
+        assert bench.lease("other") == []
+
+
+def test_extending_what_is_settled_is_fine_and_what_was_nacked_is_not() -> None:
+    bench = pushed("aa")
+    tokens = bench.tokens(1, 2)
+    bench.ack(1)
+    bench.nack(2, delay_ms=1_000)
+    bench.delivery.extend(tokens[:1], bench.now_ms, HEAD)
+    with pytest.raises(LeaseExpired):
+        bench.delivery.extend(tokens, bench.now_ms, HEAD)
+    assert bench.delivery.next_deadline_ms() == 1_000
+
+
+@pytest.mark.parametrize("read", [True, False])
+def test_a_new_leader_honours_what_is_extended_before_it_delivers_it(read: bool) -> None:
+    bench = Bench("aaa", ack_timeout_ms=100)
+    bench.lease()
+    tokens, rows = bench.tokens(2), bench.rows
+    if not read:
+        bench.rows = []
+    bench.restart()
+    if not read:
+        bench.delivery.scanned = 0
+    bench.delivery.extend(tokens, bench.now_ms, HEAD)
+    if not read:
+        bench.delivery.offer(rows, 3)
+    assert bench.lease() == [1, 3]
+    bench.delivery.ack(tokens, bench.now_ms, HEAD)
+    bench.ack(1, 3)
+    assert bench.settle().checkpoint == 3
+
+
+def test_what_is_extended_at_a_new_leader_and_given_up_comes_again() -> None:
+    bench = Bench("aa", ack_timeout_ms=100)
+    bench.lease()
+    tokens = bench.tokens(1)
+    bench.restart()
+    bench.delivery.extend(tokens, bench.now_ms, HEAD)
+    assert bench.lease() == [2]
+    bench.ack(2)
+    bench.later(100)
+    assert bench.lease() == [1]
+
+
+@pytest.mark.parametrize("set_aside", [False, True])
+def test_a_new_leader_keeps_for_a_while_what_the_last_one_had_extended(set_aside: bool) -> None:
+    bench = Bench("aab", ack_timeout_ms=100)
+    bench.lease()
+    tokens = bench.tokens(1, 2)
+    if set_aside:
+        bench.delivery._pass_unsettled(3)
+        bench.settle()
+        assert bench.replica.state.checkpoint == 3
+    bench.restart(extended={1: 100, 2: 100})
+    assert bench.lease() == [3]
+    bench.later(90)
+    bench.delivery.extend(tokens[:1], bench.now_ms, HEAD)
+    bench.later(10)
+    assert bench.lease() == [2]
+    bench.delivery.ack(tokens[:1], bench.now_ms, HEAD)
+    bench.ack(2, 3)
+    assert bench.settle().checkpoint == 3
+    assert bench.parked() == []
+
+
+# -- dead is not slow --------------------------------------------------------------------------------
+
+
+def test_an_open_connection_speaks_for_its_consumer_until_an_event_is_overdue() -> None:
+    bench = pushed("a")
+    bench.ack(1)
+    bench.later(10_000)
+    assert bench.delivery.consumers.names == ["me"]
+    bench.append("aa")
+    bench.more("me")
+    bench.enter("standby")
+    bench.later(100)
+    bench.later(99)
+    assert bench.lease("standby") == []
+    bench.now_ms += 1
+    assert bench.delivery.expire(bench.now_ms) == ["me"]
+    assert bench.lease("standby") == [2, 3]
+    assert failures(bench, 2, 3) == [1, 0]
+
+
+def test_a_consumer_that_is_heard_of_in_time_stays() -> None:
+    bench = pushed("aaa")
+    bench.enter("standby")
+    for position in (1, 2, 3):
+        bench.later(190)
+        bench.ack(position)
+    assert bench.delivery.consumers.names == ["me", "standby"]
+
+
+def test_nothing_more_is_sent_to_who_has_not_done_with_what_it_has() -> None:
+    bench = pushed("aa", strategy="round_robin", consumer_timeout_ms=1_000)
+    bench.later(100)
+    bench.append("a")
+    assert bench.more("me") == []
+    bench.ack(1)
+    assert bench.more("me") == [3]
+
+
+def test_a_nack_repeated_because_its_answer_was_lost_counts_once() -> None:
+    bench = Bench("a")
+    bench.lease()
+    for _ in range(3):
+        bench.nack(1, delay_ms=100)
+    assert failures(bench, 1) == [1]
+    assert bench.settle().attempts == [(1, 1)]
+
+
+# -- one that waits does not stop the others ---------------------------------------------------------
+
+
+@pytest.mark.parametrize("strategy", ["single", "round_robin", "by_stream"])
+@pytest.mark.parametrize("ordered", [False, True])
+def test_one_event_that_waits_does_not_stop_the_others(strategy: str, ordered: bool) -> None:
+    bench = Bench("ab", strategy=strategy, ordered=ordered)
+    assert bench.lease(count=1) == [1]
+    bench.nack(1, delay_ms=3_600_000)
+    done = 0
+    for _ in range(25):
+        bench.append("b" * 1_000)
+        while taken := bench.lease(count=1_000):
+            done += len(taken)
+            bench.ack(*taken)
+            bench.settle()
+    assert done == 25_001
+    assert bench.replica.state.checkpoint > 20_000
+    assert len(bench.replica.state.settled) < 5_000
+    assert bench.delivery.room() > 4_000
+    bench.later(3_600_000)
+    assert bench.lease() == [1]
+    bench.ack(1)
+    bench.settle()
+    assert bench.parked() == []
+    assert bench.replica.state.checkpoint == 25_002
+
+
+def test_one_event_that_is_worked_on_for_long_does_not_stop_the_others() -> None:
+    bench = Bench("a", "slow", "quick", strategy="round_robin")
+    assert bench.lease("slow") == [1]
+    for _ in range(15):
+        bench.append("a" * 1_000)
+        while taken := bench.lease("quick", 1_000):
+            bench.ack(*taken)
+            bench.settle()
+        bench.later(20_000)
+        bench.delivery.extend(bench.tokens(1), bench.now_ms, HEAD)
+    assert bench.replica.state.checkpoint > 10_000
+    bench.delivery.ack_through(1)
+    bench.settle()
+    assert bench.parked() == []
+    assert bench.replica.state.checkpoint == 15_001
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+def test_a_stream_that_waits_does_not_stop_the_others(ordered: bool) -> None:
+    """Its events are more than fit memory: they are read again when their turn comes."""
+    bench = Bench("a", "slow", "quick", strategy="by_stream", ordered=ordered)
+    assert bench.lease("slow", 1) == [1]
+    quick, slow = 0, [1]
+    for _ in range(15):
+        room = min(1_000, bench.delivery.room())
+        bench.append("a" * (room - 1) + "b")
+        taken = bench.lease("quick", 1_000)
+        quick += len(taken)
+        bench.ack(*taken)
+        bench.settle()
+    assert quick == 15
+    head, taken = bench.replica.position, slow
+    while taken:
+        bench.ack(*taken)
+        bench.settle()
+        if bench.delivery.replays_wanted:
+            bench.load_replays()
+        taken = bench.lease("slow", 1_000)
+        slow = slow + taken
+    assert bench.replica.state.checkpoint == head
+    assert bench.parked() == []
+    assert len(slow) == len(set(slow)) == head - 15
+    assert slow == sorted(slow) or not ordered

@@ -1,0 +1,95 @@
+"""Generates the modules of `shoal.sync` that only pass calls on, from the protocols in `shoal.store.api`.
+
+`make sync` writes them. They are committed as source, so that editors and type checkers see every signature.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+
+from shoal import types
+from shoal.store import api
+
+PACKAGE = Path(__file__).parents[1] / "core/shoal/sync"
+MODULES = {
+    "streams.py": (api.Streams, api.Snapshots),
+    "subscriptions.py": (api.Subscriptions,),
+    "retention.py": (api.Retention,),
+}
+WRAPPERS = {"tail": "Tail", "subscribe": "Consumer"}
+"""For each method that is not a coroutine, the hand-written class that makes its result blocking."""
+
+# Ruff removes the imports that a module does not use.
+HEADER = '''"""{title}, with blocking calls. `make sync` generates this file from `shoal.store.api`."""
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import Mapping, Sequence
+from typing import Any, Literal
+
+from shoal.store import api, retention_api
+from shoal.sync.consumer import Consumer
+from shoal.sync.loop import LoopThread
+from shoal.sync.tail import Tail
+from shoal.types import {types}
+'''
+CLASS = '''
+class {name}:
+    """`shoal.store.{module}.{name}` with blocking calls."""
+
+    def __init__(self, loop: LoopThread, {target}: {module}.{name}) -> None:
+        self._loop = loop
+        self._{target} = {target}
+'''
+
+
+def method_source(method, target: str) -> str:
+    """A method with the same parameters, which passes them all on to the attribute `_target`."""
+    (node,) = ast.parse(textwrap.dedent(inspect.getsource(method))).body
+    parameters = node.args
+    passed = [each.arg for each in parameters.args[1:]]
+    passed += [f"*{parameters.vararg.arg}"] if parameters.vararg else []
+    passed += [f"{each.arg}={each.arg}" for each in parameters.kwonlyargs]
+    passed += [f"**{parameters.kwarg.arg}"] if parameters.kwarg else []
+    call = f"self._{target}.{node.name}({', '.join(passed)})"
+    if isinstance(node, ast.AsyncFunctionDef):
+        returns, result = ast.unparse(node.returns), f"self._loop.call({call})"
+    else:
+        returns = WRAPPERS[node.name]
+        result = f"{returns}(self._loop, {call})"
+    body = result if returns == "None" else f"return {result}"
+    return f"    def {node.name}({ast.unparse(parameters)}) -> {returns}:\n        {body}\n"
+
+
+def class_source(protocol: type) -> str:
+    """The blocking class for a protocol, with the methods that it inherits."""
+    target, module = protocol.__name__.lower(), protocol.__module__.rpartition(".")[2]
+    names = dict.fromkeys(
+        name for base in protocol.__mro__ for name in vars(base) if not name.startswith("_")
+    )
+    methods = [method_source(getattr(protocol, name), target) for name in names]
+    return CLASS.format(name=protocol.__name__, module=module, target=target) + "".join(methods)
+
+
+def module_source(name: str) -> str:
+    """The formatted text of one of `MODULES`."""
+    title = " and ".join(protocol.__name__ for protocol in MODULES[name]).capitalize()
+    classes = "".join(map(class_source, MODULES[name]))
+    used = {node.id for node in ast.walk(ast.parse(classes)) if isinstance(node, ast.Name)}
+    from_types = (used & set(vars(types))) - {"Any", "Literal", "Mapping", "Sequence"}
+    text = HEADER.format(title=title, types=", ".join(sorted(from_types))) + classes
+    for step in (["check", "--select=F401,I", "--fix-only"], ["format"]):
+        command = [sys.executable, "-m", "ruff", *step, "--quiet", "--stdin-filename", PACKAGE / name]
+        text = subprocess.check_output(command, input=text, encoding="utf-8")
+    return text
+
+
+if __name__ == "__main__":
+    for file_name in MODULES:
+        (PACKAGE / file_name).write_text(module_source(file_name), "utf-8")

@@ -1,0 +1,169 @@
+"""The parts of the manual that are made from the code: each stands between two comments in its page."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from shoal import errors
+from shoal.config import CONFIGURATION, Key
+from shoal.http.protocol.problems import STATUS
+from shoal.model.machine.feature_levels import CHANGES
+from shoal.observe.metrics import METRICS
+from shoal_host.group import COMMANDS, main
+from shoal_host.image.generated import manual_table
+from shoal_host.image.sources import card_layout
+
+DOCS: Final = Path(__file__).parents[1] / "docs"
+SHARED: Final = ("url", "token", "token_file", "ca_file", "store", "as_json", "help")
+"""Options of most commands, which the page describes once."""
+
+
+def _table(head: str, rows: Iterator[str]) -> str:
+    columns = head.count("|") - 1
+    return "\n".join((head, "|" + " --- |" * columns, *rows)) + "\n"
+
+
+def configuration() -> str:
+    """All keys of `shoald`."""
+
+    def shown(key: Key) -> str:
+        value: Any = key.default
+        if value is None or value == ():
+            return ""
+        return f"`{','.join(map(str, value)) if isinstance(value, tuple) else value}`"
+
+    return _table(
+        "| TOML key | default | option | what it sets |",
+        (
+            f"| `{key.path}` | {shown(key)} | {f'`{key.option}`' if key.option else ''} | {key.doc} |"
+            for key in CONFIGURATION
+        ),
+    )
+
+
+def levels() -> str:
+    """What each feature level changes."""
+    return _table(
+        "| level | what changes |",
+        (f"| {level} | {change} |" for level, changes in CHANGES.items() for change in changes),
+    )
+
+
+def metrics() -> str:
+    """All metrics."""
+    return _table(
+        "| metric | type | what it counts |",
+        (f"| `shoal_{name}` | {metric.kind} | {metric.doc} |" for name, metric in METRICS.items()),
+    )
+
+
+def problems() -> str:
+    """All codes of errors, with their status."""
+    kinds = {
+        kind.code: kind
+        for _, kind in inspect.getmembers(errors, inspect.isclass)
+        if "code" in vars(kind) and kind is not errors.ShoalError
+    }
+
+    def meaning(code: str) -> str:
+        return (inspect.getdoc(kinds[code]) or "").partition("\n\n")[0].replace("\n", " ")
+
+    return _table(
+        "| code | status | means |",
+        (f"| `{code}` | {status} | {meaning(code)} |" for code, status in sorted(STATUS.items())),
+    )
+
+
+def commands() -> str:
+    """Every command with its options, after a table of all."""
+    context = click.Context(main)
+    made = {name: main.get_command(context, name) for name in sorted(COMMANDS)}
+    index = _table(
+        "| command | what it does |",
+        (
+            f"| [`shoal {name}`](#shoal-{name}) | {command.get_short_help_str(200)} |"
+            for name, command in made.items()
+            if command
+        ),
+    )
+    return f"{index}\n" + "\n".join(
+        part for name in sorted(COMMANDS) for part in _command(main, name, "shoal")
+    )
+
+
+def shared_options() -> str:
+    """Options that most commands take."""
+    context = click.Context(main)
+    read = main.get_command(context, "read")
+    assert read is not None
+    return _options(read, lambda name: name in SHARED)
+
+
+def _command(group: click.Group, name: str, path: str) -> Iterator[str]:
+    context = click.Context(group)
+    command = group.get_command(context, name)
+    assert command is not None
+    if command.hidden:
+        return
+    path = f"{path} {name}"
+    yield f"{'#' * (1 + path.count(' '))} {path}\n"
+    own = click.Context(command, info_name=path)
+    yield f"`{path} {' '.join(command.collect_usage_pieces(own))}`\n"
+    yield _paragraphs(command.help or "")
+    if options := _options(command, lambda option: option not in SHARED):
+        yield options
+    if command.epilog:
+        yield f"```text\n{inspect.cleandoc(command.epilog.replace(chr(8), '')).strip()}\n```\n"
+    if isinstance(command, click.Group):
+        for each in command.list_commands(own):
+            yield from _command(command, each, path)
+
+
+def _paragraphs(text: str) -> str:
+    paragraphs = re.split(r"\n\s*\n", inspect.cleandoc(text.partition("\f")[0]))
+    shown = []
+    for paragraph in paragraphs:
+        if paragraph.lstrip().startswith("\b"):  # Click's sign that lines stay as they are
+            shown.append(f"```text\n{paragraph.replace(chr(8), '').strip(chr(10))}\n```")
+        else:
+            shown.append(" ".join(paragraph.split()))
+    return "\n\n".join(shown) + "\n"
+
+
+def _options(command: click.Command, wanted: Callable[[str], bool]) -> str:
+    context = click.Context(command)
+    rows = []
+    for param in command.params:
+        record = param.get_help_record(context)
+        if record is not None and isinstance(param, click.Option) and wanted(param.name or ""):
+            spelt, said = (" ".join(part.split()).replace("|", "\\|") for part in record)
+            rows.append(f"| `{spelt}` | {said} |")
+    return _table("| option | what it does |", iter(rows)) if rows else ""
+
+
+SECTIONS: Final[dict[tuple[str, str], Callable[[], str]]] = {
+    ("configuration.md", "configuration"): configuration,
+    ("upgrading.md", "levels"): levels,
+    ("operations.md", "metrics"): metrics,
+    ("firmware.md", "layout"): lambda: manual_table(card_layout()),
+    ("http.md", "errors"): problems,
+    ("cli.md", "shared options"): shared_options,
+    ("cli.md", "commands"): commands,
+}
+"""By page and name of the part."""
+
+
+def parts(page: str, name: str) -> tuple[str, str, str]:
+    """A page before the part, the part, and the page after it."""
+    begin, end = f"<!-- {name}: begin -->\n", f"<!-- {name}: end -->"
+    before, found, rest = (DOCS / page).read_text("utf-8").partition(begin)
+    assert found, f"{page} has no part {name!r}"
+    part, found, after = rest.partition(end)
+    assert found, f"{page}: the part {name!r} has no end"
+    return before + begin, part, end + after

@@ -1,0 +1,270 @@
+"""`make soak`: the long sets of tests take turns with new seeds until the time is over.
+
+A round is one run of pytest over one set. It gets a seed of its own (SHOAL_TEST_SEED, see `seeds.py`), and says how to
+run it again when it fails. A set that has failed is not run any more; the others go on.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import random
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, NamedTuple
+
+ROOT: Final = Path(__file__).parents[1]
+SEEDS_A_ROUND: Final = 1_000
+"""The seeds of two rounds are so far apart, since a round counts up from its own."""
+ROUND_LIMIT_S: Final = 900
+"""A round that takes longer hangs."""
+
+
+@dataclass(frozen=True)
+class LongSet:
+    """Tests that are worth repeating with other seeds; `tries` says what one round of them is."""
+
+    name: str
+    share: int
+    tries: str
+    tests: Sequence[str]
+    environ: Mapping[str, str] = field(default_factory=dict)
+    expected_s: int = 0
+    """About how long a round takes on two cores, for sets that would otherwise run far beyond the end."""
+
+
+SETS: Final = (
+    LongSet(
+        "power-cut",
+        4,
+        "4,000 power cuts of a board",
+        ("tests/integration/storage/test_power_cut.py", "-k", "loses_doubles_or_splits or whole_journal"),
+        {"SHOAL_POWER_CUT_IMAGES": "4000"},
+    ),
+    LongSet(
+        "nodes",
+        4,
+        "60 simulated clusters of whole nodes",
+        ("tests/sim/test_nodes.py", "-k", "stays_true"),
+        {"SHOAL_SIM_SEEDS": "60"},
+    ),
+    LongSet(
+        "properties",
+        4,
+        "every property test with new examples",
+        ("-m", "hypothesis"),
+        {"HYPOTHESIS_PROFILE": "soak"},
+        expected_s=150,
+    ),
+    LongSet(
+        "consensus",
+        2,
+        "200 simulated clusters of Raft alone",
+        ("tests/sim/test_raft.py",),
+        {"SHOAL_SIM_SEEDS": "200"},
+    ),
+    LongSet(
+        "subscriptions",
+        1,
+        "160 simulated subscriptions",
+        ("tests/sim/test_subscriptions.py",),
+        {"SHOAL_SIM_SEEDS": "160"},
+    ),
+    LongSet(
+        "installs",
+        1,
+        "900 power cuts while a copy is installed",
+        ("tests/integration/storage/test_power_cut_install.py", "-k", "not broken"),
+        {"SHOAL_POWER_CUT_INSTALL_IMAGES": "300"},
+    ),
+    LongSet(
+        "mutants",
+        1,
+        "40 rules of consensus broken on purpose",
+        ("tests/unit/raft/test_mutants.py", "-k", "any_mutants"),
+    ),
+    LongSet(
+        "http",
+        1,
+        "schemathesis against the HTTP interface",
+        ("tests/integration/http/test_schemathesis.py",),
+        expected_s=120,
+    ),
+    LongSet(
+        "kills",
+        1,
+        "boards and consumers killed under load",
+        ("tests/e2e/test_kill9.py", "tests/e2e/test_subscriptions.py"),
+    ),
+    LongSet(
+        "updates",
+        1,
+        "4 rolling updates of a cluster from each release, and back",
+        ("tests/released/test_rolling_update.py",),
+    ),
+    LongSet(
+        "processes",
+        2,
+        "the tests of real processes that are too long for `make test`",
+        (
+            *("tests/e2e", "tests/released", "-m", "soak"),
+            *("-k", "not rolling_update and not kill9 and not test_subscriptions"),
+        ),
+        expected_s=180,
+    ),
+    LongSet(
+        "rules",
+        2,
+        "rules of the disk and of nodes broken on purpose",
+        ("tests/integration", "tests/sim", "-m", "soak", "-k", "a_broken_rule_is_found"),
+    ),
+    LongSet(
+        "others",
+        2,
+        "the other tests that are too long for `make test`",
+        (
+            *("tests", "--ignore=tests/e2e", "--ignore=tests/released", "--ignore=tests/micropython"),
+            *("-m", "soak", "-k", "not any_mutants and not schemathesis and not a_broken_rule_is_found"),
+        ),
+        expected_s=200,
+    ),
+    LongSet(
+        "micropython",
+        1,
+        "power cuts, kills and updates of microcontrollers",
+        ("tests/micropython", "-m", "soak"),
+        expected_s=120,
+    ),
+    LongSet(
+        "firmware",
+        1,
+        "images for Raspberry Pis, of which one is booted",
+        ("tests/firmware", "-m", "soak", "-n0"),
+        expected_s=180,
+    ),
+)
+
+
+class Round(NamedTuple):
+    """What became of one run of a set."""
+
+    of: LongSet
+    seed: int
+    seconds: float
+    held: bool
+
+
+def next_set(sets: Sequence[LongSet], rounds: Sequence[Round], left_s: float) -> LongSet | None:
+    """The set that has had the least of its share, among those that hold so far and fit into the time left."""
+
+    def seconds(of: LongSet) -> list[float]:
+        return [done.seconds for done in rounds if done.of is of]
+
+    def expected_s(of: LongSet) -> float:
+        return max(seconds(of), default=of.expected_s if rounds else 0)
+
+    failed = {done.of.name for done in rounds if not done.held}
+    holding = [each for each in sets if each.name not in failed]
+    fitting = [each for each in holding if left_s > 0 and expected_s(each) <= left_s]
+    return min(fitting, key=lambda each: sum(seconds(each)) / each.share, default=None)
+
+
+def take_turns(
+    sets: Sequence[LongSet],
+    first_seed: int,
+    budget_s: float,
+    run: Callable[[LongSet, int], bool],
+    now: Callable[[], float],
+) -> Iterator[Round]:
+    """Run rounds until the time is over; one that has begun is finished.
+
+    The seed chooses the set to begin with, because a short run does not reach all of them.
+    """
+    first = first_seed // SEEDS_A_ROUND % len(sets)
+    sets = [*sets[first:], *sets[:first]]
+    end, rounds = now() + budget_s, list[Round]()
+    while (chosen := next_set(sets, rounds, end - now())) is not None:
+        seed, begun = first_seed + len(rounds) * SEEDS_A_ROUND, now()
+        held = run(chosen, seed)
+        rounds.append(Round(chosen, seed, now() - begun, held))
+        yield rounds[-1]
+
+
+def say(text: str) -> None:
+    """A line for whoever waits."""
+    sys.stdout.write(text + "\n")
+    sys.stdout.flush()
+
+
+def run_round(chosen: LongSet, seed: int) -> bool:
+    """One run of pytest. What it says is shown only if it fails."""
+    say(f"{chosen.name}, seed {seed}: {chosen.tries} ...")
+    command = (
+        sys.executable,
+        "-m",
+        "pytest",
+        "-q",
+        f"--timeout={ROUND_LIMIT_S}",
+        "--numprocesses=logical",
+        "--dist=worksteal",
+    )
+    environ = {**os.environ, **chosen.environ, "SHOAL_TEST_SEED": str(seed)}
+    try:
+        done = subprocess.run(
+            [*command, f"--hypothesis-seed={seed}", *chosen.tests],
+            cwd=ROOT,
+            env=environ,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            check=False,
+            timeout=ROUND_LIMIT_S,
+        )
+    except subprocess.TimeoutExpired as hung:
+        said, held = f"{(hung.stdout or b'').decode(errors='replace')}\nit hung for {ROUND_LIMIT_S} s", False
+    else:
+        said, held = done.stdout, done.returncode == 0
+    if not held:
+        say(f"{said}\n{chosen.name} FAILED; again: make soak ONLY={chosen.name} SEED={seed}")
+    return held
+
+
+def summary(rounds: Sequence[Round], first_seed: int) -> str:
+    """What was run, how many times, from which seed, and what failed."""
+    times = Counter(done.of.tries for done in rounds)
+    ran = "; ".join(f"{count} x {tries}" for tries, count in times.items())
+    failed = ", ".join(f"{done.of.name} with seed {done.seed}" for done in rounds if not done.held)
+    return f"soak from seed {first_seed}: {ran or 'nothing'}: {f'FAILED: {failed}' if failed else 'all held'}"
+
+
+def main() -> int:
+    """With both a set and a seed, exactly that round is run again."""
+    parser = argparse.ArgumentParser(description="Run the long sets of tests with new seeds.")
+    parser.add_argument("--minutes", type=float, default=10)
+    parser.add_argument("--seed", type=int, help="begin with this seed instead of a new one")
+    parser.add_argument("--only", choices=[each.name for each in SETS], help="one set")
+    options = parser.parse_args()
+    sets = [each for each in SETS if options.only in (None, each.name)]
+    seed = random.randrange(1, 1_000_000) * SEEDS_A_ROUND if options.seed is None else options.seed
+    again = options.only is not None and options.seed is not None
+    say(f"soak: {'one round' if again else f'{options.minutes:g} minutes'} from seed {seed}")
+    rounds: list[Round] = []
+    code = 0
+    try:
+        for done in take_turns(sets, seed, options.minutes * 60, run_round, time.monotonic):
+            rounds.append(done)
+            if again:
+                break
+    except KeyboardInterrupt:
+        code = 130
+    say(summary(rounds, seed))
+    return code or any(not done.held for done in rounds) or not rounds
+
+
+if __name__ == "__main__":
+    sys.exit(main())
