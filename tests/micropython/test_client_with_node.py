@@ -10,10 +10,10 @@ from urllib.request import Request, urlopen
 
 import cbor2
 import pytest
-from on_micropython import sender
 
 from tests.support.fakes.scripted_device_node import KEY, configure, mac
 from tests.support.fixtures.micropython import call, needs_micropython
+from tests.support.on_micropython import sender
 from tests.support.processes.shoald import clean_environ, free_port
 
 pytestmark = needs_micropython

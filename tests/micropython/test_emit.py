@@ -8,7 +8,6 @@ import cbor2
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from on_micropython.log_checks import drain
 
 from shoal_host.mp.logs import records
 from shoal_mp import cbor
@@ -17,6 +16,7 @@ from shoal_mp.device import Device
 from shoal_mp.transport import mac
 from tests.support.fakes.scripted_device_node import configure
 from tests.support.fixtures.micropython import needs_micropython, run
+from tests.support.on_micropython.log_checks import drain
 
 YEAR_2000_MS = 946_684_800_000
 TODAY_MS = 1_800_000_000_000

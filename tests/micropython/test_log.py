@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from on_micropython import log_checks
-from on_micropython.log_checks import drain, payload, restore, snapshot, take
 
 from shoal_host.mp.logs import records
 from shoal_mp.log import Log
 from tests.support.fixtures.micropython import call, needs_micropython
+from tests.support.on_micropython import log_checks
+from tests.support.on_micropython.log_checks import drain, payload, restore, snapshot, take
 
 SIZES = st.lists(st.integers(1, 60) | st.sampled_from([42, 90, 1024]), max_size=5)
 STEPS = st.lists(SIZES | st.sampled_from(["take", "ack", "reopen"]), min_size=10, max_size=30)

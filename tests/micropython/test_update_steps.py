@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from on_micropython.updates import FakeDevice, content
 
 from shoal_host.mp.releases import signed_release
 from shoal_mp import ota, slots
 from tests.support.fixtures.micropython import call, needs_micropython
+from tests.support.on_micropython.updates import FakeDevice, content
 
 KEY, OTHER_KEY = (Ed25519PrivateKey.from_private_bytes(bytes([n]) * 32) for n in (1, 2))
 PUBLIC = KEY.public_key().public_bytes_raw().hex()

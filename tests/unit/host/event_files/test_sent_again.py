@@ -135,5 +135,5 @@ def test_events_that_differ_only_in_their_time_have_ids_of_their_own(shoal: Shel
         shoal.file.write_text(json.dumps(event))
         result = CliRunner().invoke(main, ["append", "s", "-", "--file", str(shoal.file)], obj=environment)
         assert result.exit_code == 0, result.output
-    events = asyncio.run(shoal.store.streams.streams.read("s"))
+    events = asyncio.run(shoal.store.streams.read("s"))
     assert [event.clock_time[:10] for event in events] == ["2015-05-01", "2015-05-02"]
