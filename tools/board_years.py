@@ -23,7 +23,7 @@ import msgspec
 import shoal
 from shoal.aggregator import finalize
 from shoal.base.ids import EventIds, unpack
-from shoal.node.node import Means
+from shoal.node.node import Dependencies
 from shoal.observe.metrics import bytes_written
 from shoal.store.api import Store
 from shoal.testing.clock import FakeClock
@@ -31,7 +31,7 @@ from shoal.types import ANY_VERSION, NewEvent
 from shoal_device.monitor import Settings
 from shoal_device.readings import COUNTERS, MEASURED, Reading, Space, measured
 from shoal_device.retention import KEPT_BYTES, MARK
-from shoal_device.summaries import LOOK_S, Summaries, minutes_stream
+from shoal_device.summaries import POLL_S, Summaries, minutes_stream
 from shoal_host.bench.scenarios.wear import FakeTimeLoop
 
 HOUR_S: Final = 3_600
@@ -135,7 +135,7 @@ def live(plan: Plan, data_dir: Path, heard: Callable[[Month], None]) -> None:
 
 async def _live(plan: Plan, data_dir: Path, clock: FakeClock, heard: Callable[[Month], None]) -> None:
     readings = Readings(clock, plan.interval_s)
-    async with shoal.open(data_dir=data_dir, means=Means(clock=clock)) as store:
+    async with shoal.open(data_dir=data_dir, means=Dependencies(clock=clock)) as store:
         summaries = Summaries(store, STREAM, sleep=_never, report=_complain, kept_bytes=plan.kept_bytes)
         lasting = asyncio.all_tasks()
         for day in range(plan.days):
@@ -146,7 +146,7 @@ async def _live(plan: Plan, data_dir: Path, clock: FakeClock, heard: Callable[[M
                 count = min(left, HOUR_S // plan.interval_s, AT_ONCE)
                 left -= count
                 await store.streams.append(STREAM, ANY_VERSION, readings.take(count))
-                while await summaries.look():
+                while await summaries.poll():
                     pass
                 await _quiet(lasting)
             if (day + 1) % plan.month_days == 0 or day + 1 == plan.days:
@@ -164,8 +164,8 @@ async def _one_by_one(store: Store, readings: Readings, summaries: Summaries, in
     before = bytes_written() or 0
     for passed_s in range(interval_s, HOUR_S + 1, interval_s):
         await store.streams.append(STREAM, ANY_VERSION, readings.take(1))
-        if passed_s % LOOK_S < interval_s:
-            await summaries.look()
+        if passed_s % POLL_S < interval_s:
+            await summaries.poll()
     return (bytes_written() or 0) - before
 
 

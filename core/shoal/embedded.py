@@ -13,7 +13,7 @@ import msgspec
 
 from shoal.config import Config, StoreConfig
 from shoal.errors import ConfigError
-from shoal.node.node import Means, Node
+from shoal.node.node import Dependencies, Node
 from shoal.store.local import LocalStore
 from shoal.store.pipeline.context import ASK_AGAIN_S
 
@@ -42,7 +42,7 @@ def open_store(
     data_dir: str | Path = "./shoal-data",
     *,
     config: Config | None = None,
-    means: Means | None = None,
+    means: Dependencies | None = None,
 ) -> _Opening:
     """Open a store in this process, without HTTP, and without a network unless `config` has the mode `cluster`.
 
@@ -75,7 +75,7 @@ def open_store(
     return _Opening(start)
 
 
-async def _open_in_cluster(config: Config, name: str, means: Means | None) -> LocalStore:
+async def _open_in_cluster(config: Config, name: str, means: Dependencies | None) -> LocalStore:
     """Open the store as a member of a cluster. Waits until the cluster has created it."""
     from shoal.cluster.cluster_node import ClusterNode
 

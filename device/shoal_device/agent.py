@@ -24,7 +24,7 @@ from shoal.errors import ConfigError, ShoalError
 from shoal.server.signals import prepare_signals
 from shoal.system.safe_output import LogFiles, open_standard_files, print_line
 from shoal.system.utf8_mode import use_utf8
-from shoal_device.monitor import Monitor, Settings, Surroundings
+from shoal_device.monitor import Dependencies, Monitor, Settings
 from shoal_device.readings import PsutilBoard
 from shoal_device.summaries import Summaries
 
@@ -90,7 +90,7 @@ async def record(
     """Append readings and summaries until `stop` is set. Raises a ShoalError that waiting cannot cure."""
     clock = SystemClock()
     ids = EventIds(now_ms=lambda: clock.wall().epoch_us // 1000)
-    surroundings = Surroundings(
+    surroundings = Dependencies(
         board=board,
         clock=clock,
         sleep=asyncio.sleep,

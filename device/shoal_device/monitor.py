@@ -62,7 +62,7 @@ class Settings:
 
 
 @dataclass(frozen=True, slots=True)
-class Surroundings:
+class Dependencies:
     """The agent's external dependencies: time, randomness, the machine, and where it reports to."""
 
     board: Board
@@ -76,7 +76,7 @@ class Surroundings:
 class Monitor:
     """Reads the board and appends what it read until told to `stop`."""
 
-    def __init__(self, sink: Sink, settings: Settings, surroundings: Surroundings) -> None:
+    def __init__(self, sink: Sink, settings: Settings, surroundings: Dependencies) -> None:
         self._sink = OwnTimes(sink, surroundings.clock)
         self._settings = settings
         self._around = surroundings

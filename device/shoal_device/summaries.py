@@ -26,7 +26,7 @@ from shoal.types import ANY_VERSION, NewEvent
 from shoal_device.minutes import Minutes, through_version
 from shoal_device.retention import KEPT_BYTES, DefaultRetention
 
-LOOK_S: Final = 60.0
+POLL_S: Final = 60.0
 PAUSE_S: Final = 1.0
 """The pause between pages of a backlog, which leaves a small board time for other work."""
 PAGE_EVENTS: Final = 1_000
@@ -111,7 +111,7 @@ class Summaries:
         while True:
             more = False
             try:
-                more = await self.look()
+                more = await self.poll()
             except REFUSED as error:
                 self._report(f"minutes are not summarised: {error}")
                 return
@@ -123,9 +123,9 @@ class Summaries:
                 self._begin_anew()
             else:
                 self._failing = False
-            await self._sleep(PAUSE_S if more else LOOK_S)
+            await self._sleep(PAUSE_S if more else POLL_S)
 
-    async def look(self) -> bool:
+    async def poll(self) -> bool:
         """Summarise the next page of readings; whether there are more, or none yet.
 
         Retention begins only when all readings are summarised.

@@ -7,7 +7,7 @@ import hmac
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.discovery.beacon import ADDRESSES_MAX, MAGIC, Beacon, HeardPeers, decode, encode
+from shoal.discovery.beacon import ADDRESSES_MAX, MAGIC, Beacon, DiscoveredPeers, decode, encode
 
 SECRET = b"correct horse battery"
 names = st.text(st.characters(exclude_categories=["C", "Z"]), min_size=1, max_size=20)
@@ -43,10 +43,10 @@ def test_every_beacon_that_can_be_sent_comes_back(beacon: Beacon) -> None:
 
 @given(st.lists(beacons, max_size=40), st.integers(0, 1000))
 def test_hearing_everything_again_in_any_order_changes_nothing(heard: list[Beacon], later_ms: int) -> None:
-    peers = HeardPeers("me", 10_000)
+    peers = DiscoveredPeers("me", 10_000)
     for beacon in heard:
-        peers.hear(beacon, 0)
+        peers.receive(beacon, 0)
     before = peers.alive(later_ms)
     for beacon in reversed(heard):
-        assert peers.hear(beacon, later_ms) is None
+        assert peers.receive(beacon, later_ms) is None
     assert peers.alive(later_ms) == before

@@ -29,7 +29,7 @@ def test_any_bytes_are_a_message_that_can_be_handled_or_nothing(body: bytes) -> 
         return
     assert decode(encode(message)) == message
     machine = Bootstrap(candidate("b"), 2)
-    machine.hear(candidate("a"), 0)
+    machine.receive(candidate("a"), 0)
     machine.step("a", message, 0)
     machine.handle_deadline(10_000)
     machine.ready()

@@ -15,7 +15,7 @@ from shoal.model.delivery.lease_tokens import Lease, read_lease
 from shoal.model.machine.commands import (
     Append,
     AppendAndSave,
-    AppendAnew,
+    AppendExtended,
     AppendSkipping,
     ChangeSubscription,
     ChangeTokens,
@@ -111,7 +111,7 @@ marks = st.dictionaries(texts, u53, max_size=3)
 policies = st.builds(RetentionPolicy, texts, texts, st.none() | u53, st.none() | u53, st.none() | u53)
 commands = on_subscriptions | st.one_of(
     st.builds(Append, texts, writes, conditions),
-    st.builds(AppendAnew, texts, timed_writes, conditions, st.lists(st.none() | u53, max_size=3)),
+    st.builds(AppendExtended, texts, timed_writes, conditions, st.lists(st.none() | u53, max_size=3)),
     st.builds(AppendSkipping, texts, timed_writes, conditions, st.lists(st.none() | u53, max_size=3)),
     st.builds(AppendAndSave, texts, timed_writes, document=st.builds(SaveSnapshot, texts, texts, u53, blobs)),
     st.builds(DeleteStream, texts, texts, st.integers(-4, 2**53), st.booleans()),

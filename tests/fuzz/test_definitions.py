@@ -9,8 +9,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from shoal.errors import InvalidRequest
-from shoal.model.delivery.definitions import check_subscription_name, make_definition, make_options
+from shoal.model.delivery.definitions import make_definition, make_options
 from shoal.model.delivery.selectors import compile_selector
+from shoal.model.encoding.names import check_subscription_name
 from shoal.types import Limits, SubscriptionOptions
 
 LIMITS = Limits(depth=5, selector_bytes=200)

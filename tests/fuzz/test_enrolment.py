@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from shoal.enrolment.applicant import _check_given, _check_offer, _Request
 from shoal.enrolment.join_tokens import TokenText, read_token, write_token
-from shoal.enrolment.messages import Denied, Enrolled, Join, Offer, hear
+from shoal.enrolment.messages import Denied, Enrolled, Join, Offer, receive
 from shoal.errors import ConfigError
-from shoal.peers.frames import FrameError, Word, encode, pack
+from shoal.peers.frames import ControlMessage, FrameError, encode, pack
 from shoal.security.certificates import (
     CertificateError,
     check_issued,
@@ -47,24 +47,24 @@ def heard(data: bytes, kind: Any) -> Any:
         reader = asyncio.StreamReader()
         reader.feed_data(data)
         reader.feed_eof()
-        return await hear(reader, kind)
+        return await receive(reader, kind)
 
     return asyncio.run(run())
 
 
-@given(st.binary(max_size=300) | values.map(encode) | values.map(lambda value: encode(Word(value))))
+@given(st.binary(max_size=300) | values.map(encode) | values.map(lambda value: encode(ControlMessage(value))))
 def test_noise_is_no_word(data: bytes) -> None:
     for kind in (Offer, Join, Enrolled | Denied):
         try:
             word = heard(data, kind)
         except FrameError:
             continue
-        assert heard(encode(Word(pack(word))), kind) == word
+        assert heard(encode(ControlMessage(pack(word))), kind) == word
 
 
 @given(words, st.data())
 def test_a_word_that_was_damaged_on_the_way_is_another_word_or_none(word: Any, data: st.DataObject) -> None:
-    frame = bytearray(encode(Word(pack(word))))
+    frame = bytearray(encode(ControlMessage(pack(word))))
     place = data.draw(st.integers(0, len(frame) - 1))
     frame[place] ^= data.draw(st.integers(1, 255))
     with contextlib.suppress(FrameError):
@@ -73,7 +73,7 @@ def test_a_word_that_was_damaged_on_the_way_is_another_word_or_none(word: Any, d
 
 @given(words)
 def test_every_word_comes_back(word: Any) -> None:
-    assert heard(encode(Word(pack(word))), type(word)) == word
+    assert heard(encode(ControlMessage(pack(word))), type(word)) == word
 
 
 def damaged(pem: bytes) -> st.SearchStrategy[bytes]:

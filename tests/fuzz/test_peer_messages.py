@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from shoal.cluster.catch_up import AskCopy, CopyChunk, CopyEnded, CopyTaken
 from shoal.cluster.codec import AnyMessage, decode_message, encode_message
-from shoal.cluster.token_sync import TokensAt, TokensTold
+from shoal.cluster.token_sync import TokensAt, TokensReport
 from shoal.model.machine.shared_tokens import SharedTokens
 from shoal.peers.frames import FrameError
 from shoal.raft.messages import Append, AskVote, Entry
@@ -22,7 +22,7 @@ MESSAGES = [
     Refused(3, 9, "too-busy", "wait", {"retry_after_ms": 5}),
     AskCopy(1, b"cursor"),
     TokensAt(7, None),
-    TokensTold(SharedTokens(7, (Token("id", "sha256", "read", streams=("a-*",)),), ("gone",))),
+    TokensReport(SharedTokens(7, (Token("id", "sha256", "read", streams=("a-*",)),), ("gone",))),
     CopyChunk(1, 2, b"piece"),
     CopyTaken(1, 3),
     CopyEnded(1, "why"),

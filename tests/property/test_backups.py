@@ -82,7 +82,7 @@ class History:
             if count == len(self.chain):
                 await self.work(node)
                 for name, workload in self.workloads.items():
-                    await workload.look(node.store(name))
+                    await workload.poll(node.store(name))
 
 
 @settings(max_examples=6, deadline=None)

@@ -105,7 +105,7 @@ class DeliveryMachine(ConsumersMachine):
         ]
         under_way = self.under_way
         blocked = self.replica.blocked() if self.ordered else {}
-        self._lead(old.next_life(self.replica.state, blocked), suspects_through=0)
+        self._lead(old.next_generation(self.replica.state, blocked), suspects_through=0)
         for name in before.consumers:
             self.leader.enter(name, pushed=before.calls[name].pushed)
         if under_way is not None:

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from shoal.base.wildcard import compile_wildcard
 from shoal.model.delivery.definitions import make_definition
 from shoal.model.delivery.selectors import Selector, compile_selector
-from shoal.model.machine.machine import Row
 from shoal.model.machine.stored_ids import decode_tags
 from shoal.model.reads.query import compile_filter
+from shoal.model.rows import Row
 from shoal.types import CBOR, Limits
 
 LIMITS = Limits()

@@ -26,7 +26,7 @@ class Board:
         self.held: list[Token] | None = None
         self.record = TokenRecord()
 
-    def look(self, shared: SharedTokens, *, dies: bool = False) -> ChangeTokens | None:
+    def poll(self, shared: SharedTokens, *, dies: bool = False) -> ChangeTokens | None:
         """One look, which a power cut may end between the two files."""
         found = merge(self.held, self.record, shared)
         if found.tokens is not None:
@@ -64,18 +64,18 @@ def test_in_the_end_all_boards_have_what_was_made_and_not_revoked(seed: int, ste
         elif what < 0.47:
             board.held, lost = None, True
         else:
-            proposed = board.look(shared, dies=random.random() < 0.3)
+            proposed = board.poll(shared, dies=random.random() < 0.3)
             if proposed is not None and random.random() < 0.8:  # else it never arrives
                 index += 1
                 shared = decode_shared(encode_shared(change(shared, proposed, index)))
     for board in boards * 2:
-        proposed = board.look(shared)
+        proposed = board.poll(shared)
         assert proposed is not None
         index += 1
         shared = change(shared, proposed, index)
     wanted = {each.id for each in made} - revoked
     for board in boards:
-        assert board.look(shared) == ChangeTokens([], [])
+        assert board.poll(shared) == ChangeTokens([], [])
         held = {each.id for each in board.held or ()}
         assert held == {each.id for each in shared.tokens}
         assert held <= wanted if lost else held == wanted, (

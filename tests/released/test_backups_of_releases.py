@@ -14,7 +14,7 @@ import pytest
 from shoal.config import Config
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.node.restore import restore
-from shoal.storage.dependencies import Means
+from shoal.storage.dependencies import Dependencies
 from shoal.storage.transfer.backup_file import BackupFile, encode_since
 from shoal.storage.verify import verify
 from tests.support.processes.shoald import Shoald
@@ -53,7 +53,7 @@ async def back_up(
 
 async def restored(chain: Sequence[BackupFile], data_dir: Path) -> Path:
     """A directory that is made of the files, and verified."""
-    await asyncio.to_thread(restore, chain, Config(data_dir=data_dir), Means(), lambda _: None)
+    await asyncio.to_thread(restore, chain, Config(data_dir=data_dir), Dependencies(), lambda _: None)
     assert (await asyncio.to_thread(verify, data_dir)).problems == []
     return data_dir
 

@@ -20,7 +20,7 @@ from shoal.testing.history_checks import check
 from shoal_host.bench.scenarios.cluster.outage_clients import silence
 from shoal_host.bench.scenarios.cluster.shoal_nodes import writer
 from shoal_host.lab.final import read_final
-from shoal_host.lab.recorder import Did, Recorder
+from shoal_host.lab.recorder import OperationRecord, Recorder
 from shoal_host.lab.workload import Workload, drain_all
 from tests.support.released.cluster import cluster, exchange
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
@@ -135,7 +135,7 @@ async def roll(directory: Path, release: Path) -> Outcome:
                     await drain_all(SEED, members, recorder)
                 while await lag(store, PUSHED):  # noqa: ASYNC110 - the boards tell nobody
                     await asyncio.sleep(0.02)
-    operations = [line.operation for line in recorder.lines if isinstance(line, Did)]
+    operations = [line.operation for line in recorder.lines if isinstance(line, OperationRecord)]
     violations = differences + check(History(operations, final))
     return Outcome(violations, len(final), timed, seen, update_gaps, return_gaps)
 

@@ -83,7 +83,7 @@ class Overflow:
         return and_more([*subjects]) if subjects else "all that fire are reported one by one again"
 
 
-class Judge:
+class Evaluator:
     """Evaluates the subjects of one alarm.
 
     The other arguments say what was stored before a restart, or by another leader: the subjects that fire, since when

@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from shoal.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, SETTLE_MS, Judge, Observation, short
+from shoal.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, SETTLE_MS, Evaluator, Observation, short
 from shoal.alarms.fields import Value
 from shoal.alarms.probes import C, Probe, Sources
 from shoal.alarms.rules import SilentCondition, ValueCondition, duration
@@ -142,7 +142,9 @@ class SilenceProbe(_EventProbe[SilentCondition]):
 
     def __init__(self, condition: SilentCondition, state: AlarmState, sources: Sources) -> None:
         super().__init__(condition, state, sources, condition.stream, condition.types)
-        self.judge = Judge(0, state.firing, overflow=state.overflow)  # a stream is silent only after `for_ms`
+        self.judge = Evaluator(
+            0, state.firing, overflow=state.overflow
+        )  # a stream is silent only after `for_ms`
         self._fired_at = {name: incident.version for name, incident in state.firing.items()}
         self._silences: dict[str, _Silence] = {}
         self._unmatched_since_ms = self._stored_since_ms.get(condition.stream)
@@ -164,7 +166,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
         if self._unmatched_since_ms is not None and self._unmatched_since_ms <= first_check_ms:
             self._unmatched_since_ms = min([self._unmatched_since_ms, *self._stored_waits().values()])
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         pattern, began_ms = self._condition.stream, self._now_ms()
         versions = await self._list(pattern)
         if versions is None:
@@ -270,7 +272,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
         self._recalled = False
         self._deletes: int | None = None
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         if not self._recalled:
             await self._find_present_values()
             self._recalled = True

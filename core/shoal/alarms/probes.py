@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
-from shoal.alarms.evaluation import Judge, Observation, short
+from shoal.alarms.evaluation import Evaluator, Observation, short
 from shoal.alarms.fields import FieldCache
 from shoal.alarms.rules import AwayCondition, DiskCondition, LagCondition
 from shoal.alarms.state import AlarmState
@@ -51,7 +51,7 @@ class Probe(ABC, Generic[C]):
         """Why the condition cannot be checked as it was meant, such as a field that no event has."""
         self._stored_since_us = dict(state.pending)
         self._stored_since_ms = self._stored_waits()
-        self.judge = Judge(state.rule.for_ms, state.firing, self._stored_since_ms, state.overflow)
+        self.judge = Evaluator(state.rule.for_ms, state.firing, self._stored_since_ms, state.overflow)
 
     @property
     def waiting_since_ms(self) -> dict[str, int]:
@@ -70,7 +70,7 @@ class Probe(ABC, Generic[C]):
         }
 
     @abstractmethod
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Give the judge what is new. Raises ShoalError if the store cannot be read."""
 
     def _tell(self, subject: str, predicate: str, *, holds: bool) -> None:
@@ -85,7 +85,7 @@ class Probe(ABC, Generic[C]):
 class AwayProbe(Probe[AwayCondition]):
     """Checks which members respond to the leader."""
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         members = self._boards.answering()
         self.warning = None if len(members) > 1 else "cannot fire: there is no other member to watch"
         for node_id, answers in members.items():
@@ -98,7 +98,7 @@ class DiskProbe(Probe[DiskCondition]):
 
     interval_s = 10.0
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         members = self._boards.answering()
         used = await asyncio.gather(*map(self._boards.disk_percent, members))
         missing = [node_id for node_id, percent in zip(members, used, strict=True) if percent is None]
@@ -114,7 +114,7 @@ class DiskProbe(Probe[DiskCondition]):
 class LagProbe(Probe[LagCondition]):
     """Checks how far a subscription is behind."""
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         name = self._condition.subscription
         try:
             stats = await self._store.subscriptions.stats(name)

@@ -46,7 +46,7 @@ _PROBES: Final[dict[type, Callable[[Any, AlarmState, Sources], Probe[Any]]]] = {
 _log = logging.getLogger("shoal.alarms")
 
 
-class Surroundings(NamedTuple):
+class AlarmContext(NamedTuple):
     """What an alarm works with. `changed` says that its state has changed, and `save` makes all changes durable.
 
     `stores_waits` says whether the feature level allows `AlarmState.pending`.
@@ -61,7 +61,7 @@ class Surroundings(NamedTuple):
 class RunningAlarm:
     """An alarm with one rule. A change of the rule makes a new one."""
 
-    def __init__(self, name: str, state: AlarmState, surroundings: Surroundings) -> None:
+    def __init__(self, name: str, state: AlarmState, surroundings: AlarmContext) -> None:
         self.name = name
         self.state = state
         sources, self._changed, self._save, self._stores_waits = surroundings
@@ -138,7 +138,7 @@ class RunningAlarm:
 
     async def _evaluate(self) -> None:
         probe, state = self._probe, self.state
-        await probe.look()
+        await probe.poll()
         now_ms = self._clock.monotonic_ms()
         if self._first_check_ms is None:
             self._first_check_ms = now_ms

@@ -119,9 +119,9 @@ class StoreAlarms:
     def _start(self, name: str, state: AlarmState) -> None:
         # These are not loaded on a board without alarms.
         from shoal.alarms.probes import Sources
-        from shoal.alarms.running_alarm import RunningAlarm, Surroundings
+        from shoal.alarms.running_alarm import AlarmContext, RunningAlarm
 
-        surroundings = Surroundings(
+        surroundings = AlarmContext(
             Sources(self._store, self._boards, self._clock, self._fields),
             partial(self._unsaved.setdefault, name),
             self._save_changes,

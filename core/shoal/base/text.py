@@ -5,15 +5,15 @@ from __future__ import annotations
 import re
 from typing import Final
 
+_UNSAFE: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+"""Control characters, the Unicode line breaks, the overrides of text direction, and what UTF-8 cannot encode."""
 _UNSAFE_IN_JSON: Final = re.compile(rb"\x7f|\xc2[\x80-\x9f]|\xe2\x80[\xa8-\xae]|\xe2\x81[\xa6-\xa9]")
-"""In UTF-8: the control characters that JSON allows, the Unicode line breaks, and the overrides of text direction."""
+"""In UTF-8: those of the above that JSON allows in a string."""
 
 
 def escape_controls(text: str) -> str:
-    r"""The text with every character that is not printable written as Python escapes it, such as `\n` or `\x1b`."""
-    if text.isprintable():
-        return text
-    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
+    r"""The text with control characters written as Python escapes them, such as `\n` or `\x1b`."""
+    return _UNSAFE.sub(lambda found: repr(found[0])[1:-1], text)
 
 
 def escape_lines(text: str) -> str:

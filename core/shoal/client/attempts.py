@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, Protocol
 
 from shoal.base.clock import Clock
 from shoal.client.http_request import Reply, Sending
-from shoal.client.node_selection import Board, BoardPool
+from shoal.client.node_selection import Board, NodePool
 from shoal.client.retry import Effect, RetryPolicy, awaits_election, final_error, may_repeat
 from shoal.errors import ShoalError, ShuttingDown, Timeout, TooBusy, Unreachable
 
@@ -47,7 +47,7 @@ class Tries:
 
     def __init__(
         self,
-        boards: BoardPool,
+        boards: NodePool,
         rules: Rules,
         send: Callable[[Board, int, Sending], Awaitable[Reply]],
         doubted: Callable[[], None],

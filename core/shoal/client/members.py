@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from shoal.base.address import is_loopback
-from shoal.client.node_selection import Board, BoardPool
+from shoal.client.node_selection import Board, NodePool
 from shoal.errors import NotFound, ShoalError
 
 REFRESH_MS = 30_000
@@ -42,7 +42,7 @@ class MemberDiscovery:
 
     def __init__(
         self,
-        boards: BoardPool,
+        boards: NodePool,
         ask: Callable[[Board], Awaitable[bytes]],
         now_ms: Callable[[], int],
         *,

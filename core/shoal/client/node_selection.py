@@ -21,7 +21,7 @@ class Board:
         self.resting_until_ms = 0
 
 
-class BoardPool:
+class NodePool:
     """The boards of one store: those that the caller gave, and the present members of their cluster.
 
     After a failure, a board is avoided for `rest_ms`. The time doubles with each further failure, up to `max_rest_ms`.

@@ -14,7 +14,7 @@ from shoal.client.attempts import Tries
 from shoal.client.http_request import HISTORY, HttpExchange, Outgoing, Reply, Sending
 from shoal.client.liveness import LivenessCheck
 from shoal.client.members import MemberDiscovery, all_tls
-from shoal.client.node_selection import Board, BoardPool
+from shoal.client.node_selection import Board, NodePool
 from shoal.client.retry import Effect, RetryPolicy
 from shoal.errors import OtherHistory, ShoalError, ShuttingDown, Timeout, Unreachable
 from shoal.types import JSON, Consistency
@@ -66,7 +66,7 @@ class HttpTransport:
     """Sends calls to the boards at `urls`, with retries."""
 
     def __init__(self, urls: list[str], store_path: str, exchange: HttpExchange, options: Options) -> None:
-        self.boards = BoardPool(urls)
+        self.boards = NodePool(urls)
         self.options = options
         self.seen_position = 0
         self.history = ""

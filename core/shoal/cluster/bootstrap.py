@@ -74,7 +74,7 @@ class Bootstrap:
         promise = self._promise
         return promise.members if promise is not None and promise.begun and self.to_save is None else None
 
-    def hear(self, candidate: Candidate, now_ms: int) -> None:
+    def receive(self, candidate: Candidate, now_ms: int) -> None:
         """A board has connected. If two have the same node id, the later one counts."""
         known = self._candidates.get(candidate.node_id)
         full = known is None and len(self._candidates) >= CANDIDATES_MAX

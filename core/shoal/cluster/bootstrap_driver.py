@@ -60,7 +60,7 @@ class Beginning:
                 hello.empty,
                 hello.cluster_id,
             )
-            self._bootstrap.hear(candidate, self._now_ms())
+            self._bootstrap.receive(candidate, self._now_ms())
 
     def lost(self, node_id: str) -> None:
         """The last connection to a node has ended."""

@@ -63,7 +63,7 @@ class CopyEnded(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=False):
     why: str
 
 
-CopyWord = AskCopy | CopyChunk | CopyTaken | CopyEnded
+CopyMessage = AskCopy | CopyChunk | CopyTaken | CopyEnded
 
 Send = Callable[[str, Any], bool]
 
@@ -148,7 +148,7 @@ class CatchUp:
 
     # -- sending ---------------------------------------------------------------------------------
 
-    def hear(self, sender: str, word: CopyWord) -> None:
+    def receive(self, sender: str, word: CopyMessage) -> None:
         """Handle a message of another node."""
         if isinstance(word, AskCopy):
             self._begin_sending(sender, word)

@@ -21,19 +21,19 @@ from shoal.base.address import split_address
 from shoal.base.clock import Clock
 from shoal.cluster.bootstrap import Candidate
 from shoal.cluster.bootstrap_driver import Beginning
-from shoal.cluster.catch_up import CatchUp, CopyWord
+from shoal.cluster.catch_up import CatchUp, CopyMessage
 from shoal.cluster.codec import decode_message, encode_message
-from shoal.cluster.duplicate_identities import Twins
+from shoal.cluster.duplicate_identities import DuplicateIdentities
 from shoal.cluster.members import Membership
 from shoal.cluster.monitor import ClusterMonitor
-from shoal.cluster.stale_members import Recognition
-from shoal.cluster.token_sync import TokenSync, TokenWord
+from shoal.cluster.stale_members import StaleMemberDetector
+from shoal.cluster.token_sync import TokenMessage, TokenSync
 from shoal.cluster.views import cluster_view
 from shoal.config import Config
 from shoal.enrolment.signer import Enroller, can_enrol
 from shoal.errors import ConfigError, NoLeader, Unavailable
 from shoal.model.machine.feature_levels import LATEST_LEVEL
-from shoal.node.node import Means, Node
+from shoal.node.node import Dependencies, Node
 from shoal.peers.addresses import Place, own_place
 from shoal.peers.frames import FrameError
 from shoal.peers.hello import PROTOCOL_VERSION, Hello, PeerSeen, Refusal
@@ -98,7 +98,7 @@ class ClusterNode:
         self.on_moved: Callable[[Sequence[str]], None] = _nobody_hears
         """Called when the addresses of this board have changed."""
         self._enroller = self._make_enroller() if enrols else None
-        self._twins = Twins(f"this one, {identity.node_id}", node.means.clock.monotonic_ms)
+        self._twins = DuplicateIdentities(f"this one, {identity.node_id}", node.means.clock.monotonic_ms)
         self.transport = PeerTransport(
             identity,
             self._hello,
@@ -108,7 +108,7 @@ class ClusterNode:
             lost=self._on_lost,
             broken=self._on_broken,
             refused=self._on_refused,
-            twin=self._twins.hear,
+            twin=self._twins.receive,
             clock=node.means.clock,
             random=node.random,
             enrol=None if self._enroller is None else self._enroller.protocol,
@@ -125,7 +125,7 @@ class ClusterNode:
             now_ms=node.means.clock.monotonic_ms,
         )
         node.feature_level.others = self.members.feature_levels
-        self.recognition = Recognition(node, self.members, self.transport)
+        self.recognition = StaleMemberDetector(node, self.members, self.transport)
         self.watch = ClusterMonitor(
             node.driver,
             self.members,
@@ -138,7 +138,7 @@ class ClusterNode:
         )
         self.members.goes_on_without = lambda: self.watch.removed
         self.members.who_waits = self.recognition.who_waits
-        self.members.hears = self.transport.hears
+        self.members.is_connected_from = self.transport.is_connected_from
         self.members.mistaken = self.transport.mistaken
         self._beginning = Beginning(node, self.transport, self._begin_group)
 
@@ -166,7 +166,7 @@ class ClusterNode:
 
     @classmethod
     async def open(
-        cls, config: Config, *, means: Means | None = None, clock: Clock | None = None
+        cls, config: Config, *, means: Dependencies | None = None, clock: Clock | None = None
     ) -> ClusterNode:
         """Open the node that the certificate in `config.tls_dir` names. Raises ConfigError, and as Node.open."""
         tls_dir = config.tls_dir
@@ -334,11 +334,11 @@ class ClusterNode:
             except ValueError as error:
                 raise FrameError(str(error)) from error
         elif isinstance(message, Refused):
-            self.node.sequencer.hear_refusal(message)
-        elif isinstance(message, CopyWord):
-            self._copies.hear(sender, message)
-        elif isinstance(message, TokenWord):
-            self._tokens.hear(sender, message)
+            self.node.sequencer.receive_refusal(message)
+        elif isinstance(message, CopyMessage):
+            self._copies.receive(sender, message)
+        elif isinstance(message, TokenMessage):
+            self._tokens.receive(sender, message)
         elif self.recognition.counts(sender, message):
             self._driver.receive(sender, message)
 
@@ -362,7 +362,7 @@ class ClusterNode:
             self._look_around()
             self._show_news()
             if self._driver.serves and (self._tending is None or self._tending.done()):
-                self._tending = self._loop.create_task(self.members.tend())
+                self._tending = self._loop.create_task(self.members.reconcile())
 
     def _measure(self) -> None:
         trips = [self.transport.rtt_ms(m.node_id) for m in self.members.configuration.members]

@@ -11,13 +11,13 @@ from typing import Any, Final
 
 import msgspec
 
-from shoal.cluster.catch_up import CopyWord
-from shoal.cluster.token_sync import TokenWord
+from shoal.cluster.catch_up import CopyMessage
+from shoal.cluster.token_sync import TokenMessage
 from shoal.peers.frames import FrameError
 from shoal.raft.messages import Message
 from shoal.store.pipeline.forwarding import Forward, Refused
 
-AnyMessage = Message | Forward | Refused | CopyWord | TokenWord
+AnyMessage = Message | Forward | Refused | CopyMessage | TokenMessage
 
 encode_message: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(AnyMessage).decode

@@ -16,7 +16,7 @@ SILENT_MS: Final = 30_000
 """A board that misses others contacts them every second or two; after this silence it counts as gone."""
 
 
-class Twins:
+class DuplicateIdentities:
     """The duplicates of a board that have connected lately. `whom` names the board in a sentence."""
 
     def __init__(self, whom: str, now_ms: Callable[[], int]) -> None:
@@ -24,7 +24,7 @@ class Twins:
         self._now_ms = now_ms
         self._heard: dict[bytes, tuple[str, int]] = {}
 
-    def hear(self, seen: PeerSeen) -> None:
+    def receive(self, seen: PeerSeen) -> None:
         """Another board with the same identity has connected."""
         run = seen.hello.life.run
         told = self._heard.get(run, (next(iter(seen.hello.addresses), seen.address), 0))[0]

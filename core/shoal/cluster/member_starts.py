@@ -14,18 +14,18 @@ from typing import Final
 
 import msgspec
 
-from shoal.peers.hello import FORGOTTEN, Hardware, Life, PeerSeen, Refusal
+from shoal.peers.hello import FORGOTTEN, Hardware, PeerSeen, ProcessInstance, Refusal
 from shoal.raft.membership import MEMBERS_MAX
 from shoal.system.durable import write_durably
 
-LIVES_FILE: Final = "lives.json"
+MEMBER_STARTS_FILE: Final = "lives.json"
 _FILE_BYTES_MAX: Final = 100_000
 _FORMAT: Final = 1
 
 _log: Final = logging.getLogger("shoal.cluster")
 
 
-class KnownLife(msgspec.Struct, frozen=True):
+class KnownProcess(msgspec.Struct, frozen=True):
     """The last accepted process of a member, and the digests of its hardware."""
 
     node_id: str
@@ -43,22 +43,22 @@ class StartsRecord(msgspec.Struct, frozen=True):
 
     format: int = _FORMAT
     forgot: bool = False
-    lives: tuple[KnownLife, ...] = ()
+    lives: tuple[KnownProcess, ...] = ()
     starts: tuple[tuple[int, bytes], ...] = ()
     accepted: tuple[bytes, ...] = ()
 
 
-class Lives:
+class MemberProcesses:
     """The last process of each member."""
 
     def __init__(self) -> None:
-        self._known: dict[str, KnownLife] = {}
+        self._known: dict[str, KnownProcess] = {}
 
-    def all(self) -> tuple[KnownLife, ...]:
+    def all(self) -> tuple[KnownProcess, ...]:
         """All that are known, sorted by node id."""
         return tuple(self._known[node_id] for node_id in sorted(self._known))
 
-    def restore(self, lives: Sequence[KnownLife]) -> None:
+    def restore(self, lives: Sequence[KnownProcess]) -> None:
         """Load the processes that were saved before the restart."""
         self._known = {life.node_id: life for life in lives[:MEMBERS_MAX]}
 
@@ -97,12 +97,12 @@ class Lives:
         """Remember the process of an accepted hello; whether there is something new to save."""
         return self.keep(seen.hello.node_id, seen.hello.incarnation, seen.hello.life)
 
-    def keep(self, node_id: str, incarnation: bytes, life: Life) -> bool:
+    def keep(self, node_id: str, incarnation: bytes, life: ProcessInstance) -> bool:
         """Remember a process; whether there is something new to save. Without digests the known hardware stays."""
         before, hardware = self._known.get(node_id), life.hardware.digests
         if not hardware and before is not None and before.incarnation == incarnation:
             hardware = before.hardware
-        known = KnownLife(node_id, incarnation, life.run, life.boot, hardware)
+        known = KnownProcess(node_id, incarnation, life.run, life.boot, hardware)
         if life.boot == 0 or before == known:
             return False
         self._known[node_id] = known
@@ -115,7 +115,7 @@ class Lives:
 
 def load_record(data_dir: Path) -> StartsRecord:
     """The content of the file; an empty record if it is missing or damaged, which is logged. Blocks."""
-    path = data_dir / LIVES_FILE
+    path = data_dir / MEMBER_STARTS_FILE
     try:
         if path.stat().st_size > _FILE_BYTES_MAX:
             raise ValueError("it is too large")
@@ -132,4 +132,4 @@ def load_record(data_dir: Path) -> StartsRecord:
 
 def save_record(data_dir: Path, record: StartsRecord) -> None:
     """Write the file durably. Blocks. Raises OSError."""
-    write_durably(data_dir / LIVES_FILE, msgspec.json.format(msgspec.json.encode(record)) + b"\n")
+    write_durably(data_dir / MEMBER_STARTS_FILE, msgspec.json.format(msgspec.json.encode(record)) + b"\n")

@@ -35,7 +35,7 @@ ASK_AGAIN_S: Final = 0.5
 CANDIDATES_MAX: Final = 64
 KNOWN_OF_EACH: Final = 3
 """How many addresses of a board are passed on to others."""
-LOOK_S: Final = 0.01
+POLL_S: Final = 0.01
 """Polling interval while leadership is handed over."""
 SILENT_MS: Final = 30_000
 """A board that is not a member connects every few seconds; after this silence it counts as gone."""
@@ -76,7 +76,7 @@ class Membership:
         """Whether the other members report that this node was removed."""
         self.who_waits: Callable[[], str] = lambda: ""
         """Text for the operator about another member that runs and waits, on other hardware; empty if there is none."""
-        self.hears: Callable[[str], bool] = lambda _: False
+        self.is_connected_from: Callable[[str], bool] = lambda _: False
         """Whether a node has connected to this one, which shows that it runs."""
         self.mistaken: Mapping[str, str] = {}
         """Advice for configured addresses at which no board can be reached, such as an HTTP port."""
@@ -256,11 +256,11 @@ class Membership:
 
     def running(self) -> list[str]:
         """Voters that run, since they have connected to this node, but cannot be reached from here."""
-        return [n for n in voters(self.configuration) if not self.alive(n) and self.hears(n)]
+        return [n for n in voters(self.configuration) if not self.alive(n) and self.is_connected_from(n)]
 
     # -- automatic changes -------------------------------------------------------------------------
 
-    async def tend(self) -> None:
+    async def reconcile(self) -> None:
         """Update the configuration: make learners that have caught up voters, and record new addresses and keys.
 
         Leader only.
@@ -422,7 +422,7 @@ class Membership:
             raise InvalidRequest(str(error), pointer="node_id") from error
         core = self._driver.core
         while core.handing_over:  # noqa: ASYNC110 - the Raft core has no callback for this, and it ends by a timeout
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         if core.role == "leader":
             raise Unavailable(
                 f"{chosen} did not take over in time, and may still do so. {self.own_id} is still the leader. Check "
@@ -432,7 +432,7 @@ class Membership:
         with suppress(TimeoutError):
             async with asyncio.timeout(core.timeout_ms / 1000):
                 while core.leader is None:  # noqa: ASYNC110 - the new leader announces itself a moment later
-                    await asyncio.sleep(LOOK_S)
+                    await asyncio.sleep(POLL_S)
         return chosen
 
     # -- recovery without a quorum ----------------------------------------------------------------

@@ -19,13 +19,23 @@ from typing import Any, Final
 
 import msgspec
 
-from shoal.cluster.duplicate_identities import SILENT_MS, TWINS_MAX, Twins
-from shoal.cluster.member_starts import Lives, StartsRecord, load_record, save_record
+from shoal.cluster.duplicate_identities import SILENT_MS, TWINS_MAX, DuplicateIdentities
+from shoal.cluster.member_starts import MemberProcesses, StartsRecord, load_record, save_record
 from shoal.cluster.members import Membership
 from shoal.cluster.other_hardware import Moves, why_it_waits
 from shoal.errors import InvalidRequest, NoLeader, Unavailable
 from shoal.node.node import Node
-from shoal.peers.hello import COPIED, FORGOTTEN, MOVED, STARTS_MAX, Hardware, Hello, Life, PeerSeen, Refusal
+from shoal.peers.hello import (
+    COPIED,
+    FORGOTTEN,
+    MOVED,
+    STARTS_MAX,
+    Hardware,
+    Hello,
+    PeerSeen,
+    ProcessInstance,
+    Refusal,
+)
 from shoal.peers.known_peers import next_boot
 from shoal.peers.transport import PeerTransport
 from shoal.raft.messages import AskVote, Message
@@ -41,14 +51,14 @@ LIVING_TICKS: Final = 2
 """A process is alive if it still sends messages this long after another one has connected with the same identity."""
 ACCEPT_S: Final = 10.0
 """How long a board may take to hear that it was accepted on other hardware."""
-LOOK_S: Final = 0.05
+POLL_S: Final = 0.05
 BUSY: Final = "busy"
 _TWO: Final = 2
 
 _log: Final = logging.getLogger("shoal.cluster")
 
 
-class Recognition:
+class StaleMemberDetector:
     """Recognises the peers of a node, and the node itself. `life` is what the node announces in its hello."""
 
     def __init__(self, node: Node, members: Membership, transport: PeerTransport) -> None:
@@ -56,14 +66,14 @@ class Recognition:
         self._driver = node.driver
         self._members = members
         self._transport = transport
-        self._lives = Lives()
+        self._lives = MemberProcesses()
         self._saved = StartsRecord()
         self._sure = False
         self._unsure: asyncio.TimerHandle | None = None
         self._asked: dict[str, AskVote] = {}
         self._work: asyncio.Task[None] | None = None
         self._came: dict[bytes, int] = {}
-        self._copies: dict[str, Twins] = {}
+        self._copies: dict[str, DuplicateIdentities] = {}
         self._copied = ""
         self._copied_ms = 0
         self._moves = Moves(self._now_ms)
@@ -72,7 +82,7 @@ class Recognition:
         self._later_boot: int | None = None
         """The number of a later start that a peer has reported, until it is saved."""
         self._said = ""
-        self.life = Life(node.means.entropy(8))
+        self.life = ProcessInstance(node.means.entropy(8))
 
     async def begin(self) -> None:
         """Count this start durably, before any peer is contacted. Raises OSError."""
@@ -144,8 +154,10 @@ class Recognition:
         came = self._came.setdefault(life.run, self._transport.ticks)
         if heard < came + LIVING_TICKS:
             return Refusal(BUSY, f"an earlier connection of {node_id} has not ended yet")
-        copies = self._copies.setdefault(node_id, Twins(f"{node_id}, which is at {address}", self._now_ms))
-        copies.hear(seen)
+        copies = self._copies.setdefault(
+            node_id, DuplicateIdentities(f"{node_id}, which is at {address}", self._now_ms)
+        )
+        copies.receive(seen)
         return Refusal(COPIED, copies.conflict(), life.boot)
 
     def conflict(self) -> str:
@@ -241,7 +253,7 @@ class Recognition:
                     elif (seen := self._moves.find(node_id)) is not None:
                         self._say_of_hardware(accepts=seen.hello.life.hardware.digests)
                         self._transport.probe(seen.addresses_to_try)
-                    await asyncio.sleep(LOOK_S)
+                    await asyncio.sleep(POLL_S)
         except TimeoutError:
             raise Unavailable(
                 f"{node_id} could not be told within {ACCEPT_S:.0f} s that it is accepted: check that it runs, and try "

@@ -23,7 +23,7 @@ from shoal.node.node import Node
 from shoal.security.token_record import TokenRecord, load_record, save_record
 from shoal.security.tokens import Shared, Token, TokenFile
 
-LOOK_S: Final = 1.0
+POLL_S: Final = 1.0
 """Interval at which the file is checked for changes."""
 ANSWER_S: Final = 5.0
 """Timeout for an answer of the leader."""
@@ -42,13 +42,13 @@ class TokensAt(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
     told: int | None
 
 
-class TokensTold(msgspec.Struct, frozen=True, array_like=True, tag=27, gc=False):
+class TokensReport(msgspec.Struct, frozen=True, array_like=True, tag=27, gc=False):
     """The tokens of the cluster, for a board that does not apply the log."""
 
     shared: SharedTokens
 
 
-TokenWord = TokensAt | TokensTold
+TokenMessage = TokensAt | TokensReport
 
 Send = Callable[[str, Any], bool]
 
@@ -72,7 +72,7 @@ class TokenSync:
 
     # -- messages --------------------------------------------------------------------------------
 
-    def hear(self, sender: str, word: TokenWord) -> None:
+    def receive(self, sender: str, word: TokenMessage) -> None:
         """Handle a message of another member."""
         if isinstance(word, TokensAt):
             self._others[sender] = word
@@ -96,7 +96,7 @@ class TokenSync:
             except (ShoalError, TimeoutError) as error:
                 self._complain(error)
             with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_S):
+                async with asyncio.timeout(POLL_S):
                     await self._woken.wait()
 
     def _complain(self, error: ShoalError | TimeoutError) -> None:
@@ -172,7 +172,7 @@ class TokenSync:
             self._stateless
         ):  # the answer would come with the applied entry; a witness gets it from the leader instead
             with suppress(Timeout):
-                await submit(timeout_ms=round(LOOK_S * 1_000))
+                await submit(timeout_ms=round(POLL_S * 1_000))
             return
         await submit(timeout_ms=round(ANSWER_S * 1_000))
         await self._node.hold(_nothing)
@@ -203,7 +203,7 @@ class TokenSync:
                 self._said[node_id] = word
             other = self._others.get(node_id)
             if self._node.leads and other and other.told is not None and other.told < shared.index:
-                self._send(node_id, TokensTold(shared))
+                self._send(node_id, TokensReport(shared))
 
 
 def _remember(held: Sequence[Token] | None, before: TokenRecord) -> Shared:

@@ -138,7 +138,9 @@ class RaftDriver:
             else:
                 self._propose(payload, done)
 
-        self._worker.submit(partial(self._writer.make_room, len(payload), use_reserve=use_reserve), finish)
+        self._worker.submit(
+            partial(self._writer.reserve_space, len(payload), use_reserve=use_reserve), finish
+        )
 
     def _propose(self, payload: bytes, done: Callable[[Proposed | BaseException], None]) -> None:
         try:
@@ -338,7 +340,7 @@ class RaftDriver:
                 partial(self._writer.persist, ready), partial(self._persisted, self.core, ready)
             )
         if ready.committed:
-            self._proposals.hand_out(ready.committed, self.take)
+            self._proposals.dispatch(ready.committed, self.take)
         for state in ready.reads:
             self._reads.answer(state.read_id, state.index)
         for node_id, index in ready.fetch:
@@ -407,7 +409,7 @@ class RaftDriver:
         self._timer, self._timer_ms = None, NEVER_MS
         now_ms = self._clock.monotonic_ms()
         self._reader.release_if_idle()
-        self.core.wish_timeout(
+        self.core.set_preferred_timeout(
             self.response_time.election_timeout_ms
         )  # a follower's deadline moves on and never comes
         if self.core.deadline_ms() <= now_ms:

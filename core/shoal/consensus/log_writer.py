@@ -19,15 +19,15 @@ class LogWriter:
         self._log = log
         self._give_reserve = give_reserve
 
-    def make_room(self, size: int, *, use_reserve: bool) -> None:
+    def reserve_space(self, size: int, *, use_reserve: bool) -> None:
         """Reserve space before an entry is proposed, since an entry that followers have cannot be withdrawn."""
         try:
-            self._log.make_room(size, use_reserve=use_reserve)
+            self._log.reserve_space(size, use_reserve=use_reserve)
         except DiskFull:
             if not use_reserve:
                 raise
             self._give_reserve()
-            self._log.make_room(size, use_reserve=True)
+            self._log.reserve_space(size, use_reserve=True)
 
     def persist(self, ready: Ready) -> int:
         """Write durably, and return the duration of the sync in nanoseconds. Raises DiskFull, OSError.

@@ -40,7 +40,7 @@ class Log(Protocol):
     def fits(self, payload_bytes: int, records: int = 1) -> bool:
         """Whether so many bytes and records fit into the current segment."""
 
-    def make_room(self, payload_bytes: int, *, use_reserve: bool = False) -> None:
+    def reserve_space(self, payload_bytes: int, *, use_reserve: bool = False) -> None:
         """Begin the next segment if the current one has no room for the payload. Raises DiskFull."""
 
     def read(self, after: int) -> Iterable[LoggedEntry]:

@@ -19,7 +19,7 @@ class Proposals:
         """Remember a proposal. `done` gets `Proposed` when it is committed, or `Superseded` when it never will be."""
         self._pending[index] = (term, done)
 
-    def hand_out(self, entries: Sequence[Entry], take: Callable[[Sequence[Entry]], None]) -> None:
+    def dispatch(self, entries: Sequence[Entry], take: Callable[[Sequence[Entry]], None]) -> None:
         """Report committed entries in the order of the log. `take` gets all but this node's own commands."""
         if not self._pending:
             take(entries)

@@ -17,7 +17,7 @@ from shoal.devices import wire
 from shoal.devices.registry import Device, Registry, signing_key
 from shoal.errors import InvalidRequest, NotFound, ShuttingDown, Unavailable
 
-LOOK_S: Final = 1.0
+POLL_S: Final = 1.0
 """How often a member of a cluster looks for devices that were registered through another one."""
 JOIN_S: Final = 15.0
 """How often the group is joined on network interfaces that have come up."""
@@ -50,7 +50,7 @@ class Responder:
         try:
             while True:
                 self._woken.clear()
-                pause_s: float | None = LOOK_S
+                pause_s: float | None = POLL_S
                 with suppress(Unavailable):  # usual until a cluster has a leader; the known devices stay
                     await self._follow_registry()
                     if self._config.mode != "cluster":

@@ -62,7 +62,7 @@ class Fleet:
         self.registry = Registry(self._store)
         self.releases = Releases(self._store)
 
-    async def answer(
+    async def respond(
         self, name: str, log: str, action: Action, body: bytes, address: str | None
     ) -> tuple[bytes, bool]:
         """The signed answer to a request, and whether its batch contradicts the mark.

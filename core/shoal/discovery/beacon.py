@@ -40,7 +40,7 @@ class Peer(msgspec.Struct, frozen=True):
     cluster_id: str
     node_id: str
     addresses: tuple[str, ...]
-    heard_ms: int
+    last_seen_ms: int
     method: str = "multicast"
 
 
@@ -86,7 +86,7 @@ def _sane(beacon: Beacon) -> bool:
     )
 
 
-class HeardPeers:
+class DiscoveredPeers:
     """The boards from which beacons were received recently.
 
     A beacon counts only if its (boot counter, sequence) exceeds the highest seen from its node, so replaying
@@ -109,7 +109,7 @@ class HeardPeers:
         heard = self._heard.get(node_id)
         return max(0 if heard is None else heard[0].boot_counter, self._least_boots.get(node_id, 0))
 
-    def hear(self, beacon: Beacon, now_ms: int) -> Peer | None:
+    def receive(self, beacon: Beacon, now_ms: int) -> Peer | None:
         """Remember a beacon; the peer if it is new, came back, or says something else than before."""
         before = self._heard.get(beacon.node_id)
         if beacon.boot_counter < self._least_boots.get(beacon.node_id, 0):
@@ -130,19 +130,19 @@ class HeardPeers:
         alive = [_peer(*heard) for heard in self._heard.values() if self._alive(heard[1], now_ms)]
         return sorted(alive, key=lambda peer: peer.node_id)
 
-    def _alive(self, heard_ms: int, now_ms: int) -> bool:
-        return now_ms - heard_ms <= self._expire_ms
+    def _alive(self, last_seen_ms: int, now_ms: int) -> bool:
+        return now_ms - last_seen_ms <= self._expire_ms
 
     def _make_room(self, now_ms: int) -> bool:
-        silent, (_, heard_ms) = next(iter(self._heard.items()))
-        if self._alive(heard_ms, now_ms):
+        silent, (_, last_seen_ms) = next(iter(self._heard.items()))
+        if self._alive(last_seen_ms, now_ms):
             return False
         del self._heard[silent]
         return True
 
 
-def _peer(beacon: Beacon, heard_ms: int) -> Peer:
-    return Peer(beacon.cluster_id, beacon.node_id, beacon.addresses, heard_ms)
+def _peer(beacon: Beacon, last_seen_ms: int) -> Peer:
+    return Peer(beacon.cluster_id, beacon.node_id, beacon.addresses, last_seen_ms)
 
 
 def _order(beacon: Beacon) -> tuple[int, int]:

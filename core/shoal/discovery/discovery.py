@@ -17,7 +17,7 @@ import msgspec
 from shoal.base.address import split_address
 from shoal.base.clock import Clock
 from shoal.config import Config, DiscoveryConfig
-from shoal.discovery.beacon import NODES_MAX, Beacon, HeardPeers, Peer, decode, encode
+from shoal.discovery.beacon import NODES_MAX, Beacon, DiscoveredPeers, Peer, decode, encode
 from shoal.discovery.kubernetes import K8s
 from shoal.discovery.mdns import Mdns
 from shoal.discovery.multicast import Interface, Multicast
@@ -89,7 +89,7 @@ class Discovery:
         self._on_peer = on_peer
         self._sleep = sleep
         self._expire_ms = expire_ms = round(config.discovery.interval_ms * _EXPIRE_BEACONS)
-        self._peers = HeardPeers("" if own is None else own.node_id, expire_ms)
+        self._peers = DiscoveredPeers("" if own is None else own.node_id, expire_ms)
         self._data_dir = config.data_dir
         self._known = KnownPeers()
         self._known_changed = asyncio.Event()
@@ -151,7 +151,9 @@ class Discovery:
         told = tuple(_reachable(address, sender) for address in beacon.addresses)
         if self._own is not None and beacon.node_id == self._own.node_id:
             self._hear_namesake(told, self._own.addresses)
-        peer = self._peers.hear(msgspec.structs.replace(beacon, addresses=told), self._clock.monotonic_ms())
+        peer = self._peers.receive(
+            msgspec.structs.replace(beacon, addresses=told), self._clock.monotonic_ms()
+        )
         if self._known.count_boot(beacon.node_id, self._peers.boot_of(beacon.node_id)):
             self._known_changed.set()
         if peer is not None:

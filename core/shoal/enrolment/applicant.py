@@ -28,9 +28,9 @@ from shoal.enrolment.messages import (
     Enrolled,
     Join,
     Offer,
-    hear,
     offered,
-    say,
+    receive,
+    send,
 )
 from shoal.errors import ConfigError, EnrolmentRefused, Unreachable
 from shoal.peers.addresses import ADDRESSES_MAX, interface_addresses
@@ -187,10 +187,10 @@ async def _ask(address: str, text: TokenText, request: _Request) -> tuple[bytes,
         tls = writer.get_extra_info("ssl_object")
         if tls.selected_alpn_protocol() != ENROLMENT:
             raise FrameError("another protocol is spoken there")
-        offer: Offer = await hear(reader, Offer)
+        offer: Offer = await receive(reader, Offer)
         _check_offer(offer, text.fingerprint, tls.getpeercert(binary_form=True))
-        say(writer, Join(text.secret, request.node_id, request.pem))
-        answer = await hear(reader, Enrolled | Denied)
+        send(writer, Join(text.secret, request.node_id, request.pem))
+        answer = await receive(reader, Enrolled | Denied)
     finally:
         writer.transport.abort()
     if isinstance(answer, Denied):

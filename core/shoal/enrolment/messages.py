@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from shoal.peers.frames import Decoder, FrameError, Word, encode, pack, unpack
+from shoal.peers.frames import ControlMessage, Decoder, FrameError, encode, pack, unpack
 
 ENROLMENT_VERSION: Final = 1
 WORD_BYTES_MAX: Final = 16 * 1024
@@ -64,12 +64,12 @@ def offered(tls_key_hash: bytes, ca_pem: bytes) -> bytes:
     return b"enrols" + tls_key_hash + hashlib.sha256(ca_pem).digest()
 
 
-def say(writer: asyncio.StreamWriter, word: Offer | Join | Enrolled | Denied) -> None:
+def send(writer: asyncio.StreamWriter, word: Offer | Join | Enrolled | Denied) -> None:
     """Send a message."""
-    writer.write(encode(Word(pack(word))))
+    writer.write(encode(ControlMessage(pack(word))))
 
 
-async def hear(reader: asyncio.StreamReader, kind: Any) -> Any:
+async def receive(reader: asyncio.StreamReader, kind: Any) -> Any:
     """Receive a message of type `kind`. The peer must send nothing more until it is answered. Raises FrameError."""
     decoder = Decoder(WORD_BYTES_MAX)
     while True:
@@ -79,6 +79,6 @@ async def hear(reader: asyncio.StreamReader, kind: Any) -> Any:
         values = decoder.feed(data)
         if values:
             break
-    if len(values) != 1 or not isinstance(values[0], Word):
+    if len(values) != 1 or not isinstance(values[0], ControlMessage):
         raise FrameError("something other than one word of enrolment")
     return unpack(values[0].value, kind)

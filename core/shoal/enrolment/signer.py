@@ -20,9 +20,9 @@ from shoal.enrolment.messages import (
     Enrolled,
     Join,
     Offer,
-    hear,
     offered,
-    say,
+    receive,
+    send,
 )
 from shoal.errors import ConfigError, EnrolmentRefused
 from shoal.peers.frames import FrameError
@@ -128,18 +128,18 @@ class Enroller:
         """Whether a certificate was given."""
         try:
             authorities = await asyncio.to_thread(load_authority, self._directory)
-            say(writer, self._offer(authorities))
-            join = await hear(reader, Join)
+            send(writer, self._offer(authorities))
+            join = await receive(reader, Join)
             token, certificate = await self._enrol(authorities, join)
         except EnrolmentRefused as error:
             _log.warning("no enrolment for %s: %s", host, error)
-            say(writer, Denied(error.reason, str(error)))
+            send(writer, Denied(error.reason, str(error)))
             return False
         except ConfigError as error:
             _log.warning("no enrolment for anybody: %s", error)
-            say(writer, Denied(NOT_NOW, "this node cannot enrol now, its log says why"))
+            send(writer, Denied(NOT_NOW, "this node cannot enrol now, its log says why"))
             return False
-        say(writer, Enrolled(certificate))
+        send(writer, Enrolled(certificate))
         _log.info(
             "%s was enrolled as %s with join token %s; next: shoal cluster add %s",
             host,

@@ -15,7 +15,7 @@ from msgspec import Meta
 from shoal.security.tokens import Token
 
 HostName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?\Z")]
-Word = Annotated[str, Meta(pattern=r"^[A-Za-z0-9:][A-Za-z0-9_.:/+-]{0,252}\Z")]
+ConfigToken = Annotated[str, Meta(pattern=r"^[A-Za-z0-9:][A-Za-z0-9_.:/+-]{0,252}\Z")]
 """A name or an address that is safe in configuration files and on command lines."""
 SettingName = Annotated[str, Meta(pattern=r"^[a-z0-9_]+(\.[a-z0-9_]+)?\Z")]
 
@@ -42,10 +42,10 @@ class Wifi(msgspec.Struct, frozen=True):
 class StaticAddress(msgspec.Struct, frozen=True):
     """An address such as 192.168.1.7/24, which an interface gets instead of asking a DHCP server."""
 
-    interface: Word
-    address: Word
-    gateway: Word | None = None
-    dns: tuple[Word, ...] = ()
+    interface: ConfigToken
+    address: ConfigToken
+    gateway: ConfigToken | None = None
+    dns: tuple[ConfigToken, ...] = ()
 
 
 class Provisioning(msgspec.Struct, frozen=True):
@@ -56,8 +56,8 @@ class Provisioning(msgspec.Struct, frozen=True):
     """
 
     node_id: HostName
-    time_zone: Word = "UTC"
-    ntp_servers: tuple[Word, ...] = ()
+    time_zone: ConfigToken = "UTC"
+    ntp_servers: tuple[ConfigToken, ...] = ()
     ssh_keys: tuple[str, ...] = ()
     wifi: Wifi | None = None
     static: StaticAddress | None = None

@@ -17,7 +17,7 @@ from shoal.http.protocol.context import DEFAULT_PAGE, HISTORY
 from shoal.http.protocol.params import WITHOUT_DEFAULT
 from shoal.http.protocol.preconditions import MATCH, NONE_MATCH, READS
 from shoal.http.protocol.problems import PROBLEM_TYPE, STATUS, Problem
-from shoal.http.protocol.routing import Answer, Route
+from shoal.http.protocol.routing import Response, Route
 from shoal.types import JSON, Limits
 
 _REF: Final = "#/components/schemas/{name}"
@@ -277,7 +277,7 @@ def _history_of(route: Route[Any]) -> tuple[str, ...]:
     return (HISTORY,) if route.of_store else ()
 
 
-def _success(answer: Answer, schemas: _Schemas, more_headers: tuple[str, ...]) -> dict[str, Any]:
+def _success(answer: Response, schemas: _Schemas, more_headers: tuple[str, ...]) -> dict[str, Any]:
     response: dict[str, Any] = {"description": answer.meaning}
     if answer.body is not None:
         schema = schemas.of(answer.body)

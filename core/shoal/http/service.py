@@ -38,7 +38,7 @@ from shoal.http.routes.store import (
     time_corrections,
 )
 from shoal.http.single_node import SingleNode
-from shoal.model.delivery.definitions import check_subscription_name
+from shoal.model.encoding.names import check_subscription_name
 from shoal.model.machine.payload import check_stream_id
 from shoal.types import MAX_VERSION
 
@@ -162,7 +162,7 @@ class Service:
             request.protocol.cancel_if_lost()
         local = isinstance(query, ReadQuery) and query.consistency == "local"
         if route.names_store and not local and call.store_name not in context.node.stores:
-            await context.node.look_for(call.store_name)
+            await context.node.await_store(call.store_name)
         history = getattr(query, "history", None)
         if route.of_store and (history is not None or HISTORY in request.headers):
             await _require_history(call, history)
@@ -171,7 +171,7 @@ class Service:
             if bounds := params.time_bounds(query):
                 await call.check_bounds(bounds)
         if route.offers:
-            call.media = negotiation.answer_type(request.headers.get("Accept"), route.offers)
+            call.media = negotiation.response_type(request.headers.get("Accept"), route.offers)
         response = await route.handler(call, query)
         if isinstance(response, Paced):  # here, where the objects that it was encoded from are already freed
             await call.send(response)

@@ -165,7 +165,7 @@ def _framed(writer: BackupWriter, chunks: Iterator[bytes]) -> Iterator[bytes]:
 
 
 def _spooled(
-    parts: Iterator[bytes], directory: str, has_room: Callable[[], bool]
+    parts: Iterator[bytes], directory: str, has_space: Callable[[], bool]
 ) -> Generator[bytes, None, None]:
     """Read all parts into a temporary file, then yield them. Parts for which the disk has no room are yielded directly.
 
@@ -174,7 +174,7 @@ def _spooled(
     left: Iterator[bytes] = iter(())
     with SpooledTemporaryFile(IN_MEMORY_BYTES, dir=directory) as file:
         for part in parts:
-            if not has_room():
+            if not has_space():
                 left = chain([part], parts)
                 break
             file.write(part)

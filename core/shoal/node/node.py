@@ -37,8 +37,8 @@ from shoal.node.verification import verify_stores
 from shoal.raft.history import history_id
 from shoal.raft.log import level_at
 from shoal.raft.state import Own
-from shoal.storage.dependencies import Means
-from shoal.storage.disk.free_space import Room
+from shoal.storage.dependencies import Dependencies
+from shoal.storage.disk.free_space import FreeSpace
 from shoal.storage.disk.generation import places_of
 from shoal.storage.disk.no_room import is_disk_full
 from shoal.storage.disk.reserve import Reserve
@@ -47,7 +47,7 @@ from shoal.storage.engine.engine import Report
 from shoal.storage.engine.readers import ReadSetFetcher, StoreReaders
 from shoal.storage.engine.store_db import is_corrupt
 from shoal.storage.engine.writer import Writer
-from shoal.storage.recovery import Lock, Opened, explained, mark_diverged, mark_suspect, recover
+from shoal.storage.recovery import Lock, Opened, explained, mark_damaged, mark_diverged, recover
 from shoal.storage.tables.database import require_safe_sqlite
 from shoal.storage.transfer.compaction import Compaction
 from shoal.storage.transfer.exporter import Exporter
@@ -59,7 +59,7 @@ from shoal.store.pipeline.forwarding import Forwarding
 from shoal.store.pipeline.sequencer import Sequencer
 from shoal.store.state.memory import StoreMemory
 
-__all__ = ["Means", "Node"]
+__all__ = ["Dependencies", "Node"]
 
 OUTCOME_S: Final = 2.0
 """How long a closing member of a cluster waits for the outcome of pending commands. An election takes less time."""
@@ -70,7 +70,7 @@ _log = logging.getLogger("shoal.node")
 class Node:
     """A running node. `failed` gets an exception when the storage can no longer be trusted; then end the process."""
 
-    def __init__(self, config: Config, means: Means) -> None:
+    def __init__(self, config: Config, means: Dependencies) -> None:
         self.config = config
         self.means = means
         self._places = places_of(config)
@@ -92,13 +92,15 @@ class Node:
     # -- opening ---------------------------------------------------------------------------------
 
     @classmethod
-    async def open(cls, config: Config, *, means: Means | None = None, clock: Clock | None = None) -> Node:
+    async def open(
+        cls, config: Config, *, means: Dependencies | None = None, clock: Clock | None = None
+    ) -> Node:
         """Lock and recover the data directory, and make the configured stores.
 
         Raises DataDirLocked, JournalCorrupt, DatabaseCorrupt, StorageError, each saying what to do.
         """
         require_safe_sqlite()
-        node = cls(config, means or Means(clock=clock))
+        node = cls(config, means or Dependencies(clock=clock))
         try:
             await run_job(node._threads.writer, node._take_locks)
             await node._open()
@@ -111,7 +113,7 @@ class Node:
     async def _open(self) -> None:
         config = self.config
         self._reserve = Reserve(self.means.files, config.data_dir, config.storage.reserve_bytes)
-        self._room = Room(
+        self._room = FreeSpace(
             self._reserve,
             config.data_dir,
             self.helper,
@@ -271,10 +273,10 @@ class Node:
         self.journal_only.require_stores()
         return self._stores.store(name)
 
-    async def look_for(self, name: str) -> None:
-        """See Stores.look_for. Raises Unavailable where there are no databases."""
+    async def await_store(self, name: str) -> None:
+        """See Stores.await_store. Raises Unavailable where there are no databases."""
         self.journal_only.require_stores()
-        await self._stores.look_for(name)
+        await self._stores.await_store(name)
 
     async def create_store(self, name: str) -> LocalStore:
         """Create a store; fine when it is there. Raises as Stores.create, and as `store`."""
@@ -309,7 +311,7 @@ class Node:
         if isinstance(error, StateDiverged):
             self.helper.submit(partial(mark_diverged, self.means.files, self._engine.directory))
         elif is_corrupt(error):
-            self.helper.submit(partial(mark_suspect, self._engine.directory))
+            self.helper.submit(partial(mark_damaged, self._engine.directory))
         error = explained(error, self._engine.directory)
         self.sequencer.give_up(error)
         fail(self.failed, error)
@@ -332,7 +334,7 @@ class Node:
 
     async def hold(self, job: Callable[[], object]) -> None:
         """Commit everything that is applied, then run the job on the writer's thread."""
-        self.sequencer.hand_over()
+        self.sequencer.flush()
         await self._writer.commit_and(job)
 
     def _install(self, importer: Importer | ManifestOnly) -> None:
@@ -382,7 +384,7 @@ class Node:
         Raises ShuttingDown when the node closes meanwhile.
         """
         async with self._verifying:
-            self.sequencer.hand_over()
+            self.sequencer.flush()
             self._writer.commit()
             await self._threads.wait_for_writer()
             return await verify_stores(list(self.stores), self._engine, self.means, self._go_on)

@@ -10,13 +10,13 @@ from shoal.consensus.log_start import read_start, require_only_member, write_fir
 from shoal.raft.log import Member
 from shoal.raft.node import RaftNode
 from shoal.raft.state import Own
-from shoal.storage.dependencies import Means
+from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.recovery import Opened
 
 
 async def start_raft(
-    own: Own, opened: Opened, config: Config, means: Means, journal_worker: Worker
+    own: Own, opened: Opened, config: Config, means: Dependencies, journal_worker: Worker
 ) -> tuple[RaftNode, Random]:
     """The core and its source of randomness. A single board with an empty journal becomes the only member."""
     journal = opened.journal

@@ -16,7 +16,7 @@ from shoal.consensus.sole_voter import write_sole_voter
 from shoal.errors import ConfigError, DiskFull, StorageError, TransferRefused
 from shoal.raft.history import MARK_BYTES
 from shoal.raft.state import Own
-from shoal.storage.dependencies import Means
+from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.generation import (
     CURRENT,
     FIRST_GENERATION,
@@ -41,7 +41,7 @@ _HARMLESS: Final = frozenset({"LOCK", f"{CURRENT}.new"})
 
 
 def restore(
-    backups: Sequence[BackupFile], config: Config, means: Means, progress: Callable[[int], None]
+    backups: Sequence[BackupFile], config: Config, means: Dependencies, progress: Callable[[int], None]
 ) -> Identity:
     """Fill the empty directory `config.data_dir` from the backups, and return the identity of the new board.
 
@@ -74,7 +74,7 @@ def _fill(
     backups: Sequence[BackupFile],
     config: Config,
     places: Places,
-    means: Means,
+    means: Dependencies,
     progress: Callable[[int], None],
 ) -> Identity:
     files = means.files
@@ -100,7 +100,7 @@ def _feed(importer: Importer, backup: BackupFile, progress: Callable[[int], None
         progress(len(chunk))
 
 
-def _make_journal(config: Config, means: Means, identity: Identity, state: TransferState) -> None:
+def _make_journal(config: Config, means: Dependencies, identity: Identity, state: TransferState) -> None:
     """Create a journal that continues after the backup's last entry, with this board as the only member."""
     directory = config.data_dir / "journal"
     empty(means.files, directory)
@@ -113,7 +113,7 @@ def _make_journal(config: Config, means: Means, identity: Identity, state: Trans
         may_create=True,
     )
     with closing(journal):
-        if not journal.has_room_to_reset():
+        if not journal.has_space_to_reset():
             raise DiskFull(DISK_FULL)
         journal.reset_to(state.index, state.term, state.configuration, state.configuration_index)
         own, random_bytes = Own(identity.node_id, identity.incarnation), means.entropy(MARK_BYTES)

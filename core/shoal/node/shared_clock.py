@@ -16,8 +16,8 @@ from shoal.model.time.shared_time import (
     SOURCES,
     BoardTime,
     KnownTime,
+    TimeMessage,
     TimeSource,
-    TimeWord,
     choose,
     is_plausible,
     known_from,
@@ -84,27 +84,27 @@ class SharedClock:
         if self._clock.wall().quality != "ntp":
             self._take(self._known_here(time_us, told=True))
 
-    def word(self) -> TimeWord:
+    def word(self) -> TimeMessage:
         """The time to send to other boards. If synchronisation was lost, it continues from the last synchronised."""
         own = self._clock.wall()
         if own.quality == "ntp":
             self._known = self._known_here(own.epoch_us, told=False)
         return self._own_word()
 
-    def _own_word(self) -> TimeWord:
+    def _own_word(self) -> TimeMessage:
         own = self._clock.wall()
         known = self._known_here(own.epoch_us, told=False) if own.quality == "ntp" else self._known
         if known is None:
-            return TimeWord(own.epoch_us, own.quality)
+            return TimeMessage(own.epoch_us, own.quality)
         now_ms = self.monotonic_ms()
         age_s = -(
             (known.since_ms - now_ms) // 1000
         )  # rounded up, so that the age never shrinks from board to board
         source = "ntp" if own.quality == "ntp" else "peer" if known.hops else "told" if known.told else "held"
         time_us = known.offset_us + now_ms * 1000
-        return TimeWord(time_us, source, known.known_by, known.told, age_s, known.hops)
+        return TimeMessage(time_us, source, known.known_by, known.told, age_s, known.hops)
 
-    def hear(self, node_id: str, word: TimeWord, trip_ms: int) -> None:
+    def receive(self, node_id: str, word: TimeMessage, trip_ms: int) -> None:
         """Use the answer of another board, received `trip_ms` after the request was sent."""
         if not 0 <= word.time_us <= SHOWN_US_MAX:
             return

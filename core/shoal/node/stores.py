@@ -119,7 +119,7 @@ class Stores:
         await self._sequencer.submit(CreateStore(name), 0, timeout_ms=self._config.timeout_ms)
         await self._until_served(name)
 
-    async def look_for(self, name: str) -> None:
+    async def await_store(self, name: str) -> None:
         """Before a store is reported as missing, apply everything that is committed: it may have just been created.
 
         Raises NoLeader, Timeout.
@@ -172,7 +172,7 @@ class Stores:
             self._failed(error)
 
     async def _begin(self, name: str, made: StoreMemory) -> None:
-        self._sequencer.hand_over()
+        self._sequencer.flush()
         await run_job(self._writer, _nothing)  # the writer has applied the entry, so the file exists
         if self._sequencer.stores.get(name) is not made:  # dropped meanwhile, and perhaps created again
             await self._remove_files()
@@ -187,7 +187,7 @@ class Stores:
         await self._remove_files()
 
     async def _remove_files(self) -> None:
-        self._sequencer.hand_over()
+        self._sequencer.flush()
         self._writer.commit()
         await run_job(self._writer, _nothing)
 

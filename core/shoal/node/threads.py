@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from shoal.config import Config
-from shoal.storage.dependencies import Means
+from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.workers import run_job
 
 
 class Threads:
     """Starts the threads, and ends them in an order in which none is still needed by another."""
 
-    def __init__(self, config: Config, means: Means) -> None:
+    def __init__(self, config: Config, means: Dependencies) -> None:
         make = means.workers
         self.journal = make("journal", 1)
         self.writer = make("writer", 1)

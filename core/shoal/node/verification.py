@@ -7,14 +7,14 @@ import threading
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from shoal.storage.dependencies import Means
+from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.workers import run_job
 from shoal.storage.engine.engine import Engine
 from shoal.storage.verify import Verification, verify_file
 
 
 async def verify_stores(
-    names: Sequence[str], engine: Engine, means: Means, progress: Callable[[str, int], None]
+    names: Sequence[str], engine: Engine, means: Dependencies, progress: Callable[[str, int], None]
 ) -> Verification:
     """Verify what is committed in these stores. An error that `progress` raises ends the verification.
 

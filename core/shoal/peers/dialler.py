@@ -109,7 +109,7 @@ class Dialler:
         self._trying: set[asyncio.Future[tuple[Link | None, bool]]] = set()
         self._tasks = [asyncio.ensure_future(self._keep(bulk=bulk)) for bulk in (False, True)]
 
-    def look_at(self, addresses: Sequence[str]) -> None:
+    def set_addresses(self, addresses: Sequence[str]) -> None:
         """Use these addresses from now on, preferring the first."""
         moved = tuple(addresses[:1]) != self._addresses[:1]
         self._addresses = tuple(addresses)

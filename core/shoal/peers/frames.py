@@ -37,7 +37,7 @@ class FrameError(ValueError):
     """A frame that was received or is to be sent is invalid or exceeds the limits. The connection cannot continue."""
 
 
-class Word(NamedTuple):
+class ControlMessage(NamedTuple):
     """A control message of the transport, such as a hello or a ping."""
 
     value: Any
@@ -63,12 +63,12 @@ def _holder_of(kind: Any) -> Any:
 
 
 def encode(value: Any) -> bytes:
-    """The frame of a plain value, or of a `Word`; the frames of a large one.
+    """The frame of a plain value, or of a `ControlMessage`; the frames of a large one.
 
     Raises FrameError where a receiver would refuse its size.
     """
     flags = 0
-    if isinstance(value, Word):
+    if isinstance(value, ControlMessage):
         flags, value = _WORD, value.value
     body = cbor2.dumps(value)
     if len(body) > VALUE_BYTES_MAX:
@@ -162,7 +162,7 @@ class Decoder:
             value = cbor2.loads(body, max_depth=DEPTH_MAX, allow_indefinite=False, **_NO_TAGS)
         except (cbor2.CBORError, ValueError, TypeError, OverflowError, RecursionError) as error:
             raise FrameError(f"a frame that is no CBOR within the limits: {error}") from None
-        return Word(value) if flags & _WORD else value
+        return ControlMessage(value) if flags & _WORD else value
 
     def _decompressed(self, block: bytes) -> bytes:
         size = _SIZE.unpack_from(block)[0] if len(block) > _SIZE.size else 0

@@ -6,7 +6,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from shoal.model.time.shared_time import TimeWord
+from shoal.model.time.shared_time import TimeMessage
 from shoal.peers.addresses import ADDRESSES_MAX
 from shoal.security.certificates import Subject
 from shoal.system.hardware import DIGEST_BYTES, SERIALS_MAX
@@ -51,7 +51,7 @@ class Hardware(msgspec.Struct, frozen=True, array_like=True):
     accepts: tuple[bytes, ...] = ()
 
 
-class Life(msgspec.Struct, frozen=True, array_like=True):
+class ProcessInstance(msgspec.Struct, frozen=True, array_like=True):
     """Identifies a node's process, because a cloned card has the same name, key and incarnation as the original.
 
     `run` holds random bytes drawn at each start, and `boot` counts the starts of the data directory. A node
@@ -83,7 +83,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     empty: bool
     feature_level: int
     known: tuple[str, ...] = ()
-    life: Life = Life()
+    life: ProcessInstance = ProcessInstance()
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag="welcome"):
@@ -111,7 +111,7 @@ class Pong(msgspec.Struct, frozen=True, array_like=True, tag="pong"):
     """Answers a `Ping`, with the time. An earlier release neither says nor reads that."""
 
     number: int
-    time: TimeWord | None = None
+    time: TimeMessage | None = None
 
 
 AnyWord: TypeAlias = Hello | Welcome | Refusal | Ping | Pong

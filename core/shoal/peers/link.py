@@ -13,8 +13,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final, Protocol, cast
 
-from shoal.model.time.shared_time import TimeWord
-from shoal.peers.frames import FRAME_BYTES_MAX, Decoder, FrameError, Word, encode, pack, unpack
+from shoal.model.time.shared_time import TimeMessage
+from shoal.peers.frames import FRAME_BYTES_MAX, ControlMessage, Decoder, FrameError, encode, pack, unpack
 from shoal.peers.hello import AnyWord, Hello, PeerSeen, Ping, Pong, Refusal, Welcome, objection_to
 from shoal.security.certificates import CertificateError, Subject, subject_of
 from shoal.security.identity import ENROLMENT, HTTP, PEERS
@@ -55,7 +55,7 @@ class Owner(Protocol):
     def link_received(self, node_id: str, value: Any) -> None:
         """A message came. May raise FrameError."""
 
-    def link_time(self) -> TimeWord | None:
+    def link_time(self) -> TimeMessage | None:
         """What peers are told of the time."""
 
     def link_answered(self, link: Link, pong: Pong) -> None:
@@ -232,7 +232,7 @@ class Link(asyncio.Protocol):
     # ------------------------------------------------------------------------------------ inside
 
     def _take(self, value: Any) -> None:
-        if isinstance(value, Word):
+        if isinstance(value, ControlMessage):
             self._take_word(unpack(value.value, AnyWord))
         elif self.ready and not self.dialled and self.peer is not None:
             self._owner.link_received(self.peer.hello.node_id, value)
@@ -290,7 +290,7 @@ class Link(asyncio.Protocol):
         other.connection_made(self._transport)
 
     def _say(self, word: AnyWord) -> None:
-        self.send(encode(Word(pack(word))))
+        self.send(encode(ControlMessage(pack(word))))
 
     def _flush(self) -> None:
         if self._out and self._transport is not None and not self._transport.is_closing():

@@ -19,7 +19,7 @@ from typing import Any, Final, Protocol
 from shoal.base.address import split_address
 from shoal.base.clock import Clock
 from shoal.errors import ConfigError
-from shoal.model.time.shared_time import TimeWord
+from shoal.model.time.shared_time import TimeMessage
 from shoal.peers.acceptor import Acceptor
 from shoal.peers.dialler import Dialler, open_link
 from shoal.peers.frames import encode
@@ -48,10 +48,10 @@ def _nobody(*_about: object) -> None:
 class Timekeeper(Protocol):
     """Tells other boards the time, and hears it from them. See shoal.node.shared_clock."""
 
-    def word(self) -> TimeWord:
+    def word(self) -> TimeMessage:
         """What others are told."""
 
-    def hear(self, node_id: str, word: TimeWord, trip_ms: int) -> None:
+    def receive(self, node_id: str, word: TimeMessage, trip_ms: int) -> None:
         """What another board has said, and how long it took from the question to the answer."""
 
 
@@ -144,7 +144,7 @@ class PeerTransport:
             leaving.add_done_callback(self._leaving.discard)
         for node_id, addresses in wanted.items():
             if node_id in self._diallers:
-                self._diallers[node_id].look_at(addresses)
+                self._diallers[node_id].set_addresses(addresses)
             else:
                 self._diallers[node_id] = self._dialler(node_id, addresses)
 
@@ -182,7 +182,7 @@ class PeerTransport:
         dialler = self._diallers.get(node_id)
         return node_id == self._identity.node_id if dialler is None else dialler.responds()
 
-    def hears(self, node_id: str) -> bool:
+    def is_connected_from(self, node_id: str) -> bool:
         """Whether the node keeps a connection to this one: it runs, also where this one cannot connect to it."""
         peers = (link.peer for link in self._links if link.ready and not link.dialled)
         return any(peer is not None and peer.hello.node_id == node_id for peer in peers)
@@ -305,14 +305,14 @@ class PeerTransport:
     def link_received(self, node_id: str, value: Any) -> None:
         self._receive(node_id, value)
 
-    def link_time(self) -> TimeWord | None:
+    def link_time(self) -> TimeMessage | None:
         return None if self._timekeeper is None else self._timekeeper.word()
 
     def link_answered(self, link: Link, pong: Pong) -> None:
         dialler = self._diallers.get(_node_id(link))
         trip_ms = None if dialler is None else dialler.answered(link, pong.number)
         if trip_ms is not None and pong.time is not None and self._timekeeper is not None:
-            self._timekeeper.hear(_node_id(link), pong.time, trip_ms)
+            self._timekeeper.receive(_node_id(link), pong.time, trip_ms)
 
     def link_handler(self, link: Link, protocol: str) -> Factory | None:
         if protocol == HTTP:

@@ -83,7 +83,7 @@ class Election:
     def ignores_candidate(self, ask: AskVote) -> bool:
         """Whether a leader is there, so that the candidate must not even raise the term (thesis 4.2.3)."""
         state = self._state
-        return not ask.transfer and (state.hears_leader or state.role == "leader")
+        return not ask.transfer and (state.has_recent_leader or state.role == "leader")
 
     def on_ask_vote(self, sender: str, ask: AskVote) -> None:
         """Give or refuse a vote; the term has been taken over where it is higher, unless it is a pre-vote."""

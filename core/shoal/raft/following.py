@@ -109,6 +109,6 @@ class Following:
         hint_term = state.log.term_at(hint) or 0 if rejected else 0
         own = state.own.incarnation
         answer = Appended(
-            state.term, matched, self._read_round, state.wish_ms, rejected, hint, hint_term, own
+            state.term, matched, self._read_round, state.preferred_timeout_ms, rejected, hint, hint_term, own
         )
         state.send(leader, answer)

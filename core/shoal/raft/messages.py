@@ -66,16 +66,15 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
 class Appended(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     """The reply to `Append`: the sender's log matches the leader's *and is durable* up to `matched`.
 
-    `rejected` is the `prev_index` that did not match, or 0. After a rejection, (`hint_index`, `hint_term`) is
-    the last entry at which the logs may agree. `wish_ms` is the election timeout that the sender's disk and
-    links need. `incarnation` is the sender's: a node with erased data has forgotten its term, so its replies
-    do not count.
+    `rejected` is the `prev_index` that did not match, or 0. After a rejection, (`hint_index`, `hint_term`) is the last
+    entry at which the logs may agree. `preferred_timeout_ms` is the election timeout that the sender's disk and links
+    need. `incarnation` is the sender's: a node with erased data has forgotten its term, so its replies do not count.
     """
 
     term: int
     matched: int
     read_round: int
-    wish_ms: int
+    preferred_timeout_ms: int
     rejected: int = 0
     hint_index: int = 0
     hint_term: int = 0

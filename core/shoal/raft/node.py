@@ -144,7 +144,7 @@ class RaftNode:
             return {}
         now_ms = self._state.now_ms
         return {
-            node_id: (progress.matched, now_ms - progress.heard_ms)
+            node_id: (progress.matched, now_ms - progress.last_seen_ms)
             for node_id, progress in self._leading.progress.items()
         }
 
@@ -152,16 +152,16 @@ class RaftNode:
         """Whether it leads and has heard a quorum lately, or follows a leader that it hears."""
         if self._leading is not None:
             return self._leading.has_quorum()
-        return self._state.hears_leader
+        return self._state.has_recent_leader
 
     @property
     def is_alone(self) -> bool:
         """Whether it is the only voter."""
         return self._state.roster.is_alone
 
-    def wish_timeout(self, timeout_ms: int) -> None:
+    def set_preferred_timeout(self, timeout_ms: int) -> None:
         """The election timeout that this member's disk and links need."""
-        self._state.wish_ms = min(max(timeout_ms, TIMEOUT_MS_MIN), TIMEOUT_MS_MAX)
+        self._state.preferred_timeout_ms = min(max(timeout_ms, TIMEOUT_MS_MIN), TIMEOUT_MS_MAX)
 
     # -- what comes in ---------------------------------------------------------------------------
 
@@ -192,7 +192,7 @@ class RaftNode:
             self._follow(message.term)
         elif message.term < state.term:
             if isinstance(message, Append | Behind):  # a stale leader must learn of the newer term
-                state.send(sender, Appended(state.term, 0, 0, state.wish_ms))
+                state.send(sender, Appended(state.term, 0, 0, state.preferred_timeout_ms))
             elif isinstance(message, AskVote):
                 state.send(sender, Vote(state.term, granted=False, pre=message.pre))
             elif isinstance(message, AskRead):
@@ -248,11 +248,11 @@ class RaftNode:
             self._reads.fail()
         self._reads.expire()
         if self._leading is not None:
-            self._reads.go_on(self._leading)
+            self._reads.resume(self._leading)
 
     def _round_confirmed(self) -> None:
         if self._leading is not None:
-            self._reads.go_on(self._leading)
+            self._reads.resume(self._leading)
 
     def _step_down_if_removed(self, leading: Replication) -> None:
         """A leader leads until its own removal is committed, then it goes (thesis 4.2.2)."""

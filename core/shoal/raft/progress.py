@@ -31,10 +31,10 @@ class Progress:
         self.next_index = next_index
         self.probing = False
         """A probe is under way, or entries for it are being fetched."""
-        self.heard_ms = now_ms
+        self.last_seen_ms = now_ms
         self.moved_ms = now_ms
         """When `matched` last advanced, or entries were sent while none were in flight."""
-        self.wish_ms = 0
+        self.preferred_timeout_ms = 0
         self.read_round = 0
         self.announced_commit = 0
         """The commit index that it was sent last."""

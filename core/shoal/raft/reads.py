@@ -61,9 +61,9 @@ class Reads:
             self._answer(member, read_id, self._state.log.commit)
             return
         self._waiting.append((member, read_id))
-        self.go_on(leading)
+        self.resume(leading)
 
-    def go_on(self, leading: Replication) -> None:
+    def resume(self, leading: Replication) -> None:
         """Answer the reads that the current round has confirmed, and start another round for newer ones."""
         if self._round and leading.confirmed_round >= self._round_number:
             served, self._round = self._round, []

@@ -194,8 +194,8 @@ class Replication:
         progress, member = self.progress.get(sender), self._state.find(sender)
         if progress is None or member is None or member.incarnation != answer.incarnation:
             return  # removed meanwhile, or wiped
-        progress.heard_ms = self._state.now_ms
-        progress.wish_ms = answer.wish_ms
+        progress.last_seen_ms = self._state.now_ms
+        progress.preferred_timeout_ms = answer.preferred_timeout_ms
         if answer.read_round > progress.read_round:
             progress.read_round = answer.read_round
             self.count_round()
@@ -257,14 +257,17 @@ class Replication:
         heard = {
             node_id
             for node_id, progress in self.progress.items()
-            if state.now_ms - progress.heard_ms <= state.timeout_ms
+            if state.now_ms - progress.last_seen_ms <= state.timeout_ms
         }
         return has_quorum(state.configuration, heard | {state.own.node_id})
 
     def agree_on_timeout(self) -> None:
         """The longest election timeout that any member needs holds for all."""
         state = self._state
-        wishes = [state.wish_ms, *(progress.wish_ms for progress in self.progress.values())]
+        wishes = [
+            state.preferred_timeout_ms,
+            *(progress.preferred_timeout_ms for progress in self.progress.values()),
+        ]
         state.timeout_ms = min(max(*wishes, TIMEOUT_MS_MIN), TIMEOUT_MS_MAX)
 
     # -- handing over (thesis 3.10) --------------------------------------------------------------
@@ -278,7 +281,7 @@ class Replication:
             if (member := state.find(node_id)) is not None
             and member.voter
             and not member.witness
-            and state.now_ms - progress.heard_ms <= state.timeout_ms
+            and state.now_ms - progress.last_seen_ms <= state.timeout_ms
         ]
         return max(able)[1] if able else None
 

@@ -70,7 +70,7 @@ class State:
         self.heard_leader_ms = -NEVER_MS
         self.timeout_ms = TIMEOUT_MS_FIRST
         """The cluster's election timeout."""
-        self.wish_ms = TIMEOUT_MS_FIRST
+        self.preferred_timeout_ms = TIMEOUT_MS_FIRST
         """The election timeout that this member's disk and links need."""
         self.election_ms = NEVER_MS
         self.messages: list[tuple[str, Message]] = []
@@ -160,6 +160,6 @@ class State:
         self.election_ms = self.now_ms + self.timeout_ms + self.random.randrange(self.timeout_ms)
 
     @property
-    def hears_leader(self) -> bool:
+    def has_recent_leader(self) -> bool:
         """Whether a leader was heard within the minimum election timeout: then no other is needed (thesis 4.2.3)."""
         return self.leader is not None and self.now_ms - self.heard_leader_ms < self.timeout_ms

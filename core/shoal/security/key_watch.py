@@ -10,7 +10,7 @@ from typing import Final, Generic, TypeVar
 
 from shoal.errors import ConfigError
 
-LOOK_S: Final = 10.0
+POLL_S: Final = 10.0
 
 _log: Final = logging.getLogger("shoal.keys")
 
@@ -60,10 +60,10 @@ class KeyWatch(Generic[T]):
         if self._loaded is None:
             self._loaded = await asyncio.to_thread(stamp_of, self._files)
         while True:
-            await self._sleep(LOOK_S)
-            await self.look()
+            await self._sleep(POLL_S)
+            await self.poll()
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Check the files now."""
         async with self._one_at_a_time:
             seen = await asyncio.to_thread(stamp_of, self._files)

@@ -16,7 +16,7 @@ import msgspec
 from shoal.base.text import escape_controls, escape_json_controls
 from shoal.config import Config
 from shoal.observe.recent_log import RecentLog
-from shoal.system.log_rate_limit import CALM_S, Repeats
+from shoal.system.log_rate_limit import CALM_S, LogRateLimiter
 from shoal.system.safe_output import STDERR
 
 WAITING_LINES: Final = 1000
@@ -75,7 +75,7 @@ class PrintingHandler(logging.Handler):
     def __init__(self) -> None:
         super().__init__()
         self.recent = RecentLog()
-        self._repeats: Repeats[logging.LogRecord] = Repeats(time.monotonic)
+        self._repeats: LogRateLimiter[logging.LogRecord] = LogRateLimiter(time.monotonic)
         self._waiting: queue.Queue[tuple[int, str] | None] = queue.Queue(WAITING_LINES)
         self._deciding = threading.Lock()
         self._refused = 0

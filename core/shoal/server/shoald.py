@@ -32,7 +32,7 @@ from shoal.http import Connections, Service
 from shoal.http.routes.admin.diagnostics import Diagnostics
 from shoal.http.tls import ServedCertificate
 from shoal.node.backups import Backups
-from shoal.node.node import Means, Node
+from shoal.node.node import Dependencies, Node
 from shoal.observe.recent_log import RecentLog
 from shoal.observe.wear import WARM_UP_S
 from shoal.security.token_record import stand_alone
@@ -76,7 +76,9 @@ Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 class Shoald:
     """A running node with its HTTP server. Use as `async with`. Simulations pass `means` of their own."""
 
-    def __init__(self, config: Config, means: Means | None = None, log: RecentLog | None = None) -> None:
+    def __init__(
+        self, config: Config, means: Dependencies | None = None, log: RecentLog | None = None
+    ) -> None:
         self._config = config
         self._means = means
         self._diagnostics = Diagnostics(log or RecentLog())
@@ -300,7 +302,7 @@ class Shoald:
     async def reload(self) -> None:
         """See shoal.server.signals.RunningNode."""
         for watch in self._watches:
-            await watch.look()
+            await watch.poll()
         await self._service.context.authenticator.refresh()
 
     def status(self) -> str:
@@ -352,7 +354,7 @@ async def serve(
     config: Config,
     ready: Callable[[str], None] = print_ready,
     *,
-    means: Means | None = None,
+    means: Dependencies | None = None,
     log: RecentLog | None = None,
 ) -> None:
     """Run a node until SIGTERM or SIGINT. A second signal ends the process immediately. Raises ShoalError."""
@@ -368,7 +370,7 @@ async def serve(
 def run(
     config: Config,
     *,
-    means: Means | None = None,
+    means: Dependencies | None = None,
     loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None,
 ) -> int:
     """Run `serve` in a new event loop and return the exit code. Errors are printed to stderr in at most three lines."""

@@ -20,7 +20,7 @@ class Workers(Protocol):
         """A worker of that many threads."""
 
 
-class Means:
+class Dependencies:
     """A node's clock, files, threads, randomness and hardware. The defaults are the real ones."""
 
     def __init__(

@@ -28,7 +28,7 @@ from shoal.config import Config
 from shoal.errors import ConfigError, DatabaseCorrupt, DataDirLocked, DiskFull, ShoalError, StorageError
 from shoal.model.machine.feature_levels import LATEST_LEVEL, understood
 from shoal.raft.log import level_at
-from shoal.storage.dependencies import Means
+from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import Files, RealFiles, make_directory
 from shoal.storage.disk.generation import Places, current_generation, next_generation, write_whole
 from shoal.storage.disk.no_room import is_disk_full
@@ -115,7 +115,7 @@ class Opened(msgspec.Struct):
         return None if self.witness or self.rebuilding else self.engine.applied_index
 
 
-def recover(config: Config, means: Means, places: Places, reserve: Reserve) -> Opened:
+def recover(config: Config, means: Dependencies, places: Places, reserve: Reserve) -> Opened:
     """Open a node's data directory, releasing the reserve if the disk is too full otherwise.
 
     Raises as `open_storage`, and DiskFull.
@@ -347,7 +347,7 @@ def _quarantine(files: Files, directory: Path) -> None:
     files.sync_dir(root)
 
 
-def mark_suspect(directory: Path) -> None:
+def mark_damaged(directory: Path) -> None:
     """Record for the next start that SQLite found the files damaged."""
     (directory / SUSPECT).touch()
 

@@ -33,7 +33,7 @@ class _Said(Generic[T]):
     until_s: float = 0.0
 
 
-class Repeats(Generic[T]):
+class LogRateLimiter(Generic[T]):
     """Suppresses repeated messages. Numbers are ignored, since ports, times and counts vary while a state lasts.
 
     The first three are logged. After that the interval is one minute, and doubles up to a day.

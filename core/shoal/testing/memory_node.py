@@ -62,7 +62,7 @@ class MemoryNode:
         except KeyError:
             raise NotFound(f"there is no store {name!r}", store=name) from None
 
-    async def look_for(self, name: str) -> None:
+    async def await_store(self, name: str) -> None:
         """There is nothing to wait for, because all stores are local."""
 
     async def create_store(self, name: str) -> MemoryStore:

@@ -8,7 +8,7 @@ from shoal.base.wildcard import compile_wildcard
 from shoal.errors import NotFound
 from shoal.model.machine.commands import RemoveRetention, SetRetention
 from shoal.model.machine.retention_policies import check_policy, end_behind_snapshot, with_conflicts
-from shoal.model.machine.sizes import EVENT_ROOM, row_bytes
+from shoal.model.machine.sizes import EVENT_ROW_BYTES, row_bytes
 from shoal.testing.memory_state import Memory
 from shoal.types import Limits, RetentionPlan, RetentionPolicy
 
@@ -50,7 +50,7 @@ class MemoryRetention:
         """By count and bytes only: a fake clock is never synchronised."""
         matches, streams, events, size = compile_wildcard(policy.pattern), 0, 0, 0
         for name, head in self._memory.heads.items():
-            sizes = [row_bytes(row) + EVENT_ROOM for row in self._memory.readable() if row[0] == name]
+            sizes = [row_bytes(row) + EVENT_ROW_BYTES for row in self._memory.readable() if row[0] == name]
             count = left = len(sizes)
             if not count or not matches(name):
                 continue

@@ -10,7 +10,6 @@ from shoal.errors import OtherHistory
 from shoal.model.machine.commands import CorrectTimes
 from shoal.model.machine.head import Head
 from shoal.model.machine.machine import (
-    Row,
     RowsAppended,
     SnapshotSaved,
     SnapshotsDeleted,
@@ -24,15 +23,16 @@ from shoal.model.machine.machine import (
 from shoal.model.machine.removed_positions import NOTHING_REMOVED, Removed, last_match, together
 from shoal.model.machine.stored_ids import StoredId, decode_tags, stored_id_of
 from shoal.model.machine.subscriptions import (
-    SubscriptionAnswer,
     SubscriptionChanged,
     SubscriptionDeleted,
+    SubscriptionResult,
     SubscriptionState,
 )
 from shoal.model.reads.positions import check_reached
 from shoal.model.reads.query import (
     compile_query,
 )
+from shoal.model.rows import Row
 from shoal.model.time.corrections import Correction, Corrections, corrected_rows
 from shoal.model.time.timestamps import ALWAYS, Span, happened
 from shoal.types import (
@@ -95,7 +95,7 @@ class Memory:
         head = self.heads[row[0]]
         return head.live and row[1] >= head.visible_from
 
-    async def run(self, command: StoreCommand) -> AppendedMany | SubscriptionAnswer | None:
+    async def run(self, command: StoreCommand) -> AppendedMany | SubscriptionResult | None:
         """Decide and apply one command, and wake who waits for events."""
         now_us = self.clock.wall().epoch_us
         decision = decide(self.state, self, command, now_us, now_us)

@@ -34,7 +34,7 @@ from shoal.model.machine.payload import (
     encode_value,
     prepare_all,
 )
-from shoal.model.machine.sizes import EVENT_ROOM, row_bytes
+from shoal.model.machine.sizes import EVENT_ROW_BYTES, row_bytes
 from shoal.model.reads.query import (
     batch,
     check_condition,
@@ -383,7 +383,7 @@ class MemoryStreams(RemovesMatching):
             require_cover(stream_id, self._memory.covering(stream_id, head.version), end)
         stop = end if limit is None else min(end, head.visible_from + limit)
         rows, removed = self._memory.removable(stream_id, stop)
-        size = sum(map(row_bytes, rows)) + EVENT_ROOM * len(rows)
+        size = sum(map(row_bytes, rows)) + EVENT_ROW_BYTES * len(rows)
         if rows and not dry_run:
             await self._memory.run(CutStream(self._memory.name, stream_id, stop, removed))
         return Scavenged(stream_id, stop, len(rows), size, end - stop, dry_run)

@@ -87,7 +87,7 @@ class SimLoop(asyncio.BaseEventLoop):
         """Pause a process like SIGSTOP. Its due callbacks are held back."""
         life.stopped = True
 
-    def go_on(self, life: Life) -> None:
+    def resume(self, life: Life) -> None:
         """Resume a process like SIGCONT. The callbacks held back now run."""
         life.stopped = False
         self._next.extend(life.held)

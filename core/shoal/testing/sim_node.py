@@ -23,7 +23,7 @@ from shoal.node.node import Node
 from shoal.peers.frames import Decoder, encode
 from shoal.raft.log import Member
 from shoal.raft.messages import Message
-from shoal.storage.dependencies import Means
+from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import RealFiles
 from shoal.storage.journal.journal import open_journal
 from shoal.storage.journal.segment import Identity
@@ -64,7 +64,7 @@ class SimClock:
         return self.wall().epoch_us // 1_000
 
 
-class _Means(Means):
+class _Means(Dependencies):
     """The given dependencies, and the `node` once it has been created."""
 
     node: _Kept | None = None
@@ -73,7 +73,7 @@ class _Means(Means):
 class _Kept(Node):
     """A node that is accessible before it has finished opening."""
 
-    def __init__(self, config: Config, means: Means) -> None:
+    def __init__(self, config: Config, means: Dependencies) -> None:
         super().__init__(config, means)
         if isinstance(means, _Means):
             means.node = self
@@ -165,7 +165,7 @@ class SimNode:
         )
         self._loop.spawn(life, self._live(life, self._means))
 
-    async def _live(self, life: Life, means: Means) -> None:
+    async def _live(self, life: Life, means: Dependencies) -> None:
         stores = [
             store
             if store.data_dir is None
@@ -218,7 +218,7 @@ class SimNode:
         if isinstance(message, Forward):
             node.sequencer.followers.take(peer, message)
         elif isinstance(message, Refused):
-            node.sequencer.hear_refusal(message)
+            node.sequencer.receive_refusal(message)
         elif isinstance(message, Message):
             node.driver.receive(peer, message)
 

@@ -21,7 +21,7 @@ class Heartbeat:
         """Give a store that is about to start time for that."""
         self._due_s = now_s + self._timeout_s + START_S
 
-    def hear(self, message: bytes, now_s: float) -> None:
+    def receive(self, message: bytes, now_s: float) -> None:
         """Take note of a message from the store."""
         for line in message.decode(errors="replace").splitlines():
             if line == "READY=1" and self.ready_since_s is None:

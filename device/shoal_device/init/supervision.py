@@ -97,7 +97,7 @@ class Supervision:
 
     def _hear_store(self) -> None:
         was_ready = self._heartbeat.ready_since_s is not None
-        self._heartbeat.hear(self._notifications.recv(4096), time.monotonic())
+        self._heartbeat.receive(self._notifications.recv(4096), time.monotonic())
         if self._heartbeat.ready_since_s is not None and not was_ready:
             self._boot.say(f"READY after {time.monotonic():.1f} s: {self._heartbeat.status}")
 

@@ -73,7 +73,7 @@ async def adopt(data_dir: Path, target: Target) -> Adopted:
             await _make_store(target, name)
             remote = await stack.enter_async_context(environment().connect(replace(target, store=name)))
             moving.append(_Moving(name, node.store(name), remote, work))
-        _require_free([taken for each in moving for taken in await each.look()])
+        _require_free([taken for each in moving for taken in await each.poll()])
         for each in moving:
             for count, more in enumerate(await each.run(digest)):
                 counted[count] += more
@@ -128,7 +128,7 @@ class _Moving:
         self._work = work
         self._takes_times = True
 
-    async def look(self) -> list[str]:
+    async def poll(self) -> list[str]:
         """Streams, as STORE/STREAM, that the cluster has with other events. Raises InvalidRequest."""
         taken = []
         async for stream in _streams(self._local):

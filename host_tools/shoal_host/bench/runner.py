@@ -17,7 +17,7 @@ from shoal_host.bench.harness.bench import FULL, QUICK, Bench, Scenario
 from shoal_host.bench.harness.processes import JobFailed
 from shoal_host.bench.harness.rows import Row
 from shoal_host.bench.scenarios.memory import build_large
-from shoal_host.terminal.signals import run_until_told
+from shoal_host.terminal.signals import run_until_signalled
 
 EXIT_OK: Final = 0
 EXIT_INCOMPLETE: Final = 1
@@ -35,7 +35,7 @@ def measure(*, as_json: bool, quick: bool, only: Sequence[str], data_dir: Path |
         began = time.monotonic()
         bench = Bench(directory, QUICK if quick else FULL, _say, build_large)
         try:
-            rows = run_until_told(_measure_all(bench, scenarios))
+            rows = run_until_signalled(_measure_all(bench, scenarios))
         except KeyboardInterrupt:
             _say("interrupted: nothing is left in the data directory")
             return EXIT_INTERRUPTED

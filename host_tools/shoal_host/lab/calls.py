@@ -15,7 +15,7 @@ from shoal.client.problems import error_of
 from shoal.errors import Outcome, ShoalError, StreamNotFound, WrongExpectedVersion
 from shoal.testing.history import Kind, Operation, Placed
 from shoal_host.lab.cluster import LabNode
-from shoal_host.lab.recorder import Did, Recorder
+from shoal_host.lab.recorder import OperationRecord, Recorder
 
 
 def content_of(event_type: str, data: Any) -> str:
@@ -93,7 +93,7 @@ class Call:
             outcome=outcome,
             **(self._fields | fields),
         )
-        self._recorder.add(Did(operation))
+        self._recorder.add(OperationRecord(operation))
 
     async def _send(self, method: str, path: str, body: Any) -> dict[str, Any]:
         try:

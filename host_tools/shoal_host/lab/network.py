@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from shoal.base.address import split_address
-from shoal_host.lab.proxy import Proxy, Way
+from shoal_host.lab.proxy import Direction, Proxy
 
 
 class Network(Protocol):
@@ -44,13 +44,13 @@ class Proxies:
 
     def __init__(self, peers: Sequence[str]) -> None:
         self._peers = list(peers)
-        self._ways: dict[tuple[int, int], Way] = {}
+        self._ways: dict[tuple[int, int], Direction] = {}
         self._proxies: dict[tuple[int, int], Proxy] = {}
 
     async def start(self) -> None:
         numbers = range(len(self._peers))
         pairs = [(source, target) for source in numbers for target in numbers if source != target]
-        self._ways = {pair: Way() for pair in pairs}
+        self._ways = {pair: Direction() for pair in pairs}
         for source, target in pairs:
             host, port = split_address(self._peers[target])
             out, back = self._ways[source, target], self._ways[target, source]

@@ -21,7 +21,7 @@ from typing import Any, Final
 from shoal.__main__ import parser, read_config
 from shoal.base.address import split_address
 from shoal.errors import ConfigError
-from shoal.node.node import Means
+from shoal.node.node import Dependencies
 from shoal.server import shoald
 from shoal.testing.faulty_files import FaultFile, FaultyFiles
 
@@ -61,7 +61,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except ConfigError as error:
         sys.stderr.write(f"shoald: {error}\n")
         return shoald.EXIT_USAGE
-    means = Means(files=FaultyFiles(FaultFile(own.faults)))
+    means = Dependencies(files=FaultyFiles(FaultFile(own.faults)))
     loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None
     if own.dial:
         loop_factory = partial(DetouringLoop, dict(own.dial))

@@ -17,7 +17,7 @@ _WAITING_CHUNKS: Final = 64
 """What one connection holds back before it reads no more, as a socket's buffer would."""
 
 
-class Way:
+class Direction:
     """One direction between two nodes. Its faults affect all their connections."""
 
     def __init__(self) -> None:
@@ -47,7 +47,7 @@ class Way:
 class Proxy:
     """Forwards one node's connections to another. `out` is the direction from the dialling node, `back` the reverse."""
 
-    def __init__(self, host: str, port: int, out: Way, back: Way) -> None:
+    def __init__(self, host: str, port: int, out: Direction, back: Direction) -> None:
         self._target = (host, port)
         self._out = out
         self._back = back
@@ -103,7 +103,7 @@ class Proxy:
 class _Pump:
     """One direction of one connection: read, wait, write."""
 
-    def __init__(self, way: Way, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def __init__(self, way: Direction, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._way = way
         self._reader = reader
         self._writer = writer

@@ -24,13 +24,13 @@ class Began(msgspec.Struct, frozen=True, tag_field="line", tag="run"):
     network: str
 
 
-class Did(msgspec.Struct, frozen=True, tag_field="line", tag="operation"):
+class OperationRecord(msgspec.Struct, frozen=True, tag_field="line", tag="operation"):
     """One client operation."""
 
     operation: Operation
 
 
-class Stayed(msgspec.Struct, frozen=True, tag_field="line", tag="fault"):
+class FaultRecord(msgspec.Struct, frozen=True, tag_field="line", tag="fault"):
     """A fault that was active from `begin_us` to `end_us`, and whose effects were gone by `over_us`."""
 
     fault: str
@@ -57,7 +57,7 @@ class Found(msgspec.Struct, frozen=True, tag_field="line", tag="found"):
     fatal: bool = False
 
 
-Line = Began | Did | Stayed | Kept | Found
+Line = Began | OperationRecord | FaultRecord | Kept | Found
 
 
 class Recorder:

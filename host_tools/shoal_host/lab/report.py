@@ -12,7 +12,7 @@ import msgspec
 
 from shoal.testing.history import History, Operation
 from shoal.testing.history_checks import check
-from shoal_host.lab.recorder import Began, Did, Found, Kept, Line, Stayed
+from shoal_host.lab.recorder import Began, FaultRecord, Found, Kept, Line, OperationRecord
 from shoal_host.lab.schedule import NONE
 
 QUORUM_FROM: Final = 3
@@ -58,9 +58,9 @@ class Report(msgspec.Struct, frozen=True):
 def judge(lines: Sequence[Line], *, elections: int | None = None, history: str = "") -> Report:
     """Compute the statistics and run the checkers."""
     began = next((line for line in lines if isinstance(line, Began)), Began(0, 0, 0, (), ""))
-    operations = [line.operation for line in lines if isinstance(line, Did)]
+    operations = [line.operation for line in lines if isinstance(line, OperationRecord)]
     final = [line.event for line in lines if isinstance(line, Kept)]
-    rows = fault_rows(operations, [line for line in lines if isinstance(line, Stayed)], began)
+    rows = fault_rows(operations, [line for line in lines if isinstance(line, FaultRecord)], began)
     found = [line.what for line in lines if isinstance(line, Found)]
     if not any(isinstance(line, Found) and line.fatal for line in lines):
         found += [*idle(rows, began.nodes), *check(History(operations, final))]
@@ -80,7 +80,9 @@ def judge(lines: Sequence[Line], *, elections: int | None = None, history: str =
     )
 
 
-def fault_rows(operations: Sequence[Operation], faults: Sequence[Stayed], began: Began) -> list[FaultRow]:
+def fault_rows(
+    operations: Sequence[Operation], faults: Sequence[FaultRecord], began: Began
+) -> list[FaultRow]:
     """One row for each kind of fault there should have been, and one for the time before the first."""
     acks_us = sorted(operation.completed_us or 0 for operation in operations if _acked(operation))
     begun_us = sorted(operation.invoked_us for operation in operations)
@@ -121,7 +123,7 @@ def idle(rows: Iterable[FaultRow], nodes: int) -> list[str]:
     return found
 
 
-def _longest_gap_us(acks_us: Sequence[int], stay: Stayed) -> int:
+def _longest_gap_us(acks_us: Sequence[int], stay: FaultRecord) -> int:
     """The longest time without an acknowledgement that begins or ends while the fault is active."""
     first, last = bisect_left(acks_us, stay.begin_us), bisect_left(acks_us, stay.over_us)
     after = acks_us[last] if last < len(acks_us) else stay.over_us

@@ -15,7 +15,7 @@ from shoal_host.lab.cluster import LabCluster
 from shoal_host.lab.final import read_final
 from shoal_host.lab.injector import Injector
 from shoal_host.lab.network import Network, Proxies
-from shoal_host.lab.recorder import Began, Found, Kept, Recorder, Stayed
+from shoal_host.lab.recorder import Began, FaultRecord, Found, Kept, Recorder
 from shoal_host.lab.report import Report, judge
 from shoal_host.lab.schedule import NONE, Episode, Kind, plan
 from shoal_host.lab.workload import Workload, drain_all
@@ -86,7 +86,7 @@ async def _torment(
     async with Workload(plan_.clients, plan_.seed, cluster.nodes, recorder, consumers=CONSUMERS) as workload:
         begin_us = recorder.now_us()
         await asyncio.sleep(episodes[0].begin_s)
-        recorder.add(Stayed(NONE, "", (NONE,), begin_us, recorder.now_us(), recorder.now_us()))
+        recorder.add(FaultRecord(NONE, "", (NONE,), begin_us, recorder.now_us(), recorder.now_us()))
         for episode in episodes:
             workload.check()
             begin_us, begin_s = recorder.now_us(), time.monotonic()
@@ -100,7 +100,7 @@ async def _torment(
             await asyncio.sleep(max(rest_s, 1.0))
             kinds = tuple(fault.kind for fault in episode.faults)
             shown = " and ".join(map(str, episode.faults))
-            recorder.add(Stayed(shown, " ".join(nodes), kinds, begin_us, end_us, recorder.now_us()))
+            recorder.add(FaultRecord(shown, " ".join(nodes), kinds, begin_us, end_us, recorder.now_us()))
         workload.check()
 
 

@@ -14,7 +14,7 @@ from shoal.types import CaughtUp, Event, EventFilter
 from shoal_host.local.children import Child
 from shoal_host.local.node import STOP_S, Died, LocalNode, until_admitted
 from shoal_host.terminal.exits import one_line
-from shoal_host.terminal.output import note, say
+from shoal_host.terminal.output import note, print_status
 from shoal_host.terminal.reading_line import reading_line
 
 _MEASURED: Final = "board_measured"
@@ -73,7 +73,7 @@ async def show_readings(node: LocalNode) -> None:
             async for item in _readings(node, after):
                 after = item.position
                 if not isinstance(item, CaughtUp) and item.event_type == _MEASURED:
-                    say(one_line(reading_line(item)))
+                    print_status(one_line(reading_line(item)))
         except ShoalError as error:
             if not isinstance(error, Unauthorized) or not await _renewed(node, shown):
                 note(f"shoal: readings cannot be shown: {one_line(str(error))}")

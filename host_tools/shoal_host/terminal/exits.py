@@ -163,4 +163,4 @@ def one_line(text: str) -> str:
 
 def visible(name: str) -> str:
     r"""A name on one line, as `one_line`, but no two names look alike: line breaks and `\\` are escaped too."""
-    return escape_controls(name.replace("\\", "\\\\"))
+    return "".join(char if char.isprintable() and char != "\\" else repr(char)[1:-1] for char in name)

@@ -103,7 +103,7 @@ def note(text: str) -> None:
         click.echo(escape_lines(text), err=True)
 
 
-def say(text: str) -> None:
+def print_status(text: str) -> None:
     """A line for people from a command that keeps something running, which goes on if it cannot be printed."""
     with suppress(OSError):
         click.echo(escape_lines(text))

@@ -16,7 +16,7 @@ def ending_signals() -> list[signal.Signals]:
     return [signal.SIGINT, signal.SIGTERM, *([] if ignores_hangup else [signal.SIGHUP])]
 
 
-def run_until_told(work: Coroutine[Any, Any, T]) -> T:
+def run_until_signalled(work: Coroutine[Any, Any, T]) -> T:
     """Like `asyncio.run`, but each ending signal cancels the work and lets it clean up. Raises KeyboardInterrupt."""
 
     async def cancelled_when_told() -> T:

@@ -77,7 +77,7 @@ async def test_who_has_settled_everything_holds_nothing(store):
 
 async def test_of_many_events_each_query_looks_at_some(store, monkeypatch):
     for module in (retention_holds, scavenging):
-        monkeypatch.setattr(module, "LOOKED_AT", 4)
+        monkeypatch.setattr(module, "SCAN_LIMIT", 4)
     await store.streams.append("s", NO_STREAM, TEN)
     await store.subscriptions.create("tags", {"all": ["n2", "n99"]}, "none")
     await store.subscriptions.create("tags", ["n7"], "late")

@@ -62,7 +62,7 @@ async def test_a_renewed_certificate_is_taken_into_use(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also one that is written in two steps, of which the first leaves nothing that fits together."""
-    monkeypatch.setattr(key_watch, "LOOK_S", 0.01)
+    monkeypatch.setattr(key_watch, "POLL_S", 0.01)
     tls_dir = await keys(tmp_path)
     async with running_board(tmp_path / "data", {"tls_dir": str(tls_dir)}) as board:
         before = await shown(board)

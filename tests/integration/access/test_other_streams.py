@@ -23,7 +23,7 @@ from shoal.http.routes.store.scavenging import HIDDEN
 from shoal.http.service import ROUTES
 from shoal.security.tokens import TokenFile
 from shoal.server.shoald import Shoald
-from shoal.storage.dependencies import Means
+from shoal.storage.dependencies import Dependencies
 from shoal.storage.queries import queries, related, series_candidates
 from shoal.testing.clock import FakeClock
 from tests.support.fixtures.http_node import Board, Reply, configured
@@ -209,7 +209,7 @@ async def node(directory: Path, patterns: tuple[str, ...], seed: int, side: int)
     await asyncio.to_thread(directory.mkdir)
     token = await asyncio.to_thread(TokenFile(directory).add, "admin", streams=patterns)
     clock = FakeClock()
-    means = Means(clock=clock, entropy=Random(seed).randbytes)
+    means = Dependencies(clock=clock, entropy=Random(seed).randbytes)
     async with Shoald(configured(directory), means) as shoald, aiohttp.ClientSession() as session:
         store, events = shoald._node.store("main"), [*history(seed, side)]
         for part in (events[:-30], events[-30:]):

@@ -12,7 +12,7 @@ from shoal.config import Config
 from shoal.node.restore import restore
 from shoal.raft.log import Member
 from shoal.security.certificates import make_ca
-from shoal.storage.dependencies import Means
+from shoal.storage.dependencies import Dependencies
 from shoal.storage.transfer.backup_file import BackupFile, encode_since
 from tests.support.fixtures.cluster import Member as Running
 from tests.support.fixtures.cluster import Reef, reef, until, voters
@@ -71,7 +71,7 @@ async def test_increments_of_any_members_make_the_first_board_of_a_new_cluster(
     await cluster.close()
     cluster.authority = make_ca("atoll")
     config = Config(data_dir=tmp_path / "a1", node_id="a1", cluster_id="atoll")
-    await asyncio.to_thread(restore, chain, config, Means(), lambda _: None)
+    await asyncio.to_thread(restore, chain, config, Dependencies(), lambda _: None)
     board = await cluster.start("a1", bootstrap_expect=1, seeds=None)
     await cluster.ready("a1")
     assert await numbers(board) == [0, 1, 2]

@@ -66,7 +66,7 @@ async def test_a_new_leader_that_knows_the_old_key_only_brings_it_not_back(clust
     members = leader.node.members
     await until(lambda: retired(leader, "n2", heard.key_hash))
     members.met["n2"] = heard
-    await members.tend()
+    await members.reconcile()
     member = members.find("n2")
     assert member is not None
     assert member.key_hash == new.key_hash

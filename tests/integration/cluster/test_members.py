@@ -212,7 +212,7 @@ async def test_a_learner_stays_one_until_it_is_promoted(cluster: Reef) -> None:
     await cluster.ready("n2")
     await until(lambda: leader.node._driver.core.followers()["n2"][0] >= leader.node._driver.commit_index)
     for _ in range(3):  # the leader has looked at its members since
-        await leader.node.members.tend()
+        await leader.node.members.reconcile()
     assert (await leader.view())["members"][1]["role"] == "learner"
     await leader.change("promote", node_id="n2")
     assert (await leader.view())["members"][1]["role"] == "follower"
@@ -394,7 +394,7 @@ async def test_a_feature_level_is_confirmed_when_every_member_understands_it(
     refusal = members.refusal(structs.replace(members.met["n2"], hello=old_hello))
     assert refusal is not None
     assert refusal.reason == OLD_RELEASE
-    await members.tend()
+    await members.reconcile()
     early = await leader.board.call("POST", "/v1/cluster/confirm", {"level": later})
     assert (early.status, early.json["outcome"]) == (503, "not-applied")
     assert "n2 runs a release" in early.json["detail"]
@@ -403,7 +403,7 @@ async def test_a_feature_level_is_confirmed_when_every_member_understands_it(
         await cluster.stop(node_id)
         await cluster.start(node_id)
         await cluster.ready(node_id)
-    await members.tend()
+    await members.reconcile()
     assert members.configuration.feature_level == now, "nobody has confirmed it"
     other = await leader.board.call("POST", "/v1/cluster/confirm", {"level": now})
     assert (other.status, other.code) == (400, "invalid-request")

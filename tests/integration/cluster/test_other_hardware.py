@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal.cluster.member_starts import LIVES_FILE
+from shoal.cluster.member_starts import MEMBER_STARTS_FILE
 from tests.support.fixtures.cli import run
 from tests.support.fixtures.cluster import Member, Reef, reef, until, voters
 
@@ -24,7 +24,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 def edit_record(cluster: Reef, node_id: str, *, forgets: str, hardware_only: bool = False) -> None:
     """Take what a stopped board knows of itself or another out of its file."""
-    path = cluster.directory / node_id / LIVES_FILE
+    path = cluster.directory / node_id / MEMBER_STARTS_FILE
     record = json.loads(path.read_bytes())
     life = next(each for each in record["lives"] if each["node_id"] == forgets)
     record["lives"].remove(life)

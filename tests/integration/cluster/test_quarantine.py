@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from shoal.errors import StateDiverged
-from shoal.storage.recovery import mark_suspect
+from shoal.storage.recovery import mark_damaged
 from shoal.store.pipeline import proposal
 from tests.support.fixtures.cluster import Member, Reef, reef, until
 
@@ -100,7 +100,7 @@ async def test_a_board_whose_databases_are_damaged_comes_back_with_a_copy(cluste
     raw = bytearray(path.read_bytes())
     raw[len(raw) // 2 : len(raw) // 2 + 8_192] = bytes(8_192)
     path.write_bytes(raw)
-    mark_suspect(directory)
+    mark_damaged(directory)
     back = await cluster.start("n3", **{"storage.segment_bytes": 64 * 1024})
     assert any("comes anew from the leader" in note for note in back.node.node.notes)
     await until(back.node.must_reopen.is_set)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal.cluster.member_starts import LIVES_FILE
+from shoal.cluster.member_starts import MEMBER_STARTS_FILE
 from shoal.raft import quorum
 from tests.support.fixtures.cluster import Reef, reef, until, voters
 
@@ -87,7 +87,7 @@ async def test_a_board_that_was_told_that_it_forgot_does_not_forget_that(cluster
     await until(lambda: second.node.recognition.life.forgot)
     await cluster.stop("n1")
     await cluster.stop("n2")
-    (cluster.directory / "n3" / LIVES_FILE).unlink()
+    (cluster.directory / "n3" / MEMBER_STARTS_FILE).unlink()
     second, third = await cluster.start("n2"), await cluster.start("n3")
     await until(lambda: third.node.is_alive("n2") and second.node.is_alive("n3"))
     now_ms, core = third.node.node.means.clock.monotonic_ms, third.node._driver.core

@@ -30,14 +30,14 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 def lag(member: Member) -> Callable[[], None]:
     """From now on a board learns what is committed and applies none of it, until the result is called."""
     driver: Any = member.node._driver
-    hand_out, held = driver._proposals.hand_out, []
-    driver._proposals.hand_out = lambda entries, _take: held.extend(entries)
+    hand_out, held = driver._proposals.dispatch, []
+    driver._proposals.dispatch = lambda entries, _take: held.extend(entries)
 
-    def go_on() -> None:
-        driver._proposals.hand_out = hand_out
+    def resume() -> None:
+        driver._proposals.dispatch = hand_out
         hand_out(held, driver.take)
 
-    return go_on
+    return resume
 
 
 def known(member: Member) -> Any:

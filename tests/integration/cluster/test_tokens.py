@@ -20,7 +20,7 @@ from shoal.node.restore import restore
 from shoal.security.token_record import RECORD_FILE, TokenRecord, load_record
 from shoal.security.tokens import TOKENS_FILE, TokenFile, find
 from shoal.server.shoald import require_tokens
-from shoal.storage.dependencies import Means
+from shoal.storage.dependencies import Dependencies
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal_host.group import main
 from tests.support.fixtures.cluster import PATIENCE_S, Member, Reef, reef, until, voters
@@ -351,7 +351,7 @@ async def test_a_backup_of_a_cluster_has_no_tokens(cluster: Reef, tmp_path: Path
     assert not [each.id for each in kept if each.id.encode() in backup.body]
     await asyncio.to_thread((tmp_path / "backup").write_bytes, backup.body)
     file, config = await asyncio.to_thread(BackupFile, tmp_path / "backup"), Config(data_dir=tmp_path / "new")
-    await asyncio.to_thread(restore, [file], config, Means(), lambda _: None)
+    await asyncio.to_thread(restore, [file], config, Dependencies(), lambda _: None)
     async with await Node.open(config) as restored:
         assert restored.stores
         assert restored.shared_tokens == SharedTokens()

@@ -88,7 +88,7 @@ def test_no_damaged_byte_takes_more_than_two_neighbours_down():
 
 
 async def test_discovery_waits_for_a_leader_without_failing(tmp_path, monkeypatch):
-    monkeypatch.setattr(discovery_responder, "LOOK_S", 0)
+    monkeypatch.setattr(discovery_responder, "POLL_S", 0)
     asked = asyncio.Queue()
 
     def store():

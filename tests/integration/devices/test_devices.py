@@ -13,7 +13,7 @@ import pytest
 import pytest_asyncio
 
 from shoal.devices import log_progress, registry, releases
-from shoal.node.node import Means
+from shoal.node.node import Dependencies
 from shoal.server.shoald import Shoald
 from shoal.testing.clock import START_US, FakeClock
 from shoal.types import timestamp
@@ -33,7 +33,7 @@ def clock():
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def board(tmp_path_factory, clock):
     config = configured(tmp_path_factory.mktemp("devices"))
-    async with Shoald(config, Means(clock=clock)) as shoald, aiohttp.ClientSession() as session:
+    async with Shoald(config, Dependencies(clock=clock)) as shoald, aiohttp.ClientSession() as session:
         made = Board(shoald.urls[0], session)
         yield made
         assert (await made.call("POST", "/v1/verify")).json["problems"] == []

@@ -143,7 +143,7 @@ async def test_a_board_answers_probes_while_it_has_devices(tmp_path, port):
 
 
 async def test_every_member_serves_devices_whoever_leads(tmp_path, monkeypatch, port):
-    monkeypatch.setattr("shoal.devices.discovery_responder.LOOK_S", 0.02)
+    monkeypatch.setattr("shoal.devices.discovery_responder.POLL_S", 0.02)
     async with reef(tmp_path, monkeypatch) as cluster:
         await cluster.grow(3, **{"discovery.device_port": port})
         pump = await Sender(cluster.up["n3"].board).register()

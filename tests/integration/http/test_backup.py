@@ -13,7 +13,7 @@ import pytest
 
 from shoal.errors import InvalidRequest, Unavailable
 from shoal.node.backups import Backups
-from shoal.node.node import Means, Node
+from shoal.node.node import Dependencies, Node
 from shoal.security.tokens import TokenFile
 from shoal.server.shoald import DRAIN_S
 from shoal.storage.disk.workers import run_job
@@ -104,7 +104,7 @@ async def test_a_slow_reader_holds_no_log_of_sqlite_unless_the_disk_is_full(
 ) -> None:
     """What must be of one entry is set aside; the same bytes come where there is no room for that."""
     files = FailingFiles()
-    async with opened(small(tmp_path / "data"), Means(clock=FakeClock(), files=files)) as node:  # type: ignore[arg-type] # answers what the real ones do
+    async with opened(small(tmp_path / "data"), Dependencies(clock=FakeClock(), files=files)) as node:  # type: ignore[arg-type] # answers what the real ones do
         await fill(node)
         store = node.store("main")
         for number in range(4):

@@ -191,10 +191,10 @@ async def test_a_store_that_is_not_here_may_be_at_the_leader(tmp_path: Path, met
         async def nobody_leads(_name: str) -> None:
             raise NoLeader("nobody leads")
 
-        noted.node.look_for = nobody_leads
+        noted.node.await_store = nobody_leads
         reply = await noted.board.call(method, f"/v1/stores{path}")
         assert (reply.status, reply.code) == (503, "no-leader")
-        noted.node.look_for = comes
+        noted.node.await_store = comes
         reply = await noted.board.call(method, f"/v1/stores{path}")
         assert looked == ["new"]
         assert reply.status < 300 or "store" not in reply.json

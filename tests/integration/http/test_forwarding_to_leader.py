@@ -141,7 +141,7 @@ async def test_a_push_through_a_follower_lives_as_long_as_its_token(
     cluster: Reef, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The leader does not know the follower's token yet, and takes its word."""
-    monkeypatch.setattr(token_sync, "LOOK_S", 3_600)
+    monkeypatch.setattr(token_sync, "POLL_S", 3_600)
     monkeypatch.setattr(auth, "FRESH_S", 0.0)
     monkeypatch.setattr(auth, "WATCH_S", 0.01)
     leader, follower = await two(cluster)
@@ -281,7 +281,11 @@ async def renew_key(cluster: Reef, leader: Member, follower: Member) -> TlsIdent
     log, transport = follower.node.node.driver.core.log, follower.node.transport
     await until(lambda: is_retired(log.committed_configuration, former.key_hash))
     await until(lambda: all(link.peer.key_hash != former.key_hash for link in transport._links if link.peer))
-    await until(lambda: transport.hears("n1") and leader.node.is_alive("n2") and follower.node.is_alive("n1"))
+    await until(
+        lambda: (
+            transport.is_connected_from("n1") and leader.node.is_alive("n2") and follower.node.is_alive("n1")
+        )
+    )
     await cluster.restore_leader("n1")
     return former
 
@@ -296,12 +300,12 @@ async def test_nothing_is_passed_on_to_who_is_not_the_leader(
     other = await asyncio.to_thread(load_identity, cluster.directory / "tls" / "n2")
     heard: list[bytes] = []
 
-    async def hear(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def receive(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         heard.append(await reader.read())
         writer.close()
 
     for identity in (other, renewed):
-        server = await asyncio.start_server(hear, "127.0.0.1", 0, ssl=identity.accept)
+        server = await asyncio.start_server(receive, "127.0.0.1", 0, ssl=identity.accept)
         host, port = server.sockets[0].getsockname()
         monkeypatch.setattr(follower.node, "where", lambda host=host, port=port: ("n1", f"{host}:{port}"))
         refused = await follower.board.call("POST", f"{ONE}/pull", {"wait_ms": 0})

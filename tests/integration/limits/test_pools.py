@@ -11,7 +11,7 @@ from msgspec import structs
 from shoal.base.tagged import Sum
 from shoal.config import StoreConfig
 from shoal.errors import InternalError, StorageError, Timeout, TooBusy
-from shoal.node.node import Means
+from shoal.node.node import Dependencies
 from shoal.storage.queries import queries
 from shoal.testing.clock import FakeClock
 from shoal.types import (
@@ -35,13 +35,13 @@ class Gauge:
     def __init__(self) -> None:
         self.lock = threading.Lock()
         self.now = self.most = 0
-        self.go_on = threading.Event()
+        self.resume = threading.Event()
 
     def __call__(self, _connection):
         with self.lock:
             self.now += 1
             self.most = max(self.most, self.now)
-        self.go_on.wait(5)
+        self.resume.wait(5)
         with self.lock:
             self.now -= 1
 
@@ -54,7 +54,7 @@ async def most_at_once(store, count: int, expected: int) -> int:
             break
         await asyncio.sleep(0.002)
     await asyncio.sleep(0.02)
-    gauge.go_on.set()
+    gauge.resume.set()
     await asyncio.gather(*reads)
     return gauge.most
 
@@ -76,7 +76,7 @@ def test_the_threads_are_as_many_as_the_largest_pool(tmp_path, nothing_blocks_th
 
     async def main():
         stores = (StoreConfig("a", reader_pool_size=2), StoreConfig("b", reader_pool_size=7))
-        async with opened(small(tmp_path, *stores), Means(clock=FakeClock(), workers=workers)):
+        async with opened(small(tmp_path, *stores), Dependencies(clock=FakeClock(), workers=workers)):
             pass
 
     nothing_blocks_the_loop.deactivate()
@@ -167,7 +167,7 @@ async def test_a_read_that_waits_for_a_slot_past_its_time_does_not_run_at_all(tm
         first = asyncio.ensure_future(reader.run(gauge))
         waiting = asyncio.ensure_future(reader.run(lambda _connection: ran.append(1)))
         await asyncio.sleep(0.08)
-        gauge.go_on.set()
+        gauge.resume.set()
         for read in (first, waiting):
             with pytest.raises(Timeout):
                 await read
@@ -179,7 +179,7 @@ async def test_a_read_that_waits_for_a_slot_past_its_time_does_not_run_at_all(tm
 async def test_the_timeout_of_a_store_is_that_of_its_appends(tmp_path):
     clock = FakeClock()
     stores = (StoreConfig("quick", timeout_ms=50), StoreConfig("patient", timeout_ms=60_000))
-    async with opened(small(tmp_path, *stores), Means(clock=clock)) as node:
+    async with opened(small(tmp_path, *stores), Dependencies(clock=clock)) as node:
         block = threading.Event()
         node._threads.journal.submit(lambda: block.wait(5))
         appends = [
@@ -253,13 +253,13 @@ async def test_appends_do_not_wait_for_readers(tmp_path):
         writes = [StreamWrite("other", NO_STREAM, events(1))]
         assert (await store.streams.append_many(writes, when_none("x"))).position == 3
         assert not any(read.done() for read in reads)
-        gauge.go_on.set()
+        gauge.resume.set()
         await asyncio.gather(*reads)
 
 
 @pytest.mark.usefixtures("an_endless_condition")
 async def test_an_expensive_condition_delays_its_own_append_alone_and_that_is_answered_in_time(tmp_path):
-    async with opened(small(tmp_path, StoreConfig("main", timeout_ms=1_500)), Means()) as node:
+    async with opened(small(tmp_path, StoreConfig("main", timeout_ms=1_500)), Dependencies()) as node:
         streams = node.store("main").streams
         await streams.append("s", NO_STREAM, events(1))
         await commit(node)

@@ -13,10 +13,10 @@ import pytest
 from shoal.enrolment import signer as enroller_module
 from shoal.enrolment.applicant import enrol, enrol_at_first_start
 from shoal.enrolment.join_tokens import JoinTokens, TokenText, read_token, write_token
-from shoal.enrolment.messages import TURN_S, WORD_BYTES_MAX, Denied, Enrolled, Join, Offer, hear, say
+from shoal.enrolment.messages import TURN_S, WORD_BYTES_MAX, Denied, Enrolled, Join, Offer, receive, send
 from shoal.enrolment.signer import AGE_S
 from shoal.errors import ConfigError, EnrolmentRefused, Unreachable
-from shoal.peers.frames import Word, encode, pack
+from shoal.peers.frames import ControlMessage, encode, pack
 from shoal.security.certificates import CertificateError, make_ca, make_key, make_request, subject_of
 from shoal.security.identity import CERTIFICATE_FILE, KEY_FILE, joining_context, load_identity, node_key
 from tests.support.fixtures.enrolment import Asker, Desk, desk, make_token
@@ -183,10 +183,10 @@ async def test_a_removed_node_needs_a_token_as_a_stranger_does(issuer: Desk, tmp
 async def asked(issuer: Desk, join: Join, context: Any = None) -> Any:
     """The answer to a join that a test made by hand."""
     asker = await Asker.call(issuer.address, context or joining_context())
-    offer = await hear(asker.reader, Offer)
+    offer = await receive(asker.reader, Offer)
     assert offer.version == 1
-    say(asker.writer, join)
-    answer = await hear(asker.reader, Enrolled | Denied)
+    send(asker.writer, join)
+    answer = await receive(asker.reader, Enrolled | Denied)
     asker.writer.transport.abort()
     return answer
 
@@ -229,26 +229,26 @@ FRAMES = {
     "too deep": b"\0\0\0\x23\x02" + b"\x81" * 33 + b"\0",
     "no CBOR": b"\0\0\0\2\2\xff",
     "no word": encode(["join", b"x", "board", b""]),
-    "another word": encode(Word(["hello"])),
-    "two words": encode(Word(pack(Join(b"", "a", b"")))) * 2,
-    "large by LZ4": encode(Word(pack(Join(bytes(WORD_BYTES_MAX * 2), "a", b"")))),
+    "another word": encode(ControlMessage(["hello"])),
+    "two words": encode(ControlMessage(pack(Join(b"", "a", b"")))) * 2,
+    "large by LZ4": encode(ControlMessage(pack(Join(bytes(WORD_BYTES_MAX * 2), "a", b"")))),
 }
 
 
 @pytest.mark.parametrize("frame", FRAMES.values(), ids=FRAMES)
 async def test_a_bad_frame_ends_the_connection_without_a_word(issuer: Desk, frame: bytes) -> None:
     asker = await Asker.call(issuer.address, joining_context())
-    await hear(asker.reader, Offer)
+    await receive(asker.reader, Offer)
     asker.writer.write(frame)
     async with asyncio.timeout(TURN_S / 2):  # at once, and not when its time is over
         assert await asker.rest() == b""
     await until(lambda: not issuer.enroller._serving)
 
 
-@pytest.mark.parametrize("frame", [b"", encode(Word(pack(Join(b"x", "board", b"request"))))[:-1]])
+@pytest.mark.parametrize("frame", [b"", encode(ControlMessage(pack(Join(b"x", "board", b"request"))))[:-1]])
 async def test_who_leaves_in_the_middle_leaves_nothing_behind(issuer: Desk, frame: bytes) -> None:
     asker = await Asker.call(issuer.address, joining_context())
-    await hear(asker.reader, Offer)
+    await receive(asker.reader, Offer)
     asker.writer.write(frame)
     asker.writer.close()
     await until(lambda: not issuer.enroller._serving)
@@ -266,7 +266,7 @@ async def test_a_crowd_at_the_desk_is_bounded(issuer: Desk, tmp_path: Path) -> N
     token = await token_of(issuer)
     first = [await Asker.call(issuer.address, joining_context()) for _ in range(2)]
     for asker in first:
-        await hear(asker.reader, Offer)
+        await receive(asker.reader, Offer)
     with pytest.raises(Unreachable, match="closed"):
         await enrol([issuer.address], token, tmp_path / "new", "board")
     for asker in first:
@@ -315,14 +315,14 @@ async def test_a_node_without_the_authoritys_key_cannot_stand_between(issuer: De
     """A removed or stolen node has a certificate and may have heard an offer, and still is not believed."""
     token = await token_of(issuer)
     asker = await Asker.call(issuer.address, joining_context())
-    offer = await hear(asker.reader, Offer)
+    offer = await receive(asker.reader, Offer)
     asker.writer.transport.abort()
     await enrol([issuer.address], token, tmp_path / "thief", "thief")
     thief = await asyncio.to_thread(load_identity, tmp_path / "thief")
     joins: list[bytes] = []
 
     async def pose(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        say(writer, offer)
+        send(writer, offer)
         joins.append(await reader.read())
         writer.close()
 

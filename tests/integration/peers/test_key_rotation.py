@@ -20,7 +20,7 @@ from shoal.security.identity import (
     issue,
     load_identity,
 )
-from shoal.security.key_watch import LOOK_S, KeyWatch
+from shoal.security.key_watch import POLL_S, KeyWatch
 from shoal.system.durable import write_durably
 from tests.support.fixtures.enrolment import make_authority
 from tests.support.fixtures.peers import Node, Reef, Sleeps, until
@@ -156,9 +156,9 @@ class Watched:
         self.sleeps = Sleeps()
         self.task = asyncio.create_task(watch(directory, self.loaded.append, self.sleeps))
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         await until(lambda: self.sleeps.waiting)
-        assert self.sleeps.end(lambda _: True) == [LOOK_S]
+        assert self.sleeps.end(lambda _: True) == [POLL_S]
         await until(lambda: self.sleeps.waiting)
 
 
@@ -174,12 +174,12 @@ async def watched(tmp_path: Path) -> AsyncIterator[Watched]:
 
 
 async def test_new_files_are_used_and_old_ones_not_again(watched: Watched, tmp_path: Path) -> None:
-    await watched.look()
+    await watched.poll()
     assert watched.loaded == []
     now = await asyncio.to_thread(load_authority, tmp_path / "ca")
     await asyncio.to_thread(issue, now.signing, "board", tmp_path / "board", renew=True)
-    await watched.look()
-    await watched.look()
+    await watched.poll()
+    await watched.poll()
     on_disk = await asyncio.to_thread(load_identity, tmp_path / "board")
     assert [identity.key_hash for identity in watched.loaded] == [on_disk.key_hash]
 
@@ -191,12 +191,12 @@ async def test_files_that_do_not_fit_together_wait_until_they_do(
     good = certificate.read_bytes()
     certificate.write_bytes(b"half a certif")
     with caplog.at_level(logging.WARNING, "shoal.keys"):
-        await watched.look()
-        await watched.look()
+        await watched.poll()
+        await watched.poll()
     assert len([record for record in caplog.records if "is not used" in record.getMessage()]) == 1
     assert watched.loaded == []
     certificate.write_bytes(good)
-    await watched.look()
+    await watched.poll()
     assert len(watched.loaded) == 1
 
 

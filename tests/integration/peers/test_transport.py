@@ -15,7 +15,7 @@ from msgspec import structs
 
 from shoal.peers import acceptor
 from shoal.peers.frames import encode, pack, unpack
-from shoal.peers.hello import Life, PeerSeen
+from shoal.peers.hello import PeerSeen, ProcessInstance
 from tests.support.fixtures.peers import Node, Note, Reef, reef, until
 
 
@@ -267,7 +267,7 @@ async def test_a_clone_of_this_node_is_told_from_itself(cluster: Reef) -> None:
     twins: list[PeerSeen] = []
     one = await cluster.node("one", twin=twins.append)
     clone = await cluster.node("one", one.identity)
-    clone.said = structs.replace(one.said, life=Life(b"of the clone"))
+    clone.said = structs.replace(one.said, life=ProcessInstance(b"of the clone"))
     one.transport.probe([one.address, clone.address])
     await until(lambda: twins)
     await until(lambda: not one.transport._probing)

@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.serialization import (
 
 from shoal.peers import acceptor
 from shoal.peers import link as link_module
-from shoal.peers.frames import Decoder, Word, encode, pack
+from shoal.peers.frames import ControlMessage, Decoder, encode, pack
 from shoal.peers.hello import Hello
 from shoal.peers.link import HELLO_BYTES_MAX
 from shoal.security.identity import CERTIFICATE_FILE, KEY_FILE, TlsIdentity, load_identity
@@ -52,7 +52,7 @@ class Caller:
     def say(self, value: Any) -> None:
         self.writer.write(encode(value))
 
-    async def hears(self) -> list[Any]:
+    async def is_connected_from(self) -> list[Any]:
         """All that comes until the other side closes."""
         values: list[Any] = []
         try:
@@ -63,12 +63,12 @@ class Caller:
             pass
         finally:
             self.writer.close()
-        return [value.value if isinstance(value, Word) else value for value in values]
+        return [value.value if isinstance(value, ControlMessage) else value for value in values]
 
 
-def hello(node_id: str, cluster_id: str = CLUSTER, **changes: Any) -> Word:
+def hello(node_id: str, cluster_id: str = CLUSTER, **changes: Any) -> ControlMessage:
     said = Hello(1, cluster_id, node_id, incarnation(node_id), (), "", False, 1)
-    return Word(pack(msgspec.structs.replace(said, **changes)))
+    return ControlMessage(pack(msgspec.structs.replace(said, **changes)))
 
 
 async def member(cluster: Reef) -> tuple[Node, TlsIdentity]:
@@ -85,7 +85,7 @@ async def refused(two: Node, context: ssl.SSLContext, *values: Any) -> list[Any]
     caller = await Caller.call(two, context)
     for value in values:
         caller.say(value)
-    heard = await caller.hears()
+    heard = await caller.is_connected_from()
     assert two.received == []
     return heard
 
@@ -115,7 +115,7 @@ async def test_a_member_that_says_hello_is_heard(cluster: Reef) -> None:
     ids=["version", "cluster", "node", "incarnation", "no incarnation", "long", "control", "many", "known"],
 )
 async def test_a_hello_that_does_not_fit_is_refused_and_told_why(
-    cluster: Reef, said: Word, reason: str
+    cluster: Reef, said: ControlMessage, reason: str
 ) -> None:
     two, identity = await member(cluster)
     heard = await refused(two, identity.dial, said, "message")
@@ -286,8 +286,8 @@ BAD_FRAMES = {
     "unknown flag": b"\x00\x00\x00\x02\x80\x00",
     "a bomb": b"\x00\x00\x00\x0a\x01\xff\xff\xff\x01aaaaa",
     "a message in the hello's place": encode("message"),
-    "a ping in the hello's place": encode(Word(["ping", 1])),
-    "an unknown word": encode(Word(["sesame"])),
+    "a ping in the hello's place": encode(ControlMessage(["ping", 1])),
+    "an unknown word": encode(ControlMessage(["sesame"])),
 }
 
 
@@ -298,7 +298,7 @@ async def test_a_bad_frame_ends_the_connection(cluster: Reef, frame: bytes) -> N
     caller.writer.write(frame)
     caller.say(hello("one"))
     caller.say("message")
-    assert {word[0] for word in await caller.hears()} <= {"hello"}
+    assert {word[0] for word in await caller.is_connected_from()} <= {"hello"}
     assert two.received == []
 
 
@@ -311,20 +311,20 @@ async def test_a_bad_frame_of_a_member_ends_its_connection(cluster: Reef, frame:
     await until(lambda: two.received)
     caller.writer.write(frame)
     caller.say("behind")
-    await caller.hears()
+    await caller.is_connected_from()
     assert two.received == [("one", "before")]
 
 
 async def test_before_the_hello_a_frame_has_64_kib_at_most(cluster: Reef) -> None:
     two, identity = await member(cluster)
-    fits = encode(Word(["hello", bytes(HELLO_BYTES_MAX)]))
+    fits = encode(ControlMessage(["hello", bytes(HELLO_BYTES_MAX)]))
     assert fits[4] == 3  # small by LZ4, so it is what it would become that counts
     caller = await Caller.call(two, identity.dial)
     caller.writer.write(fits)
-    assert {word[0] for word in await caller.hears()} <= {"hello"}
+    assert {word[0] for word in await caller.is_connected_from()} <= {"hello"}
     caller = await Caller.call(two, identity.dial)
     caller.writer.write((HELLO_BYTES_MAX + 1).to_bytes(4, "big") + b"\x00")
-    assert {word[0] for word in await caller.hears()} <= {"hello"}
+    assert {word[0] for word in await caller.is_connected_from()} <= {"hello"}
 
 
 async def test_a_frame_that_is_cut_short_is_nothing(cluster: Reef) -> None:
@@ -387,7 +387,7 @@ async def test_who_never_says_hello_is_dropped(cluster: Reef) -> None:
     caller = await Caller.call(two, identity.dial)
     await until(lambda: two.transport._links)
     await two.tick(6)
-    assert {word[0] for word in await caller.hears()} <= {"hello"}
+    assert {word[0] for word in await caller.is_connected_from()} <= {"hello"}
     await until(lambda: not two.transport._links)
 
 

@@ -251,7 +251,7 @@ async def test_a_power_cut_while_the_old_files_are_removed_loses_nothing(
     async with filled(with_own_directory(tmp_path / "board")) as node:
         loop = asyncio.get_running_loop()
 
-        async def go_on() -> None:
+        async def resume() -> None:
             for _ in range(3):
                 await node.store("main").streams.append("new", ANY_VERSION, events(100, size=PAD))
                 await node._writer.commit_and(lambda: None)
@@ -260,7 +260,7 @@ async def test_a_power_cut_while_the_old_files_are_removed_loses_nothing(
             live.update(await everything(node))
 
         def remove_later(copy: Copy) -> None:
-            asyncio.run_coroutine_threadsafe(go_on(), loop).result()
+            asyncio.run_coroutine_threadsafe(resume(), loop).result()
             image(tmp_path / "board", tmp_path / "cut")
             remove_old(copy)
             loop.call_soon_threadsafe(cut.set)

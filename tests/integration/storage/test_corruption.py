@@ -19,7 +19,7 @@ from tests.support.fixtures.nodes import (
     commit,
     events,
     everything,
-    inline_means,
+    inline_dependencies,
     opened,
     segments,
     small,
@@ -45,7 +45,7 @@ async def subscribe(store) -> None:
 
 async def filled(directory, *, drop_journal: bool = False) -> dict:
     """A closed node's files, and what it told."""
-    async with opened(small(directory), inline_means()) as node:
+    async with opened(small(directory), inline_dependencies()) as node:
         store = node.store("main")
         for turn in range(12):
             await store.streams.append(
@@ -121,13 +121,13 @@ DAMAGES = [first_page, middle_pages, truncated, odd_length, empty, gone]
 async def test_a_damaged_store_file_is_rebuilt_from_a_whole_journal(tmp_path, damage):
     live = await filled(tmp_path)
     damage(database(tmp_path))
-    async with opened(small(tmp_path), inline_means()) as node:
+    async with opened(small(tmp_path), inline_dependencies()) as node:
         assert await everything(node) == live
         assert (await node.verify()).problems == []
         if damage not in {empty, gone}:
             assert "rebuilt from the journal" in node.notes[0]
             assert list((tmp_path / "db" / "quarantine-1").glob("main-*.db"))
-    async with opened(small(tmp_path), inline_means()) as node:
+    async with opened(small(tmp_path), inline_dependencies()) as node:
         assert await everything(node) == live
         assert node.notes == []
 
@@ -136,7 +136,7 @@ async def test_a_damaged_store_file_is_rebuilt_from_a_whole_journal(tmp_path, da
 async def test_a_damaged_catalogue_is_rebuilt_from_a_whole_journal(tmp_path, damage):
     live = await filled(tmp_path)
     damage(tmp_path / "db" / "g1" / "catalog.db")
-    async with opened(small(tmp_path), inline_means()) as node:
+    async with opened(small(tmp_path), inline_dependencies()) as node:
         assert await everything(node) == live
 
 
@@ -147,7 +147,7 @@ async def test_if_the_journal_no_longer_holds_everything_the_start_is_refused(tm
     damage(database(tmp_path))
     before = {path.name: path.read_bytes() for path in (tmp_path / "db" / "g1").iterdir()}
     with pytest.raises((DatabaseCorrupt, StorageError), match="restore the data directory"):
-        await Node.open(small(tmp_path), means=inline_means())
+        await Node.open(small(tmp_path), means=inline_dependencies())
     if damage not in {empty, gone}:
         after = {path.name: path.read_bytes() for path in (tmp_path / "db" / "g1").iterdir()}
         assert after.keys() >= before.keys()
@@ -159,13 +159,13 @@ async def test_a_large_file_is_checked_when_a_reader_found_it_damaged(tmp_path, 
     live = await filled(tmp_path)
     monkeypatch.setattr(engine, "CHECKED_BYTES", 0)
     pages_of_events(database(tmp_path))
-    node = await Node.open(small(tmp_path), means=inline_means())
+    node = await Node.open(small(tmp_path), means=inline_dependencies())
     with pytest.raises(DatabaseCorrupt, match="Restart the node"):
         await node.store("main").streams.read_all(count=1_000)
     assert isinstance(node.failed.exception(), DatabaseCorrupt)
     assert (tmp_path / "db" / "g1" / recovery.SUSPECT).exists()
     await node.close()
-    async with opened(small(tmp_path), inline_means()) as again:
+    async with opened(small(tmp_path), inline_dependencies()) as again:
         assert await everything(again) == live
         assert not (tmp_path / "db" / "g1" / recovery.SUSPECT).exists()
 
@@ -174,13 +174,13 @@ async def test_damage_met_by_the_writer_ends_the_node_and_the_next_start_rebuild
     live = await filled(tmp_path)
     monkeypatch.setattr(engine, "CHECKED_BYTES", 0)
     pages_of_events(database(tmp_path))
-    node = await Node.open(small(tmp_path), means=inline_means())
+    node = await Node.open(small(tmp_path), means=inline_dependencies())
     with pytest.raises((DatabaseCorrupt, apsw.CorruptError)):
         await node.store("main").streams.append("s0", ANY_VERSION, events(50))
         await commit(node)
         await asyncio.wait_for(asyncio.shield(node.failed), 1)
     await node.close()
-    async with opened(small(tmp_path), inline_means()) as again:
+    async with opened(small(tmp_path), inline_dependencies()) as again:
         found = await everything(again)
         assert found["main"]["events"][: len(live["main"]["events"])] == live["main"]["events"]
 
@@ -192,7 +192,7 @@ async def test_a_damaged_journal_is_refused_and_left_alone(tmp_path):
     data[6_000] ^= 1
     path.write_bytes(data)
     with pytest.raises(JournalCorrupt, match="backup"):
-        await Node.open(small(tmp_path), means=inline_means())
+        await Node.open(small(tmp_path), means=inline_dependencies())
     assert path.read_bytes() == data
 
 
@@ -269,7 +269,7 @@ async def test_verify_finds_a_changed_catalogue_and_a_start_mends_it(tmp_path):
     connection = apsw.Connection(str(path))
     connection.execute("DELETE FROM store")  # else its file would be a stray, and be removed
     connection.close()
-    async with opened(small(tmp_path), inline_means()) as node:
+    async with opened(small(tmp_path), inline_dependencies()) as node:
         assert await everything(node) == live
         assert "rebuilt from the journal" in node.notes[0]
 
@@ -290,7 +290,7 @@ async def test_verify_finds_flipped_bits_of_the_file_itself(tmp_path):
         damaged = bytearray(whole)
         damaged[at] ^= 0x41
         path.write_bytes(damaged)
-        async with opened(small(tmp_path), inline_means()) as node:
+        async with opened(small(tmp_path), inline_dependencies()) as node:
             assert await everything(node) == live, at
         path.with_name(path.name + "-wal").unlink(missing_ok=True)
     assert SEGMENT
@@ -310,14 +310,14 @@ async def test_a_database_set_aside_is_made_again_or_the_start_is_refused(tmp_pa
     """What `shoal verify` advises."""
     live = await filled(tmp_path)
     (tmp_path / "db").rename(tmp_path / "db.damaged")
-    async with opened(small(tmp_path), inline_means()) as node:
+    async with opened(small(tmp_path), inline_dependencies()) as node:
         assert await everything(node) == live
         assert (await node.verify()).problems == []
     other = tmp_path / "other"
     await filled(other, drop_journal=True)
     (other / "db").rename(other / "db.damaged")
     with pytest.raises(StorageError, match="the journal begins at entry"):
-        async with opened(small(other), inline_means()):
+        async with opened(small(other), inline_dependencies()):
             pass
 
 
@@ -328,7 +328,7 @@ async def test_a_changed_subscription_is_rebuilt_from_a_whole_journal(tmp_path):
     connection = apsw.Connection(str(database(tmp_path)))
     connection.execute("UPDATE subscription SET checkpoint = 100")
     connection.close()
-    async with opened(small(tmp_path), inline_means()) as node:
+    async with opened(small(tmp_path), inline_dependencies()) as node:
         assert await everything(node) == live
         assert "subscription 'mail' is not what was stored" in node.notes[0]
 
@@ -339,7 +339,7 @@ async def test_verify_of_nothing_says_so(tmp_path):
 
 
 async def test_a_tombstoned_streams_rows_may_be_half_removed(tmp_path, monkeypatch):
-    async with opened(small(tmp_path), inline_means()) as node:
+    async with opened(small(tmp_path), inline_dependencies()) as node:
         store = node.store("main")
         await store.streams.append("gone", NO_STREAM, events(30))
         await store.streams.append("kept", NO_STREAM, events(3))

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from shoal.errors import DiskFull
-from shoal.node.node import Means, Node
+from shoal.node.node import Dependencies, Node
 from shoal.storage.engine import writer
 from shoal.storage.tables.database import Database
 from shoal.testing.clock import FakeClock
@@ -161,7 +161,7 @@ async def test_a_full_disk_takes_events_again_once_others_were_deleted(tmp_path:
     """The disk has room for the reserve and no more; what is free in the databases counts for the rest."""
     files = FailingFiles()
     async with opened(
-        small(tmp_path, reserve_bytes=4 * SEGMENT), Means(clock=FakeClock(), files=files)
+        small(tmp_path, reserve_bytes=4 * SEGMENT), Dependencies(clock=FakeClock(), files=files)
     ) as node:
         database_of(node).give_back = lambda: None  # type: ignore[method-assign] # as in a file of the first release
         store = node.store("main")

@@ -12,7 +12,7 @@ import pytest
 
 from shoal.errors import DiskFull, InvalidRequest, ShoalError, ShuttingDown, StreamNotFound, Timeout
 from shoal.node import feature_level
-from shoal.node.node import Means, Node
+from shoal.node.node import Dependencies, Node
 from shoal.storage.engine.engine import Engine
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NO_STREAM
@@ -30,8 +30,8 @@ from tests.support.fixtures.nodes import (
 )
 
 
-def means(files: FailingFiles) -> Means:
-    return Means(clock=FakeClock(), files=files)
+def means(files: FailingFiles) -> Dependencies:
+    return Dependencies(clock=FakeClock(), files=files)
 
 
 async def append_until_full(store) -> int:
@@ -205,7 +205,7 @@ async def test_a_commit_without_room_is_rolled_back_and_made_again_from_the_jour
     """Nothing acknowledged is lost though SQLite dropped the transaction, and `applied_index` does not run ahead."""
     files = FailingFiles()
     config = small(tmp_path, reserve_bytes=SEGMENT)
-    async with opened(config, Means(clock=FakeClock(), files=files, vfs=full.name)) as node:
+    async with opened(config, Dependencies(clock=FakeClock(), files=files, vfs=full.name)) as node:
         store = node.store("main")
         assert await hold_reserve(node)
         node._reserve.release = _also(node._reserve.release, lambda: setattr(full, "full", False))
@@ -290,7 +290,7 @@ async def test_a_start_without_room_says_so_in_a_line(tmp_path):
 
 
 async def test_if_even_the_reserve_is_not_enough_the_node_ends_and_nothing_is_lost(tmp_path, full):
-    node = await Node.open(small(tmp_path), means=Means(clock=FakeClock(), vfs=full.name))
+    node = await Node.open(small(tmp_path), means=Dependencies(clock=FakeClock(), vfs=full.name))
     store = node.store("main")
     await store.streams.append("a", NO_STREAM, events(3))
     await settle(node)
@@ -318,7 +318,7 @@ async def test_a_confirmation_that_meets_a_full_disk_changes_nothing_and_may_be_
     tmp_path, full, monkeypatch
 ):
     monkeypatch.setattr(feature_level, "LATEST_LEVEL", 1)
-    async with opened(small(tmp_path), Means(clock=FakeClock(), vfs=full.name)) as node:
+    async with opened(small(tmp_path), Dependencies(clock=FakeClock(), vfs=full.name)) as node:
         await node.store("main").streams.append("a", NO_STREAM, events(3))
         await commit(node)
         monkeypatch.setattr(feature_level, "LATEST_LEVEL", 2)
@@ -337,7 +337,7 @@ async def test_a_confirmation_that_meets_a_full_disk_changes_nothing_and_may_be_
 
 async def test_a_store_made_since_the_last_commit_survives_the_rollback(tmp_path, full):
     """Its file is opened anew; reads on the writer's connection must find the new one."""
-    async with opened(small(tmp_path), Means(clock=FakeClock(), vfs=full.name)) as node:
+    async with opened(small(tmp_path), Dependencies(clock=FakeClock(), vfs=full.name)) as node:
         await commit(node)
         other = await node.create_store("other")
         await other.streams.append("s", NO_STREAM, events(2))
@@ -384,7 +384,7 @@ async def test_a_store_dropped_and_made_again_since_the_last_commit_survives_the
 
 
 async def test_closing_on_a_full_disk_closes(tmp_path, full):
-    node = await Node.open(small(tmp_path), means=Means(clock=FakeClock(), vfs=full.name))
+    node = await Node.open(small(tmp_path), means=Dependencies(clock=FakeClock(), vfs=full.name))
     await node.store("main").streams.append("a", NO_STREAM, events(3))
     full.full = True
     await node.close()

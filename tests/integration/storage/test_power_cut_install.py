@@ -103,7 +103,7 @@ def _names_not_synced(self: Building) -> None:
 
 def _journal_first(files: Any, places: Any, journal: Journal, done: install.Install) -> None:
     journal.reset_to(done.index, done.term, done.configuration, done.configuration_index)
-    install.leave_word(files, places, done)
+    install.write_intent(files, places, done)
     install.complete(files, places, journal, done)
 
 
@@ -124,7 +124,7 @@ def test_a_broken_rule_is_found(path: Path, monkeypatch: pytest.MonkeyPatch, mut
             case "names not synced":
                 patch.setattr(Building, "make_durable", _names_not_synced)
             case "the journal before the word":
-                patch.setattr(importer, "leave_word", lambda *_: None)
+                patch.setattr(importer, "write_intent", lambda *_: None)
                 patch.setattr(importer, "complete", _journal_first)
             case "the vote forgotten":
                 patch.setattr(Journal, "_replace", _no_vote)

@@ -41,7 +41,7 @@ from tests.support.fixtures.nodes import (
     events,
     everything,
     image,
-    inline_means,
+    inline_dependencies,
     opened,
     run,
     settle,
@@ -223,18 +223,18 @@ def test_a_killed_node_comes_to_the_same_decisions(tmp_path_factory, script, com
         root = tmp_path_factory.mktemp("replay")
         clock = FakeClock()
         config = small(root / "live", commit_rows=commit_rows)
-        async with opened(config, inline_means(clock=clock)) as node:
+        async with opened(config, inline_dependencies(clock=clock)) as node:
             await play(node, script, clock)
             await settle(node)
             killed = image(root / "live", root / "killed")
             live = await everything(node)
             verified = await node.verify()
         assert verified.problems == []
-        async with opened(small(killed), inline_means(clock=clock)) as again:
+        async with opened(small(killed), inline_dependencies(clock=clock)) as again:
             assert await everything(again) == live
             replayed = await late_retries(again)
             assert (await again.verify()).problems == []
-        async with opened(small(root / "live"), inline_means(clock=clock)) as closed:
+        async with opened(small(root / "live"), inline_dependencies(clock=clock)) as closed:
             assert await everything(closed) == live
             assert await late_retries(closed) == replayed
 
@@ -245,7 +245,7 @@ def test_a_condition_beside_a_delete_of_what_it_matches(tmp_path):
     """Both in one turn: the answer is that of their order in the log, live and replayed."""
 
     async def main() -> None:
-        async with opened(small(tmp_path / "live"), inline_means()) as node:
+        async with opened(small(tmp_path / "live"), inline_dependencies()) as node:
             store = node.store("main")
             await store.streams.append("s", ANY_VERSION, events(1, "hit"))
             await store.streams.append("u", ANY_VERSION, events(1, "later"))
@@ -261,7 +261,7 @@ def test_a_condition_beside_a_delete_of_what_it_matches(tmp_path):
             )
             live = await everything(node)
             killed = image(tmp_path / "live", tmp_path / "killed")
-        async with opened(small(killed), inline_means()) as again:
+        async with opened(small(killed), inline_dependencies()) as again:
             assert await everything(again) == live
         assert accepted.results[0] == 0
         assert isinstance(refused, ConditionFailed)
@@ -326,7 +326,7 @@ def test_every_read_answers_the_same_wherever_the_last_commit_was(tmp_path_facto
             clock = FakeClock()
             config = small(tmp_path_factory.mktemp("reads"))
             steps = script if how == "as drawn" else [turn for turn in script if not isinstance(turn, str)]
-            async with opened(config, inline_means(clock=clock)) as node:
+            async with opened(config, inline_dependencies(clock=clock)) as node:
                 for turn in steps:
                     await play(node, [turn], FakeClock())
                 if how == "database":
@@ -352,7 +352,7 @@ def test_pages_followed_by_next_give_each_event_once(tmp_path):
     """Whatever the page size, over SQLite and tail, forward and backward, with removed events in between."""
 
     async def main() -> None:
-        async with opened(small(tmp_path), inline_means()) as node:
+        async with opened(small(tmp_path), inline_dependencies()) as node:
             store = node.store("main")
             rng = random.Random(1)
             for turn in range(30):

@@ -16,7 +16,7 @@ import pytest
 
 from shoal.config import Config, StoreConfig
 from shoal.errors import ConfigError, DiskFull, StorageError
-from shoal.node.node import Means, Node
+from shoal.node.node import Dependencies, Node
 from shoal.node.restore import restore
 from shoal.storage.disk.generation import CURRENT, FIRST_GENERATION, RESTORING
 from shoal.storage.transfer.backup_file import BackupFile
@@ -59,8 +59,8 @@ def scratch() -> Iterator[Path]:
     shutil.rmtree(made)
 
 
-def fill_directory(saved: Saved, config: Config, means: Means | None = None) -> None:
-    restore(saved.files, config, means or Means(), lambda _: None)
+def fill_directory(saved: Saved, config: Config, means: Dependencies | None = None) -> None:
+    restore(saved.files, config, means or Dependencies(), lambda _: None)
 
 
 def state_of(config: Config) -> str:
@@ -119,7 +119,7 @@ def test_a_directory_with_anything_in_it_is_left_alone(saved: Saved, tmp_path: P
 
 
 def test_a_begun_restore_takes_no_directory_that_it_did_not_fill(saved: Saved, tmp_path: Path) -> None:
-    means = Means(files=FailingFiles(60, errno.EIO))  # type: ignore[arg-type] # answers what the real ones do
+    means = Dependencies(files=FailingFiles(60, errno.EIO))  # type: ignore[arg-type] # answers what the real ones do
     with pytest.raises(OSError, match="Input/output"):
         fill_directory(saved, small(tmp_path / "data"), means)
     file = tmp_path / "own" / "db" / "second-2.db"
@@ -141,7 +141,7 @@ def test_any_file_call_may_fail_and_the_same_command_goes_on(
         config = small(scratch / str(failures))
         files: Any = FailingFiles(failures + 1, code)
         try:
-            fill_directory(saved, config, Means(files=files))
+            fill_directory(saved, config, Dependencies(files=files))
         except DiskFull as error:
             assert code == errno.ENOSPC
             assert "free some space, then start the same command again" in str(error)
@@ -169,7 +169,7 @@ def test_a_disk_that_is_too_small_is_told_before_it_is_full(saved: Saved, tmp_pa
     with pytest.raises(
         DiskFull, match=r"100,000 bytes are free: free some space, then start the same command"
     ):
-        fill_directory(saved, small(tmp_path / "data"), Means(files=files))
+        fill_directory(saved, small(tmp_path / "data"), Dependencies(files=files))
 
 
 @pytest.mark.parametrize("count", [15, pytest.param(500, marks=pytest.mark.soak)])
@@ -179,7 +179,7 @@ def test_power_may_be_cut_at_any_moment(saved: Saved, scratch: Path, count: int)
     config = small(disk.root / "data")
     disk.files.mkdir(config.data_dir)
     disk.files.sync_dir(disk.root)
-    fill_directory(saved, config, Means(files=disk.files, vfs=disk.vfs_name))
+    fill_directory(saved, config, Dependencies(files=disk.files, vfs=disk.vfs_name))
     disk.mark("answered")
     disk.close()
     seen: Counter[str] = Counter()

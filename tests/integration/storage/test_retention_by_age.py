@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from shoal.node.clock_watch import CLOCK_FILE
-from shoal.node.node import Means
+from shoal.node.node import Dependencies
 from shoal.storage.disk.workers import run_job
 from shoal.storage.tables import time_index
 from shoal.testing.clock import START_US, FakeClock
@@ -30,7 +30,7 @@ def dated(*days: float) -> list[NewEvent]:
 async def after_a_night(data_dir: Path, ahead_ms: int) -> int:
     """How many events a board removes that has restarted, and has then run for 23 hours."""
     clock = FakeClock(START_US + (DAY_MS + ahead_ms) * 1_000)
-    async with opened(small(data_dir), Means(clock=clock)) as node:
+    async with opened(small(data_dir), Dependencies(clock=clock)) as node:
         clock.advance(23 * HOUR_MS)
         return (await node.store("main").retention.get("s")).events
 
@@ -39,7 +39,7 @@ async def test_age_counts_across_a_restart_and_a_power_cut_but_not_with_a_wrong_
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     clock = FakeClock()
-    async with opened(small(tmp_path / "data"), Means(clock=clock)) as node:
+    async with opened(small(tmp_path / "data"), Dependencies(clock=clock)) as node:
         store = node.store("main")
         await store.streams.append("s", ANY_VERSION, dated(-100, -100, -1, 0))
         clock.advance(23 * HOUR_MS)
@@ -59,7 +59,7 @@ async def test_age_counts_across_a_restart_and_a_power_cut_but_not_with_a_wrong_
 
 async def test_a_time_after_the_arrival_blocks_nothing(tmp_path: Path) -> None:
     clock = FakeClock()
-    async with opened(small(tmp_path), Means(clock=clock)) as node:
+    async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
         store = node.store("main")
         await store.streams.append("s", ANY_VERSION, dated(-1, 26_000, 20, -1))
         dry = await store.streams.scavenge(
@@ -81,7 +81,7 @@ async def test_a_clock_that_was_behind_does_not_age_events_whose_sender_knew_the
     tmp_path: Path, quality
 ) -> None:
     clock = FakeClock(quality=quality)
-    async with opened(small(tmp_path), Means(clock=clock)) as node:
+    async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
         store = node.store("main")
         await store.streams.append("s", ANY_VERSION, dated(400, 400, 400))
         before = START_US + 370 * DAY_US
@@ -110,7 +110,7 @@ async def test_young_events_are_found_behind_many_blocks_of_mixed_times(
 
 async def test_a_plan_says_what_keeps_old_events(tmp_path: Path) -> None:
     clock = FakeClock()
-    async with opened(small(tmp_path), Means(clock=clock)) as node:
+    async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
         store = node.store("main")
         await store.subscriptions.create("stream", "held", "mail")
         for stream in ("covered", "free", "held"):
@@ -125,7 +125,7 @@ async def test_a_plan_says_what_keeps_old_events(tmp_path: Path) -> None:
 async def test_the_log_says_once_that_the_clock_is_not_synchronised(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with opened(small(tmp_path), Means(clock=FakeClock(quality="rtc"))) as node:
+    async with opened(small(tmp_path), Dependencies(clock=FakeClock(quality="rtc"))) as node:
         retention = node.store("main").retention
         (note,) = (await retention.set("s", max_age_ms=DAY_MS)).notes
         retention._log_wait()

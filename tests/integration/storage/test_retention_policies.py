@@ -12,7 +12,7 @@ import pytest
 from shoal.errors import DiskFull
 from shoal.model.time.corrections import Correction
 from shoal.model.time.steady_time import STEADY_MS
-from shoal.node.node import Means, Node
+from shoal.node.node import Dependencies, Node
 from shoal.store import retention
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, MAX_VERSION, NewEvent
@@ -85,7 +85,7 @@ async def test_age_counts_only_after_a_day_of_synchronised_time_without_a_jump(
     tmp_path: Path, disturb: Callable[[FakeClock], None]
 ) -> None:
     clock = FakeClock()
-    async with opened(small(tmp_path), Means(clock=clock)) as node:
+    async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
         store = node.store("main")
         await store.streams.append("s", ANY_VERSION, events(20))
         assert not (await store.retention.set("s", max_age_ms=3_600_000)).age_counts
@@ -106,7 +106,7 @@ async def test_age_counts_only_after_a_day_of_synchronised_time_without_a_jump(
 
 async def test_events_go_by_age_once_time_is_certain(tmp_path: Path) -> None:
     clock = FakeClock()
-    async with opened(small(tmp_path), Means(clock=clock)) as node:
+    async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
         store = node.store("main")
         await store.retention.set("s", max_age_ms=2 * DAY_MS)
         await looks(node)
@@ -120,7 +120,7 @@ async def test_events_go_by_age_once_time_is_certain(tmp_path: Path) -> None:
 
 async def test_age_is_counted_from_the_corrected_time(tmp_path: Path) -> None:
     clock = FakeClock()
-    async with opened(small(tmp_path), Means(clock=clock)) as node:
+    async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
         store = node.store("main")
         await store.streams.append("s", ANY_VERSION, events(20))
         clock.set_wall((clock.epoch_ms() + 365 * DAY_MS) * 1000)
@@ -136,7 +136,7 @@ async def test_events_grow_old_after_a_clock_was_far_ahead(tmp_path: Path) -> No
     clock = FakeClock()
     right_ms = clock.epoch_ms()
     clock.set_wall((right_ms + 400 * DAY_MS) * 1000)
-    async with opened(small(tmp_path), Means(clock=clock)) as node:
+    async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
         store = node.store("main")
         await store.streams.append("other", ANY_VERSION, events(1))
         clock.set_wall(right_ms * 1000)
@@ -151,7 +151,7 @@ async def test_events_grow_old_after_a_clock_was_far_ahead(tmp_path: Path) -> No
 
 async def test_a_board_that_is_off_for_longer_than_the_age_limit_keeps_its_totals(tmp_path: Path) -> None:
     clock = FakeClock()
-    async with opened(small(tmp_path), Means(clock=clock)) as node:
+    async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
         store = node.store("main")
         await store.streams.append("s", ANY_VERSION, [NewEvent("e", {"n": {"$sum": 1}}) for _ in range(20)])
         await store.snapshots.save("s", 9, (await store.aggregate("s", at=9, finalize=False)).state)
@@ -166,7 +166,7 @@ async def test_a_subscription_that_stands_still_holds_events_for_so_long_and_no_
     tmp_path: Path,
 ) -> None:
     clock = FakeClock()
-    async with opened(small(tmp_path), Means(clock=clock)) as node:
+    async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
         store = node.store("main")
         await store.subscriptions.create("stream", "s", "mail", retention_hold_max_ms=DAY_MS)
         await store.retention.set("s", max_count=1_000)
@@ -186,7 +186,7 @@ async def test_a_subscription_that_stands_still_holds_events_for_so_long_and_no_
 
 async def test_a_clock_that_is_set_right_takes_no_events_from_a_subscription(tmp_path: Path) -> None:
     clock = FakeClock(quality="unknown")
-    async with opened(small(tmp_path), Means(clock=clock)) as node:
+    async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
         store = node.store("main")
         await store.subscriptions.create("stream", "s", "mail")
         await store.streams.append("s", ANY_VERSION, events(10))

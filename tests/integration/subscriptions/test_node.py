@@ -12,7 +12,7 @@ import pytest
 
 from shoal.errors import LeaseExpired, NotFound, ShuttingDown
 from shoal.node import feature_level
-from shoal.node.node import Means
+from shoal.node.node import Dependencies
 from shoal.store.subscriptions import source as source_module
 from shoal.testing.clock import FakeClock
 from tests.support.fixtures.nodes import image, opened, small
@@ -298,7 +298,7 @@ async def test_thousands_of_subscriptions_leave_no_memory_behind(node, subscript
 
 async def test_what_nobody_consumes_any_more_costs_no_pump(tmp_path):
     clock = FakeClock()
-    async with opened(small(tmp_path), Means(clock=clock)) as node:
+    async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
         subscriptions = node.store("main").subscriptions
         await append(node, 1)
         for number in range(100):

@@ -11,7 +11,7 @@ import pytest
 from shoal.errors import AlreadyExists, DiskFull, LeaseExpired, NoLeader, NotFound, ShuttingDown, Timeout
 from shoal.model.machine.commands import Settle
 from shoal.node.leadership import RaftLeadership
-from shoal.node.node import Means
+from shoal.node.node import Dependencies
 from shoal.store.subscriptions import batches
 from shoal.store.subscriptions import dispatcher as pump_module
 from shoal.testing.clock import FakeClock
@@ -32,7 +32,7 @@ def clock():
 
 @pytest.fixture
 async def node(tmp_path, clock):
-    async with opened(small(tmp_path), Means(clock=clock)) as running:
+    async with opened(small(tmp_path), Dependencies(clock=clock)) as running:
         yield running
 
 

@@ -124,7 +124,7 @@ async def test_where_nobody_consumes_stats_look_at_so_many_positions_a_call(
     node, subscriptions, monkeypatch, stored
 ):
     """And metrics say what they found."""
-    monkeypatch.setattr(subscriptions_module, "LOOKED_AT", 100)
+    monkeypatch.setattr(subscriptions_module, "SCAN_LIMIT", 100)
     await append(node, 250)
     await subscriptions.create("event_payload", {"n": -1}, "sub")
     if stored:

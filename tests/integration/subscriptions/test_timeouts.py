@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from shoal.errors import AlreadyExists, LeaseExpired
-from shoal.node.node import Means
+from shoal.node.node import Dependencies
 from shoal.testing.clock import FakeClock
 from tests.support.fixtures.nodes import opened, small
 from tests.support.fixtures.subscribed_node import LONG_MS, append, leases, places, until
@@ -23,7 +23,7 @@ def clock():
 
 @pytest.fixture
 async def node(tmp_path, clock):
-    async with opened(small(tmp_path), Means(clock=clock)) as running:
+    async with opened(small(tmp_path), Dependencies(clock=clock)) as running:
         yield running
 
 
@@ -77,11 +77,11 @@ async def test_the_turn_of_a_frozen_push_passes_to_the_standby(node, subscriptio
 async def test_a_consumer_whose_last_connection_ended_is_gone_at_once(node, subscriptions):
     await append(node, 2)
     await subscriptions.create("all", None, "sub")
-    attending = [asyncio.create_task(subscriptions.attend("sub", "me", LONG_MS)) for _ in range(2)]
+    attending = [asyncio.create_task(subscriptions.keep_alive("sub", "me", LONG_MS)) for _ in range(2)]
     assert places(await subscriptions.pull("sub", 1, 0, "me")) == [1]
     standby = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "next"))
     await until(lambda: subscriptions._pumps["sub"]._visits.waiting)
-    assert await subscriptions.attend("sub", "next", 0) == "me"
+    assert await subscriptions.keep_alive("sub", "next", 0) == "me"
     for task in attending:
         assert not standby.done()
         task.cancel()

@@ -16,7 +16,7 @@ from click.testing import CliRunner
 
 from shoal.base.clock import Quality, SystemClock, WallReading
 from shoal.model.time.shared_time import KnownTime
-from shoal.node.node import Means
+from shoal.node.node import Dependencies
 from shoal.server.saved_time import TIME_FILE, keep_time, read_time
 from shoal.server.shoald import Shoald
 from shoal.testing.clock import FakeClock
@@ -59,7 +59,7 @@ async def appended(board: Board) -> Any:
 
 async def test_a_lone_board_is_told_the_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster_time, "kernel_synchronised", lambda: False)
-    means = Means(clock=WrongClock(OFF_US, "unknown"))
+    means = Dependencies(clock=WrongClock(OFF_US, "unknown"))
     async with Shoald(configured(tmp_path), means) as shoald, aiohttp.ClientSession() as session:
         board = Board(shoald.urls[0], session)
 
@@ -142,7 +142,10 @@ async def test_the_time_that_one_board_is_told_spreads(
 
 async def test_a_wrong_stretch_is_found_shown_corrected_and_taken_back(tmp_path: Path) -> None:
     clock = FakeClock(int(time.time() * 1e6) // 86_400_000_000 * 86_400_000_000)
-    async with Shoald(configured(tmp_path), Means(clock=clock)) as shoald, aiohttp.ClientSession() as session:
+    async with (
+        Shoald(configured(tmp_path), Dependencies(clock=clock)) as shoald,
+        aiohttp.ClientSession() as session,
+    ):
         board = Board(shoald.urls[0], session)
 
         async def shoal(*arguments: str, code: int = 0, stdin: str | None = None) -> Any:

@@ -10,7 +10,7 @@ import pytest
 
 from shoal.model.time.corrections import CORRECTIONS_MAX, Correction
 from shoal.node import feature_level
-from shoal.node.node import Means
+from shoal.node.node import Dependencies
 from shoal.server.shoald import Shoald
 from shoal.storage.tables.time_index import BLOCK
 from shoal.testing.clock import START_US, FakeClock
@@ -40,7 +40,7 @@ def _days(text: str) -> float:
 async def test_a_stretch_gets_its_right_time_everywhere_and_back(tmp_path: Path) -> None:
     clock = FakeClock(START_US)
     config = configured(tmp_path)
-    async with Shoald(config, Means(clock=clock)) as shoald, aiohttp.ClientSession() as session:
+    async with Shoald(config, Dependencies(clock=clock)) as shoald, aiohttp.ClientSession() as session:
         board = Board(shoald.urls[0], session)
         await board.append("s", 1)
         clock.set_wall(START_US + 400 * DAY_US)
@@ -63,7 +63,7 @@ async def test_a_stretch_gets_its_right_time_everywhere_and_back(tmp_path: Path)
         for event in (*before, *after):
             event.pop("clock_time", None)
         assert before == after
-    async with Shoald(config, Means(clock=clock)) as shoald, aiohttp.ClientSession() as session:
+    async with Shoald(config, Dependencies(clock=clock)) as shoald, aiohttp.ClientSession() as session:
         board = Board(shoald.urls[0], session)
         assert await days(board) == [0, 0.5, 0.5, 1]
         assert (await shoald._node.verify()).problems == []
@@ -115,7 +115,10 @@ async def test_at_feature_level_1_a_correction_is_refused_before_it_is_proposed(
 
 async def test_blocks_lead_to_corrected_times(tmp_path: Path) -> None:
     clock = FakeClock(START_US)
-    async with Shoald(configured(tmp_path), Means(clock=clock)) as shoald, aiohttp.ClientSession() as session:
+    async with (
+        Shoald(configured(tmp_path), Dependencies(clock=clock)) as shoald,
+        aiohttp.ClientSession() as session,
+    ):
         board = Board(shoald.urls[0], session)
         for _ in range(3):
             await board.append("s", *range(BLOCK))
@@ -134,7 +137,7 @@ async def test_backups_and_increments_have_corrections_and_consumers_get_the_rig
     tmp_path: Path,
 ) -> None:
     clock = FakeClock(START_US)
-    async with opened(small(tmp_path / "from"), Means(clock=clock)) as node:
+    async with opened(small(tmp_path / "from"), Dependencies(clock=clock)) as node:
         store = node.store("main")
         await store.streams.append("s", ANY_VERSION, events(3))
         await store.corrections.add(Correction("a", 2, 3, DAY_US))

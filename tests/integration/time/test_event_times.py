@@ -9,7 +9,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from shoal.node.node import Means, Node
+from shoal.node.node import Dependencies, Node
 from shoal.server.shoald import Shoald
 from shoal.testing.clock import START_US, FakeClock
 from shoal.types import ANY_VERSION, Event
@@ -31,7 +31,7 @@ async def test_one_wrong_clock_moves_the_order_and_not_the_time_of_later_events(
 ) -> None:
     caplog.set_level(logging.INFO, "shoal.store")
     clock = FakeClock(START_US + 400 * DAY_US)
-    async with opened(small(tmp_path), Means(clock=clock)) as node:
+    async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
         wrong = await appended(node)
         assert wrong.clock_us == wrong.epoch_us >= START_US + 400 * DAY_US
         clock.set_wall(START_US)
@@ -39,7 +39,7 @@ async def test_one_wrong_clock_moves_the_order_and_not_the_time_of_later_events(
     (said,) = (record.message for record in caplog.records if "clock_time" in record.message)
     assert wrong.timestamp[:10] in said
     clock = FakeClock(START_US + DAY_US, "rtc")  # after a restart, and not synchronised
-    async with opened(small(tmp_path), Means(clock=clock)) as node:
+    async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
         await appended(node)
         clock.advance(1500)
         await appended(node)
@@ -51,7 +51,10 @@ async def test_one_wrong_clock_moves_the_order_and_not_the_time_of_later_events(
 
 async def test_health_and_doctor_say_that_clocks_disagree(tmp_path: Path) -> None:
     clock = FakeClock(START_US + 400 * DAY_US)
-    async with Shoald(configured(tmp_path), Means(clock=clock)) as shoald, aiohttp.ClientSession() as session:
+    async with (
+        Shoald(configured(tmp_path), Dependencies(clock=clock)) as shoald,
+        aiohttp.ClientSession() as session,
+    ):
         board = Board(shoald.urls[0], session)
 
         async def told() -> tuple[Any, list[str]]:

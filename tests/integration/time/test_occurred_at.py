@@ -9,7 +9,7 @@ import pytest
 from shoal.errors import EventIdReused, InvalidRequest
 from shoal.model.time.corrections import Correction
 from shoal.node import feature_level
-from shoal.node.node import Means, Node
+from shoal.node.node import Dependencies, Node
 from shoal.storage.tables.time_index import BLOCK
 from shoal.testing.clock import START_US, FakeClock
 from shoal.types import ANY_VERSION, NewEvent
@@ -41,7 +41,7 @@ async def test_files_of_the_first_level_answer_too_and_what_is_new_comes_with_th
 ) -> None:
     monkeypatch.setattr(feature_level, "LATEST_LEVEL", 1)
     clock = FakeClock()
-    async with opened(small(tmp_path / "old"), Means(clock=clock)) as node:
+    async with opened(small(tmp_path / "old"), Dependencies(clock=clock)) as node:
         await fill(node, clock)
         whole = await back_up(node, tmp_path / "whole")
         assert [await in_hour(node, number) for number in (0, 7, 19, 20)] == [300, 300, 300, 0]
@@ -66,13 +66,13 @@ async def test_files_of_the_first_level_answer_too_and_what_is_new_comes_with_th
 
 async def test_a_killed_node_knows_what_senders_said(tmp_path: Path) -> None:
     clock = FakeClock()
-    async with opened(small(tmp_path / "a"), Means(clock=clock)) as node:
+    async with opened(small(tmp_path / "a"), Dependencies(clock=clock)) as node:
         await node.store("main").streams.append("s", ANY_VERSION, [*events(2), OLD])
         clock.advance(1)
         await node.store("main").streams.append("s", ANY_VERSION, events(1))
         was = await everything(node)
         copy = image(tmp_path / "a", tmp_path / "b")
-    async with opened(small(copy), Means(clock=clock)) as node:
+    async with opened(small(copy), Dependencies(clock=clock)) as node:
         assert await everything(node) == was
         streams = node.store("main").streams
         assert (await streams.append("s", ANY_VERSION, [OLD])).duplicate

@@ -149,7 +149,7 @@ class ScriptedSubscriptions:
         self._note("extend", name, leases)
         return 8
 
-    async def attend(self, name: str, consumer: str, wait_ms: int) -> str | None:
+    async def keep_alive(self, name: str, consumer: str, wait_ms: int) -> str | None:
         self._note("attend", name, consumer, wait_ms)
         return "other"
 

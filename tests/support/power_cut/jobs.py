@@ -17,7 +17,7 @@ import apsw
 import pytest
 
 from shoal.config import Config, StorageConfig
-from shoal.node.node import Means, Node
+from shoal.node.node import Dependencies, Node
 from shoal.storage.disk.files import Files
 from shoal.storage.disk.generation import FIRST_GENERATION
 from shoal.storage.recovery import Opened
@@ -267,7 +267,7 @@ async def first_life(
         await work(node, [main, late], clock, ROUNDS // 8, passing)
         await delete_snapshot()
         await work(node, [main, late], clock, ROUNDS // 8, passing)
-        await main.look(node.store(MAIN))
+        await main.poll(node.store(MAIN))
     return [main, late], passing
 
 
@@ -335,11 +335,11 @@ async def second_life(
             if workload.name not in node.stores:
                 await node.create_store(workload.name)
             store = node.store(workload.name)
-            await workload.look(store)
+            await workload.poll(store)
             await workload.retry(store, unanswered(image.marks, workload.name))
         await work(node, workloads, clock, ROUNDS_AFTER, passing)
         for workload in workloads:
-            await workload.look(node.store(workload.name))
+            await workload.poll(node.store(workload.name))
     return workloads, passing
 
 
@@ -363,10 +363,10 @@ def unanswered(marks: Sequence[object], name: str) -> list[Sequence[Any]]:
     return [mark.writes for mark in asked if mark.number not in answered and mark.writes]
 
 
-def means_of(disk: PowerCutDisk, files: Files, clock: FakeClock, seed: int) -> Means:
+def means_of(disk: PowerCutDisk, files: Files, clock: FakeClock, seed: int) -> Dependencies:
     """One thread, a clock by hand, seeded randomness, and every write in the log."""
     loop = asyncio.get_running_loop()
-    return Means(
+    return Dependencies(
         clock=clock,
         files=files,
         workers=lambda _name, _threads: InlineWorker(loop),

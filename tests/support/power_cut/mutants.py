@@ -13,7 +13,7 @@ from shoal.storage.disk.files import Files
 from shoal.storage.engine.engine import Engine, Report, remove_database
 from shoal.storage.tables.database import Database
 from shoal.storage.tables.subscriptions_db import SubscriptionsDb
-from shoal.storage.transfer.install import leave_word
+from shoal.storage.transfer.install import write_intent
 from shoal.storage.transfer.live_copy import Copy
 
 Wrap = Callable[[Files], Files]
@@ -80,7 +80,7 @@ def _first_remove(commit: Callable[[Engine], Report]) -> Callable[[Engine], Repo
 
 def _counts_at_once(make: Callable[[Copy], None]) -> Callable[[Copy], None]:
     def mutant(self: Copy) -> None:
-        leave_word(self._files, self._places, self._planned)
+        write_intent(self._files, self._places, self._planned)
         make(self)
 
     return mutant

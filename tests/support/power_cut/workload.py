@@ -93,7 +93,7 @@ class Workload:
             await asyncio.gather(*(self._command(store) for _ in range(count)))
             await self._read_back(store)
 
-    async def look(self, store: Store) -> None:
+    async def poll(self, store: Store) -> None:
         """All that can be read is what the model says, by the public interface."""
         readable = [
             (position, event)

@@ -61,7 +61,7 @@ class Laws:
 
     # -- who leads, and what is committed --------------------------------------------------------
 
-    def look(self, name: str, node: RaftNode, boards: Mapping[str, Disk]) -> None:
+    def poll(self, name: str, node: RaftNode, boards: Mapping[str, Disk]) -> None:
         """After each step of a board."""
         life = boards[name].life
         if node.role == "leader":

@@ -72,7 +72,7 @@ class Simulation:
         self.trip_ms = self.random.choice((15, 15, 150))
         self.doom = self.random.choice((0.0, 0.3))
         """How likely the power fails around the write of a term or vote: that is when promises are made."""
-        self.wish_ms = self.random.choice((300, 300, 1_000))
+        self.preferred_timeout_ms = self.random.choice((300, 300, 1_000))
         self.faulty = True
         names = self.random.choice(("ABC", "ABC", "ABCDE"))
         witness = len(names) == 3 and self.random.random() < 0.25
@@ -121,7 +121,7 @@ class Simulation:
         board.node = RaftNode(
             own, begin, board.journal.hard_state, random=random, now_ms=board.clock(self.now_ms)
         )
-        board.node.wish_timeout(self.wish_ms)
+        board.node.set_preferred_timeout(self.preferred_timeout_ms)
         self.note(f"{board.name} starts: log to {board.journal.last_index}, applied {board.applied}")
         self.pump(board)
 
@@ -157,10 +157,10 @@ class Simulation:
     def pump(self, board: SimBoard) -> None:
         node = board.node
         assert node is not None
-        self.laws.look(board.name, node, self.boards)
+        self.laws.poll(board.name, node, self.boards)
         while (ready := node.ready()) is not None:
             self._carry_out(board, ready)
-            self.laws.look(board.name, node, self.boards)
+            self.laws.poll(board.name, node, self.boards)
         self._set_timer(board, node)
 
     def _carry_out(self, board: SimBoard, ready: Ready) -> None:
@@ -189,11 +189,11 @@ class Simulation:
         """Something of this start of a board: nothing comes of it after a crash."""
         boot = board.boot
 
-        def go_on() -> None:
+        def resume() -> None:
             if board.node is not None and board.boot == boot:
                 do()
 
-        self.after(ms, go_on)
+        self.after(ms, resume)
 
     def _disk_ms(self, board: SimBoard) -> int:
         usual = self.random.randrange(8) if self.random.random() < 0.9 else self.random.randrange(200)

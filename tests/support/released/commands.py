@@ -8,7 +8,7 @@ from shoal.model.encoding.names import PRIVATE_PREFIX
 from shoal.model.machine.commands import (
     Append,
     AppendAndSave,
-    AppendAnew,
+    AppendExtended,
     ChangeSubscription,
     ChangeTokens,
     Command,
@@ -206,9 +206,9 @@ def _level_two(life: int) -> Iterator[list[Command]]:
         ]
         return [TimedWrite(stream_id, ANY_VERSION, events)]
 
-    yield [AppendAnew(MAIN, dated("d", 40, 41, 42)), AppendAnew(MAIN, dated("d", 40, 41, 42))]
-    yield [AppendAnew(MAIN, dated("e", 40)), DeleteStream(MAIN, "e", ANY_VERSION, hard=False)]
-    yield [AppendAnew(MAIN, dated("e", 40)), AppendAnew(MAIN, dated("e", 40), reuse_ids=[0])]
+    yield [AppendExtended(MAIN, dated("d", 40, 41, 42)), AppendExtended(MAIN, dated("d", 40, 41, 42))]
+    yield [AppendExtended(MAIN, dated("e", 40)), DeleteStream(MAIN, "e", ANY_VERSION, hard=False)]
+    yield [AppendExtended(MAIN, dated("e", 40)), AppendExtended(MAIN, dated("e", 40), reuse_ids=[0])]
     yield [
         CutStream(MAIN, "a", 2, Removed(2, {"measured": 2}, {"odd": 2})),
         CutStream(MAIN, "none", 1, Removed()),

@@ -15,7 +15,7 @@ import msgspec
 from shoal.errors import ShoalError
 from shoal.model.machine.commands import Origin, Proposal, StateDigest, decode, encode
 from shoal.model.machine.feature_levels import LATEST_LEVEL
-from shoal.model.machine.subscriptions import SubscriptionAnswer
+from shoal.model.machine.subscriptions import SubscriptionResult
 from shoal.raft.entries import encode_configuration
 from shoal.raft.log import Configuration, Kind, Member
 from shoal.raft.messages import Entry
@@ -79,7 +79,7 @@ def _outcome(answer: Future[Any]) -> Any:
         case AppendedMany() as result:
             places = [[each.stream_id, each.first_version, each.version] for each in result.results]
             return {"position": result.position, "duplicate": result.duplicate, "results": places}
-        case SubscriptionAnswer(state=state, created=created):
+        case SubscriptionResult(state=state, created=created):
             fields = ("life", "checkpoint", "settled", "attempts", "advanced_us")
             options = msgspec.structs.asdict(state.options)
             return {"created": created, "options": options} | {name: getattr(state, name) for name in fields}

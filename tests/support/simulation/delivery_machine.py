@@ -261,7 +261,7 @@ class ConsumersMachine(RuleBasedStateMachine):
         call()
         held = [self.leader.events[lease.position] for lease in standing if standing[lease] == "held"]
         for event in dict.fromkeys(held):
-            self.leader.hear(event, self.now_ms)
+            self.leader.receive(event, self.now_ms)
         states = {event.position: self.leader.state(event) for event in held}
         for lease, where in standing.items():
             if where == "early":
@@ -318,6 +318,6 @@ class ConsumersMachine(RuleBasedStateMachine):
             self.delivery.ack_through(position)
             for event in self.leader.open():
                 if event.position <= position and event.taken and (event.aside or not event.replay):
-                    self.leader.hear(event, self.now_ms)
+                    self.leader.receive(event, self.now_ms)
                     self.leader.settle(event)
                     self.ever_settled.add(event.position)

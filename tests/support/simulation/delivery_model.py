@@ -17,7 +17,7 @@ class Call:
     pushed: bool = False
     sent: list[Event] = field(default_factory=list)
     at: Event | None = None
-    heard_ms: int = 0
+    last_seen_ms: int = 0
     lapsed: list[Event] = field(default_factory=list)
     late: bool = False
 
@@ -130,21 +130,21 @@ class Leader:
         event.reached = event.nacked = False
         call.sent.append(event)
         if call.at is None:
-            self.go_on(call, now_ms)
+            self.resume(call, now_ms)
 
-    def go_on(self, call: Call, now_ms: int) -> None:
+    def resume(self, call: Call, now_ms: int) -> None:
         """The consumer comes to the next event that it was sent."""
         waiting = [event for event in call.sent if event.lease and event.call is call and not event.reached]
         call.at = waiting[0] if waiting else None
         if call.at:
             call.at.reached, call.at.due_ms = True, now_ms + self.options.ack_timeout_ms
 
-    def hear(self, event: Event, now_ms: int) -> None:
+    def receive(self, event: Event, now_ms: int) -> None:
         """Its consumer settles or extends it."""
         call = event.call
         if call is None:
             return
-        call.heard_ms = now_ms
+        call.last_seen_ms = now_ms
         if call.consumer in self.consumers:
             self.heard[call.consumer] = (call.number, now_ms)
         lapsed, call.lapsed, call.late = call.lapsed, [], False
@@ -154,14 +154,14 @@ class Leader:
                 each.blamed = False
                 self.hand(each, call, each.leases[-1], now_ms)
         while event.lease and not event.reached:
-            self.go_on(call, now_ms)
+            self.resume(call, now_ms)
 
     def busy_ms(self, call: Call) -> int:
         """When the consumer last did something with what this call gave it, or an earlier one."""
-        number, heard_ms = (
+        number, last_seen_ms = (
             self.heard.get(call.consumer, (0, 0)) if call.consumer in self.consumers else (0, 0)
         )
-        return max(call.heard_ms, heard_ms if number <= call.number else 0)
+        return max(call.last_seen_ms, last_seen_ms if number <= call.number else 0)
 
     def _is_behind(self, event: Event, call: Call) -> bool:
         """Whether order keeps it from its consumer: one before it in its stream is not settled, and not with it."""
@@ -176,7 +176,7 @@ class Leader:
     def leave_hand(self, event: Event, now_ms: int) -> None:
         """It is not leased any more, and its consumer comes to the next if it was at this one."""
         if event.call and event.call.at is event:
-            self.go_on(event.call, now_ms)
+            self.resume(event.call, now_ms)
 
     def give_all_back(self, events: list[Event], now_ms: int) -> None:
         for event in events:
@@ -278,7 +278,7 @@ class Leader:
     def extend(self, events: list[Event], now_ms: int) -> bool:
         """Whether all of them are with those that extend them."""
         for event in events:
-            self.hear(event, now_ms)
+            self.receive(event, now_ms)
         if any(event.call and not event.lease for event in events):
             return False
         for event in events:

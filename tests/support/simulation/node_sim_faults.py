@@ -72,7 +72,7 @@ class Faults:
         for node in self._nodes:
             node.faults = node.usual
             if node.life is not None:
-                self._loop.go_on(node.life)
+                self._loop.resume(node.life)
         while self._pending:
             await asyncio.wait(self._pending)
         for node in self._nodes:
@@ -173,7 +173,7 @@ class Faults:
             return
         self._trace(f"{node.name} is stopped")
         self._loop.stop_life(life)
-        self._after(self._rng.choice((0.5, 3, 8)), lambda: self._loop.go_on(life))
+        self._after(self._rng.choice((0.5, 3, 8)), lambda: self._loop.resume(life))
 
     def _slow_disk(self) -> None:
         node = self._some()

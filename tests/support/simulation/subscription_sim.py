@@ -19,7 +19,7 @@ from shoal.node.node import Node
 from shoal.testing.clock import FakeClock
 from shoal.testing.lossy import LossyLink
 from shoal.types import ANY_VERSION, Delivered, NewEvent
-from tests.support.fixtures.nodes import image, inline_means, small
+from tests.support.fixtures.nodes import image, inline_dependencies, small
 
 NAME = "sim"
 ACK_TIMEOUT_MS = 1_000
@@ -71,7 +71,7 @@ class Simulation:
 
     async def run(self, steps: int) -> None:
         """So many random steps, then everybody is well again and all must have arrived."""
-        self.node = await Node.open(small(self.directory / "0"), means=inline_means(clock=self.clock))
+        self.node = await Node.open(small(self.directory / "0"), means=inline_dependencies(clock=self.clock))
         await self._subscriptions.create(self.type, self.selector, NAME, **self.options)
         actions: list[tuple[Callable[[], Awaitable[None]], float]] = [
             (self._append, 6),
@@ -214,7 +214,7 @@ class Simulation:
         target = image(source, self.directory / str(self.generation))
         self.trace.append("kill")
         await self.node.close()
-        self.node = await Node.open(small(target), means=inline_means(clock=self.clock))
+        self.node = await Node.open(small(target), means=inline_dependencies(clock=self.clock))
 
     # -- what must hold --------------------------------------------------------------------------
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.alarms.evaluation import FORGET_MS, MAX_FIRING, Judge, Observation
+from shoal.alarms.evaluation import FORGET_MS, MAX_FIRING, Evaluator, Observation
 from shoal.alarms.rules import AlarmRule, AwayCondition
 from shoal.alarms.state import MAX_WAITING, AlarmState, Notice
 
@@ -21,21 +21,21 @@ def play(judge, steps):
 
 def test_a_condition_must_hold_without_a_break():
     steps = [(0, True), (99, False), (100, True), (199, True), (200, True), (300, True), (301, False)]
-    assert play(Judge(100, []), steps) == [(200, True), (301, False)]
+    assert play(Evaluator(100, []), steps) == [(200, True), (301, False)]
 
 
 def test_an_observation_lasts_until_the_next():
-    judge = Judge(100, [])
+    judge = Evaluator(100, [])
     assert play(judge, [(0, True)]) == []
     assert [change.holds for change in judge.changes(100)] == [True]
 
 
 def test_a_spike_between_two_looks_fires_if_it_was_long_enough():
-    assert play(Judge(100, []), [(0, True), (100, False)]) == [(100, True), (100, False)]
+    assert play(Evaluator(100, []), [(0, True), (100, False)]) == [(100, True), (100, False)]
 
 
 def test_a_hovering_value_is_reported_a_few_times_and_then_keeps_firing():
-    judge = Judge(0, [])
+    judge = Evaluator(0, [])
     day = [(minute * 60_000, minute % 10 == 0) for minute in range(1_440)]
     assert [holds for _, holds in play(judge, day)] == [True, False] * 3 + [True]
     later = day[-1][0] + FORGET_MS
@@ -44,7 +44,7 @@ def test_a_hovering_value_is_reported_a_few_times_and_then_keeps_firing():
 
 
 def test_subjects_beyond_the_limit_fire_when_there_is_room():
-    judge = Judge(0, map(str, range(MAX_FIRING)))
+    judge = Evaluator(0, map(str, range(MAX_FIRING)))
     assert play(judge, [(0, True)]) == []
     judge.observe(Observation("0", holds=False, message="", at_ms=1))
     assert [(change.subject, change.holds) for change in judge.changes(1)] == [("0", False), ("s", True)]
@@ -54,11 +54,11 @@ def test_subjects_beyond_the_limit_fire_when_there_is_room():
     st.lists(st.tuples(st.integers(0, FORGET_MS), st.booleans(), st.booleans())), st.sampled_from([0, 60_000])
 )
 def test_firing_and_over_alternate_whenever_the_judge_is_replaced(steps, for_ms):
-    judge, now_ms, fires = Judge(for_ms, []), 0, False
+    judge, now_ms, fires = Evaluator(for_ms, []), 0, False
     for pause_ms, holds, restart in steps:
         now_ms += pause_ms
         if restart:
-            judge = Judge(for_ms, ["s"] * fires)
+            judge = Evaluator(for_ms, ["s"] * fires)
         for _, change in play(judge, [(now_ms, holds)]):
             assert change != fires
             fires = change

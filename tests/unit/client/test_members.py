@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from shoal.client.members import AGAIN_MS, REFRESH_MS, MemberDiscovery, is_base
-from shoal.client.node_selection import Board, BoardPool
+from shoal.client.node_selection import Board, NodePool
 from shoal.errors import Forbidden, NotFound, Unreachable
 from shoal.testing.clock import FakeClock
 
@@ -48,7 +48,7 @@ class Asked:
 
     def __init__(self, *urls: str) -> None:
         self.clock = FakeClock()
-        self.boards = BoardPool(urls)
+        self.boards = NodePool(urls)
         self.answers: dict[str, Any] = {}
         self.questions: list[str] = []
         tls = all(url.startswith("https") for url in urls)

@@ -1,11 +1,11 @@
 """Which board is asked: the leader for what it decides, those that the cluster names while it does."""
 
-from shoal.client.node_selection import Board, BoardPool
+from shoal.client.node_selection import Board, NodePool
 
 
-def three() -> tuple[BoardPool, Board, Board, Board]:
+def three() -> tuple[NodePool, Board, Board, Board]:
     """Boards a, b and c, where the nodes A, B and C answer; B leads."""
-    boards = BoardPool(["a", "b", "c"])
+    boards = NodePool(["a", "b", "c"])
     a, b, c = (boards.pick(0) for _ in range(3))
     boards.answered(a, "A", "follower")
     boards.answered(b, "B", "leader")
@@ -58,7 +58,7 @@ def test_reaching_no_leader_is_no_failure_that_counts() -> None:
 
 
 def test_one_that_is_busy_is_asked_only_if_there_is_no_other() -> None:
-    boards = BoardPool(["a", "b"])
+    boards = NodePool(["a", "b"])
     a, b = boards.pick(0), boards.pick(0)
     boards.failed(b, 0)
     assert boards.pick(0, (), [a]) is b
@@ -66,7 +66,7 @@ def test_one_that_is_busy_is_asked_only_if_there_is_no_other() -> None:
 
 
 def test_members_are_learned_and_forgotten_and_what_was_given_stays() -> None:
-    boards = BoardPool(["a"])
+    boards = NodePool(["a"])
     boards.learn({"A": "a", "B": "b", "C": "c"}, "C")
     assert {boards.pick(0).url for _ in range(3)} == {"a", "b", "c"}
     assert boards.pick(0, leader_first=True).url == "c"
@@ -78,7 +78,7 @@ def test_members_are_learned_and_forgotten_and_what_was_given_stays() -> None:
 
 
 def test_what_is_known_of_a_member_outlives_the_next_list() -> None:
-    boards = BoardPool(["a"])
+    boards = NodePool(["a"])
     boards.learn({"A": "a", "B": "b"}, None)
     b = next(board for board in boards.likeliest(0) if board.url == "b")
     boards.failed(b, 0)
@@ -88,7 +88,7 @@ def test_what_is_known_of_a_member_outlives_the_next_list() -> None:
 
 
 def test_a_node_that_answers_at_a_given_url_is_not_asked_at_its_own_as_well() -> None:
-    boards = BoardPool(["given"])
+    boards = NodePool(["given"])
     given = boards.pick(0)
     boards.answered(given, "A", "follower")
     boards.learn({"A": "own", "B": "b"}, None)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from shoal.client.node_selection import BoardPool
+from shoal.client.node_selection import NodePool
 from shoal.client.retry import Effect, RetryPolicy, final_error, may_repeat
 from shoal.errors import (
     ConditionFailed,
@@ -74,12 +74,12 @@ def test_a_read_has_nothing_to_apply() -> None:
 
 
 def test_boards_take_turns() -> None:
-    boards = BoardPool(["a", "b", "c"])
+    boards = NodePool(["a", "b", "c"])
     assert [boards.pick(0).url for _ in range(5)] == ["a", "b", "c", "a", "b"]
 
 
 def test_a_failed_board_rests_longer_with_each_failure_and_comes_back() -> None:
-    boards = BoardPool(["a", "b"], rest_ms=100, max_rest_ms=150)
+    boards = NodePool(["a", "b"], rest_ms=100, max_rest_ms=150)
     first = boards.pick(0)
     boards.failed(first, 0)
     assert [boards.pick(now).url for now in (1, 50, 99)] == ["b", "b", "b"]
@@ -90,7 +90,7 @@ def test_a_failed_board_rests_longer_with_each_failure_and_comes_back() -> None:
 
 
 def test_an_answer_ends_the_rest() -> None:
-    boards = BoardPool(["a", "b"])
+    boards = NodePool(["a", "b"])
     first = boards.pick(0)
     boards.failed(first, 0)
     boards.answered(first)
@@ -98,7 +98,7 @@ def test_an_answer_ends_the_rest() -> None:
 
 
 def test_when_all_rest_the_one_that_wakes_first_is_asked() -> None:
-    boards = BoardPool(["a", "b"])
+    boards = NodePool(["a", "b"])
     one, other = boards.pick(0), boards.pick(0)
     boards.failed(one, 0)
     boards.failed(other, 10)
@@ -107,7 +107,7 @@ def test_when_all_rest_the_one_that_wakes_first_is_asked() -> None:
 
 
 def test_a_board_that_was_not_asked_in_this_call_comes_first() -> None:
-    boards = BoardPool(["a", "b"])
+    boards = NodePool(["a", "b"])
     tried = {boards.pick(0)}
     assert boards.fresh(0, tried)
     boards.pick(0)

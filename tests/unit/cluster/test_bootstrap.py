@@ -36,7 +36,7 @@ ALL = ["a", "b", "c"]
 def waiting(name: str, expect: int = 3, *others: str) -> Bootstrap:
     machine = Bootstrap(candidate(name), expect)
     for other in others:
-        machine.hear(candidate(other), 0)
+        machine.receive(candidate(other), 0)
     machine.handle_deadline(STABLE_MS)
     return machine
 
@@ -140,7 +140,7 @@ class TestGrants:
     def test_a_board_with_data_promises_nothing(self) -> None:
         machine = Bootstrap(candidate("b", empty=False), 3)
         for name in "ac":
-            machine.hear(candidate(name), 0)
+            machine.receive(candidate(name), 0)
         answer = self.asked(machine)
         assert isinstance(answer, Refuse)
         assert "contains data" in answer.reason
@@ -244,10 +244,10 @@ class TestCounts:
     def test_it_asks_only_when_nobody_came_or_went_for_a_while(self) -> None:
         machine = Bootstrap(candidate("a"), 3)
         for at_ms, name in ((0, "b"), (10, "c"), (20, "d")):
-            machine.hear(candidate(name), at_ms)
+            machine.receive(candidate(name), at_ms)
         assert machine.deadline_ms is None
         machine.lost("d", 30)
-        machine.hear(candidate("c"), 500)  # the same once more is no news
+        machine.receive(candidate("c"), 500)  # the same once more is no news
         assert machine.deadline_ms == 30 + STABLE_MS
         machine.handle_deadline(29 + STABLE_MS)
         assert machine.to_save is None
@@ -257,7 +257,7 @@ class TestCounts:
     def test_one_too_many_that_leaves_is_forgotten(self) -> None:
         machine = Bootstrap(candidate("b"), 3)
         for name in "acd":
-            machine.hear(candidate(name), 0)
+            machine.receive(candidate(name), 0)
         machine.lost("d", 0)
         machine.lost("b", 0)
         assert "waiting for a, the first by name, to start" in machine.status()
@@ -265,17 +265,17 @@ class TestCounts:
     def test_the_cluster_id_tells_them_apart(self) -> None:
         machine = Bootstrap(candidate("b", cluster_id="reef"), 3)
         for name, cluster_id in (("a", "pond"), ("c", "reef"), ("d", ""), ("e", "pond")):
-            machine.hear(candidate(name, cluster_id=cluster_id), 0)
+            machine.receive(candidate(name, cluster_id=cluster_id), 0)
         assert "2 of 3 boards are known: b, c; waiting for 1 more" in machine.status()
         assert "with another cluster_id: a, d, e" in machine.status()
-        machine.hear(candidate("f", cluster_id="reef"), 0)
+        machine.receive(candidate("f", cluster_id="reef"), 0)
         machine.handle_deadline(STABLE_MS)
         assert machine.to_save is not None
         assert [member.node_id for member in machine.to_save.members] == ["b", "c", "f"]
 
     def test_where_a_cluster_is_no_new_one_begins(self) -> None:
         machine = waiting("a", 3, "b")
-        machine.hear(candidate("c", empty=False, cluster_id="reef"), 0)
+        machine.receive(candidate("c", empty=False, cluster_id="reef"), 0)
         machine.handle_deadline(STABLE_MS)
         assert machine.to_save is None
         assert "c already contain data: add this board" in machine.status()
@@ -295,7 +295,7 @@ class TestCounts:
     def test_memory_is_bounded(self) -> None:
         machine = waiting("z", 9)
         for number in range(1000):
-            machine.hear(candidate(f"n{number}"), 0)
+            machine.receive(candidate(f"n{number}"), 0)
             machine.step(f"n{number}", AskGrant(MEMBERS), 0)
         assert len(machine._candidates) == CANDIDATES_MAX
         assert len(machine.ready()) == OUTBOX_MAX
@@ -307,7 +307,7 @@ class TestRestart:
     def test_a_promise_that_was_not_saved_never_left(self) -> None:
         board = Board("a", 3)
         for name in "bc":
-            board.machine.hear(candidate(name), 0)
+            board.machine.receive(candidate(name), 0)
         board.machine.handle_deadline(STABLE_MS)
         assert board.machine.to_save is not None
         board.crash()

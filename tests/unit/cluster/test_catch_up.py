@@ -78,7 +78,7 @@ async def test_a_sender_whose_database_fails_says_so(caplog: pytest.LogCaptureFi
         means=SimpleNamespace(workers=lambda *_: InlineWorker(asyncio.get_running_loop())),
     )
     copies = CatchUp(node, lambda node_id, word: sent.append((node_id, word)) or True, lambda: None)
-    copies.hear("n2", AskCopy(7, b""))
+    copies.receive("n2", AskCopy(7, b""))
     await turns()
     assert sent == [("n2", CopyEnded(7, "the sender failed: disk I/O error"))]
     assert "copying the databases to n2 failed" in caplog.text

@@ -6,8 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from shoal.cluster.member_starts import LIVES_FILE, KnownLife, Lives, StartsRecord, load_record, save_record
-from shoal.peers.hello import FORGOTTEN, Hardware, Hello, Life, PeerSeen, objection_to
+from shoal.cluster.member_starts import (
+    MEMBER_STARTS_FILE,
+    KnownProcess,
+    MemberProcesses,
+    StartsRecord,
+    load_record,
+    save_record,
+)
+from shoal.peers.hello import FORGOTTEN, Hardware, Hello, PeerSeen, ProcessInstance, objection_to
 from shoal.security.certificates import Subject
 
 Starts = tuple[tuple[int, bytes], ...]
@@ -16,12 +23,14 @@ Starts = tuple[tuple[int, bytes], ...]
 def seen(
     boot: int, run: bytes, incarnation: bytes = b"one", *, forgot: bool = False, starts: Starts = ()
 ) -> PeerSeen:
-    hello = Hello(1, "reef", "n1", incarnation, (), "", False, 1, (), Life(run, boot, forgot, starts))
+    hello = Hello(
+        1, "reef", "n1", incarnation, (), "", False, 1, (), ProcessInstance(run, boot, forgot, starts)
+    )
     return PeerSeen(hello, b"key", "n1:4590")
 
 
-def known(boot: int, run: bytes) -> Lives:
-    lives = Lives()
+def known(boot: int, run: bytes) -> MemberProcesses:
+    lives = MemberProcesses()
     assert lives.remember(seen(boot, run))
     return lives
 
@@ -69,8 +78,8 @@ def test_what_is_known_outlives_a_restart(tmp_path: Path) -> None:
     assert not lives.remember(seen(0, b"")), "an earlier release says nothing"
     save_record(tmp_path, StartsRecord(forgot=True, lives=lives.all()))
     record = load_record(tmp_path)
-    assert record == StartsRecord(forgot=True, lives=(KnownLife("n1", b"one", b"a", 5),))
-    again = Lives()
+    assert record == StartsRecord(forgot=True, lives=(KnownProcess("n1", b"one", b"a", 5),))
+    again = MemberProcesses()
     again.restore(record.lives)
     assert again.objection(seen(5, b"b")) is not None
 
@@ -81,7 +90,7 @@ def test_a_file_that_is_not_as_it_was_written_is_passed_over(
 ) -> None:
     assert load_record(tmp_path) == StartsRecord()
     assert caplog.text == ""
-    (tmp_path / LIVES_FILE).write_bytes(content)
+    (tmp_path / MEMBER_STARTS_FILE).write_bytes(content)
     assert load_record(tmp_path) == StartsRecord()
     assert "replaced by a new file" in caplog.text
 
@@ -92,7 +101,7 @@ def test_a_file_that_is_not_as_it_was_written_is_passed_over(
     ids=["too long", "too many", "empty"],
 )
 def test_digests_of_hardware_are_limited(hardware: Hardware) -> None:
-    hello = Hello(1, "reef", "n1", b"one", (), "", False, 1, (), Life(b"a", 1, hardware=hardware))
+    hello = Hello(1, "reef", "n1", b"one", (), "", False, 1, (), ProcessInstance(b"a", 1, hardware=hardware))
     objection = objection_to(hello, Subject("reef", "n1", b"key"))
     assert objection is not None
     assert objection.reason == "malformed"

@@ -69,7 +69,7 @@ class Board:
                 outcome = error
             done(outcome)
 
-    async def hear(self, sender: str, message: Any) -> None:
+    async def receive(self, sender: str, message: Any) -> None:
         self.driver.receive(sender, message)
         await asyncio.sleep(0)
 
@@ -83,16 +83,18 @@ class Board:
         """Be elected by B, with everything durable; the no-op's index."""
         self.clock.advance(5_000)
         self.driver._on_time()
-        await self.hear("B", Vote(self.driver.term + 1, granted=True, pre=True))
+        await self.receive("B", Vote(self.driver.term + 1, granted=True, pre=True))
         self.disk()
-        await self.hear("B", Vote(self.driver.term, granted=True))
+        await self.receive("B", Vote(self.driver.term, granted=True))
         assert self.driver.core.role == "leader"
         self.disk()
         return self.driver.core.log.last_index
 
     async def hold(self, index: int, member: str = "B") -> None:
         """A member says that it holds everything up to `index`."""
-        await self.hear(member, Appended(self.driver.term, index, 0, 1_000, incarnation=incarnation(member)))
+        await self.receive(
+            member, Appended(self.driver.term, index, 0, 1_000, incarnation=incarnation(member))
+        )
 
 
 def append(term: int, prev: tuple[int, int], *entries: tuple[int, int], commit: int = 1) -> Append:
@@ -104,7 +106,7 @@ async def test_what_promises_leaves_only_when_the_disk_is_done() -> None:
     """Ready, step 3: an acknowledgement and a vote after the write that they speak of (paper, figure 2)."""
     for message in (append(4, (1, 1), (2, 4)), AskVote(4, 9, 9, incarnation("B"))):
         board = Board("B")
-        await board.hear("A", message)
+        await board.receive("A", message)
         assert board.did == []
         assert len(board.jobs) == 1
         board.disk()
@@ -116,7 +118,7 @@ async def test_what_promises_leaves_only_when_the_disk_is_done() -> None:
 async def test_term_and_vote_are_written_before_the_entries_with_them() -> None:
     """Paper, figure 2: both are on the disk, the hard state first, in one batch."""
     board = Board("B")
-    await board.hear("A", append(4, (1, 1), (2, 4)))
+    await board.receive("A", append(4, (1, 1), (2, 4)))
     board.disk()
     assert [what[1:] for what in board.did if what[0] == "write"] == [("HARD_STATE", 0), ("NORMAL", 2)]
 
@@ -192,7 +194,7 @@ async def test_a_proposal_whose_place_another_leader_took_is_superseded() -> Non
     board.disk()
     board.disk()
     board.did.clear()
-    await board.hear("C", append(6, (2, 4), (3, 6), commit=3))
+    await board.receive("C", append(6, (2, 4), (3, 6), commit=3))
     board.disk()
     outcomes = [what[1] for what in board.did if what[0] == "done"]
     assert [(type(outcome), outcome.term) for outcome in outcomes] == [(Superseded, 6), (Superseded, 6)]
@@ -203,11 +205,11 @@ async def test_a_disk_that_fails_ends_the_node_and_nothing_is_promised() -> None
     """After a failed sync nobody knows what is durable."""
     board = Board("B")
     board.error = OSError("I/O error")
-    await board.hear("A", append(4, (1, 1), (2, 4)))
+    await board.receive("A", append(4, (1, 1), (2, 4)))
     board.disk()
     assert board.did == []
     assert board.failures == [board.error]
-    await board.hear("C", append(5, (1, 1)))
+    await board.receive("C", append(5, (1, 1)))
     assert (board.did, board.jobs) == ([], [])
 
 
@@ -216,7 +218,7 @@ async def test_a_full_disk_promises_nothing_and_is_tried_again(monkeypatch: pyte
     later: list[Callable[[], None]] = []
     board = Board("B")
     board.error = DiskFull("no room")
-    await board.hear("A", append(4, (1, 1), (2, 4)))
+    await board.receive("A", append(4, (1, 1), (2, 4)))
     monkeypatch.setattr(board.driver._loop, "call_later", lambda _, call, *a: later.append(lambda: call(*a)))
     board.disk()
     assert (board.did, board.failures, board.driver.no_room) == ([], [], True)
@@ -235,7 +237,7 @@ async def test_what_had_no_room_is_not_written_behind_the_beginning_alone(
     later: list[Callable[[], None]] = []
     board = Board("B")
     board.error = DiskFull("no room")
-    await board.hear("A", append(4, (1, 1), (2, 4)))
+    await board.receive("A", append(4, (1, 1), (2, 4)))
     monkeypatch.setattr(board.driver._loop, "call_later", lambda _, call, *a: later.append(lambda: call(*a)))
     board.disk()
     board.error = None
@@ -255,10 +257,10 @@ async def test_two_leaders_in_a_term_end_the_node() -> None:
     """What the core asserts is not survived."""
     board = Board()
     await board.lead()
-    await board.hear("B", append(4, (1, 1)))
+    await board.receive("B", append(4, (1, 1)))
     assert "both lead in term 4" in str(board.failures[0])
     board.did.clear()
-    await board.hear("B", AskVote(9, 9, 9, incarnation("A"), transfer=True))
+    await board.receive("B", AskVote(9, 9, 9, incarnation("A"), transfer=True))
     assert board.did == []
 
 
@@ -274,12 +276,12 @@ async def test_reads_of_one_turn_share_a_question_and_fail_without_a_leader() ->
         "the others tell of the commit"
     )
     assert not any(read.done() for read in reads)
-    await board.hear("B", Appended(4, 2, 1, 1_000, incarnation=incarnation("B")))
+    await board.receive("B", Appended(4, 2, 1, 1_000, incarnation=incarnation("B")))
     assert await asyncio.gather(*reads) == [2, 2, 2]
     read = asyncio.ensure_future(board.driver.read_index(confirmed=True))
     for _ in range(3):
         await asyncio.sleep(0)
-    await board.hear("B", append(9, (2, 4)))
+    await board.receive("B", append(9, (2, 4)))
     with pytest.raises(NoLeader):
         await read
 
@@ -291,7 +293,7 @@ async def test_a_read_that_is_given_up_leaves_the_others_of_its_turn_alone() -> 
     for _ in range(3):
         await asyncio.sleep(0)
     given_up.cancel()
-    await board.hear("B", Appended(4, 2, 1, 1_000, incarnation=incarnation("B")))
+    await board.receive("B", Appended(4, 2, 1, 1_000, incarnation=incarnation("B")))
     assert await read == 2
     assert given_up.cancelled()
 
@@ -317,10 +319,10 @@ async def test_a_leader_without_room_hands_over_and_then_says_so() -> None:
     board = Board()
     board.fits = lambda size: False
 
-    def make_room(size: int, *, use_reserve: bool) -> None:
+    def reserve_space(size: int, *, use_reserve: bool) -> None:
         raise DiskFull("full")
 
-    board.make_room = make_room
+    board.reserve_space = reserve_space
     index = await board.lead()
     await board.hold(index)
     board.propose()

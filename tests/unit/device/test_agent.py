@@ -25,7 +25,7 @@ from shoal.errors import (
 )
 from shoal.types import NewEvent
 from shoal_device import agent, readings
-from shoal_device.monitor import FAREWELL_S, Monitor, Settings, Surroundings
+from shoal_device.monitor import FAREWELL_S, Dependencies, Monitor, Settings
 from shoal_device.occurred_at import ASK_AGAIN_MS, OwnTimes
 from shoal_device.outbox import Outbox
 from shoal_device.readings import PsutilBoard, Reading, Space, measured
@@ -150,7 +150,7 @@ class Bench:
 async def running(stream: MemoryStream, **options: Any) -> AsyncIterator[Bench]:
     """A monitor on a virtual clock, ended with the block."""
     time, reports = VirtualTime(), []
-    surroundings = Surroundings(StillBoard(), time, time.sleep, counting(), Random(1), reports.append)
+    surroundings = Dependencies(StillBoard(), time, time.sleep, counting(), Random(1), reports.append)
     monitor = Monitor(stream, Settings("n1", **options), surroundings)
     task = asyncio.create_task(monitor.run())
     await settle()

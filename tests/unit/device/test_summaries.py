@@ -54,7 +54,7 @@ def summaries_of(store: Store, reports: list[str] | None = None) -> Summaries:
 
 
 async def look_at_all(summaries: Summaries) -> None:
-    while await summaries.look():
+    while await summaries.poll():
         pass
 
 
@@ -91,7 +91,7 @@ def test_what_is_no_reading_is_passed_over() -> None:
 
 async def test_each_minute_is_summarised_when_the_next_begins(store: Store) -> None:
     summaries = summaries_of(store)
-    assert await summaries.look()  # soon again: the first reading is on its way
+    assert await summaries.poll()  # soon again: the first reading is on its way
     with pytest.raises(StreamNotFound):
         await minutes(store)
     await store.streams.append(STREAM, -2, [NewEvent("board_agent_started", {}), *map(reading, range(150))])

@@ -15,7 +15,7 @@ from shoal.discovery.beacon import (
     MAGIC,
     NODES_MAX,
     Beacon,
-    HeardPeers,
+    DiscoveredPeers,
     Peer,
     decode,
     encode,
@@ -115,54 +115,54 @@ class TestPeers:
     """Who was heard of."""
 
     def test_a_new_one_is_told_once(self) -> None:
-        peers = HeardPeers("me", 1000)
+        peers = DiscoveredPeers("me", 1000)
         expected = Peer("reef", "other", ("a:1",), 5)
-        assert peers.hear(spoken(), 5) == expected
-        assert peers.hear(spoken(sequence=2), 6) is None
-        assert peers.alive(6) == [msgspec.structs.replace(expected, heard_ms=6)]
+        assert peers.receive(spoken(), 5) == expected
+        assert peers.receive(spoken(sequence=2), 6) is None
+        assert peers.alive(6) == [msgspec.structs.replace(expected, last_seen_ms=6)]
 
     def test_oneself_is_not_a_peer(self) -> None:
-        peers = HeardPeers("me", 1000)
-        assert peers.hear(spoken("me"), 0) is None
+        peers = DiscoveredPeers("me", 1000)
+        assert peers.receive(spoken("me"), 0) is None
         assert peers.alive(0) == []
 
     def test_a_replay_changes_nothing(self) -> None:
-        peers = HeardPeers("me", 1000)
-        peers.hear(spoken(boot=2, sequence=9, address="new:1"), 0)
+        peers = DiscoveredPeers("me", 1000)
+        peers.receive(spoken(boot=2, sequence=9, address="new:1"), 0)
         for boot, sequence in ((2, 9), (2, 8), (1, 100)):
-            assert peers.hear(spoken(boot=boot, sequence=sequence, address="old:1"), 500) is None
-        assert [(peer.addresses, peer.heard_ms) for peer in peers.alive(500)] == [(("new:1",), 0)]
+            assert peers.receive(spoken(boot=boot, sequence=sequence, address="old:1"), 500) is None
+        assert [(peer.addresses, peer.last_seen_ms) for peer in peers.alive(500)] == [(("new:1",), 0)]
 
     def test_a_replay_does_not_bring_a_dead_one_back(self) -> None:
-        peers = HeardPeers("me", 1000)
-        peers.hear(spoken(), 0)
+        peers = DiscoveredPeers("me", 1000)
+        peers.receive(spoken(), 0)
         assert peers.alive(1001) == []
-        assert peers.hear(spoken(), 1001) is None
+        assert peers.receive(spoken(), 1001) is None
         assert peers.alive(1001) == []
 
     def test_a_restart_counts_from_its_new_boot(self) -> None:
-        peers = HeardPeers("me", 1000)
-        peers.hear(spoken(boot=1, sequence=100), 0)
-        assert peers.hear(spoken(boot=2, sequence=1, address="b:1"), 1) is not None
+        peers = DiscoveredPeers("me", 1000)
+        peers.receive(spoken(boot=1, sequence=100), 0)
+        assert peers.receive(spoken(boot=2, sequence=1, address="b:1"), 1) is not None
 
     def test_one_that_comes_back_is_told_again(self) -> None:
-        peers = HeardPeers("me", 1000)
-        peers.hear(spoken(sequence=1), 0)
-        assert peers.hear(spoken(sequence=2), 5000) is not None
+        peers = DiscoveredPeers("me", 1000)
+        peers.receive(spoken(sequence=1), 0)
+        assert peers.receive(spoken(sequence=2), 5000) is not None
 
     def test_they_expire_one_by_one(self) -> None:
-        peers = HeardPeers("me", 1000)
-        peers.hear(spoken("b"), 0)
-        peers.hear(spoken("a"), 600)
+        peers = DiscoveredPeers("me", 1000)
+        peers.receive(spoken("b"), 0)
+        peers.receive(spoken("a"), 600)
         assert [peer.node_id for peer in peers.alive(1000)] == ["a", "b"]
         assert [peer.node_id for peer in peers.alive(1001)] == ["a"]
 
     def test_memory_stays_flat_and_the_silent_make_room(self) -> None:
-        peers = HeardPeers("me", 1000)
+        peers = DiscoveredPeers("me", 1000)
         for number in range(NODES_MAX + 50):
-            peers.hear(spoken(f"n{number}"), 0)
+            peers.receive(spoken(f"n{number}"), 0)
         assert len(peers.alive(0)) == NODES_MAX
-        peers.hear(spoken("n0", sequence=2), 900)
-        assert peers.hear(spoken("late"), 1500) is not None
+        peers.receive(spoken("n0", sequence=2), 900)
+        assert peers.receive(spoken("late"), 1500) is not None
         assert {"n0", "late"} <= {peer.node_id for peer in peers.alive(1500)}
         assert len(peers._heard) == NODES_MAX

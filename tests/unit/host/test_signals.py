@@ -9,7 +9,7 @@ import pytest
 
 CODE = """
 import asyncio, os, signal, sys
-from shoal_host.terminal.signals import run_until_told
+from shoal_host.terminal.signals import run_until_signalled
 
 async def work():
     try:
@@ -22,7 +22,7 @@ async def work():
 if sys.argv[2] == "0":
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # as nohup does
 try:
-    run_until_told(work())
+    run_until_signalled(work())
 except KeyboardInterrupt:
     print("told to end")
 """

@@ -16,9 +16,9 @@ from msgspec import Meta
 from shoal import errors
 from shoal.errors import InvalidRequest, NotAcceptable, NotFound, ShoalError, UnsupportedMediaType
 from shoal.http.protocol import bodies, params, problems
-from shoal.http.protocol.negotiation import NDJSON, PLAIN, SSE, answer_type, body_type
+from shoal.http.protocol.negotiation import NDJSON, PLAIN, SSE, body_type, response_type
 from shoal.http.protocol.problems import MethodNotAllowed
-from shoal.http.protocol.routing import Answer, Route, Router
+from shoal.http.protocol.routing import Response, Route, Router
 from shoal.http.routes.admin.board_health import level_of, read_health
 from shoal.http.routes.store.append import SentEvent, SentEvents
 from shoal.http.routes.store.retention import SentPolicy
@@ -204,7 +204,7 @@ def test_a_pointer_leads_to_the_field(text: str, pointer: str) -> None:
     ],
 )
 def test_the_best_media_type_is_answered(accept: str | None, offers: tuple[str, ...], expected: str) -> None:
-    assert answer_type(accept, offers) == expected
+    assert response_type(accept, offers) == expected
 
 
 @pytest.mark.parametrize(
@@ -212,7 +212,7 @@ def test_the_best_media_type_is_answered(accept: str | None, offers: tuple[str, 
 )
 def test_nothing_acceptable_is_refused(accept: str) -> None:
     with pytest.raises(NotAcceptable):
-        answer_type(accept)
+        response_type(accept)
 
 
 @pytest.mark.parametrize(
@@ -244,7 +244,7 @@ async def handler(call: Any, query: Any) -> Any:
 
 
 def route(method: str, path: str) -> Route[Any]:
-    return Route(method, path, handler, Query, None, path, {200: Answer("yes")}, of_store=False)
+    return Route(method, path, handler, Query, None, path, {200: Response("yes")}, of_store=False)
 
 
 ROUTER = Router(

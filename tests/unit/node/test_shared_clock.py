@@ -7,7 +7,7 @@ import pytest
 from shoal.base.clock import BUILD_EPOCH_US, Quality
 from shoal.errors import InvalidRequest
 from shoal.model.time.event_time import LAST_US
-from shoal.model.time.shared_time import HOPS_MAX, LIVE_MS, TRIP_MS_MAX, BoardTime, KnownTime, TimeWord
+from shoal.model.time.shared_time import HOPS_MAX, LIVE_MS, TRIP_MS_MAX, BoardTime, KnownTime, TimeMessage
 from shoal.node.shared_clock import SharedClock
 from shoal.testing.clock import START_US, FakeClock
 
@@ -38,7 +38,7 @@ class Boards:
             for name in self.up:
                 for other in self.up:
                     if other != name and frozenset((name, other)) not in self.apart:
-                        self.clocks[name].hear(other, said[other], TRIP_MS)
+                        self.clocks[name].receive(other, said[other], TRIP_MS)
 
     def _advance(self, ms: int) -> None:
         for machine in self.machines.values():
@@ -163,27 +163,27 @@ def test_a_synchronised_board_that_is_gone_is_not_synchronised_for_ever_by_hears
 @pytest.mark.parametrize(
     ("word", "trip_ms"),
     [
-        (TimeWord(START_US, "ntp", "b"), TRIP_MS_MAX + 1),
-        (TimeWord(START_US, "ntp", "b", hops=HOPS_MAX), 1),
-        (TimeWord(START_US, "ntp", "b", hops=-1), 1),
-        (TimeWord(START_US, "ntp", "b", age_s=-1), 1),
-        (TimeWord(START_US, "rtc"), 1),
-        (TimeWord(BUILD_EPOCH_US - 1, "ntp", "b"), 1),
-        (TimeWord(LAST_US + 1, "ntp", "b"), 1),
-        (TimeWord(2**80, "ntp", "b"), 1),
-        (TimeWord(-1, "ntp", "b"), 1),
+        (TimeMessage(START_US, "ntp", "b"), TRIP_MS_MAX + 1),
+        (TimeMessage(START_US, "ntp", "b", hops=HOPS_MAX), 1),
+        (TimeMessage(START_US, "ntp", "b", hops=-1), 1),
+        (TimeMessage(START_US, "ntp", "b", age_s=-1), 1),
+        (TimeMessage(START_US, "rtc"), 1),
+        (TimeMessage(BUILD_EPOCH_US - 1, "ntp", "b"), 1),
+        (TimeMessage(LAST_US + 1, "ntp", "b"), 1),
+        (TimeMessage(2**80, "ntp", "b"), 1),
+        (TimeMessage(-1, "ntp", "b"), 1),
     ],
 )
-def test_what_cannot_be_right_is_not_taken(word: TimeWord, trip_ms: int) -> None:
+def test_what_cannot_be_right_is_not_taken(word: TimeMessage, trip_ms: int) -> None:
     clock = SharedClock(FakeClock(5, "unknown"), "a")
-    clock.hear("b", word, trip_ms)
+    clock.receive("b", word, trip_ms)
     assert clock.wall() == (5, "unknown")
     assert clock.boards()["a"].source == "unknown"
 
 
 def test_a_word_of_a_later_release_is_shown_as_unknown() -> None:
     clock = SharedClock(FakeClock(5, "unknown"), "a")
-    clock.hear("b", TimeWord(START_US, "atomic", "b"), 2)
+    clock.receive("b", TimeMessage(START_US, "atomic", "b"), 2)
     found = clock.boards()["b"]
     assert (found.source, found.time_us) == ("unknown", START_US + 1000)
     assert clock.wall().epoch_us == START_US + 1000

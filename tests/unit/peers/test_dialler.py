@@ -31,8 +31,8 @@ async def test_a_node_that_moved_is_tried_at_once_where_it_is_now() -> None:
     )
     try:
         assert {await tried.get(), await tried.get()} == {"10.0.0.2:1"}
-        dialler.look_at(["10.0.0.2:1"])
-        dialler.look_at(["10.0.0.9:1", "10.0.0.2:1"])
+        dialler.set_addresses(["10.0.0.2:1"])
+        dialler.set_addresses(["10.0.0.9:1", "10.0.0.2:1"])
         async with asyncio.timeout(5):
             assert {await tried.get(), await tried.get()} == {"10.0.0.9:1"}
         assert tried.empty()

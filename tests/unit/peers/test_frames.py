@@ -7,7 +7,7 @@ import os
 import pytest
 
 from shoal.peers import frames
-from shoal.peers.frames import Decoder, FrameError, Word, encode
+from shoal.peers.frames import ControlMessage, Decoder, FrameError, encode
 
 
 @pytest.fixture(autouse=True)
@@ -20,10 +20,10 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("step", [1, 7, 5_000])
 def test_a_value_of_any_size_arrives_between_others(size: int, step: int) -> None:
     value = os.urandom(size)
-    sent = b"".join(map(encode, ("before", value, Word(value), "after")))
+    sent = b"".join(map(encode, ("before", value, ControlMessage(value), "after")))
     decoder = Decoder(100)
     found = [each for at in range(0, len(sent), step) for each in decoder.feed(sent[at : at + step])]
-    assert found == ["before", value, Word(value), "after"]
+    assert found == ["before", value, ControlMessage(value), "after"]
 
 
 def test_what_is_too_large_is_neither_sent_nor_taken() -> None:

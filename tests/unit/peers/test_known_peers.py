@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from shoal.discovery.beacon import Beacon, HeardPeers
+from shoal.discovery.beacon import Beacon, DiscoveredPeers
 from shoal.discovery.kubernetes import ADDRESSES_MAX as PODS_MAX
 from shoal.discovery.kubernetes import K8s
 from shoal.peers.known_peers import (
@@ -88,12 +88,12 @@ class TestMemory:
         assert known.all() == (KnownPeer("a", ("b:1",), 5),)
 
     def test_an_older_boot_is_not_heard_after_a_restart(self) -> None:
-        peers = HeardPeers("me", 1000)
+        peers = DiscoveredPeers("me", 1000)
         peers.expect_boots({"a": 5})
-        assert peers.hear(Beacon("reef", "a", (), 4, 99), 0) is None
+        assert peers.receive(Beacon("reef", "a", (), 4, 99), 0) is None
         assert peers.boot_of("a") == 5
-        assert peers.hear(Beacon("reef", "a", (), 5, 1), 0) is not None
-        assert peers.hear(Beacon("reef", "a", (), 6, 1), 0) is None  # heard, and no news
+        assert peers.receive(Beacon("reef", "a", (), 5, 1), 0) is not None
+        assert peers.receive(Beacon("reef", "a", (), 6, 1), 0) is None  # heard, and no news
         assert (peers.boot_of("a"), peers.boot_of("b")) == (6, 0)
 
 

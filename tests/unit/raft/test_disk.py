@@ -214,8 +214,8 @@ def test_the_longest_timeout_that_anybody_needs_holds_for_all(wishes: dict[str, 
     """The longest of all, within 0.3 s to 5 s, which heartbeats carry."""
     cluster = led_by_a()
     assert [cluster[name].timeout_ms for name in "ABC"] == [1_000] * 3
-    for name, wish_ms in wishes.items():
-        cluster[name].wish_timeout(wish_ms)
+    for name, preferred_timeout_ms in wishes.items():
+        cluster[name].set_preferred_timeout(preferred_timeout_ms)
     cluster.run(3_000)
     assert [cluster[name].timeout_ms for name in "ABC"] == [agreed] * 3
     assert cluster["B"].deadline_ms() - cluster.now_ms >= agreed - agreed // 4 - 5

@@ -22,7 +22,7 @@ from tests.support.fixtures.nodes import (
     events,
     everything,
     image,
-    inline_means,
+    inline_dependencies,
     journal_in,
     opened,
     segments,
@@ -39,7 +39,7 @@ def blocking_is_fine(nothing_blocks_the_loop):
 
 
 async def filled(directory, count=3):
-    async with opened(small(directory), inline_means()) as node:
+    async with opened(small(directory), inline_dependencies()) as node:
         for n in range(count):
             await node.store("main").streams.append(f"s{n}", NO_STREAM, events(3))
         return await everything(node)
@@ -47,7 +47,7 @@ async def filled(directory, count=3):
 
 async def refused(directory, match):
     with pytest.raises(StorageError, match=match):
-        await Node.open(small(directory), means=inline_means())
+        await Node.open(small(directory), means=inline_dependencies())
 
 
 async def test_a_missing_journal_is_refused(tmp_path):
@@ -59,7 +59,7 @@ async def test_a_missing_journal_is_refused(tmp_path):
 async def test_a_database_ahead_of_its_journal_is_refused(tmp_path):
     await filled(tmp_path / "a", 1)
     image(tmp_path / "a", tmp_path / "b")
-    async with opened(small(tmp_path / "b"), inline_means()) as node:
+    async with opened(small(tmp_path / "b"), inline_dependencies()) as node:
         await node.store("main").streams.append("more", NO_STREAM, events(3))
     shutil.rmtree(tmp_path / "b" / "journal")
     shutil.copytree(tmp_path / "a" / "journal", tmp_path / "b" / "journal")
@@ -69,7 +69,7 @@ async def test_a_database_ahead_of_its_journal_is_refused(tmp_path):
 async def test_a_database_behind_its_journals_beginning_is_refused(tmp_path):
     await filled(tmp_path / "a", 1)
     image(tmp_path / "a", tmp_path / "b")
-    async with opened(small(tmp_path / "b"), inline_means()) as node:
+    async with opened(small(tmp_path / "b"), inline_dependencies()) as node:
         for _ in range(60):
             await node.store("main").streams.append("more", ANY_VERSION, events(1, size=4_000))
         for _ in range(3):
@@ -115,7 +115,7 @@ async def test_a_file_of_a_later_release_is_refused(tmp_path):
 
 
 async def test_what_was_not_committed_comes_from_the_journal(tmp_path):
-    async with opened(small(tmp_path / "live"), inline_means()) as node:
+    async with opened(small(tmp_path / "live"), inline_dependencies()) as node:
         store = node.store("main")
         await store.streams.append("a", NO_STREAM, events(3))
         await commit(node)
@@ -127,7 +127,7 @@ async def test_what_was_not_committed_comes_from_the_journal(tmp_path):
         live = await everything(node)
         killed = image(tmp_path / "live", tmp_path / "killed")
     for _ in range(2):
-        async with opened(small(killed), inline_means()) as again:
+        async with opened(small(killed), inline_dependencies()) as again:
             assert await everything(again) == live
         assert not list((killed / "db").rglob("dropped-*"))
 
@@ -141,9 +141,9 @@ async def test_a_torn_tail_is_reported(tmp_path):
     with path.open("r+b") as file:
         file.seek(end)
         file.write(b"SREC of a batch that was never finished")
-    async with opened(small(tmp_path), inline_means()) as node:
+    async with opened(small(tmp_path), inline_dependencies()) as node:
         assert "power cut" in node.notes[0]
-    async with opened(small(tmp_path), inline_means()) as node:
+    async with opened(small(tmp_path), inline_dependencies()) as node:
         assert node.notes == []
 
 
@@ -160,11 +160,11 @@ async def test_a_start_that_fails_at_any_file_call_can_be_made_again(tmp_path, s
     """First start and second: whatever call fails, nothing is lost and nothing stays locked."""
     files = FailingFiles(at=steps, code=5)
     try:
-        async with opened(small(tmp_path), inline_means(files)) as node:
+        async with opened(small(tmp_path), inline_dependencies(files)) as node:
             await node.store("main").streams.append("s", NO_STREAM, events(1))
     except Exception as error:  # noqa: BLE001 - whichever it is, the next start must work
         assert "Input/output" in str(error)
-    async with opened(small(tmp_path), inline_means()) as node:
+    async with opened(small(tmp_path), inline_dependencies()) as node:
         assert await node.store("main").streams.get_version("s") in {-1, 0}
         await node.store("main").streams.append("t", NO_STREAM, events(1))
 
@@ -187,13 +187,13 @@ async def test_a_start_says_that_a_confirmation_was_cut_and_that_earlier_release
     tmp_path, monkeypatch
 ):
     monkeypatch.setattr(feature_level, "LATEST_LEVEL", 1)
-    async with opened(small(tmp_path / "a"), inline_means()) as node:
+    async with opened(small(tmp_path / "a"), inline_dependencies()) as node:
         image(tmp_path / "a", tmp_path / "before")
         await node._writer.raise_file_level(2)
         image(tmp_path / "a", tmp_path / "cut")
-    async with opened(small(tmp_path / "before"), inline_means()) as node:
+    async with opened(small(tmp_path / "before"), inline_dependencies()) as node:
         assert "can open it again" in "\n".join(node.notes)
-    async with opened(small(tmp_path / "cut"), inline_means()) as node:
+    async with opened(small(tmp_path / "cut"), inline_dependencies()) as node:
         told = "\n".join(node.notes)
         assert "run `shoal cluster confirm` again" in told
         assert "can open it again" not in told
@@ -220,8 +220,8 @@ async def test_data_stays_at_its_level_though_its_last_store_is_dropped(tmp_path
     with monkeypatch.context() as earlier:
         earlier.setattr(feature_level, "LATEST_LEVEL", 1)
         await filled(tmp_path)
-    async with opened(small(tmp_path), inline_means()) as node:
+    async with opened(small(tmp_path), inline_dependencies()) as node:
         await node.drop_store("main")
-    async with opened(small(tmp_path), inline_means()) as node:
+    async with opened(small(tmp_path), inline_dependencies()) as node:
         assert list(node.stores) == ["main"]
         assert node.feature_level.status().confirmed == 1

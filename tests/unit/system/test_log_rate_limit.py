@@ -10,7 +10,7 @@ import pytest
 from shoal.server import log_lines
 from shoal.server.log_lines import PrintingHandler
 from shoal.system import log_rate_limit
-from shoal.system.log_rate_limit import CALM_S, QUIET_S, REMEMBERED_MAX, Repeats
+from shoal.system.log_rate_limit import CALM_S, QUIET_S, REMEMBERED_MAX, LogRateLimiter
 
 
 class Log:
@@ -18,7 +18,7 @@ class Log:
 
     def __init__(self) -> None:
         self.now_s = 1000.0
-        self.repeats: Repeats[str] = Repeats(lambda: self.now_s)
+        self.repeats: LogRateLimiter[str] = LogRateLimiter(lambda: self.now_s)
         self.printed: list[tuple[str, int]] = []
 
     def say(self, line: str) -> None:

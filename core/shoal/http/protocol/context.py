@@ -212,7 +212,7 @@ class ServedNode(Protocol):
     def store(self, name: str) -> ServedStore:
         """Raises NotFound."""
 
-    async def look_for(self, name: str) -> None:
+    async def await_store(self, name: str) -> None:
         """Wait until a store that is missing here has arrived, or surely does not exist. Raises NoLeader, Timeout."""
 
     async def create_store(self, name: str) -> object: ...
@@ -475,7 +475,7 @@ class Call:
         if not self.head_only:
             await response.send(self.request, self.context.answer_budget)
 
-    def answer(
+    def respond(
         self, value: Any, *, status: int = 200, headers: Mapping[str, str] | None = None
     ) -> web.Response:
         """An answer with `value`, encoded in the negotiated media type."""
@@ -486,7 +486,9 @@ class Call:
             response.headers.update(headers)
         return response
 
-    def answer_read(self, value: Any, *, headers: Mapping[str, str] | None = None) -> web.StreamResponse:
+    def respond_with_data(
+        self, value: Any, *, headers: Mapping[str, str] | None = None
+    ) -> web.StreamResponse:
         """As `answer`, for data from the store. A large answer is sent in parts, or refused if memory is short."""
         body = self._encoded(value)
         described = (

@@ -36,7 +36,7 @@ def body_type(content_type: str | None, offers: tuple[str, ...] = PLAIN) -> str:
 
 
 @lru_cache(maxsize=256)
-def answer_type(accept: str | None, offers: tuple[str, ...] = PLAIN) -> str:
+def response_type(accept: str | None, offers: tuple[str, ...] = PLAIN) -> str:
     """The media type of `offers` that an Accept header prefers; the first one of several. Raises NotAcceptable."""
     if accept is None or accept.strip() in {"", "*/*"}:
         return offers[0]

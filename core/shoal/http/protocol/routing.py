@@ -29,7 +29,7 @@ SLASH_HINT: Final = "; a slash in an id is written %2F"
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class Response:
     """A successful answer: its description, the type of its body (None: no body), its media types and headers."""
 
     meaning: str
@@ -69,7 +69,7 @@ class Route(Generic[Q]):
     query: type[Q]
     role: Role | None
     summary: str
-    answers: Mapping[int, Answer]
+    answers: Mapping[int, Response]
     body: Body | None = None
     problems: tuple[type[ShoalError], ...] = ()
     headers: tuple[str, ...] = ()

@@ -39,7 +39,7 @@ class ServedSubscriptions(Subscriptions, Protocol):
         self, name: str, *, position: int | None = None, check: SubscriptionCheck | None = None
     ) -> int: ...
 
-    async def attend(self, name: str, consumer: str, wait_ms: int) -> str | None:
+    async def keep_alive(self, name: str, consumer: str, wait_ms: int) -> str | None:
         """Wait for `wait_ms` while a consumer runs. Cancelling this means that the consumer's process has ended.
 
         Returns the consumer that gets the events at present, or None if several do.

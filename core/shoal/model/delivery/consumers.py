@@ -76,19 +76,19 @@ class Consumers:
             consumer.busy = False
             consumer.seen_ms = now_ms
 
-    def hear(self, grant: Grant, now_ms: int) -> None:
+    def receive(self, grant: Grant, now_ms: int) -> None:
         """Note a sign of life: the consumer has settled or extended an event of that call."""
-        grant.heard_ms = now_ms
+        grant.last_seen_ms = now_ms
         consumer = self._known.get(grant.consumer)
         if consumer is not None:
             consumer.seen_ms = now_ms
             consumer.heard = (grant.number, now_ms)
 
-    def heard_ms(self, grant: Grant) -> int:
+    def last_seen_ms(self, grant: Grant) -> int:
         """When the consumer last settled or extended an event of that call or of an earlier one."""
         consumer = self._known.get(grant.consumer)
-        number, heard_ms = (0, 0) if consumer is None else consumer.heard
-        return max(grant.heard_ms, heard_ms) if number <= grant.number else grant.heard_ms
+        number, last_seen_ms = (0, 0) if consumer is None else consumer.heard
+        return max(grant.last_seen_ms, last_seen_ms) if number <= grant.number else grant.last_seen_ms
 
     def mark_late(self, grant: Grant, now_ms: int) -> None:
         """Note that a lease of that call has expired. An open call is no sign of life any more from now on."""

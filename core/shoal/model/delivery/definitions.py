@@ -58,14 +58,6 @@ _BACKOFFS = 32
 _encode = msgspec.json.Encoder(order="sorted", decimal_format="number").encode
 
 
-def check_subscription_name(value: Any, limits: Limits) -> str:
-    """Accept 1 to 128 bytes without NUL, except for `.` and `..`, which a URL cannot carry. Raises InvalidRequest."""
-    check_text(value, limits.subscription_name_bytes, "name")
-    if value in {".", ".."}:
-        raise InvalidRequest(f"name must not be {value!r}: a URL cannot carry it", pointer="name")
-    return cast("str", value)
-
-
 def make_definition(type: Any, selector: Any, start_from: Any, limits: Limits) -> Definition:  # noqa: A002 - as in the contract
     """The normalised definition. A `start_from` of None means "beginning". Raises only InvalidRequest.
 

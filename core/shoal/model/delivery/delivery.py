@@ -24,8 +24,8 @@ from shoal.model.delivery.event_states import AHEAD_ITEMS, ENDED_THE_NODE, Event
 from shoal.model.delivery.lease_tokens import Lease
 from shoal.model.delivery.settlement import expired
 from shoal.model.delivery.window import LEASED, NOBODY, READY, SETTLING, WAITING, Grant, Item
-from shoal.model.machine.machine import Row
 from shoal.model.machine.subscriptions import SubscriptionState
+from shoal.model.rows import Row
 from shoal.types import NackAction
 
 
@@ -65,7 +65,7 @@ class Delivery(EventStates):
         self._with_rows: list[Item] = []
         self._highest = 0
 
-    def next_life(self, state: SubscriptionState, blocked: Mapping[str, int] | None = None) -> Delivery:
+    def next_generation(self, state: SubscriptionState, blocked: Mapping[str, int] | None = None) -> Delivery:
         """The delivery after a reset of the subscription, with the same consumers and without their leases."""
         new = Delivery(state, self._term, blocked=blocked, consumers=self.consumers.without_leases())
         new.delivered, new.redeliveries = self.delivered, self.redeliveries
@@ -144,7 +144,7 @@ class Delivery(EventStates):
         """Deliver parked events again, also those of streams in which a replayed event was parked once more."""
         self.replays_wanted = True
         self._suspect_replays_through = 0
-        self._parked.go_on()
+        self._parked.resume()
 
     def forget_rows(self) -> None:
         """Free the rows of offered events that were not leased; they are read again when they are delivered."""
@@ -293,7 +293,7 @@ class Delivery(EventStates):
         grant = item.grant
         self.last_expired, lapsed = item, [item]
         if item is grant.current:
-            again_ms = self.consumers.heard_ms(grant) + self.options.ack_timeout_ms
+            again_ms = self.consumers.last_seen_ms(grant) + self.options.ack_timeout_ms
             if again_ms > self._now_ms:
                 self._window.at(item, LEASED, again_ms)
                 return
@@ -318,7 +318,7 @@ class Delivery(EventStates):
         grant = item.grant
         if grant is NOBODY:
             return
-        self.consumers.hear(grant, self._now_ms)
+        self.consumers.receive(grant, self._now_ms)
         if grant.late and self.consumers.is_known(grant.consumer):
             for each in grant.lapsed:
                 if each.state == READY and each.grant is grant and self._ready_queues.may_return(each):

@@ -29,7 +29,7 @@ class ParkedStreams:
         """Whether no more parked events of the stream are to be delivered again for now."""
         return stream_id in self._stopped
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Allow replaying for all streams in which it had stopped."""
         self._stopped.clear()
 

@@ -25,9 +25,9 @@ from shoal.model.delivery.definitions import OPERATOR_PREFIX, ORDERING, round_nu
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.encoding.values import exact_value, plain_number
 from shoal.model.machine.commands import Definition
-from shoal.model.machine.machine import Row
 from shoal.model.machine.stored_ids import decode_tags
 from shoal.model.reads.query import compile_filter
+from shoal.model.rows import Row
 from shoal.types import EventFilter, decode_payload
 
 RowTest = Callable[[Row], bool]

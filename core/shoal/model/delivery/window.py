@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator
 from heapq import heapify, heappop, heappush
 from typing import Final
 
-from shoal.model.machine.machine import Row
+from shoal.model.rows import Row
 
 READY: Final = 0
 """Can be delivered now."""
@@ -36,7 +36,7 @@ class Grant:
     it shows a sign of life.
     """
 
-    __slots__ = ("ahead", "consumer", "current", "heard_ms", "lapsed", "late", "number", "pushed")
+    __slots__ = ("ahead", "consumer", "current", "lapsed", "last_seen_ms", "late", "number", "pushed")
 
     def __init__(self, consumer: str, number: int = 0, *, pushed: bool = False) -> None:
         self.consumer = consumer
@@ -44,7 +44,7 @@ class Grant:
         self.pushed = pushed
         self.current: Item | None = None
         self.ahead: deque[Item] = deque()
-        self.heard_ms = 0
+        self.last_seen_ms = 0
         self.late = False
         self.lapsed: list[Item] = []
 

@@ -5,7 +5,7 @@ Each check raises InvalidRequest with a pointer to the field. Lengths are counte
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 from shoal.errors import InvalidRequest
 from shoal.types import Limits
@@ -82,3 +82,11 @@ def _utf8_bytes(value: str, max_bytes: int, pointer: str) -> int:
         return len(value.encode())
     except UnicodeEncodeError:
         raise InvalidRequest(f"{pointer} holds a lone surrogate: not UTF-8", pointer=pointer) from None
+
+
+def check_subscription_name(value: Any, limits: Limits) -> str:
+    """Accept 1 to 128 bytes without NUL, except for `.` and `..`, which a URL cannot carry. Raises InvalidRequest."""
+    check_text(value, limits.subscription_name_bytes, "name")
+    if value in {".", ".."}:
+        raise InvalidRequest(f"name must not be {value!r}: a URL cannot carry it", pointer="name")
+    return cast("str", value)

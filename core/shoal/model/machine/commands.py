@@ -49,7 +49,7 @@ class ProposedEvent(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
 
 
 class TimedEvent(ProposedEvent, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """An event that can have a time given by its sender. It is used in `AppendAnew` only."""
+    """An event that can have a time given by its sender. It is used in `AppendExtended` only."""
 
     occurred_us: int | None = None  # type: ignore[misc]
 
@@ -63,7 +63,7 @@ class Write(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
 
 class TimedWrite(Write, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """One stream's part of an `AppendAnew`."""
+    """One stream's part of an `AppendExtended`."""
 
     events: list[TimedEvent]  # type: ignore[assignment]
 
@@ -76,7 +76,7 @@ class Append(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     condition: Condition | None = None
 
 
-class AppendAnew(Append, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=14):
+class AppendExtended(Append, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=14):
     """An append with features of level 2. Only leaders at that level or a later one propose it.
 
     Its events may have a time given by their sender, and may use the ids of deleted events again. For that, `reuse_ids`
@@ -87,7 +87,9 @@ class AppendAnew(Append, frozen=True, array_like=True, forbid_unknown_fields=Tru
     reuse_ids: list[int | None] = []
 
 
-class AppendSkipping(AppendAnew, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=23):
+class AppendSkipping(
+    AppendExtended, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=23
+):
     """An append that skips the events which their streams already have. From feature level 3 on."""
 
 
@@ -102,7 +104,7 @@ def append_command(
     """The command for an append. `reuse_ids` is empty or has one value for each write."""
     reuses_ids = any(each is not None for each in reuse_ids)
     if skip_known or reuses_ids or has_own_times(writes):
-        return (AppendSkipping if skip_known else AppendAnew)(
+        return (AppendSkipping if skip_known else AppendExtended)(
             store, [_timed(write) for write in writes], condition, [*reuse_ids] if reuses_ids else []
         )
     return Append(store, writes, condition)
@@ -143,7 +145,7 @@ class SaveSnapshot(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
 
 class AppendAndSave(
-    AppendAnew, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, kw_only=True, tag=22
+    AppendExtended, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, kw_only=True, tag=22
 ):
     """Append events and replace a private snapshot, all or nothing. From feature level 2 on.
 
@@ -360,7 +362,7 @@ SubscriptionCommand = (
 )
 Command = (
     Append
-    | AppendAnew
+    | AppendExtended
     | AppendSkipping
     | AppendAndSave
     | DeleteStream

@@ -25,7 +25,7 @@ from shoal.errors import (
 from shoal.model.machine.commands import (
     Append,
     AppendAndSave,
-    AppendAnew,
+    AppendExtended,
     AppendSkipping,
     CorrectTimes,
     CutStream,
@@ -45,11 +45,12 @@ from shoal.model.machine.removed_positions import Removed
 from shoal.model.machine.retention_policies import with_policy, without_policy
 from shoal.model.machine.stored_ids import StoredId, StoredIds, encode_tags, removed_duplicate
 from shoal.model.machine.subscriptions import (
-    SubscriptionAnswer,
     SubscriptionChange,
+    SubscriptionResult,
     SubscriptionState,
     decide_subscription,
 )
+from shoal.model.rows import Row
 from shoal.model.time.corrections import Corrections, with_correction, without_correction
 from shoal.model.time.event_time import happened_us
 from shoal.types import (
@@ -62,15 +63,6 @@ from shoal.types import (
     Query,
     RetentionPolicy,
 )
-
-_Text = str | None
-_Bytes = bytes | None
-Row = tuple[str, int, int, bytes | str, str, int, bytes, _Text, _Bytes, _Text, _Bytes, int, int | None]
-"""A recorded event: the fields of `shoal.types.Event` in their order, then two times at which it happened.
-
-The first is by the boards' clocks, the second is the one that its sender gave, or None. If there is a second, it is the
-one that users get (`happened` in shoal.model.time.timestamps).
-"""
 
 
 class View(Protocol):
@@ -183,7 +175,7 @@ Change = (
 PolicyCommand = SetRetention | RemoveRetention
 StoreCommand = (
     Append
-    | AppendAnew
+    | AppendExtended
     | DeleteStream
     | CutStream
     | SaveSnapshot
@@ -210,7 +202,7 @@ class Decision(msgspec.Struct, frozen=True, gc=False):
     """The change that an accepted command makes in the store, or None, and the answer to its caller."""
 
     change: Change | None
-    result: AppendedMany | SubscriptionAnswer | None
+    result: AppendedMany | SubscriptionResult | None
 
 
 _NOTHING = Decision(None, None)
@@ -410,7 +402,7 @@ def _free_deleted_ids(
     Ids of events that were removed from the beginning of a stream stay in `stored`: repeating these is an ordinary
     duplicate.
     """
-    reuse_ids = (isinstance(command, AppendAnew) and command.reuse_ids) or [None] * len(command.writes)
+    reuse_ids = (isinstance(command, AppendExtended) and command.reuse_ids) or [None] * len(command.writes)
     freed: list[tuple[str, bytes | str]] = []
     for write, head, found, reused in zip(command.writes, heads, stored, reuse_ids, strict=True):
         if head is None or head.visible_from == 0:

@@ -9,8 +9,7 @@ import msgspec
 
 from shoal.base.wildcard import overlap
 from shoal.errors import InvalidRequest, NotFound
-from shoal.model.delivery.definitions import check_subscription_name
-from shoal.model.encoding.names import SYSTEM_PREFIX, check_text
+from shoal.model.encoding.names import SYSTEM_PREFIX, check_subscription_name, check_text
 from shoal.types import MAX_VERSION, Limits, RetentionPlan, RetentionPolicy, Snapshot
 
 MOST: Final = 100

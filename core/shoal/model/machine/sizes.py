@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from shoal.model.machine.commands import Append, Proposal, ProposedEvent, Write, encode
-from shoal.model.machine.machine import Row
+from shoal.model.rows import Row
 
-EVENT_ROOM = 130
+EVENT_ROW_BYTES = 130
 """Bytes that the database needs for an event in addition to its content, for indexes, times and the hash chain."""
 
 

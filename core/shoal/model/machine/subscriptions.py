@@ -88,14 +88,14 @@ class SubscriptionDeleted(msgspec.Struct, frozen=True, gc=False):
 SubscriptionChange = SubscriptionChanged | SubscriptionDeleted
 
 
-class SubscriptionAnswer(msgspec.Struct, frozen=True, gc=False):
+class SubscriptionResult(msgspec.Struct, frozen=True, gc=False):
     """The answer to a command: the state of the subscription, and whether the command created it."""
 
     state: SubscriptionState
     created: bool = False
 
 
-Outcome = tuple[SubscriptionChange | None, SubscriptionAnswer]
+Outcome = tuple[SubscriptionChange | None, SubscriptionResult]
 """The change, or None if nothing changes, and the answer."""
 
 
@@ -137,8 +137,8 @@ def _go_on(
     if isinstance(command, Settle):
         return _settle(state, known, command)
     if isinstance(command, ReplayParked):
-        return SubscriptionChanged(known, replay=command.positions), SubscriptionAnswer(known)
-    return SubscriptionChanged(known, extended=command.positions), SubscriptionAnswer(known)
+        return SubscriptionChanged(known, replay=command.positions), SubscriptionResult(known)
+    return SubscriptionChanged(known, extended=command.positions), SubscriptionResult(known)
 
 
 def subscription_not_found(name: str) -> NotFound:
@@ -183,11 +183,11 @@ def _create(
 ) -> Outcome:
     if known is not None:
         _check_same(known, command)
-        return None, SubscriptionAnswer(known)
+        return None, SubscriptionResult(known)
     checkpoint = _start(state, command.definition.start_from, "/start_from")
     life = _new_life(state, clock_us)
     made = SubscriptionState(command.name, life, command.definition, command.options, checkpoint, life, life)
-    return SubscriptionChanged(made), SubscriptionAnswer(made, created=True)
+    return SubscriptionChanged(made), SubscriptionResult(made, created=True)
 
 
 def _check_same(known: SubscriptionState, command: CreateSubscription) -> None:
@@ -219,13 +219,13 @@ def _way_out(differs: list[str]) -> str:
 def _change(known: SubscriptionState, command: ChangeSubscription) -> Outcome:
     given = {name: getattr(command.options, name) for name in command.given}
     changed = msgspec.structs.replace(known, options=msgspec.structs.replace(known.options, **given))
-    return SubscriptionChanged(changed), SubscriptionAnswer(changed)
+    return SubscriptionChanged(changed), SubscriptionResult(changed)
 
 
 def _delete(known: SubscriptionState, command: DeleteSubscription) -> Outcome:
     if command.of_type not in (None, known.definition.type):
         raise subscription_not_found(command.name)
-    return SubscriptionDeleted(command.name), SubscriptionAnswer(known)
+    return SubscriptionDeleted(command.name), SubscriptionResult(known)
 
 
 def _reset(state: Clocked, known: SubscriptionState, command: ResetSubscription, clock_us: int) -> Outcome:
@@ -234,7 +234,7 @@ def _reset(state: Clocked, known: SubscriptionState, command: ResetSubscription,
     changed = msgspec.structs.replace(
         known, life=life, checkpoint=to, advanced_us=life, settled=(), attempts=()
     )
-    return SubscriptionChanged(changed, forget_after=to), SubscriptionAnswer(changed)
+    return SubscriptionChanged(changed, forget_after=to), SubscriptionResult(changed)
 
 
 def _settle(state: Clocked, known: SubscriptionState, command: Settle) -> Outcome:
@@ -256,7 +256,7 @@ def _settle(state: Clocked, known: SubscriptionState, command: Settle) -> Outcom
         attempts=attempts,
         advanced_us=state.epoch_us if moved else known.advanced_us,
     )
-    return SubscriptionChanged(changed, command.park, command.unpark), SubscriptionAnswer(changed)
+    return SubscriptionChanged(changed, command.park, command.unpark), SubscriptionResult(changed)
 
 
 def holds(state: SubscriptionState, epoch_us: int) -> bool:

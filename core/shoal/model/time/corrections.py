@@ -15,7 +15,7 @@ from shoal.errors import InvalidRequest
 
 CORRECTIONS_MAX: Final = 64
 _CLOCK: Final = 11
-"""The index in a row (shoal.model.machine.machine.Row) of the time that the clocks gave to the event."""
+"""The index in a row (shoal.model.rows.Row) of the time that the clocks gave to the event."""
 SHIFT_US_MAX: Final = 100 * 366 * 86_400_000_000
 
 

@@ -39,7 +39,7 @@ TimeSource = Literal["ntp", "peer", "told", "held", "rtc", "unknown"]
 SOURCES: Final[Mapping[str, TimeSource]] = {each: each for each in get_args(TimeSource)}
 
 
-class TimeWord(msgspec.Struct, frozen=True, array_like=True):
+class TimeMessage(msgspec.Struct, frozen=True, array_like=True):
     """What a board says about its time. New fields must be added at the end.
 
     `source` is as in `BoardTime`. `known_by` is the board that the time comes from, which has it by NTP or because a
@@ -69,7 +69,7 @@ class BoardTime(msgspec.Struct, frozen=True):
 
 
 class KnownTime(NamedTuple):
-    """A time that can be used: its offset from this board's monotonic clock, and its origin as in TimeWord.
+    """A time that can be used: its offset from this board's monotonic clock, and its origin as in TimeMessage.
 
     `since_ms` is when the board that it comes from was last known to be right, and `error_us` is how wrong the offset
     may be.
@@ -88,7 +88,7 @@ def is_plausible(time_us: int) -> bool:
     return BUILD_EPOCH_US <= time_us <= LAST_US
 
 
-def known_from(word: TimeWord, trip_ms: int, now_ms: int) -> KnownTime | None:
+def known_from(word: TimeMessage, trip_ms: int, now_ms: int) -> KnownTime | None:
     """The time from an answer that took `trip_ms`, or None if it cannot be used."""
     if not word.known_by or not is_plausible(word.time_us) or trip_ms > TRIP_MS_MAX:
         return None

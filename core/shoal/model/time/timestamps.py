@@ -54,7 +54,7 @@ ALWAYS: Final = Span()
 
 
 def happened(row: Sequence[Any]) -> int:
-    """When a recorded event (shoal.model.machine.machine.Row) happened, as far as is known: `Event.clock_us`."""
+    """When a recorded event (shoal.model.rows.Row) happened, as far as is known: `Event.clock_us`."""
     at: int = row[11] if row[12] is None else row[12]
     return at
 

@@ -13,7 +13,7 @@ from typing import Final, Protocol
 
 from shoal.system.ownership import give_to_owner, make_directories
 
-NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
+NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 """What the operating system says where there is no room: on the disk, or in the user's quota."""
 
 
@@ -33,7 +33,7 @@ class Files(Protocol):
         """Write all of `data` at `offset`."""
 
     def allocate(self, fd: int, size: int) -> None:
-        """Reserve blocks for the first `size` bytes; new bytes read as zero. Fails with one of `NO_ROOM`."""
+        """Reserve blocks for the first `size` bytes; new bytes read as zero. Fails with one of `NO_SPACE`."""
 
     def truncate(self, fd: int, size: int) -> None:
         """Cut or extend (with zeros) to `size` bytes."""

@@ -17,7 +17,7 @@ RETRY_S = 2.0
 _log = logging.getLogger(__name__)
 
 
-class Room:
+class FreeSpace:
     """Monitors one node's disk. `refuse` is called with the reason to refuse appends, or None when they resume.
 
     Without the reserve, SQLite could hit a full disk when there is no space left to release. If no reserve is

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 import apsw
 
 from shoal.errors import DiskFull
-from shoal.storage.disk.files import NO_ROOM
+from shoal.storage.disk.files import NO_SPACE
 
 
 def is_disk_full(error: BaseException, connections: Iterable[apsw.Connection] = ()) -> bool:
@@ -18,7 +18,7 @@ def is_disk_full(error: BaseException, connections: Iterable[apsw.Connection] = 
     if isinstance(error, apsw.IOError):
         if getattr(error, "extendedresult", 0) == apsw.SQLITE_IOERR_SHMSIZE:  # of the index beside the WAL
             return True
-        return any(connection.system_errno in NO_ROOM for connection in connections)
+        return any(connection.system_errno in NO_SPACE for connection in connections)
     return isinstance(error, apsw.FullError | DiskFull) or (
-        isinstance(error, OSError) and error.errno in NO_ROOM
+        isinstance(error, OSError) and error.errno in NO_SPACE
     )

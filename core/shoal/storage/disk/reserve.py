@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from pathlib import Path
 
-from shoal.storage.disk.files import NO_ROOM, Files
+from shoal.storage.disk.files import NO_SPACE, Files
 
 NAME = "reserve"
 
@@ -50,7 +50,7 @@ class Reserve:
         try:
             self._files.allocate(fd, self._size)
         except OSError as error:
-            if error.errno not in NO_ROOM:
+            if error.errno not in NO_SPACE:
                 raise
             self._files.unlink(self._directory / NAME)
             return False

@@ -21,7 +21,6 @@ from shoal.model.machine.head import Head
 from shoal.model.machine.machine import (
     Change,
     PoliciesChanged,
-    Row,
     RowsAppended,
     SnapshotSaved,
     SnapshotsDeleted,
@@ -31,9 +30,10 @@ from shoal.model.machine.machine import (
     TimesCorrected,
     simple_changes,
 )
-from shoal.model.machine.sizes import EVENT_ROOM, row_bytes
+from shoal.model.machine.sizes import EVENT_ROW_BYTES, row_bytes
 from shoal.model.machine.stored_ids import decode_tags
 from shoal.model.machine.subscriptions import SubscriptionChanged, SubscriptionDeleted, SubscriptionState
+from shoal.model.rows import Row
 from shoal.model.time.corrections import decode_corrections, encode_corrections
 from shoal.storage.queries import queries
 from shoal.storage.tables.database import Database
@@ -251,7 +251,7 @@ class StoreDb:
         self._index_tags(appended)
         for row in appended:
             place = self._streams[row[0]][0], row[1] // BLOCK
-            self._sizes[place] = self._sizes.get(place, 0) + row_bytes(row) + EVENT_ROOM
+            self._sizes[place] = self._sizes.get(place, 0) + row_bytes(row) + EVENT_ROW_BYTES
         self.rows_inserted += len(rows)
 
     def _with_chain(self, changes: list[RowsAppended], rows: list[Row]) -> list[tuple[Any, ...]]:

@@ -183,7 +183,7 @@ class Journal:
         self.stats.sync_seconds += elapsed_ns / 1e9
         return elapsed_ns
 
-    def make_room(self, payload_bytes: int, *, use_reserve: bool = False) -> None:
+    def reserve_space(self, payload_bytes: int, *, use_reserve: bool = False) -> None:
         """Begin the next segment if a record of so many bytes does not fit. Raises DiskFull (nothing was written)."""
         if not self.fits(payload_bytes):
             self._roll(record_bytes(payload_bytes), use_reserve=use_reserve)
@@ -251,7 +251,7 @@ class Journal:
 
     # -- a raft_snapshot instead of entries ------------------------------------------------------
 
-    def has_room_to_reset(self) -> bool:
+    def has_space_to_reset(self) -> bool:
         """Whether `reset_to` will find its segment; sets the spare aside for it."""
         self.prepare_spare()
         return self._segment_files.has_spare()
@@ -299,7 +299,7 @@ class Journal:
     def _roll_to_next(self, need: int, *, use_reserve: bool) -> None:
         size = max(self._segment_bytes, HEADER_BYTES + need)
         spare = self._segment_files.has_spare() and size == self._segment_bytes
-        if not spare and not use_reserve and not self._segment_files.has_room(size + self.floor_bytes):
+        if not spare and not use_reserve and not self._segment_files.has_space(size + self.floor_bytes):
             raise DiskFull(DISK_FULL)
         self._start_segment(self._next_head(size), spare=spare)
 

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from shoal.errors import DiskFull, JournalCorrupt
-from shoal.storage.disk.files import NO_ROOM, Files
+from shoal.storage.disk.files import NO_SPACE, Files
 from shoal.storage.journal.segment import (
     Record,
     Scan,
@@ -76,7 +76,7 @@ class SegmentFiles:
             self._files.sync_data(fd)
         return notes
 
-    def has_room(self, size: int) -> bool:
+    def has_space(self, size: int) -> bool:
         """Whether so many bytes are free on the disk."""
         return self._files.free_bytes(self._directory) >= size
 
@@ -87,7 +87,7 @@ class SegmentFiles:
     def prepare_spare(self, size: int, floor_bytes: int) -> None:
         """Allocate the spare, unless it exists or fewer than `floor_bytes` would stay free."""
         path = self._directory / SPARE
-        if self.has_spare() or not self.has_room(size + floor_bytes):
+        if self.has_spare() or not self.has_space(size + floor_bytes):
             return
         with suppress(DiskFull), _full_named():
             fd = self._files.create(path)
@@ -137,7 +137,7 @@ def _full_named() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        if error.errno not in NO_ROOM:
+        if error.errno not in NO_SPACE:
             raise
         raise DiskFull(DISK_FULL) from error
 

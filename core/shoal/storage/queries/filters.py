@@ -8,8 +8,8 @@ from typing import Any
 
 import apsw
 
-from shoal.model.machine.machine import Row
 from shoal.model.reads.query import items_of, scope_of
+from shoal.model.rows import Row
 from shoal.model.time.timestamps import Span, span_of
 from shoal.storage.tables.time_index import CLOCK_US, HAPPENED_US, has_times
 from shoal.store.common.pages import take
@@ -34,7 +34,7 @@ def in_order(bounds: Bounds) -> str:
 
 
 def fields(connection: apsw.Connection) -> str:
-    """The columns of a row, after the name of its stream (shoal.model.machine.machine.Row)."""
+    """The columns of a row, after the name of its stream (shoal.model.rows.Row)."""
     return f"{_FIELDS}, {'e.occurred_us' if has_times(connection) else 'NULL'}"
 
 

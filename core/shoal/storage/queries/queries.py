@@ -17,11 +17,11 @@ from typing import Any
 import apsw
 
 from shoal.model.machine.head import Head
-from shoal.model.machine.machine import Row
 from shoal.model.machine.removed_positions import NOTHING_REMOVED, Removed, last_match
-from shoal.model.machine.sizes import EVENT_ROOM
+from shoal.model.machine.sizes import EVENT_ROW_BYTES
 from shoal.model.machine.stored_ids import StoredId, stored_id_of
 from shoal.model.reads.query import items_of, scope_of
+from shoal.model.rows import Row
 from shoal.model.time.timestamps import Span, span_of
 from shoal.storage.queries.filters import (
     EVERYTHING,
@@ -51,7 +51,7 @@ from shoal.store.common.ports import Bounds, Hit, Removable
 from shoal.types import MAX_VERSION, EventFilter, Query, Snapshot, StreamInfo
 
 _SIZE = (  # as shoal.model.machine.sizes.row_bytes, but for the stream's name
-    f"{EVENT_ROOM} + length(e.event_id) + length(t.name) + length(e.data) + "
+    f"{EVENT_ROW_BYTES} + length(e.event_id) + length(t.name) + length(e.data) + "
     "ifnull(length(e.metadata), 0) + ifnull(length(e.tags), 0)"
 )
 _SNAPSHOT = "n.stream, n.version, n.epoch_us, n.data, n.content_type, n.metadata, n.metadata_type"

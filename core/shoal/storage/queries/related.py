@@ -9,7 +9,7 @@ from typing import Final
 
 import apsw
 
-from shoal.model.machine.machine import Row
+from shoal.model.rows import Row
 from shoal.storage.queries.filters import JOINS, fields, globs, in_order, in_scope, page_of
 from shoal.storage.queries.scanning import COST, VISIBLE, scalar, visible_arguments
 from shoal.store.common.ports import Bounds, Relation, ScanView

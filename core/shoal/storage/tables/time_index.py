@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 
 import apsw
 
-from shoal.model.machine.machine import Row
 from shoal.model.machine.sizes import row_bytes
+from shoal.model.rows import Row
 from shoal.model.time.event_time import FIRST_US, LAST_US
 from shoal.model.time.timestamps import Span
 from shoal.storage.tables.schema import CORRECTIONS, schema_of

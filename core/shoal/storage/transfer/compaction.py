@@ -2,7 +2,7 @@
 
 When much of one file is free, all databases are copied to files that can shrink. The copy becomes the next
 generation and is made while appends continue. It catches up from the journal, so the writer thread only has
-to replay the last few entries and switch over. After `leave_word` the copy is authoritative, even if power
+to replay the last few entries and switch over. After `write_intent` the copy is authoritative, even if power
 fails (shoal.storage.transfer.install).
 """
 
@@ -15,7 +15,7 @@ from collections.abc import Callable
 from functools import partial
 
 from shoal.storage.disk.files import Files
-from shoal.storage.disk.free_space import Room
+from shoal.storage.disk.free_space import FreeSpace
 from shoal.storage.disk.generation import Places
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.engine.engine import Engine
@@ -47,7 +47,7 @@ class Compaction:
         journal: Journal,
         writer: Writer,
         readers: dict[str, StoreReaders],
-        room: Room,
+        room: FreeSpace,
         *,
         undisturbed: asyncio.Lock,
         make_worker: Callable[[], Worker],

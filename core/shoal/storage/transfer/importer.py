@@ -36,7 +36,7 @@ from shoal.storage.transfer.chunk_format import (
     whole_digest,
 )
 from shoal.storage.transfer.incoming_generation import COMMIT_BYTES, Building
-from shoal.storage.transfer.install import Install, complete, leave_word
+from shoal.storage.transfer.install import Install, complete, write_intent
 
 
 class Importer:
@@ -219,7 +219,7 @@ class Importer:
                 f"the raft_snapshot is of entry {state.index}, and the journal begins at {journal.first_index}: "
                 "ask for a newer one"
             )
-        if not journal.has_room_to_reset():
+        if not journal.has_space_to_reset():
             raise self._full()
         building = self._building
         with self._refusing():
@@ -234,7 +234,7 @@ class Importer:
             building.replaces,
             old_stores,
         )
-        leave_word(self._files, self._places, install)
+        write_intent(self._files, self._places, install)
         complete(self._files, self._places, journal, install)
         return state.index, state.term
 

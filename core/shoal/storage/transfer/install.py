@@ -39,7 +39,7 @@ class Install(msgspec.Struct, frozen=True, array_like=True):
     old_stores: Sequence[tuple[str, int]]
 
 
-def leave_word(files: Files, places: Places, install: Install) -> None:
+def write_intent(files: Files, places: Places, install: Install) -> None:
     """Write the intent record, after which the install completes even if power fails.
 
     The new generation must already be durable, including its directory entries.

@@ -18,7 +18,7 @@ from shoal.storage.engine.readers import StoreReaders
 from shoal.storage.journal.journal import Journal
 from shoal.storage.journal.segment import Record
 from shoal.storage.tables.database import open_connection
-from shoal.storage.transfer.install import INSTALL, Install, empty, leave_word, remove_replaced
+from shoal.storage.transfer.install import INSTALL, Install, empty, remove_replaced, write_intent
 from shoal.types import MAX_VERSION
 
 MARGIN_BYTES = 4 * 1024 * 1024
@@ -192,7 +192,7 @@ class Copy:
         with self._or_stopped():
             copied.raise_file_level(engine.file_level)
             self._apply_again(copied)
-            leave_word(self._files, self._places, self._planned)
+            write_intent(self._files, self._places, self._planned)
         write_current(self._files, self._places.root, self._planned.generation)
         engine.move_to(copied)
         self._copied = None

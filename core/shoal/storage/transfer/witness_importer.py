@@ -27,7 +27,7 @@ class ManifestOnly:
         told = self._manifest
         if told.index < journal.first_index or journal.term_at(told.index) == told.term:
             raise TransferRefused(f"entry {told.index} has come meanwhile: the journal stays as it is")
-        if not journal.has_room_to_reset():
+        if not journal.has_space_to_reset():
             raise DiskFull(DISK_FULL)
         journal.reset_to(told.index, told.term, told.configuration, told.configuration_index)
         return told.index, told.term

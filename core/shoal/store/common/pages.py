@@ -11,8 +11,8 @@ from typing import Any, Final, TypeVar
 
 from shoal.base.caller_warnings import warn_caller
 from shoal.errors import TruncatedReadWarning
-from shoal.model.machine.machine import Row
 from shoal.model.machine.sizes import row_bytes
+from shoal.model.rows import Row
 from shoal.types import CaughtUp, DefaultCount, Direction, Event, EventsPage
 
 T = TypeVar("T")

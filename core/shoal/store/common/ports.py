@@ -10,10 +10,11 @@ import msgspec
 from shoal.model.delivery.selectors import Selector
 from shoal.model.machine.commands import CatalogCommand
 from shoal.model.machine.head import Head
-from shoal.model.machine.machine import Change, Row, StoreState
+from shoal.model.machine.machine import Change, StoreState
 from shoal.model.machine.removed_positions import NOTHING_REMOVED, Removed
 from shoal.model.machine.stored_ids import StoredId
 from shoal.model.reads.series import Series, SeriesQuery
+from shoal.model.rows import Row
 from shoal.model.time.timestamps import Span
 from shoal.types import Direction, EventFilter, Query, Snapshot, StreamInfo
 

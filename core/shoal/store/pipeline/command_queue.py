@@ -91,13 +91,13 @@ class CommandQueue:
 
     def _pass_on(self, batch: list[Pending], leader: str) -> None:
         now_ms = self._clock.monotonic_ms()
-        if not self._forwarding.pass_on(batch, leader, self._consensus.term, now_ms):
+        if not self._forwarding.forward(batch, leader, self._consensus.term, now_ms):
             self.lanes.put_back(batch)
             self._loop.call_later(SWEEP_MS / 1_000, self._wake)
         elif self.lanes.waiting:
             self._wake()  # there were more than fit in one entry
 
-    def hear_refusal(self, refused: Refused) -> None:
+    def receive_refusal(self, refused: Refused) -> None:
         """Answer a command that the leader has refused, or queue it again for the next leader."""
         pending = self._forwarding.refused(refused)
         if pending is not None:

@@ -122,7 +122,7 @@ class StoreContext:
         """The state of the store in memory. Raises ShuttingDown if the store is closed, NotFound if it was dropped."""
         memory = self.sequencer.stores.get(self.name)
         if memory is None or self._closed:
-            raise self.over()
+            raise self.closed_error()
         return memory
 
     @property
@@ -136,9 +136,9 @@ class StoreContext:
 
     def _require_open(self) -> None:
         if self._closed:
-            raise self.over()
+            raise self.closed_error()
 
-    def over(self) -> ShoalError:
+    def closed_error(self) -> ShoalError:
         """The error for calls to a store that is closed or was dropped."""
         if self.is_inherited:
             return not_ours(f"store {self.name!r}")
@@ -164,7 +164,7 @@ class StoreContext:
         Raises the errors of `memory`.
         """
         self._require_open()
-        self.sequencer.hand_over()
+        self.sequencer.flush()
         return await self.reader.run_on_writer(query, *arguments)
 
     async def read_barrier(self, consistency: Consistency | None) -> None:

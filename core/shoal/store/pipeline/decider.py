@@ -302,7 +302,7 @@ class Decider:
         """Whether there are enough collected entries to wake the writer thread."""
         return self._held_commands >= HELD_COMMANDS or self._held_bytes >= HELD_BYTES
 
-    def hand_over(self) -> None:
+    def flush(self) -> None:
         """Give the decided entries to the writer thread.
 
         This happens after the next proposal, so that the writer works while the disk syncs, and not while callers

@@ -119,7 +119,7 @@ class Forwarding:
         """Send everything again before new commands, because it may be lost. This keeps the order of commands."""
         self._lost = True
 
-    def pass_on(self, batch: Sequence[Pending], leader: str, term: int, now_ms: int) -> bool:
+    def forward(self, batch: Sequence[Pending], leader: str, term: int, now_ms: int) -> bool:
         """Send commands to the leader. Returns false if they could not be sent."""
         if self._lost and not self.resend(leader, term, now_ms):
             return False

@@ -51,7 +51,7 @@ class UnderWay(msgspec.Struct, eq=False):
     searching: bool = False
 
 
-def needs_room(command: Command) -> bool:
+def needs_space(command: Command) -> bool:
     """Whether the command is refused while the disk is full. All others free space, or settle events that use it.
 
     An append to a system stream is part of a removal, which frees more space than the append takes. A private

@@ -39,7 +39,7 @@ from shoal.store.pipeline.decider import Counters, Decidable, Decider, committed
 from shoal.store.pipeline.forwarding import Forwarding, Refused
 from shoal.store.pipeline.from_followers import FromFollowers
 from shoal.store.pipeline.lanes import Lanes, Pending
-from shoal.store.pipeline.proposal import UnderWay, make_proposal, needs_room, storable
+from shoal.store.pipeline.proposal import UnderWay, make_proposal, needs_space, storable
 from shoal.store.state.memory import StoreMemory
 
 BACKLOG_HIGH = 4_000
@@ -151,7 +151,7 @@ class Sequencer:
         return future
 
     def _require_room(self, command: Command) -> None:
-        if self.disk_full is not None and needs_room(command):
+        if self.disk_full is not None and needs_space(command):
             self.counters.refused += 1
             raise DiskFull(self.disk_full.detail)
 
@@ -206,7 +206,7 @@ class Sequencer:
         if self._under_way is not None or self._broken:
             return
         if self._applier.backlog > BACKLOG_HIGH:
-            self.hand_over()
+            self.flush()
             return
         if self.committed_entries:
             self._begin(self.committed_entries.take())
@@ -218,7 +218,7 @@ class Sequencer:
         elif not self._busy:
             self._idle.set()
         if not batch or self._decider.holds_many:
-            self.hand_over()
+            self.flush()
 
     def _propose(self, batch: list[Pending], *, use_reserve: bool) -> None:
         proposal = make_proposal(batch, self._decider, self._clock, self._event_time)
@@ -300,9 +300,9 @@ class Sequencer:
         """Repeat commands that were passed on, because they may be lost."""
         self._forwarding.connection_broke()
 
-    def hear_refusal(self, refused: Refused) -> None:
+    def receive_refusal(self, refused: Refused) -> None:
         """Handle the leader's refusal of a command from this node."""
-        self._queue.hear_refusal(refused)
+        self._queue.receive_refusal(refused)
 
     # -- deciding --------------------------------------------------------------------------------
 
@@ -357,9 +357,9 @@ class Sequencer:
         self._queue.lanes.put_back(batch)  # it will never be applied, so the next leader can have it
         self._wake()
 
-    def hand_over(self) -> None:
-        """Give decided entries to the writer thread. See Decider.hand_over."""
-        self._decider.hand_over()
+    def flush(self) -> None:
+        """Give decided entries to the writer thread. See Decider.flush."""
+        self._decider.flush()
 
     def _break(self, error: BaseException) -> None:
         self.give_up(error)
@@ -378,7 +378,7 @@ class Sequencer:
         """Refuse appends. Commands that free space are proposed once more, and may use the reserve."""
         again: list[Pending] = []
         for pending in batch:
-            if needs_room(pending.command) or pending.size < 0:
+            if needs_space(pending.command) or pending.size < 0:
                 pending.fail(DiskFull(error.detail))
                 self.counters.refused += 1
             else:
@@ -426,7 +426,7 @@ class Sequencer:
             self._wake()
             self._keep_sweeping()
             await self._idle.wait()
-        self.hand_over()
+        self.flush()
 
 
 def _ignore(*_: object) -> None:

@@ -15,7 +15,6 @@ from shoal.model.machine.head import Head
 from shoal.model.machine.machine import (
     Change,
     DocumentSaved,
-    Row,
     RowsAppended,
     StoreState,
     StreamCut,
@@ -31,6 +30,7 @@ from shoal.model.machine.subscriptions import (
     SubscriptionState,
 )
 from shoal.model.reads.query import compile_filter
+from shoal.model.rows import Row
 from shoal.model.time.timestamps import happened, span_of
 from shoal.store.state.tail import MemoryTail
 from shoal.types import EventFilter, Query

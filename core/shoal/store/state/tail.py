@@ -13,9 +13,9 @@ from itertools import islice
 from operator import itemgetter
 from typing import NamedTuple
 
-from shoal.model.machine.machine import Row
 from shoal.model.machine.stored_ids import decode_tags
 from shoal.model.reads.query import items_of
+from shoal.model.rows import Row
 from shoal.model.time.corrections import Corrections, corrected_rows
 from shoal.types import EventFilter, QueryItem
 

@@ -9,7 +9,7 @@ from shoal.base.wildcard import compile_wildcard
 from shoal.errors import InvalidRequest, StreamNotFound, StreamTombstoned
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.machine.head import Head
-from shoal.model.machine.machine import Row
+from shoal.model.rows import Row
 from shoal.model.time.event_time import capped_us
 from shoal.model.time.steady_time import ClockState
 from shoal.model.time.timestamps import happened, moment

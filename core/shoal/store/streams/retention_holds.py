@@ -16,7 +16,7 @@ from shoal.model.machine.subscriptions import SubscriptionState, hold_ms, holds
 from shoal.store.pipeline.context import StoreContext
 from shoal.types import ANY_VERSION
 
-LOOKED_AT: Final = 20_000
+SCAN_LIMIT: Final = 20_000
 """How many events of a stream one query reads. Appends continue between the queries."""
 LOSSES: Final = "$retention"
 """The stream that records which events were removed before a subscription had settled them."""
@@ -77,8 +77,8 @@ async def backlogs(context: StoreContext, stream_id: str, first: int, end: int) 
 async def _names(context: StoreContext, stream_id: str, first: int, end: int) -> Removed:
     """The last positions of the event types and tags in a range of versions."""
     parts = []
-    for low in range(first, end, LOOKED_AT):
-        high = min(end, low + LOOKED_AT) - 1
+    for low in range(first, end, SCAN_LIMIT):
+        high = min(end, low + SCAN_LIMIT) - 1
         parts.append((await context.read_applied(context.queries.removable, stream_id, low, high)).removed)
     return together(parts)
 
@@ -107,7 +107,7 @@ def _selects_events(selector: Selector, removed: Removed, after: int) -> bool:
 async def record_losses(context: StoreContext, stream_id: str, lost: Sequence[Backlog], end: int) -> None:
     """Record in a system stream what subscriptions lose when the events before version `end` are removed.
 
-    The record is durable before the removal, even if the disk is full (`shoal.store.pipeline.proposal.needs_room`).
+    The record is durable before the removal, even if the disk is full (`shoal.store.pipeline.proposal.needs_space`).
     Raises DiskFull if even the reserve has no room. Then nothing may be removed.
     """
     for start in range(0, len(lost), RECORDED_AT_ONCE):

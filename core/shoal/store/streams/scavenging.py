@@ -20,7 +20,7 @@ from shoal.store.streams.removals import (
     first_young,
     require_cover,
 )
-from shoal.store.streams.retention_holds import LOOKED_AT, backlogs, record_losses
+from shoal.store.streams.retention_holds import SCAN_LIMIT, backlogs, record_losses
 from shoal.store.streams.stream_reads import StreamReads
 from shoal.types import Moment, Scavenged
 
@@ -93,7 +93,7 @@ class LocalScavenging(StreamReads, RemovesMatching):
     async def _size(self, stream_id: str, head: Head, end: int) -> int:
         """The bytes of the events before version `end`. For many events it is an estimate that reads none of them."""
         context, start = self._context, head.visible_from
-        if end - start <= LOOKED_AT:
+        if end - start <= SCAN_LIMIT:
             part = await context.read_applied(context.queries.removable, stream_id, start, end - 1)
             return part.bytes
         kept = head.version + 1 - end
@@ -104,7 +104,7 @@ class LocalScavenging(StreamReads, RemovesMatching):
 
         Returns their bytes.
         """
-        size, at, width = 0, start, LOOKED_AT
+        size, at, width = 0, start, SCAN_LIMIT
         found = Removable()
         while at < end:
             stop = min(end, at + width)

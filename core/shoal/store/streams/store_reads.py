@@ -9,9 +9,9 @@ from typing import Any, Literal
 from shoal.base.ids import pack
 from shoal.errors import Ambiguous, NotFound
 from shoal.model.machine import payload
-from shoal.model.machine.machine import Row
 from shoal.model.machine.sizes import row_bytes
 from shoal.model.reads.query import batch, check_filter, query_filter, scope_of, tags_filter, types_filter
+from shoal.model.rows import Row
 from shoal.store.common.checks import check_range, is_backward, page_size
 from shoal.store.common.pages import follow, following, take
 from shoal.store.common.ports import Bounds

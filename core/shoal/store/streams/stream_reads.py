@@ -11,8 +11,8 @@ from shoal.base.wildcard import compile_wildcard
 from shoal.errors import NotFound, StreamNotFound, StreamTombstoned
 from shoal.model.machine import payload
 from shoal.model.machine.head import Head
-from shoal.model.machine.machine import Row
 from shoal.model.machine.sizes import row_bytes
+from shoal.model.rows import Row
 from shoal.model.time.timestamps import ALWAYS, Span, between, happened
 from shoal.store.by_time import ReadsByTime
 from shoal.store.common.checks import check_range, is_backward, page_size

@@ -17,7 +17,7 @@ COMMAND_BYTES = 64
 POSITION_BYTES = 10
 
 
-class Settling:
+class AckWriter:
     """Replicates the changes of one subscription. `settled` is called after each attempt with its success."""
 
     def __init__(

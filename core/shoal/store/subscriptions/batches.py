@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 
 from shoal.model.delivery.delivery import Delivery
 from shoal.model.delivery.window import LEASED, Item
-from shoal.model.machine.machine import Row
+from shoal.model.rows import Row
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.subscriptions.ack_writer import Settling
-from shoal.store.subscriptions.delivery_log import Notices
+from shoal.store.subscriptions.ack_writer import AckWriter
+from shoal.store.subscriptions.delivery_log import DeliveryLog
 from shoal.store.subscriptions.source import AHEAD_BYTES, Source
 from shoal.types import Delivered
 
@@ -19,14 +19,14 @@ ADVANCE = 100_000
 """The checkpoint is stored after this many positions without a match, so that a restart need not search them again."""
 
 
-class Leasing:
+class Batcher:
     """Makes one batch at a time for a pump. `wake` wakes its waiting consumers, and `replicate` has changes stored."""
 
     def __init__(
         self,
         context: StoreContext,
         name: str,
-        notices: Notices,
+        notices: DeliveryLog,
         *,
         wake: Callable[[], None],
         replicate: Callable[[], None],
@@ -37,7 +37,7 @@ class Leasing:
         self._wake = wake
         self._replicate = replicate
 
-    def begin(self, delivery: Delivery, source: Source, settling: Settling) -> None:
+    def begin(self, delivery: Delivery, source: Source, settling: AckWriter) -> None:
         """Lease from this delivery, at the start and after each reset. A batch that is being made comes out empty."""
         self._delivery = delivery
         self._source = source

@@ -8,13 +8,8 @@ from typing import Any, Final
 
 from shoal import telemetry
 from shoal.errors import InvalidRequest, NotFound
-from shoal.model.delivery.definitions import (
-    check_subscription_name,
-    join_options,
-    make_definition,
-    make_options,
-    round_numbers,
-)
+from shoal.model.delivery.definitions import join_options, make_definition, make_options, round_numbers
+from shoal.model.encoding.names import check_subscription_name
 from shoal.model.machine.commands import (
     ChangeSubscription,
     CreateSubscription,
@@ -24,7 +19,7 @@ from shoal.model.machine.commands import (
     SubscriptionCommand,
 )
 from shoal.model.machine.feature_levels import SELECTORS_EXACT
-from shoal.model.machine.subscriptions import SubscriptionAnswer, SubscriptionState, subscription_not_found
+from shoal.model.machine.subscriptions import SubscriptionResult, SubscriptionState, subscription_not_found
 from shoal.store.api import SubscriptionCheck as Check
 from shoal.store.common.checks import check_range
 from shoal.store.pipeline.context import StoreContext
@@ -202,8 +197,8 @@ class DefinedSubscriptions:
             raise subscription_not_found(name)
         return state
 
-    async def _submit(self, command: SubscriptionCommand, size: int = COMMAND_BYTES) -> SubscriptionAnswer:
-        answer: SubscriptionAnswer = await self._context.submit(command, command.name, size)
+    async def _submit(self, command: SubscriptionCommand, size: int = COMMAND_BYTES) -> SubscriptionResult:
+        answer: SubscriptionResult = await self._context.submit(command, command.name, size)
         return answer
 
     def _tell(self, event: telemetry.EventName, name: str, **metadata: Any) -> None:

@@ -11,7 +11,7 @@ from shoal.model.delivery.window import Item
 _log = logging.getLogger(__name__)
 
 
-class Notices:
+class DeliveryLog:
     """Reports about the subscription `name` of a store."""
 
     def __init__(self, store: str, name: str) -> None:

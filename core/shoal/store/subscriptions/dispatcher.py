@@ -14,10 +14,10 @@ from shoal.model.delivery.window import Item
 from shoal.model.machine.commands import Settle
 from shoal.model.machine.subscriptions import SubscriptionChanged, SubscriptionState, subscription_not_found
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.subscriptions.ack_writer import COMMAND_BYTES, POSITION_BYTES, Settling
-from shoal.store.subscriptions.batches import REPLAY_ROWS, Leasing
-from shoal.store.subscriptions.delivery_log import Notices
-from shoal.store.subscriptions.open_calls import Visit, Visits
+from shoal.store.subscriptions.ack_writer import COMMAND_BYTES, POSITION_BYTES, AckWriter
+from shoal.store.subscriptions.batches import REPLAY_ROWS, Batcher
+from shoal.store.subscriptions.delivery_log import DeliveryLog
+from shoal.store.subscriptions.open_calls import OpenCall, OpenCalls
 from shoal.store.subscriptions.source import Source
 from shoal.store.subscriptions.wakeup_index import Exchange
 from shoal.types import Delivered, NackAction
@@ -26,7 +26,7 @@ PAUSE_S = 1
 """How long to wait before consumers try again after a settlement could not be stored."""
 
 
-class Pump:
+class Dispatcher:
     """Delivers a subscription while it has consumers. `resumed` says that it existed before this node started."""
 
     def __init__(
@@ -46,13 +46,13 @@ class Pump:
         self._name = state.name
         self._lock = asyncio.Lock()
         self._loop = asyncio.get_running_loop()
-        self._visits = Visits()
+        self._visits = OpenCalls()
         self._attending: Counter[str] = Counter()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ms: int | None = None
         self._over: ShoalError | None = None
-        self._notices = Notices(context.name, state.name)
-        self._leasing = Leasing(
+        self._notices = DeliveryLog(context.name, state.name)
+        self._leasing = Batcher(
             context, state.name, self._notices, wake=self._wake, replicate=self._replicate
         )
         suspects = context.memory.state.position if resumed else 0
@@ -63,7 +63,7 @@ class Pump:
 
     def _begin(self, state: SubscriptionState, delivery: Delivery) -> None:
         self.delivery = delivery
-        self._settling = Settling(self._context, self._name, delivery, self._on_settled)
+        self._settling = AckWriter(self._context, self._name, delivery, self._on_settled)
         self._source = Source(self._context, self._exchange, self._selector, state.checkpoint)
         self._leasing.begin(delivery, self._source, self._settling)
 
@@ -87,7 +87,7 @@ class Pump:
                 self.delivery.consumers.end_call(consumer, self._context.now_ms())
                 self._set_timer()
 
-    async def attend(self, consumer: str, wait_ms: int) -> str | None:
+    async def keep_alive(self, consumer: str, wait_ms: int) -> str | None:
         """Keep a consumer registered for `wait_ms`. With strategy `single`, returns the name of the active consumer.
 
         If this is cancelled, the consumer's process has ended, and the consumer is removed at once, unless another call
@@ -132,7 +132,7 @@ class Pump:
                 f"after an event was overdue; what it settles counts until others have it. Connect again for more"
             )
 
-    def _enter(self, consumer: str, *, pushed: bool = False) -> Visit:
+    def _enter(self, consumer: str, *, pushed: bool = False) -> OpenCall:
         self._check()
         self._expire()
         self.delivery.consumers.begin_call(consumer, self._context.now_ms(), pushed=pushed)
@@ -153,7 +153,7 @@ class Pump:
         self._wake()
         self._set_timer()
 
-    async def _take(self, visit: Visit, count: int, wait_ms: int | None) -> list[Delivered]:
+    async def _take(self, visit: OpenCall, count: int, wait_ms: int | None) -> list[Delivered]:
         deadline_ms = None if wait_ms is None else self._context.now_ms() + wait_ms
         while True:
             self._check()
@@ -188,7 +188,7 @@ class Pump:
 
     # -- waiting ---------------------------------------------------------------------------------
 
-    async def _wait(self, visit: Visit, deadline_ms: int | None, *, listen: bool) -> bool:
+    async def _wait(self, visit: OpenCall, deadline_ms: int | None, *, listen: bool) -> bool:
         """Wait until there may be events for the consumer. Returns false when the time is over."""
         self._check()
         delivery, source = self.delivery, self._source
@@ -362,7 +362,7 @@ class Pump:
     def _restart(self, state: SubscriptionState) -> None:
         self._settling.stop(NotFound("the subscription was reset meanwhile", subscription=self._name))
         self._source.close()
-        self._begin(state, self.delivery.next_life(state))
+        self._begin(state, self.delivery.next_generation(state))
         self._wake()
 
     def unblock(self, stream_id: str) -> None:
@@ -376,7 +376,7 @@ class Pump:
         """
         if self._over is not None:
             return
-        self._over = self._context.over()
+        self._over = self._context.closed_error()
         for consumer in self.delivery.consumers.names:
             self.delivery.leave(consumer, self._context.now_ms(), lost=False)
         self._wake()

@@ -42,8 +42,8 @@ class Extensions:
         now_ms, timeout_ms = self._now_ms(), state.options.ack_timeout_ms
         return {
             position: now_ms + timeout_ms
-            for position, heard_ms in self._of(state).items()
-            if now_ms - heard_ms < 2 * timeout_ms
+            for position, last_seen_ms in self._of(state).items()
+            if now_ms - last_seen_ms < 2 * timeout_ms
         }
 
     def _of(self, state: SubscriptionState) -> dict[int, int]:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 
-class Visit:
+class OpenCall:
     """An open pull or push.
 
     `left` says that the consumer is gone. It has left, or (`silent`) it has settled nothing for too long.
@@ -26,20 +26,20 @@ class Visit:
             self.woken.set_result(None)
 
 
-class Visits:
+class OpenCalls:
     """The open calls, at most one for each consumer."""
 
     def __init__(self) -> None:
-        self._open: dict[str, Visit] = {}
+        self._open: dict[str, OpenCall] = {}
 
     @property
-    def waiting(self) -> list[Visit]:
+    def waiting(self) -> list[OpenCall]:
         """The calls that are waiting."""
         return [visit for visit in self._open.values() if visit.woken is not None]
 
-    def begin(self, consumer: str) -> Visit:
+    def begin(self, consumer: str) -> OpenCall:
         """Start a call of a consumer."""
-        visit = self._open[consumer] = Visit(consumer)
+        visit = self._open[consumer] = OpenCall(consumer)
         return visit
 
     def end(self, consumer: str, *, silent: bool = False) -> None:
@@ -49,7 +49,7 @@ class Visits:
             visit.left, visit.silent = True, silent
             visit.wake()
 
-    async def wait(self, visit: Visit, delay_s: float | None) -> bool:
+    async def wait(self, visit: OpenCall, delay_s: float | None) -> bool:
         """Wait until the call is woken. Returns false when the time is over."""
         visit.woken = asyncio.get_running_loop().create_future()
         try:

@@ -13,7 +13,7 @@ from shoal.store.common.pages import follow
 from shoal.store.subscriptions.ack_writer import POSITION_BYTES
 from shoal.store.subscriptions.batches import REPLAY_ROWS
 from shoal.store.subscriptions.definitions import COMMAND_BYTES, DefinedSubscriptions
-from shoal.store.subscriptions.dispatcher import Pump
+from shoal.store.subscriptions.dispatcher import Dispatcher
 from shoal.types import DEFAULT_COUNT, MAX_VERSION, ParkedEvent, ParkedPage
 
 
@@ -21,7 +21,7 @@ class ParkingSubscriptions(DefinedSubscriptions, ABC):
     """See shoal.store.parked_api.Parking."""
 
     @abstractmethod
-    async def _pump(self, name: str) -> Pump:
+    async def _pump(self, name: str) -> Dispatcher:
         """The subscription's pump. Raises NoLeader."""
 
     async def parked(

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from typing import Any
 
 from shoal.model.delivery.selectors import Selector
-from shoal.model.machine.machine import Row
 from shoal.model.machine.sizes import row_bytes
+from shoal.model.rows import Row
 from shoal.store.common.ports import Bounds, Queries
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.subscriptions.wakeup_index import Exchange

@@ -24,12 +24,12 @@ from shoal.model.delivery.selectors import compile_selector
 from shoal.model.encoding.names import check_text
 from shoal.model.machine.commands import ExtendLeases
 from shoal.model.machine.feature_levels import EXTENSIONS_SHARED
-from shoal.model.machine.machine import Row
 from shoal.model.machine.subscriptions import (
     SubscriptionChange,
     SubscriptionDeleted,
     SubscriptionState,
 )
+from shoal.model.rows import Row
 from shoal.store.api import SubscriptionCheck as Check
 from shoal.store.common.checks import check_events, check_range, page_size
 from shoal.store.consumer.consumer import PullingConsumer, own_name
@@ -38,7 +38,7 @@ from shoal.store.streams.retention_holds import hold_expired_us, selects_stream
 from shoal.store.streams.streams import LocalStreams
 from shoal.store.subscriptions.ack_writer import POSITION_BYTES
 from shoal.store.subscriptions.definitions import COMMAND_BYTES
-from shoal.store.subscriptions.dispatcher import Pump
+from shoal.store.subscriptions.dispatcher import Dispatcher
 from shoal.store.subscriptions.lag import Lag
 from shoal.store.subscriptions.lease_extensions import Extensions
 from shoal.store.subscriptions.parking import ParkingSubscriptions
@@ -57,7 +57,7 @@ MAX_DELAY_MS = 86_400_000
 MAX_LEASES = 10_000
 REASON_BYTES = 1_000
 CONSUMER_BYTES = 128
-LOOKED_AT = 100_000
+SCAN_LIMIT = 100_000
 """How many payloads one call searches at most to count lags."""
 COUNTING_STEPS = 200
 """How many steps of a few milliseconds one call takes at most to count lags."""
@@ -75,7 +75,7 @@ class LocalSubscriptions(ParkingSubscriptions):
         self._streams = streams
         self._exchange = Exchange()
         self._extensions = Extensions(context.now_ms)
-        self._pumps: dict[str, Pump] = {}
+        self._pumps: dict[str, Dispatcher] = {}
         self._counts: dict[str, tuple[int, int]] = {}
         self._lags: dict[str, Lag] = {}
         self._closed = False
@@ -257,11 +257,14 @@ class LocalSubscriptions(ParkingSubscriptions):
         """Make leased events ready again that could not be sent to their consumer. This does not count as a failure."""
         (await self._pump(name)).give_back([read_lease(token) for token in leases])
 
-    async def attend(self, name: str, consumer: str, wait_ms: int) -> str | None:
-        """Keep a consumer registered while it lives. If this is cancelled, its process has ended. See Pump.attend."""
+    async def keep_alive(self, name: str, consumer: str, wait_ms: int) -> str | None:
+        """Keep a consumer registered while it lives. If this is cancelled, its process has ended.
+
+        See Pump.keep_alive.
+        """
         check_text(consumer, CONSUMER_BYTES, "consumer")
         check_range("wait_ms", wait_ms, 0, MAX_WAIT_MS)
-        return await (await self._pump(name)).attend(consumer, wait_ms)
+        return await (await self._pump(name)).keep_alive(consumer, wait_ms)
 
     async def leave(self, name: str, consumer: str) -> None:
         """See shoal.store.api.Subscriptions."""
@@ -279,7 +282,7 @@ class LocalSubscriptions(ParkingSubscriptions):
         if leading:
             self._resumed = set(self._context.memory.subscriptions)
 
-    async def _pump(self, name: str) -> Pump:
+    async def _pump(self, name: str) -> Dispatcher:
         """The subscription's pump, which is created if necessary. Raises NoLeader on a node that does not lead."""
         term = self._led_term()
         state = await self._state_here(name)
@@ -296,14 +299,14 @@ class LocalSubscriptions(ParkingSubscriptions):
             blocked = await self._context.read_applied(self._context.queries.parked_streams, name)
             state = self._require_same(name, state.created_us)
         if self._closed:
-            raise self._context.over()
+            raise self._context.closed_error()
         if self._led_term() != term:  # another leader may have delivered events with the same leases
             raise _not_leading(self._context)
         if name not in self._pumps:
             selector = compile_selector(state.definition)
             resumed = name in self._resumed
             self._resumed.discard(name)
-            self._pumps[name] = Pump(
+            self._pumps[name] = Dispatcher(
                 self._context,
                 self._exchange,
                 state,
@@ -381,7 +384,7 @@ class LocalSubscriptions(ParkingSubscriptions):
 
     async def _count(self, state: SubscriptionState, sharing: int) -> None:
         """Continue counting, with a part of the limits if `sharing` subscriptions are counted in this call."""
-        await self._lag(state).count(max(2, COUNTING_STEPS // sharing), max(1, LOOKED_AT // sharing))
+        await self._lag(state).count(max(2, COUNTING_STEPS // sharing), max(1, SCAN_LIMIT // sharing))
 
     def _lag(self, state: SubscriptionState) -> Lag:
         """What is known of the subscription's unsettled events without reading from the database."""

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from shoal.model.machine.machine import Row
 from shoal.model.machine.stored_ids import decode_tags
+from shoal.model.rows import Row
 from shoal.store.state.pattern_cache import Patterns
 
 Routes = Sequence[tuple[str, str]]

@@ -186,6 +186,6 @@ async def _append_slowly(data_dir: Path, seconds: int, clock: FakeClock) -> int:
 
 
 def _means(clock: FakeClock) -> Any:
-    from shoal.node.node import Means
+    from shoal.node.node import Dependencies
 
-    return Means(clock=clock)
+    return Dependencies(clock=clock)

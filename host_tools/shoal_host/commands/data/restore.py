@@ -58,7 +58,7 @@ def restore(
     """
     from shoal.__main__ import read_config
     from shoal.node.restore import restore as fill
-    from shoal.storage.dependencies import Means
+    from shoal.storage.dependencies import Dependencies
     from shoal.storage.transfer.backup_file import BackupFile
 
     given = {"config": config, "data_dir": str(data_dir), "node_id": node_id, "cluster_id": cluster_id}
@@ -67,7 +67,7 @@ def restore(
         backups = [BackupFile(path, work.advance) for path in files]
     with LongWork("restoring", in_bytes=True) as work:
         try:
-            board = fill(backups, settings, Means(), work.advance)
+            board = fill(backups, settings, Dependencies(), work.advance)
         except DiskFull as error:
             raise Failure(error.detail, UNAVAILABLE) from error
         except KeyboardInterrupt:

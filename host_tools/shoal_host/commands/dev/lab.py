@@ -14,7 +14,7 @@ import click
 from shoal_host.arguments.options import json_option
 from shoal_host.terminal.exits import ERROR, one_line
 from shoal_host.terminal.output import note, print_json, print_table
-from shoal_host.terminal.signals import run_until_told
+from shoal_host.terminal.signals import run_until_signalled
 
 if TYPE_CHECKING:
     from shoal_host.lab.report import Report
@@ -113,7 +113,7 @@ def lab(
             asked=bool(wanted),
         )
         try:
-            report = run_until_told(run(plan, _tell))
+            report = run_until_signalled(run(plan, _tell))
         except BaseException:
             if data_dir is None:
                 note(f"shoal: what there is stays in {directory}")

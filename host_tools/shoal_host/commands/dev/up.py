@@ -30,7 +30,7 @@ from shoal_host.local.node import (
 from shoal_host.local.own_token import OwnToken
 from shoal_host.terminal.browser import open_in_browser
 from shoal_host.terminal.exits import json_document, one_line
-from shoal_host.terminal.output import note, own_name, say
+from shoal_host.terminal.output import note, own_name, print_status
 from shoal_host.terminal.signals import ending_signals
 
 
@@ -211,14 +211,14 @@ class _Board:
 
     def _announce(self, node: LocalNode) -> None:
         if self._as_json:
-            say(json_document({"nodes": [node.fields()]}).decode())
+            print_status(json_document({"nodes": [node.fields()]}).decode())
             return
-        say(f"The board {one_line(node.node_id)} answers at {node.url}")
-        say(f"Its data is in {node.data_dir}")
+        print_status(f"The board {one_line(node.node_id)} answers at {node.url}")
+        print_status(f"Its data is in {node.data_dir}")
         stream = f" board-{node.node_id}" if self._interval_s is not None else ""
         url = "" if node.url == DEFAULT_URL else f" --url {node.url}"
-        say(f"Follow it from another terminal: {own_name()} tail{stream}{url}")
-        say("Ctrl-C stops it; the data stays.\n")
+        print_status(f"Follow it from another terminal: {own_name()} tail{stream}{url}")
+        print_status("Ctrl-C stops it; the data stays.\n")
 
 
 def _log(line: str) -> None:

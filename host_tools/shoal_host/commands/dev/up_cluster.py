@@ -30,7 +30,7 @@ from shoal_host.local.node import (
 from shoal_host.local.own_token import OWN_NAME, OwnToken
 from shoal_host.terminal.browser import open_in_browser
 from shoal_host.terminal.exits import json_document, one_line
-from shoal_host.terminal.output import note, own_name, say
+from shoal_host.terminal.output import note, own_name, print_status
 from shoal_host.terminal.signals import ending_signals
 
 _POLL_S: Final = 0.1
@@ -271,7 +271,7 @@ async def _tell_leader(boards: LocalCluster, told: str) -> None:
         await asyncio.sleep(_LOOK_S)
         leader = await boards.leader()
         if leader is not None and leader != told:
-            say(f"{one_line(leader)} leads now")
+            print_status(f"{one_line(leader)} leads now")
             told = leader
 
 
@@ -282,7 +282,7 @@ async def _listen(boards: LocalCluster) -> None:
     loop.add_reader(sys.stdin, lambda: lines.put_nowait(sys.stdin.readline()))
     try:
         while line := await lines.get():
-            say(await boards.obey(line))
+            print_status(await boards.obey(line))
     finally:
         loop.remove_reader(sys.stdin)
 
@@ -290,16 +290,18 @@ async def _listen(boards: LocalCluster) -> None:
 def _announce(boards: LocalCluster, leader: str, *, as_json: bool) -> None:
     nodes = [boards.nodes[number] for number in sorted(boards.nodes)]
     if as_json:
-        say(json_document({"nodes": [node.fields() for node in nodes]}).decode())
+        print_status(json_document({"nodes": [node.fields() for node in nodes]}).decode())
         return
     for node in nodes:
-        say(f"The board {one_line(node.node_id)} answers at {node.url}, its data is in {node.data_dir}")
-    say(f"{one_line(leader)} leads; append and read at any of them:")
-    say(f'  {own_name()} append greetings said \'{{"text": "hello"}}\' --url {nodes[-1].url}')
-    say(f"  {own_name()} read greetings --url {nodes[0].url}")
+        print_status(
+            f"The board {one_line(node.node_id)} answers at {node.url}, its data is in {node.data_dir}"
+        )
+    print_status(f"{one_line(leader)} leads; append and read at any of them:")
+    print_status(f'  {own_name()} append greetings said \'{{"text": "hello"}}\' --url {nodes[-1].url}')
+    print_status(f"  {own_name()} read greetings --url {nodes[0].url}")
     if sys.stdin.isatty():
-        say("k2 and Enter kill board 2, s2 starts it again, p2 pauses it, c2 lets it go on.")
-    say("Ctrl-C stops them; the data stays.\n")
+        print_status("k2 and Enter kill board 2, s2 starts it again, p2 pauses it, c2 lets it go on.")
+    print_status("Ctrl-C stops them; the data stays.\n")
 
 
 def _signal(node: LocalNode, number: signal.Signals) -> None:

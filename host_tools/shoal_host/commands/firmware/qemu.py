@@ -17,7 +17,7 @@ from shoal_host.image.sources import card_layout
 from shoal_host.qemu.cards import TOKEN_FILE, advertise, make_cards
 from shoal_host.qemu.machine import EMULATED_BOARD, Machine, virt_arguments
 from shoal_host.terminal.exits import USAGE, Failure, one_line
-from shoal_host.terminal.output import own_name, say
+from shoal_host.terminal.output import own_name, print_status
 
 _PORT_STEP: Final = 10
 _HTTP_PORT: Final = 4589
@@ -92,7 +92,7 @@ def _prepare(board: str, image: Path, cards: list[Path]) -> None:
                 f"{directory} does not hold {len(cards)} cards and their token: name another --cards-dir, or remove it",
                 USAGE,
             )
-        say(
+        print_status(
             one_line(
                 f"Booting the cards in {directory}. To begin again from the image, remove that directory."
             )
@@ -107,7 +107,7 @@ def _prepare(board: str, image: Path, cards: list[Path]) -> None:
         read_extent(image, extent)
     directory.mkdir(parents=True, exist_ok=True)
     make_cards(image, cards)
-    say(one_line(f"Booting new cards in {directory}. That takes up to a minute for each."))
+    print_status(one_line(f"Booting new cards in {directory}. That takes up to a minute for each."))
 
 
 def _follow(machines: dict[str, Machine], export: str) -> None:
@@ -115,10 +115,10 @@ def _follow(machines: dict[str, Machine], export: str) -> None:
     while True:
         for name, machine in machines.items():
             for message in machine.new_messages():
-                say(one_line(f"{name}: {message}"))
+                print_status(one_line(f"{name}: {message}"))
                 if message.startswith("READY"):
                     if starting == {name}:
-                        say(
+                        print_status(
                             f"\nIn another terminal:\n  {export}\n  {own_name()} tail\nCtrl-C cuts the power.\n"
                         )
                     starting.discard(name)

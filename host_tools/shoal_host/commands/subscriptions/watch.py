@@ -13,7 +13,7 @@ from shoal.errors import StreamNotFound
 from shoal.model.delivery.selectors import compile_selector
 from shoal.model.event_json import event_fields
 from shoal.model.machine.commands import Definition
-from shoal.model.machine.machine import Row
+from shoal.model.rows import Row
 from shoal.store.api import Store
 from shoal.types import CaughtUp, Event, Subscription
 from shoal_host.arguments.options import NAME, Target, target_options, with_store

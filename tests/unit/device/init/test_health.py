@@ -35,9 +35,9 @@ class Booted:
         return self.health.check(store, data, uptime_s, 0)
 
     def work(self, seconds: int) -> None:
-        self.heartbeat.hear(b"READY=1\nSTATUS=answers", 0)
+        self.heartbeat.receive(b"READY=1\nSTATUS=answers", 0)
         for now_s in range(0, seconds + 1, 30):
-            self.heartbeat.hear(b"WATCHDOG=1", now_s)
+            self.heartbeat.receive(b"WATCHDOG=1", now_s)
             assert self.check(now_s) == "none"
 
     def hang(self, after_s: int = 0, data="ok"):
@@ -58,7 +58,7 @@ def test_a_hanging_store_resets_the_board_and_the_next_boot_knows_why(tmp_path: 
 def test_a_status_without_a_heartbeat_does_not_count(tmp_path: Path) -> None:
     board = Booted(tmp_path)
     board.work(0)
-    board.heartbeat.hear(b"STATUS=the disk does not respond", 100)
+    board.heartbeat.receive(b"STATUS=the disk does not respond", 100)
     assert board.check(121) == "reset-board"
     assert "the disk does not respond" in board.notes.notes[0].reason
 

@@ -129,3 +129,9 @@ def test_a_script_is_told_when_the_default_count_left_events_out(
 
 def test_finding_nothing_is_reported(shoal: Shell) -> None:
     assert shoal("query", "--csv").stderr == "no event was found\n"
+
+
+def test_lines_keep_characters_that_only_affect_the_layout(shoal: Shell) -> None:
+    text = "21\u00a0°C \U0001f469\u200d\U0001f33e"
+    shoal("append", "bed", "noted", f'"{text}"')
+    assert text in shoal("read", "bed").stdout

@@ -10,7 +10,7 @@ import pytest
 
 from shoal.base.address import split_address
 from shoal_host.lab.network import Proxies
-from shoal_host.lab.proxy import Proxy, Way
+from shoal_host.lab.proxy import Direction, Proxy
 from tests.support.fakes.tcp_server import tcp_server
 
 PATIENCE_S = 10
@@ -48,7 +48,7 @@ class Echo:
 class Between:
     """A client, a proxy, and an echo behind it."""
 
-    def __init__(self, echo: Echo, proxy: Proxy, out: Way, back: Way) -> None:
+    def __init__(self, echo: Echo, proxy: Proxy, out: Direction, back: Direction) -> None:
         self.echo, self.proxy, self.out, self.back = echo, proxy, out, back
 
     async def dial(self):
@@ -57,7 +57,7 @@ class Between:
 
 @pytest.fixture
 async def between():
-    echo, out, back = Echo(), Way(), Way()
+    echo, out, back = Echo(), Direction(), Direction()
     async with tcp_server(echo.handle) as port:
         proxy = Proxy("127.0.0.1", port, out, back)
         await proxy.start()
@@ -171,7 +171,7 @@ async def test_connections_can_be_dropped_and_made_again(between) -> None:
 async def test_a_node_that_is_down_refuses_behind_the_proxy_too() -> None:
     async with tcp_server(Echo().handle) as port:
         pass
-    proxy = Proxy("127.0.0.1", port, Way(), Way())
+    proxy = Proxy("127.0.0.1", port, Direction(), Direction())
     await proxy.start()
     reader, writer = await asyncio.open_connection(*split_address(proxy.address))
     with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):

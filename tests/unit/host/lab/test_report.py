@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shoal.errors import ConfigError
-from shoal_host.lab.recorder import Began, Did, Found, Kept, Recorder, Stayed, read_lines
+from shoal_host.lab.recorder import Began, FaultRecord, Found, Kept, OperationRecord, Recorder, read_lines
 from shoal_host.lab.report import fields, judge
 from tests.support.fixtures.histories import append, conflict, read_all, stored
 
@@ -20,9 +20,9 @@ def lines(nodes=3, faults=("kill",), *, acks_s=(1, 2, 4, 7), stays=((3, 5, 8),))
     ]
     return [
         Began(7, nodes, 10, tuple(faults), "proxies"),
-        Stayed("none", "", ("none",), 0, 3 * SECOND, 3 * SECOND),
-        *(Stayed("kill", "n1", ("kill",), *(at * SECOND for at in stay)) for stay in stays),
-        *map(Did, appends),
+        FaultRecord("none", "", ("none",), 0, 3 * SECOND, 3 * SECOND),
+        *(FaultRecord("kill", "n1", ("kill",), *(at * SECOND for at in stay)) for stay in stays),
+        *map(OperationRecord, appends),
         *map(Kept, stored(*events)),
     ]
 
@@ -68,7 +68,7 @@ def test_a_fault_may_end_before_another_leads() -> None:
 
 
 def test_two_nodes_at_fault_say_nothing_of_how_long_one_stops_the_store() -> None:
-    two = Stayed("kill and cut", "n1 n2", ("kill", "cut"), 3 * SECOND, 5 * SECOND, 8 * SECOND)
+    two = FaultRecord("kill and cut", "n1 n2", ("kill", "cut"), 3 * SECOND, 5 * SECOND, 8 * SECOND)
     none, kill, cut = judge([*lines(faults=("kill", "cut"), stays=()), two]).faults
     assert none.longest_gap_ms > 0
     assert (kill.longest_gap_ms, cut.longest_gap_ms) == (0, 0)
@@ -90,7 +90,11 @@ def test_a_run_that_could_not_go_on_says_so_and_judges_nothing_else() -> None:
 
 
 def test_outcomes_are_counted_by_kind_and_error() -> None:
-    more = [Did(conflict(10, 0, 1, -1)), Did(read_all(11, 0, 1, 0)), Did(read_all(12, 0, 1, 0))]
+    more = [
+        OperationRecord(conflict(10, 0, 1, -1)),
+        OperationRecord(read_all(11, 0, 1, 0)),
+        OperationRecord(read_all(12, 0, 1, 0)),
+    ]
     assert judge([*lines(), *more]).outcomes == {
         "append: applied": 4,
         "read all: applied": 2,

@@ -12,8 +12,8 @@ from shoal.testing.history import CONFLICT, History
 from shoal.testing.history_checks import check
 from shoal_host.lab.calls import content_of
 from shoal_host.lab.final import digest, read_final
-from shoal_host.lab.proxy import Proxy, Way
-from shoal_host.lab.recorder import Did
+from shoal_host.lab.proxy import Direction, Proxy
+from shoal_host.lab.recorder import OperationRecord
 from shoal_host.lab.workload import Workload
 from tests.support.fixtures.http_node import running_board
 from tests.support.fixtures.lab import CountingRecorder, LyingStore, StubNode
@@ -22,7 +22,7 @@ PATIENCE_S = 60
 
 
 def operations(recorder):
-    return [line.operation for line in recorder.lines if isinstance(line, Did)]
+    return [line.operation for line in recorder.lines if isinstance(line, OperationRecord)]
 
 
 @asynccontextmanager
@@ -76,7 +76,7 @@ async def test_a_lying_store_is_found(tmp_path, lie, found) -> None:
 
 async def test_an_answer_that_never_came_is_unknown_and_may_be_sent_again(tmp_path) -> None:
     """Connections are dropped all the time, so that some appends are stored and never answered."""
-    out, back = Way(), Way()
+    out, back = Direction(), Direction()
     async with running_board(tmp_path / "data") as board:
         proxy = Proxy(*board.address, out, back)
         await proxy.start()

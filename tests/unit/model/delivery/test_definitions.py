@@ -8,12 +8,8 @@ from typing import Any
 import pytest
 
 from shoal.errors import InvalidRequest
-from shoal.model.delivery.definitions import (
-    MOST_DEPTH,
-    check_subscription_name,
-    make_definition,
-    make_options,
-)
+from shoal.model.delivery.definitions import MOST_DEPTH, make_definition, make_options
+from shoal.model.encoding.names import check_subscription_name
 from shoal.model.machine.commands import Definition
 from shoal.types import MAX_VERSION, Limits, SubscriptionOptions
 

@@ -401,7 +401,7 @@ def test_items_of_an_earlier_life_settle_nothing() -> None:
     bench = Bench("a")
     bench.lease()
     found = bench.delivery.find([("a", 1)])
-    bench.delivery = bench.delivery.next_life(bench.replica.state)
+    bench.delivery = bench.delivery.next_generation(bench.replica.state)
     with pytest.raises(LeaseExpired):
         bench.delivery.ack_items(list(found.values()))
 

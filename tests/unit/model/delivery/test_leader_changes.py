@@ -379,7 +379,7 @@ def test_another_life_begins_with_the_same_consumers_and_no_leases() -> None:
     old.ack(bench.tokens(1), 0, HEAD)
     old.take_settlement()
     bench.replica.reset("beginning")
-    bench.delivery = new = old.next_life(bench.replica.state)
+    bench.delivery = new = old.next_generation(bench.replica.state)
     assert (new.consumers.names, new.delivered, new.in_flight) == (["one", "two"], 1, 0)
     new.offer(bench.rows, 2)
     assert bench.lease("one") == [1, 2]

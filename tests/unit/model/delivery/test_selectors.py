@@ -13,7 +13,7 @@ from shoal.model.delivery import selectors
 from shoal.model.delivery.definitions import make_definition
 from shoal.model.delivery.selectors import Selector, compile_selector
 from shoal.model.encoding.values import encode_value
-from shoal.model.machine.machine import Row
+from shoal.model.rows import Row
 from shoal.types import BINARY, CBOR, EventFilter, Limits
 
 HUGE = 10**400

@@ -10,7 +10,7 @@ import pytest
 
 from shoal.errors import DiskFull
 from shoal.storage.disk import free_space
-from shoal.storage.disk.free_space import Room
+from shoal.storage.disk.free_space import FreeSpace
 from shoal.storage.disk.reserve import Reserve
 from shoal.storage.disk.workers import ThreadWorker
 from tests.support.fixtures.nodes import FailingFiles
@@ -30,13 +30,13 @@ class Watched(FailingFiles):
 
 
 class Disk:
-    """A disk with a `Room`; `told` is what the node hears of it."""
+    """A disk with a `FreeSpace`; `told` is what the node hears of it."""
 
     def __init__(self, directory: Path, reserve_bytes: int) -> None:
         self.files = Watched()
         self.told: list[DiskFull | None] = []
         self.worker = ThreadWorker("room", asyncio.get_running_loop())
-        self.room = Room(
+        self.room = FreeSpace(
             Reserve(self.files, directory, reserve_bytes),
             directory,
             self.worker,

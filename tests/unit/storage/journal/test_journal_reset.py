@@ -141,14 +141,14 @@ def test_without_room_nothing_is_changed(tmp_path):
     files = FailingFiles()
     journal = filled(tmp_path / "j", files=files)
     files.free = 0
-    assert not journal.has_room_to_reset()
+    assert not journal.has_space_to_reset()
     files.at, files.only = 1, "allocate"
     files.calls.clear()
     with pytest.raises(DiskFull):
         journal.reset_to(9, 3, OTHERS, 2)
     assert (journal.first_index, journal.last_index, journal.term_at(5)) == (1, 5, 5)
     files.free, files.at = None, 0
-    assert journal.has_room_to_reset()
+    assert journal.has_space_to_reset()
     journal.reset_to(9, 3, OTHERS, 2)
     assert journal.first_index == 10
     journal.close()

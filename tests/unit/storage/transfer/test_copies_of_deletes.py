@@ -7,7 +7,7 @@ from pathlib import Path
 
 from msgspec import structs
 
-from shoal.model.machine.commands import AppendAnew, DeleteStream
+from shoal.model.machine.commands import AppendExtended, DeleteStream
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.types import ANY_VERSION
 from tests.support.fixtures.transfers import MEMBERS, RECEIVER, Board, append, chunks, feed, fill
@@ -24,7 +24,7 @@ def test_events_that_were_sent_before_they_were_deleted_leave_their_ids_or_come_
 
         def between() -> None:
             source.apply(*(DeleteStream("main", name, ANY_VERSION, hard=False) for name in ("s0", "s1")))
-            source.apply(AppendAnew("main", last.writes, None, [4]))
+            source.apply(AppendExtended("main", last.writes, None, [4]))
 
         with closing(Board(tmp_path / "target", RECEIVER)) as target:
             importer = target.importer()

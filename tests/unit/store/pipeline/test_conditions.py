@@ -49,7 +49,7 @@ async def appended(board, stream_id="s", count=1):
 
 def commit(board):
     """The database has committed all that was decided."""
-    board.sequencer.hand_over()
+    board.sequencer.flush()
     board.sequencer.committed(board.index, {"main": board.memory.state.position})
 
 

@@ -172,7 +172,7 @@ async def test_what_a_leader_that_closes_refuses_one_by_one_keeps_its_order(pair
     await pair.carry()
     assert len(pair.refusals) == 3
     for refused in pair.refusals:
-        pair.follower.sequencer.hear_refusal(refused)
+        pair.follower.sequencer.receive_refusal(refused)
     pair.leader.sequencer._closing = False
     pair.lead(term=2)
     pair.follower.sequencer.resume()
@@ -358,9 +358,9 @@ async def test_a_refusal_of_the_leader_reaches_who_asked(pair, monkeypatch):
     monkeypatch.setattr(pair.leader.sequencer._queue.lanes, "put", full)
     await pair.carry()
     (refused,) = pair.refusals
-    pair.follower.sequencer.hear_refusal(msgspec.structs.replace(refused, term=9))
+    pair.follower.sequencer.receive_refusal(msgspec.structs.replace(refused, term=9))
     assert not future.done()  # of another term: it says nothing about this one
-    pair.follower.sequencer.hear_refusal(refused)
+    pair.follower.sequencer.receive_refusal(refused)
     with pytest.raises(TooBusy, match="too many wait"):
         await future
 

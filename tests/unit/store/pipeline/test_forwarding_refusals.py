@@ -37,9 +37,9 @@ class Board:
         self.sent.append((node_id, value))
         return self.sends
 
-    def pass_on(self) -> Pending:
+    def forward(self) -> Pending:
         pending = Pending(CreateStore("main"), 10, 5_000, asyncio.get_running_loop().create_future(), 0)
-        self.left = self.forwarding.pass_on([pending], "n1", TERM, 1_000)
+        self.left = self.forwarding.forward([pending], "n1", TERM, 1_000)
         return pending
 
 
@@ -55,7 +55,7 @@ REFUSALS = [
 @pytest.mark.parametrize("error", REFUSALS, ids=lambda error: error.code)
 async def test_a_refusal_of_the_leader_is_the_same_error_here(error: ShoalError) -> None:
     board = Board()
-    pending = board.pass_on()
+    pending = board.forward()
     assert board.forwarding.refused(refusal(TERM, 100, error)) is None
     told = pending.future.exception()
     assert type(told) is type(error)
@@ -65,7 +65,7 @@ async def test_a_refusal_of_the_leader_is_the_same_error_here(error: ShoalError)
 
 async def test_a_refusal_that_cannot_be_read_is_answered_all_the_same() -> None:
     board = Board()
-    pending = board.pass_on()
+    pending = board.forward()
     board.forwarding.refused(Refused(TERM, 100, "wrong-expected-version", "it is not", {}))
     assert isinstance(pending.future.exception(), InternalError)
 
@@ -73,14 +73,14 @@ async def test_a_refusal_that_cannot_be_read_is_answered_all_the_same() -> None:
 @pytest.mark.parametrize("error", [NoLeader("none"), ShuttingDown("closing")], ids=lambda error: error.code)
 async def test_what_says_nothing_of_the_command_gives_it_back(error: ShoalError) -> None:
     board = Board()
-    pending = board.pass_on()
+    pending = board.forward()
     assert board.forwarding.refused(refusal(TERM, 100, error)) is pending
     assert not pending.future.done()
 
 
 async def test_a_refusal_of_another_term_is_not_heard() -> None:
     board = Board()
-    pending = board.pass_on()
+    pending = board.forward()
     assert board.forwarding.refused(refusal(TERM - 1, 100, DiskFull("full"))) is None
     assert not pending.future.done()
     assert board.forwarding.waiting == 1
@@ -88,7 +88,7 @@ async def test_a_refusal_of_another_term_is_not_heard() -> None:
 
 async def test_only_an_entry_of_a_later_term_gives_commands_back() -> None:
     board = Board()
-    pending = board.pass_on()
+    pending = board.forward()
     assert board.forwarding.take_unapplied(TERM) == []
     assert board.forwarding.take_unapplied(TERM + 1) == [pending]
     assert board.forwarding.answered([Origin(0, "n2", 100)]) == {}
@@ -96,14 +96,14 @@ async def test_only_an_entry_of_a_later_term_gives_commands_back() -> None:
 
 async def test_what_did_not_leave_does_not_wait() -> None:
     board = Board(sends=False)
-    board.pass_on()
+    board.forward()
     assert not board.left
     assert board.forwarding.waiting == 0
 
 
 async def test_what_is_sent_twice_is_taken_once_in_a_term() -> None:
     board, taken = Board(), Taken()
-    board.pass_on()
+    board.forward()
     board.forwarding.resend("n1", TERM, 1_000 + RESEND_MS)
     (_, first), (_, second) = board.sent
     assert [item.number for item in taken.fresh("n2", first)] == [100]

@@ -47,7 +47,7 @@ def test_what_an_entry_decides_is_no_refusal() -> None:
     async def main() -> None:
         leader = Leader()
         forwarding, sent = passed_on()
-        assert forwarding.pass_on([an_append(), an_append()], "n2", 3, 0)
+        assert forwarding.forward([an_append(), an_append()], "n2", 3, 0)
         leader.followers.take("n1", sent[0])
         decided, refused = leader.queued
         decided.future.set_exception(WrongExpectedVersion("s", 1, 2))
@@ -62,7 +62,7 @@ def test_a_refusal_of_any_code_answers() -> None:
     async def main() -> None:
         forwarding, _ = passed_on()
         pending = an_append()
-        forwarding.pass_on([pending], "n2", 3, 0)
+        forwarding.forward([pending], "n2", 3, 0)
         forwarding.refused(refusal(3, 7, WrongExpectedVersion("s", 1, 2)))
         assert pending.future.done()
         assert "version 2" in str(pending.future.exception())

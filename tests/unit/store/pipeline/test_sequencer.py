@@ -90,7 +90,7 @@ async def test_what_was_decided_goes_to_the_writer_once_and_in_order(board):
     for _ in range(3):
         board.append()
         await board.through()
-    board.sequencer.hand_over()
+    board.sequencer.flush()
     assert [entry.index for entry in board.applied] == [1, 2, 3]
     assert [entry.stores[0].state.position for entry in board.applied] == [1, 2, 3]
     assert all(entry.size > 0 for entry in board.applied)
@@ -276,7 +276,7 @@ async def test_heads_forgotten_for_space_are_fetched_again_and_right(board, monk
         board.append(f"s{n}", NO_STREAM)
         await board.through()
     assert all(board.memory.knows(f"s{n}") for n in range(6))
-    board.sequencer.hand_over()
+    board.sequencer.flush()
     board.sequencer.committed(3, {"main": 3})
     board.append("other", NO_STREAM)
     await board.through()

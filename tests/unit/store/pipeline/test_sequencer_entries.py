@@ -36,7 +36,7 @@ async def test_small_entries_go_to_the_writer_together_while_more_come(board, mo
     monkeypatch.setattr(decider, "HELD_COMMANDS", 3)
     await busily(board, 7)
     assert board.hand_overs == [3, 3]
-    board.sequencer.hand_over()
+    board.sequencer.flush()
     assert board.hand_overs == [3, 3, 1]
     assert [entry.index for entry in board.applied] == list(range(1, 9))
 
@@ -93,7 +93,7 @@ async def test_what_has_no_commands_and_was_proposed_beside_is_decided_in_its_pl
     board.index = 1
     await board.through()
     assert done.result().position == 1
-    board.sequencer.hand_over()
+    board.sequencer.flush()
     assert [entry.index for entry in board.applied] == [1, 2]
     assert board.sequencer.applied_index == 2
 
@@ -104,7 +104,7 @@ async def test_what_an_entry_was_not_fetched_for_stays_in_memory_until_it_is_dec
     for number in range(12):
         board.append(f"s{number}")
     await board.through()
-    board.sequencer.hand_over()
+    board.sequencer.flush()
     board.sequencer.committed(board.index, {"main": board.memory.state.position})
     future = board.append("s1")
     await board.turn()

@@ -6,8 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.model.machine.machine import Row, StoreState
+from shoal.model.machine.machine import StoreState
 from shoal.model.reads.query import compile_filter
+from shoal.model.rows import Row
 from shoal.store.state.memory import StoreMemory
 from shoal.store.state.tail import MemoryTail
 from shoal.types import EventFilter, Query, QueryItem

@@ -13,7 +13,7 @@ from shoal.errors import NoLeader
 from shoal.model.delivery.delivery import Delivery
 from shoal.model.machine.commands import Definition
 from shoal.model.machine.subscriptions import SubscriptionState
-from shoal.store.subscriptions.ack_writer import Settling
+from shoal.store.subscriptions.ack_writer import AckWriter
 from shoal.testing.sim_loop import Life, SimLoop
 from shoal.types import SubscriptionOptions
 
@@ -30,10 +30,10 @@ class Leaderless:
         raise NoLeader("nobody leads")
 
 
-def settling() -> Settling:
+def settling() -> AckWriter:
     state = SubscriptionState("s", 1, Definition("all", b"null", "beginning"), SubscriptionOptions(), 0, 0, 0)
     context: Any = Leaderless()
-    return Settling(context, "s", Delivery(state, 1), lambda _decided: None)
+    return AckWriter(context, "s", Delivery(state, 1), lambda _decided: None)
 
 
 async def test_who_waits_is_told_why_it_is_not_settled() -> None:

@@ -13,26 +13,26 @@ from shoal.alarms.views import Alarm, AlarmList, AlarmTest
 from shoal.errors import InvalidRequest, NotFound
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
-from shoal.http.protocol.routing import Answer, Body, Route
+from shoal.http.protocol.routing import Body, Response, Route
 
 
 async def put(call: Call, query: NoQuery) -> web.StreamResponse:
     """Create or replace an alarm."""
     rule = await call.decoded(AlarmRule, call.context.limits)
     alarms = await _alarms(call)
-    return call.answer(await alarms.set(call.ids["name"], rule))
+    return call.respond(await alarms.set(call.ids["name"], rule))
 
 
 async def show(call: Call, query: NoQuery) -> web.StreamResponse:
     """Answer with an alarm, and what it fires for."""
     alarms = await _alarms(call)
-    return call.answer_read(alarms.get(call.ids["name"]).view())
+    return call.respond_with_data(alarms.get(call.ids["name"]).view())
 
 
 async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
     """Answer with all alarms."""
     alarms = await _alarms(call)
-    return call.answer_read(alarms.list())
+    return call.respond_with_data(alarms.list())
 
 
 async def remove(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -47,7 +47,7 @@ async def send_test(call: Call, query: NoQuery) -> web.StreamResponse:
     if await call.body():
         raise InvalidRequest("a test takes no body", pointer="")
     alarms = await _alarms(call)
-    return call.answer(await alarms.get(call.ids["name"]).test())
+    return call.respond(await alarms.get(call.ids["name"]).test())
 
 
 async def _alarms(call: Call) -> StoreAlarms:
@@ -58,14 +58,16 @@ async def _alarms(call: Call) -> StoreAlarms:
 
 
 _ONE: Final = "/alarms/{name}"
-_ALARM: Final = {200: Answer("The alarm", Alarm)}
+_ALARM: Final = {200: Response("The alarm", Alarm)}
 _route: Final = partial(Route, problems=(NotFound,), all_streams=True, by_leader=True)
 
 ROUTES: Final[tuple[Route[Any], ...]] = (
-    _route("GET", "/alarms", listing, NoQuery, "read", "List alarms", {200: Answer("The alarms", AlarmList)}),
+    _route(
+        "GET", "/alarms", listing, NoQuery, "read", "List alarms", {200: Response("The alarms", AlarmList)}
+    ),
     _route("PUT", _ONE, put, NoQuery, "admin", "Create or replace an alarm", _ALARM, Body(AlarmRule)),
     _route("GET", _ONE, show, NoQuery, "read", "Get an alarm", _ALARM),
-    _route("DELETE", _ONE, remove, NoQuery, "admin", "Delete an alarm", {204: Answer("It is deleted")}),
+    _route("DELETE", _ONE, remove, NoQuery, "admin", "Delete an alarm", {204: Response("It is deleted")}),
     _route(
         "POST",
         f"{_ONE}/test",
@@ -73,6 +75,6 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         "admin",
         "Send a test notification",
-        {200: Answer("The result for each target", AlarmTest)},
+        {200: Response("The result for each target", AlarmTest)},
     ),
 )

@@ -14,7 +14,7 @@ from shoal.errors import NoLeader, NoQuorum, ShuttingDown, Timeout, Unavailable
 from shoal.http.protocol import cancellation, negotiation
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import ReadConsistency
-from shoal.http.protocol.routing import Answer, Route
+from shoal.http.protocol.routing import Response, Route
 
 
 class BackupQuery(msgspec.Struct, frozen=True):
@@ -64,7 +64,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         BackupQuery,
         "admin",
         "Back up all stores",
-        {200: Answer("A backup file", bytes, (negotiation.BINARY,))},
+        {200: Response("A backup file", bytes, (negotiation.BINARY,))},
         problems=(NoLeader, NoQuorum, ShuttingDown, Timeout),
         of_store=False,
         all_streams=True,

@@ -11,7 +11,7 @@ from msgspec import Meta
 from shoal.errors import AlreadyExists, NoLeader, NotFound, OutcomeUnknown
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
-from shoal.http.protocol.routing import Answer, Body, Route
+from shoal.http.protocol.routing import Body, Response, Route
 from shoal.model.machine.feature_levels import LevelStatus
 
 _Name = Annotated[str, Meta(min_length=1, max_length=128)]
@@ -175,21 +175,21 @@ async def accept(call: Call, query: NoQuery) -> web.StreamResponse:
 
 async def level(call: Call, query: NoQuery) -> web.StreamResponse:
     """Answer with the feature level in force, and with what the latest one would change."""
-    return call.answer(call.context.node.feature_level.status())
+    return call.respond(call.context.node.feature_level.status())
 
 
 async def confirm(call: Call, query: NoQuery) -> web.StreamResponse:
     """Put the latest feature level in force. Earlier releases can no longer open the data afterwards."""
     sent = await call.decoded(Confirm, call.context.limits)
     await call.context.node.feature_level.confirm(sent.level)
-    return call.answer(call.context.node.feature_level.status())
+    return call.respond(call.context.node.feature_level.status())
 
 
 def _view(call: Call) -> web.StreamResponse:
-    return call.answer(msgspec.convert(call.context.cluster.view(), Cluster))
+    return call.respond(msgspec.convert(call.context.cluster.view(), Cluster))
 
 
-_CHANGED: Final = Answer("The cluster after the change", Cluster)
+_CHANGED: Final = Response("The cluster after the change", Cluster)
 
 
 def _change(
@@ -199,7 +199,7 @@ def _change(
     summary: str,
     *problems: Any,
     by_leader: bool = True,
-    answer: Answer = _CHANGED,
+    answer: Response = _CHANGED,
 ) -> Route[Any]:
     return Route(
         "POST",
@@ -225,7 +225,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         "read",
         "Get the members and the state of the cluster",
-        {200: Answer("The cluster", Cluster)},
+        {200: Response("The cluster", Cluster)},
         of_store=False,
     ),
     Route(
@@ -235,7 +235,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         "read",
         "Get from the leader how far each member is",
-        {200: Answer("The cluster, as the leader sees it", Cluster)},
+        {200: Response("The cluster, as the leader sees it", Cluster)},
         problems=(NoLeader,),
         of_store=False,
         by_leader=True,
@@ -247,7 +247,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         "read",
         "Get the feature level",
-        {200: Answer("The feature level", LevelStatus)},
+        {200: Response("The feature level", LevelStatus)},
         of_store=False,
         by_leader=True,
     ),
@@ -256,7 +256,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         confirm,
         Confirm,
         "Confirm the latest feature level",
-        answer=Answer("The feature level after the change", LevelStatus),
+        answer=Response("The feature level after the change", LevelStatus),
     ),
     _change("join", join, Join, "Add an empty board to the cluster", NotFound, AlreadyExists),
     _change("leave", leave, Named, "Remove a member from the cluster"),

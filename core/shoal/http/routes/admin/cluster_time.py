@@ -13,7 +13,7 @@ from msgspec import Meta
 
 from shoal.http.protocol.context import Call, ServedStore
 from shoal.http.protocol.params import NoQuery
-from shoal.http.protocol.routing import Answer, Body, Route
+from shoal.http.protocol.routing import Body, Response, Route
 from shoal.model.time.event_time import APART_US
 from shoal.model.time.shared_time import BoardTime, TimeSource
 from shoal.types import EventFilter, timestamp
@@ -71,14 +71,14 @@ class ClusterTime(msgspec.Struct, frozen=True):
 
 async def show(call: Call, query: NoQuery) -> web.StreamResponse:
     """Answer with the time on each board, and where it comes from."""
-    return call.answer(await _view(call))
+    return call.respond(await _view(call))
 
 
 async def tell(call: Call, query: NoQuery) -> web.StreamResponse:
     """Set the time on this board, which passes it on to the others. Boards with synchronised clocks keep their time."""
     now = await call.decoded(Now, call.context.limits)
     call.context.node.clock.tell((now.time - _EPOCH) // timedelta(microseconds=1))
-    return call.answer(await _view(call))
+    return call.respond(await _view(call))
 
 
 async def _view(call: Call) -> ClusterTime:
@@ -126,7 +126,7 @@ ROUTES: Final[tuple[Route[NoQuery], ...]] = (
         NoQuery,
         "read",
         "Get the time on each board",
-        {200: Answer("The time", ClusterTime)},
+        {200: Response("The time", ClusterTime)},
         of_store=False,
     ),
     Route(
@@ -136,7 +136,7 @@ ROUTES: Final[tuple[Route[NoQuery], ...]] = (
         NoQuery,
         "admin",
         "Set the time on boards that have no time source",
-        {200: Answer("The time after the change", ClusterTime)},
+        {200: Response("The time after the change", ClusterTime)},
         body=Body(Now),
         of_store=False,
         all_streams=True,

@@ -13,7 +13,7 @@ from aiohttp import web
 from msgspec import Meta
 
 from shoal.http.protocol.params import NoQuery
-from shoal.http.protocol.routing import Answer, Route
+from shoal.http.protocol.routing import Response, Route
 from shoal.observe.recent_log import LogLine, RecentLog
 from shoal.observe.wear import Wear, WearMeter
 from shoal.security.certificate_summary import CertificateSummary, Use, summarize
@@ -80,8 +80,8 @@ async def access(call: Call, query: NoQuery) -> web.StreamResponse:
     """Answer with what the token may do. On a board without tokens, everybody is an administrator."""
     token = call.access.token
     if token is None:
-        return call.answer(Rights("admin", (), None))
-    return call.answer(Rights(token.role, token.streams, token.name or None))
+        return call.respond(Rights("admin", (), None))
+    return call.respond(Rights(token.role, token.streams, token.name or None))
 
 
 async def board(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -89,7 +89,7 @@ async def board(call: Call, query: NoQuery) -> web.StreamResponse:
     config, diagnostics, stats = call.context.config, call.context.diagnostics, call.context.node.stats()
     databases = sum(size for name, size in stats.items() if name.startswith("database_bytes:"))
     journal = stats.get("journal_segments", 0) * config.storage.segment_bytes
-    return call.answer(
+    return call.respond(
         BoardDetails(
             firmware=config.agent_socket is not None,
             data_bytes=int(journal + databases),
@@ -101,7 +101,7 @@ async def board(call: Call, query: NoQuery) -> web.StreamResponse:
 
 async def log(call: Call, query: LinesQuery) -> web.StreamResponse:
     """Answer with the last lines of this process's log. An `after` beyond the last line gives all of them."""
-    return call.answer(LogLines(call.context.diagnostics.log.after(query.after)))
+    return call.respond(LogLines(call.context.diagnostics.log.after(query.after)))
 
 
 ROUTES: Final[tuple[Route[Any], ...]] = (
@@ -112,7 +112,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         "read",
         "Get what the token may do",
-        {200: Answer("Its rights", Rights)},
+        {200: Response("Its rights", Rights)},
         of_store=False,
     ),
     Route(
@@ -122,7 +122,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         "read",
         "Get data size, disk wear and certificates of the board",
-        {200: Answer("The board", BoardDetails)},
+        {200: Response("The board", BoardDetails)},
         of_store=False,
         all_streams=True,
     ),
@@ -133,7 +133,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         LinesQuery,
         "admin",
         "Get the last lines of the log",
-        {200: Answer("The lines", LogLines)},
+        {200: Response("The lines", LogLines)},
         of_store=False,
         all_streams=True,
     ),

@@ -17,7 +17,7 @@ from shoal.errors import InvalidRequest, NoLeader, NoQuorum, ShuttingDown, Stora
 from shoal.http.protocol import negotiation
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
-from shoal.http.protocol.routing import Answer, Route
+from shoal.http.protocol.routing import Response, Route
 from shoal.http.routes.admin.board_health import BoardClock, Health, read_health
 from shoal.http.routes.devices.board_agent import board_problems
 from shoal.types import JSON, Limits
@@ -88,7 +88,7 @@ class Verification(msgspec.Struct, frozen=True):
 
 async def livez(call: Call, query: NoQuery) -> web.StreamResponse:
     """Answer as long as the process runs."""
-    return call.answer(Alive("alive", call.context.cluster.peer_port))
+    return call.respond(Alive("alive", call.context.cluster.peer_port))
 
 
 async def readyz(call: Call, query: Readiness) -> web.StreamResponse:
@@ -106,7 +106,7 @@ async def readyz(call: Call, query: Readiness) -> web.StreamResponse:
         raise NoLeader(f"this node is a {role}, not the leader", role=role)
     if query.lag_ms is not None and lag_ms > query.lag_ms:
         raise Unavailable(f"this node lags by {lag_ms} ms", lag_ms=lag_ms)
-    return call.answer(Ready("ready", role, lag_ms, bool(info.get("disk_full"))))
+    return call.respond(Ready("ready", role, lag_ms, bool(info.get("disk_full"))))
 
 
 async def metrics(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -126,7 +126,7 @@ async def metrics(call: Call, query: NoQuery) -> web.StreamResponse:
 async def info(call: Call, query: NoQuery) -> web.StreamResponse:
     """Answer with versions, identity, limits, stores, and the boards found on the network."""
     context = call.context
-    return call.answer(
+    return call.respond(
         Info(
             version=shoal.__version__,
             api="v1",
@@ -145,7 +145,7 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
     found = await asyncio.to_thread(read_health, call.context.config.data_dir, time.time())
     conflict = call.context.cluster.view().get("conflict", "")
     problems = await board_problems(call.context.config.agent_socket)
-    return call.answer(msgspec.structs.replace(found, clock=clock, conflict=conflict, problems=problems))
+    return call.respond(msgspec.structs.replace(found, clock=clock, conflict=conflict, problems=problems))
 
 
 async def verify(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -154,7 +154,7 @@ async def verify(call: Call, query: NoQuery) -> web.StreamResponse:
         raise InvalidRequest("a verification takes no body", pointer="")
     found = await call.context.node.verify()
     flaws = [Flaw(problem.where, problem.what) for problem in found.problems]
-    return call.answer(
+    return call.respond(
         Verification(
             not flaws,
             found.stores,
@@ -172,7 +172,7 @@ async def openapi(call: Call, query: NoQuery) -> web.StreamResponse:
     return web.Response(body=await asyncio.to_thread(call.context.openapi), content_type=JSON)
 
 
-def _route(path: str, handler: Any, summary: str, answer: Answer, **settings: Any) -> Route[Any]:
+def _route(path: str, handler: Any, summary: str, answer: Response, **settings: Any) -> Route[Any]:
     query = settings.pop("query", NoQuery)
     role = settings.pop("role", None)
     return Route("GET", path, handler, query, role, summary, {200: answer}, of_store=False, **settings)
@@ -181,12 +181,12 @@ def _route(path: str, handler: Any, summary: str, answer: Answer, **settings: An
 _JSON: Final = (JSON,)
 
 ROUTES: Final[tuple[Route[Any], ...]] = (
-    _route("/livez", livez, "Check that the process is running", Answer("It is running", Alive)),
+    _route("/livez", livez, "Check that the process is running", Response("It is running", Alive)),
     _route(
         "/readyz",
         readyz,
         "Check that the node can serve requests",
-        Answer("It can", Ready),
+        Response("It can", Ready),
         query=Readiness,
         problems=(NoLeader, NoQuorum, ShuttingDown, StorageError),
     ),
@@ -194,23 +194,23 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "/metrics",
         metrics,
         "Get metrics for Prometheus",
-        Answer("Metrics", str, (negotiation.TEXT, negotiation.OPEN_METRICS)),
+        Response("Metrics", str, (negotiation.TEXT, negotiation.OPEN_METRICS)),
         role="read",
     ),
     _route(
         "/openapi.json",
         openapi,
         "Get this document",
-        Answer("An OpenAPI 3.1 document", dict[str, Any], _JSON),
+        Response("An OpenAPI 3.1 document", dict[str, Any], _JSON),
     ),
     _route(
         "/v1/info",
         info,
         "Get versions, identity and limits of the node",
-        Answer("The node", Info),
+        Response("The node", Info),
         role="read",
     ),
-    _route("/v1/health", health, "Get the health of the board", Answer("Its health", Health), role="read"),
+    _route("/v1/health", health, "Get the health of the board", Response("Its health", Health), role="read"),
     Route(
         "POST",
         "/v1/verify",
@@ -218,7 +218,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         "admin",
         "Check all stored data for damage",
-        {200: Answer("The result, which may be that data is damaged", Verification)},
+        {200: Response("The result, which may be that data is damaged", Verification)},
         of_store=False,
         all_streams=True,
     ),

@@ -26,7 +26,7 @@ from shoal.firmware.device import (
 from shoal.firmware.update import UpdateStatus
 from shoal.http.protocol.negotiation import BINARY
 from shoal.http.protocol.params import NoQuery
-from shoal.http.protocol.routing import Answer, Body, Route, request_target
+from shoal.http.protocol.routing import Body, Response, Route, request_target
 from shoal.types import JSON
 
 if TYPE_CHECKING:
@@ -90,7 +90,7 @@ async def _ask(
 def _route(
     method: str, path: str, summary: str, answer: Any = None, status: int = 200, **more: Any
 ) -> Route[Any]:
-    answers = {status: Answer("Accepted" if status == 202 else "Success", answer, (JSON,))}
+    answers = {status: Response("Accepted" if status == 202 else "Success", answer, (JSON,))}
     query = more.pop("query", NoQuery)
     more.setdefault("problems", (NotFound,))
     more |= {"of_store": False, "all_streams": True}

@@ -18,7 +18,7 @@ from shoal.http.protocol.context import Call
 from shoal.http.protocol.direct_response import Reply
 from shoal.http.protocol.negotiation import BINARY
 from shoal.http.protocol.params import NoQuery
-from shoal.http.protocol.routing import Answer, Body, Route
+from shoal.http.protocol.routing import Body, Response, Route
 
 
 async def exchange(action: Action, call: Call, query: NoQuery) -> web.StreamResponse:
@@ -26,7 +26,7 @@ async def exchange(action: Action, call: Call, query: NoQuery) -> web.StreamResp
     name, log = _name(call, "device"), call.ids["log"]
     if not re.fullmatch(wire.LOG_PATTERN, log):
         raise InvalidRequest("the id of a log is 16 hex digits in lower case", pointer="log")
-    answer, contradicted = await _fleet(call).answer(
+    answer, contradicted = await _fleet(call).respond(
         name, log, action, await call.body(), call.client_address
     )
     return Reply(409 if contradicted else 200, answer, {"Content-Type": BINARY})
@@ -38,13 +38,13 @@ async def register(call: Call, query: NoQuery) -> web.StreamResponse:
     _check_name(wanted.target, "/target")  # the pattern of the schema lets a final line break through
     fleet = await _current_fleet(call)
     await fleet.registry.register(name, wanted)
-    return call.answer(await fleet.view(name, await fleet.registry.get(name)))
+    return call.respond(await fleet.view(name, await fleet.registry.get(name)))
 
 
 async def show(call: Call, query: NoQuery) -> web.StreamResponse:
     """Answer with a device."""
     name, fleet = _name(call, "device"), await _current_fleet(call)
-    return call.answer(await fleet.view(name, await fleet.registry.get(name)))
+    return call.respond(await fleet.view(name, await fleet.registry.get(name)))
 
 
 async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -52,7 +52,7 @@ async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
     fleet = await _current_fleet(call)
     registered = await fleet.registry.load()
     views = [await fleet.view(name, registered.devices[name]) for name in sorted(registered.devices)]
-    return call.answer(RegisteredDevices(views, registered.problem))
+    return call.respond(RegisteredDevices(views, registered.problem))
 
 
 async def revoke(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -68,20 +68,20 @@ async def rotate(call: Call, query: NoQuery) -> web.StreamResponse:
         raise InvalidRequest("a rotation takes no body", pointer="")
     fleet = await _current_fleet(call)
     keys = await fleet.registry.begin_rotation(_name(call, "device"))
-    return call.answer(KeyRotation(keys.key.hex(), keys.salt.hex()), headers={"Cache-Control": "no-store"})
+    return call.respond(KeyRotation(keys.key.hex(), keys.salt.hex()), headers={"Cache-Control": "no-store"})
 
 
 async def publish(call: Call, query: NoQuery) -> web.StreamResponse:
     """Offer a release to the devices of a target."""
     target, release = _name(call, "target"), await call.decoded(SignedRelease, call.context.limits)
     fleet = await _current_fleet(call)
-    return call.answer(OfferedRelease(target, await fleet.releases.publish(target, release)))
+    return call.respond(OfferedRelease(target, await fleet.releases.publish(target, release)))
 
 
 async def show_release(call: Call, query: NoQuery) -> web.StreamResponse:
     """Answer with the version that is offered for a target."""
     target, fleet = _name(call, "target"), await _current_fleet(call)
-    return call.answer(OfferedRelease(target, await fleet.releases.require_version(target)))
+    return call.respond(OfferedRelease(target, await fleet.releases.require_version(target)))
 
 
 async def withdraw(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -123,7 +123,7 @@ def _device_route(action: Action, summary: str, answers: dict[int, str]) -> Rout
         NoQuery,
         None,
         summary,
-        {status: Answer(meaning, bytes, (BINARY,)) for status, meaning in answers.items()},
+        {status: Response(meaning, bytes, (BINARY,)) for status, meaning in answers.items()},
         Body(bytes, (BINARY,), wire.REQUEST_BYTES),
         problems=(Unauthorized, NotFound),
         of_store=False,
@@ -135,11 +135,11 @@ _DEVICES: Final = "/v1/mp/devices"
 _DEVICE: Final = _DEVICES + "/{device}"
 _RELEASE: Final = "/v1/mp/releases/{target}"
 _MARK: Final = {200: "The signed mark of the log"}
-_ONE: Final = {200: Answer("The microcontroller", RegisteredDevice)}
-_ALL: Final = {200: Answer("The microcontrollers", RegisteredDevices)}
-_ROTATION: Final = {200: Answer("The rotation is under way", KeyRotation)}
-_OFFERED: Final = {200: Answer("The release", OfferedRelease)}
-_GONE: Final = {204: Answer("It is removed")}
+_ONE: Final = {200: Response("The microcontroller", RegisteredDevice)}
+_ALL: Final = {200: Response("The microcontrollers", RegisteredDevices)}
+_ROTATION: Final = {200: Response("The rotation is under way", KeyRotation)}
+_OFFERED: Final = {200: Response("The release", OfferedRelease)}
+_GONE: Final = {204: Response("It is removed")}
 _FILES: Final = Body(SignedRelease, max_bytes=2 * FILES_BYTES)
 _route: Final = partial(
     Route, problems=(NotFound, DiskFull), of_store=False, all_streams=True, by_leader=True

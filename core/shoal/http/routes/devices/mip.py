@@ -15,7 +15,7 @@ from shoal.errors import NotFound
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.negotiation import BINARY
 from shoal.http.protocol.params import NoQuery
-from shoal.http.protocol.routing import Answer, Route
+from shoal.http.protocol.routing import Response, Route
 from shoal.types import JSON
 
 _PACKAGE: Final = "shoal_mp"
@@ -24,7 +24,7 @@ _PACKAGE: Final = "shoal_mp"
 async def package(call: Call, query: NoQuery) -> web.StreamResponse:
     """Answer with the list of files. Their URLs are relative to that of the list."""
     urls = [(f"{_PACKAGE}/{name}", name) for name in await asyncio.to_thread(_sources)]
-    return call.answer({"v": 1, "version": shoal.__version__, "urls": urls})
+    return call.respond({"v": 1, "version": shoal.__version__, "urls": urls})
 
 
 async def source(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -51,7 +51,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         None,
         "List the files of the client for microcontrollers",
-        {200: Answer("A package for mip", dict[str, Any], (JSON,))},
+        {200: Response("A package for mip", dict[str, Any], (JSON,))},
         problems=(NotFound,),
         of_store=False,
     ),
@@ -62,7 +62,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         None,
         "Get a file of the client for microcontrollers",
-        {200: Answer("The source", bytes, (BINARY,))},
+        {200: Response("The source", bytes, (BINARY,))},
         problems=(NotFound,),
         of_store=False,
     ),

@@ -31,7 +31,7 @@ from shoal.http.protocol.bodies import LARGE_BYTES
 from shoal.http.protocol.context import HISTORY, Call
 from shoal.http.protocol.direct_response import Reply
 from shoal.http.protocol.params import ExpectedVersion, Position, ReuseIds, SkipKnown, Text
-from shoal.http.protocol.routing import Answer, Body, Route
+from shoal.http.protocol.routing import Body, Response, Route
 from shoal.http.routes.store.events import QueryItems
 from shoal.model.machine.commands import ProposedEvent, Write
 from shoal.model.machine.payload import (
@@ -194,7 +194,9 @@ async def append(call: Call, query: AppendQuery) -> web.StreamResponse:
         stream_id, appended.first_version, version, appended.position, appended.duplicate, skipped
     )
     if call.media != JSON:
-        return call.answer(answer, status=201 if new else 200, headers=headers | {"Content-Type": call.media})
+        return call.respond(
+            answer, status=201 if new else 200, headers=headers | {"Content-Type": call.media}
+        )
     return Reply(201 if new else 200, _encode(answer), headers)
 
 
@@ -222,7 +224,7 @@ async def append_many(call: Call, query: AppendManyQuery) -> web.StreamResponse:
     ]
     new = not many.duplicate and any(write.events for write in writes)
     skipped = many.skipped if skip_known else UNSET
-    return call.answer(
+    return call.respond(
         responses.AppendedToMany(many.position, results, many.duplicate, skipped), status=201 if new else 200
     )
 
@@ -414,8 +416,8 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "append",
         "Append events to a stream",
         {
-            201: Answer("The events are stored durably", responses.Appended, headers=("ETag", "Location")),
-            200: Answer(
+            201: Response("The events are stored durably", responses.Appended, headers=("ETag", "Location")),
+            200: Response(
                 "Nothing new was stored: an earlier request had, or there were no events",
                 responses.Appended,
                 headers=("ETag",),
@@ -433,8 +435,8 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "append",
         "Append events to several streams at once",
         {
-            201: Answer("The events are stored durably", responses.AppendedToMany),
-            200: Answer(
+            201: Response("The events are stored durably", responses.AppendedToMany),
+            200: Response(
                 "Nothing new was stored: an earlier request had, or there were no events",
                 responses.AppendedToMany,
             ),

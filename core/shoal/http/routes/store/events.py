@@ -12,7 +12,7 @@ from shoal.errors import Ambiguous, BodyTooLarge, InvalidRequest, NotFound
 from shoal.http.protocol import negotiation, responses
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import PageLimit, Position, ReadQuery, Since, Text, Texts, Until, with_plus
-from shoal.http.protocol.routing import Answer, Body, Route
+from shoal.http.protocol.routing import Body, Response, Route
 from shoal.http.routes.store import sse
 from shoal.model import event_json
 from shoal.model.machine.payload import check_event_id, check_stream_id
@@ -104,7 +104,7 @@ async def read(call: Call, query: EventsRead) -> web.StreamResponse:
     page = await call.store.streams.read_events(
         selection, query.after, call.page_limit(query.limit), query.direction, consistency="local"
     )
-    return call.answer_read(responses.all_page(page, call.media))
+    return call.respond_with_data(responses.all_page(page, call.media))
 
 
 def _confined(call: Call, selection: EventFilter) -> EventFilter:
@@ -142,7 +142,7 @@ async def query_events(call: Call, query: QueryRead) -> web.StreamResponse:
     page = await call.store.streams.read_events(
         selection, sent.after, call.page_limit(sent.limit), consistency="local"
     )
-    return call.answer_read(responses.all_page(page, call.media))
+    return call.respond_with_data(responses.all_page(page, call.media))
 
 
 async def find(call: Call, query: EventById) -> web.StreamResponse:
@@ -155,7 +155,7 @@ async def find(call: Call, query: EventById) -> web.StreamResponse:
     event = await call.store.streams.find_event(
         event_id, query.stream, consistency="local", patterns=call.access.patterns
     )
-    return call.answer_read(event_json.event(event, call.media))
+    return call.respond_with_data(event_json.event(event, call.media))
 
 
 ROUTES: Final[tuple[Route[Any], ...]] = (
@@ -166,7 +166,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         EventsRead,
         "read",
         "Read events of all streams in order, or follow them live with `Accept: text/event-stream`",
-        {200: Answer("A page of events", responses.AllEvents, _READ_MEDIA)},
+        {200: Response("A page of events", responses.AllEvents, _READ_MEDIA)},
         headers=("Last-Event-ID",),
     ),
     Route(
@@ -176,7 +176,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         EventById,
         "read",
         "Find an event by its id",
-        {200: Answer("The event", event_json.RecordedEvent)},
+        {200: Response("The event", event_json.RecordedEvent)},
         problems=(NotFound, Ambiguous),
     ),
     Route(
@@ -186,7 +186,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         QueryRead,
         "read",
         "Read the events that match a query",
-        {200: Answer("A page of events", responses.AllEvents)},
+        {200: Response("A page of events", responses.AllEvents)},
         Body(SentQuery),
         (BodyTooLarge,),
     ),

@@ -11,7 +11,7 @@ from msgspec import Meta
 from shoal.errors import NotFound
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery, ReadQuery, Text
-from shoal.http.protocol.routing import Answer, Body, Route
+from shoal.http.protocol.routing import Body, Response, Route
 from shoal.types import MAX_VERSION, RetentionPlan, RetentionPolicy
 
 _Limit = Annotated[int, Meta(ge=1, le=MAX_VERSION)]
@@ -38,17 +38,17 @@ class PolicyList(msgspec.Struct, frozen=True):
 async def put(call: Call, query: NoQuery) -> web.StreamResponse:
     """Create or replace a policy. The response says what it will remove, and which policies it overrules."""
     sent = await call.decoded(SentPolicy, call.context.limits)
-    return call.answer(await call.store.retention.set(name=call.ids["name"], **msgspec.structs.asdict(sent)))
+    return call.respond(await call.store.retention.set(name=call.ids["name"], **msgspec.structs.asdict(sent)))
 
 
 async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Answer with a policy, and what it would remove now."""
-    return call.answer_read(await call.store.retention.get(call.ids["name"]))
+    return call.respond_with_data(await call.store.retention.get(call.ids["name"]))
 
 
 async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Answer with all policies."""
-    return call.answer_read(PolicyList(await call.store.retention.list()))
+    return call.respond_with_data(PolicyList(await call.store.retention.list()))
 
 
 async def remove(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -58,7 +58,7 @@ async def remove(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 _ONE: Final = "/retention/{name}"
-_PLAN: Final = {200: Answer("The policy, and what it would remove now", RetentionPlan)}
+_PLAN: Final = {200: Response("The policy, and what it would remove now", RetentionPlan)}
 
 ROUTES: Final[tuple[Route[Any], ...]] = (
     Route(
@@ -68,7 +68,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         ReadQuery,
         "admin",
         "List retention policies",
-        {200: Answer("The policies", PolicyList)},
+        {200: Response("The policies", PolicyList)},
         all_streams=True,
     ),
     Route(
@@ -102,7 +102,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         "admin",
         "Delete a retention policy",
-        {204: Answer("The policy is deleted")},
+        {204: Response("The policy is deleted")},
         problems=(NotFound,),
         all_streams=True,
     ),

@@ -11,7 +11,7 @@ from msgspec import Meta
 from shoal.errors import Forbidden, StreamNotFound, StreamTombstoned
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery, Text, Version
-from shoal.http.protocol.routing import Answer, Body, Route
+from shoal.http.protocol.routing import Body, Response, Route
 from shoal.http.routes.store.subscriptions import own_names
 from shoal.types import MAX_VERSION, Scavenged, ScavengedStreams
 
@@ -70,7 +70,7 @@ async def scavenge(call: Call, query: NoQuery) -> web.StreamResponse:
     await call.check_bounds({"before": sent.before})
     done = await call.store.streams.scavenge(call.stream_id, **msgspec.structs.asdict(sent))
     (shown,) = await _without_other_names(call, [done])
-    return call.answer(shown)
+    return call.respond(shown)
 
 
 async def scavenge_matching(call: Call, query: Matching) -> web.StreamResponse:
@@ -85,7 +85,7 @@ async def scavenge_matching(call: Call, query: Matching) -> web.StreamResponse:
     asked = msgspec.structs.asdict(sent)
     asked["limit"] = min(sent.limit or EVENTS_AT_ONCE, EVENTS_AT_ONCE)
     done = await call.store.streams.scavenge_matching(query.pattern, query.from_, **asked)
-    return call.answer(msgspec.structs.replace(done, streams=await _without_other_names(call, done.streams)))
+    return call.respond(msgspec.structs.replace(done, streams=await _without_other_names(call, done.streams)))
 
 
 async def _without_other_names(call: Call, results: list[Scavenged]) -> list[Scavenged]:
@@ -109,7 +109,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         "admin",
         "Remove the oldest events of a stream",
-        {200: Answer("What was removed, or would be", Scavenged)},
+        {200: Response("What was removed, or would be", Scavenged)},
         Body(SentRemoval),
         problems=(StreamNotFound, StreamTombstoned),
     ),
@@ -120,7 +120,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         Matching,
         "admin",
         "Remove the oldest events of many streams",
-        {200: Answer("What was removed, or would be", ScavengedStreams)},
+        {200: Response("What was removed, or would be", ScavengedStreams)},
         Body(SentRemoval),
     ),
 )

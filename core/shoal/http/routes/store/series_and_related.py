@@ -12,7 +12,7 @@ from shoal.errors import InvalidRequest
 from shoal.http.protocol import responses
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import PageLimit, Position, ReadQuery, Since, Text, Until, with_plus
-from shoal.http.protocol.routing import Answer, Route
+from shoal.http.protocol.routing import Response, Route
 from shoal.model.machine.payload import check_event_type, check_stream_id
 from shoal.model.reads.series import Fields, SeriesQuery, field_path
 from shoal.model.time.timestamps import moment
@@ -100,7 +100,7 @@ async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
         for start_us, each in found.points.items()
     ]
     missing = (found.events_without_value, found.numeric_fields) if found.events_without_value else ()
-    return call.answer_read(SeriesPoints(points, found.interval_us, found.sampled, *missing))
+    return call.respond_with_data(SeriesPoints(points, found.interval_us, found.sampled, *missing))
 
 
 def _checked(query: SeriesRead, limits: Limits) -> SeriesQuery:
@@ -131,7 +131,7 @@ async def related(call: Call, query: RelatedRead) -> web.StreamResponse:
     page = await call.store.scans.related(
         given[0], scope, query.after, call.page_limit(query.limit), query.direction
     )
-    return call.answer_read(responses.all_page(page, call.media))
+    return call.respond_with_data(responses.all_page(page, call.media))
 
 
 ROUTES: Final[tuple[Route[Any], ...]] = (
@@ -142,7 +142,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         SeriesRead,
         "read",
         "Read a numeric field over time, as minimum, maximum and last value of each interval",
-        {200: Answer("The intervals that have values", SeriesPoints)},
+        {200: Response("The intervals that have values", SeriesPoints)},
     ),
     Route(
         "GET",
@@ -151,6 +151,6 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         RelatedRead,
         "read",
         "Find the events with a correlation id or a causation id",
-        {200: Answer("A page of events", responses.AllEvents)},
+        {200: Response("A page of events", responses.AllEvents)},
     ),
 )

@@ -14,7 +14,7 @@ from shoal.http.protocol import bodies, responses
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.negotiation import body_type
 from shoal.http.protocol.params import NoQuery, ReadQuery
-from shoal.http.protocol.routing import Answer, Body, Route
+from shoal.http.protocol.routing import Body, Response, Route
 from shoal.model import event_json
 from shoal.model.machine.commands import SaveSnapshot
 from shoal.model.machine.payload import check_writable_stream_id, encode_metadata, encode_value
@@ -67,7 +67,9 @@ async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Answer with all snapshots, sorted by version. Raises InvalidRequest if they are too large for one answer."""
     _refuse_more_than_a_page(await call.store.snapshots.sizes(call.stream_id), call.context.limits)
     saved = await call.store.snapshots.list(call.stream_id, consistency="local")
-    return call.answer_read(responses.SnapshotList([event_json.snapshot(each, call.media) for each in saved]))
+    return call.respond_with_data(
+        responses.SnapshotList([event_json.snapshot(each, call.media) for each in saved])
+    )
 
 
 def _refuse_more_than_a_page(sizes: Mapping[int, int], limits: Limits) -> None:
@@ -90,13 +92,13 @@ def _refuse_more_than_a_page(sizes: Mapping[int, int], limits: Limits) -> None:
 async def latest(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Answer with the snapshot that has the highest version."""
     saved = await call.store.snapshots.load(call.stream_id, consistency="local")
-    return call.answer_read(event_json.snapshot(saved, call.media))
+    return call.respond_with_data(event_json.snapshot(saved, call.media))
 
 
 async def load(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Answer with the snapshot of exactly this version."""
     saved = await call.store.snapshots.load_at(call.stream_id, call.version, consistency="local")
-    return call.answer_read(event_json.snapshot(saved, call.media))
+    return call.respond_with_data(event_json.snapshot(saved, call.media))
 
 
 async def delete_all(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -113,7 +115,7 @@ async def delete(call: Call, query: NoQuery) -> web.StreamResponse:
 
 _ALL: Final = "/streams/{stream_id}/snapshots"
 _ONE: Final = "/streams/{stream_id}/snapshots/{version}"
-_SAVED: Final = Answer("The snapshot", event_json.SavedSnapshot)
+_SAVED: Final = Response("The snapshot", event_json.SavedSnapshot)
 
 ROUTES: Final[tuple[Route[Any], ...]] = (
     Route(
@@ -123,7 +125,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         "append",
         "Save a snapshot",
-        {204: Answer("The snapshot is saved")},
+        {204: Response("The snapshot is saved")},
         Body(SentSnapshot),
         (BodyTooLarge, StreamTombstoned),
     ),
@@ -135,7 +137,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "read",
         "List snapshots",
         {
-            200: Answer(
+            200: Response(
                 "All snapshots. If they have more than `limits.page_bytes`, 400 lists their `versions` instead",
                 responses.SnapshotList,
             )
@@ -159,7 +161,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         "append",
         "Delete all snapshots",
-        {204: Answer("The stream has no snapshots")},
+        {204: Response("The stream has no snapshots")},
     ),
     Route(
         "DELETE",
@@ -168,6 +170,6 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         "append",
         "Delete a snapshot",
-        {204: Answer("The snapshot does not exist any more")},
+        {204: Response("The snapshot does not exist any more")},
     ),
 )

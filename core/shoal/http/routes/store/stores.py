@@ -11,18 +11,18 @@ from shoal.errors import InvalidRequest, NotFound
 from shoal.http.protocol import responses
 from shoal.http.protocol.context import Call, ServedStore
 from shoal.http.protocol.params import NoQuery
-from shoal.http.protocol.routing import STORE_PATH, Answer, Route
+from shoal.http.protocol.routing import STORE_PATH, Response, Route
 
 
 async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
     """The stores of this node."""
     stores = call.context.node.stores
-    return call.answer(responses.StoreList([_shown(stores[name]) for name in sorted(stores)]))
+    return call.respond(responses.StoreList([_shown(stores[name]) for name in sorted(stores)]))
 
 
 async def show(call: Call, query: NoQuery) -> web.StreamResponse:
     """One store."""
-    return call.answer(_shown(call.store))
+    return call.respond(_shown(call.store))
 
 
 async def create(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -32,7 +32,7 @@ async def create(call: Call, query: NoQuery) -> web.StreamResponse:
         raise InvalidRequest("a store is created without a body", pointer="")
     new = name not in context.node.stores
     await context.node.create_store(name)
-    return call.answer(_shown(call.store), status=201 if new else 200)
+    return call.respond(_shown(call.store), status=201 if new else 200)
 
 
 async def drop(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -54,7 +54,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         "admin",
         "List the stores",
-        {200: Answer("The stores", responses.StoreList)},
+        {200: Response("The stores", responses.StoreList)},
         of_store=False,
         all_streams=True,
     ),
@@ -65,7 +65,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         "admin",
         "Get a store",
-        {200: Answer("The store", responses.StoreName)},
+        {200: Response("The store", responses.StoreName)},
         problems=(NotFound,),
         of_store=False,
         all_streams=True,
@@ -78,8 +78,8 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "admin",
         "Create a store",
         {
-            201: Answer("The store was created", responses.StoreName),
-            200: Answer("It existed already", responses.StoreName),
+            201: Response("The store was created", responses.StoreName),
+            200: Response("It existed already", responses.StoreName),
         },
         of_store=False,
         all_streams=True,
@@ -91,7 +91,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         "admin",
         "Drop a store with all its events",
-        {204: Answer("The store is dropped, or did not exist")},
+        {204: Response("The store is dropped, or did not exist")},
         of_store=False,
         all_streams=True,
     ),

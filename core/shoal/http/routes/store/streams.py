@@ -26,7 +26,7 @@ from shoal.http.protocol.params import (
     Version,
     with_plus,
 )
-from shoal.http.protocol.routing import Answer, Route
+from shoal.http.protocol.routing import Response, Route
 from shoal.http.routes.store import ndjson, sse
 from shoal.model import event_json
 from shoal.types import MAX_VERSION, Direction, EventFilter, StreamInfo, StreamsPage
@@ -34,7 +34,7 @@ from shoal.types import MAX_VERSION, Direction, EventFilter, StreamInfo, Streams
 _READ_MEDIA: Final = (*negotiation.PLAIN, negotiation.NDJSON, negotiation.SSE)
 _MISSING: Final = (StreamNotFound, StreamTombstoned)
 _CONDITIONS: Final = (preconditions.MATCH, preconditions.NONE_MATCH)
-_SAME: Final = Answer("The stream is still at a version that `If-None-Match` names", headers=("ETag",))
+_SAME: Final = Response("The stream is still at a version that `If-None-Match` names", headers=("ETag",))
 
 
 class StreamRead(ReadQuery, frozen=True, kw_only=True):
@@ -126,7 +126,7 @@ async def read(call: Call, query: StreamRead) -> web.StreamResponse:
             "until": until,
         }
         headers["Link"] = _next_link(call, kept)
-    return call.answer_read(responses.stream_page(page, call.media), headers=headers)
+    return call.respond_with_data(responses.stream_page(page, call.media), headers=headers)
 
 
 async def _same(call: Call) -> web.Response | None:
@@ -146,14 +146,14 @@ def _head_of(call: Call, version: int) -> dict[str, str]:
 async def read_event(call: Call, query: ReadQuery) -> web.StreamResponse:
     """One event by its version."""
     event = await call.store.streams.read_event(call.stream_id, call.version, consistency="local")
-    return call.answer_read(event_json.event(event, call.media))
+    return call.respond_with_data(event_json.event(event, call.media))
 
 
 async def version_at(call: Call, query: VersionAt) -> web.StreamResponse:
     """The version that the stream had at a given time."""
     at = with_plus(query.at) or ""
     version = await call.store.streams.version_at(call.stream_id, at, consistency="local")
-    return call.answer_read(responses.Versioned(version))
+    return call.respond_with_data(responses.Versioned(version))
 
 
 async def head(call: Call, query: ReadQuery) -> web.StreamResponse:
@@ -182,7 +182,7 @@ async def listing(call: Call, query: StreamListing) -> web.StreamResponse:
         kept |= {"system": "true"} if query.system else {}
         headers["Link"] = _next_link(call, kept)
     streams = [responses.StreamHead(info.stream_id, info.version) for info in page.streams]
-    return call.answer_read(responses.StreamList(streams, page.next), headers=headers)
+    return call.respond_with_data(responses.StreamList(streams, page.next), headers=headers)
 
 
 async def _own_streams(call: Call, query: StreamListing, limit: int) -> StreamsPage:
@@ -225,7 +225,7 @@ async def aggregate(call: Call, query: Folding) -> web.StreamResponse:
         consistency="local",
         exact=query.exact,
     )
-    return call.answer_read(responses.folded(result))
+    return call.respond_with_data(responses.folded(result))
 
 
 def _next_link(call: Call, kept: Mapping[str, Any]) -> str:
@@ -244,7 +244,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "read",
         "Read a stream, or follow it live with `Accept: text/event-stream`",
         {
-            200: Answer("A page of the stream", responses.StreamEvents, _READ_MEDIA, ("ETag", "Link")),
+            200: Response("A page of the stream", responses.StreamEvents, _READ_MEDIA, ("ETag", "Link")),
             304: _SAME,
         },
         problems=_MISSING,
@@ -257,7 +257,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         VersionAt,
         "read",
         "Find the version that a stream had at a given time",
-        {200: Answer("The version, or -1 if the stream had no events yet", responses.Versioned)},
+        {200: Response("The version, or -1 if the stream had no events yet", responses.Versioned)},
         problems=_MISSING,
     ),
     Route(
@@ -267,7 +267,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         ReadQuery,
         "read",
         "Get the version of a stream from the header `ETag`",
-        {200: Answer("The stream exists", headers=("ETag",)), 304: _SAME},
+        {200: Response("The stream exists", headers=("ETag",)), 304: _SAME},
         problems=_MISSING,
         headers=_CONDITIONS,
     ),
@@ -278,7 +278,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         Deletion,
         "admin",
         "Delete a stream",
-        {204: Answer("The stream is deleted, or did not exist")},
+        {204: Response("The stream is deleted, or did not exist")},
         problems=(WrongExpectedVersion, StreamTombstoned),
         headers=_CONDITIONS,
     ),
@@ -289,7 +289,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         ReadQuery,
         "read",
         "Read one event of a stream",
-        {200: Answer("The event", event_json.RecordedEvent)},
+        {200: Response("The event", event_json.RecordedEvent)},
         problems=(*_MISSING, NotFound),
     ),
     Route(
@@ -299,7 +299,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         Folding,
         "read",
         "Aggregate a stream, starting from its latest snapshot",
-        {200: Answer("The state", responses.Folded)},
+        {200: Response("The state", responses.Folded)},
         problems=_MISSING,
     ),
     Route(
@@ -309,6 +309,6 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         StreamListing,
         "read",
         "List streams",
-        {200: Answer("A page of streams", responses.StreamList, headers=("Link",))},
+        {200: Response("A page of streams", responses.StreamList, headers=("Link",))},
     ),
 )

@@ -27,7 +27,7 @@ from shoal.http.protocol.auth import Access
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.pacing import Paced
 from shoal.http.protocol.params import NoQuery, ReadQuery
-from shoal.http.protocol.routing import Answer, Body, Q, Route
+from shoal.http.protocol.routing import Body, Q, Response, Route
 from shoal.http.protocol.served_subscriptions import ServedSubscriptions
 from shoal.http.routes.store import sse
 from shoal.http.routes.store import subscription_bodies as bodies
@@ -43,13 +43,13 @@ async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Answer with all subscriptions that the token may use."""
     found = await _subscriptions(call).list()
     own = [bodies.stored(each) for each in found if _is_own(call.access, each.type, each.selector)]
-    return call.answer_read(bodies.SubscriptionList(own))
+    return call.respond_with_data(bodies.SubscriptionList(own))
 
 
 async def all_stats(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Answer with the progress of all subscriptions that the token may use."""
     subscriptions, own = _subscriptions(call), await own_names(call)
-    return call.answer_read(
+    return call.respond_with_data(
         bodies.AllStats([each for each in await subscriptions.all_stats() if each.name in own])
     )
 
@@ -69,19 +69,19 @@ async def create(call: Call, query: NoQuery) -> web.StreamResponse:
             ) from error
         raise
     headers = {"Location": call.request.raw_path.partition("?")[0]} if new else None
-    return call.answer(bodies.stored(made), status=201 if new else 200, headers=headers)
+    return call.respond(bodies.stored(made), status=201 if new else 200, headers=headers)
 
 
 async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
     """One subscription."""
-    return call.answer_read(bodies.stored(await (await _own(call)).get(call.subscription)))
+    return call.respond_with_data(bodies.stored(await (await _own(call)).get(call.subscription)))
 
 
 async def change(call: Call, query: NoQuery) -> web.StreamResponse:
     """Change options of a subscription."""
     sent = await call.decoded(bodies.SentOptions, call.context.limits)
     changed = await _subscriptions(call).change(call.subscription, sent.fields, _check_of(call))
-    return call.answer(bodies.stored(changed))
+    return call.respond(bodies.stored(changed))
 
 
 async def delete(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -118,7 +118,7 @@ async def _hand_over(call: Call, events: list[Delivered]) -> web.StreamResponse:
     try:
         if call.gone:
             raise ConnectionResetError("the client left before its answer")
-        response = call.answer_read(
+        response = call.respond_with_data(
             bodies.DeliveredEvents([bodies.delivered(event, call.media) for event in events])
         )
         del events
@@ -144,7 +144,7 @@ async def ack(call: Call, query: NoQuery) -> web.StreamResponse:
     """Acknowledge either all of the given events or none."""
     sent = await call.decoded(bodies.Acks, call.context.limits)
     sent.check(call.context.limits)
-    return call.answer(bodies.Checkpoint(await _acked(call, sent)))
+    return call.respond(bodies.Checkpoint(await _acked(call, sent)))
 
 
 async def _acked(call: Call, sent: bodies.Acks) -> int:
@@ -166,21 +166,21 @@ async def nack(call: Call, query: NoQuery) -> web.StreamResponse:
     checkpoint = await (await _own(call)).nack(
         call.subscription, sent.leases, sent.action, sent.delay_ms, sent.reason
     )
-    return call.answer(bodies.Checkpoint(checkpoint))
+    return call.respond(bodies.Checkpoint(checkpoint))
 
 
 async def extend(call: Call, query: NoQuery) -> web.StreamResponse:
     """Renew either all of the given leases or none."""
     sent = await call.decoded(bodies.SentExtension, call.context.limits)
-    return call.answer(bodies.Checkpoint(await (await _own(call)).extend(call.subscription, sent.leases)))
+    return call.respond(bodies.Checkpoint(await (await _own(call)).extend(call.subscription, sent.leases)))
 
 
-async def attend(call: Call, query: NoQuery) -> web.StreamResponse:
+async def keep_alive(call: Call, query: NoQuery) -> web.StreamResponse:
     """Wait, with the answer, while the consumer runs. If its connection ends before, the consumer counts as gone."""
     sent = await call.decoded(bodies.SentAttendance, call.context.limits)
     bodies.check_consumer(sent.consumer, call.context.limits)
-    attending = (await _own(call)).attend(call.subscription, sent.consumer, sent.wait_ms)
-    return call.answer(bodies.Attended(await cancellation.run(call, attending, None)))
+    attending = (await _own(call)).keep_alive(call.subscription, sent.consumer, sent.wait_ms)
+    return call.respond(bodies.Attended(await cancellation.run(call, attending, None)))
 
 
 async def leave(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -194,7 +194,7 @@ async def leave(call: Call, query: NoQuery) -> web.StreamResponse:
 async def parked(call: Call, query: ParkedRead) -> web.StreamResponse:
     """Answer with parked events in the order of positions."""
     page = await (await _own(call)).parked_page(call.subscription, query.after, call.page_limit(query.limit))
-    return call.answer_read(bodies.parked_page(page, call.media))
+    return call.respond_with_data(bodies.parked_page(page, call.media))
 
 
 async def replay(call: Call, query: Replay) -> web.StreamResponse:
@@ -204,7 +204,7 @@ async def replay(call: Call, query: Replay) -> web.StreamResponse:
     replayed = await _subscriptions(call).replay_parked(
         call.subscription, query.limit, _check_of(call), position=query.position
     )
-    return call.answer(bodies.Replayed(replayed))
+    return call.respond(bodies.Replayed(replayed))
 
 
 async def skip(call: Call, query: Skip) -> web.StreamResponse:
@@ -214,20 +214,20 @@ async def skip(call: Call, query: Skip) -> web.StreamResponse:
     skipped = await _subscriptions(call).skip_parked(
         call.subscription, position=query.position, check=_check_of(call)
     )
-    return call.answer(bodies.Skipped(skipped))
+    return call.respond(bodies.Skipped(skipped))
 
 
 async def reset(call: Call, query: NoQuery) -> web.StreamResponse:
     """Deliver events again from a position on."""
     sent = await call.decoded(bodies.SentReset, call.context.limits)
-    return call.answer(
+    return call.respond(
         bodies.stored(await _subscriptions(call).reset(call.subscription, sent.to, _check_of(call)))
     )
 
 
 async def stats(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Answer with the progress of a subscription and its consumers."""
-    return call.answer_read(await (await _own(call)).stats(call.subscription))
+    return call.respond_with_data(await (await _own(call)).stats(call.subscription))
 
 
 async def own_names(call: Call) -> set[str]:
@@ -273,8 +273,8 @@ async def _own(call: Call) -> ServedSubscriptions:
 
 
 _ONE: Final = "/subscriptions/{name}"
-_STORED: Final = Answer("The subscription", bodies.StoredSubscription)
-_SETTLED: Final = Answer(
+_STORED: Final = Response("The subscription", bodies.StoredSubscription)
+_SETTLED: Final = Response(
     "The events are acknowledged; durably, unless `ack_durability` is `lazy`", bodies.Checkpoint
 )
 
@@ -286,7 +286,7 @@ def _route(
     query: type[Q],
     role: Role,
     summary: str,
-    answer: Answer,
+    answer: Response,
     body: Any = None,
     problems: tuple[type[ShoalError], ...] = (NotFound,),
     *,
@@ -313,7 +313,7 @@ def _call(
     below: str,
     handler: Handler[NoQuery],
     summary: str,
-    answer: Answer,
+    answer: Response,
     body: Any,
     *problems: type[ShoalError],
 ) -> Route[NoQuery]:
@@ -331,7 +331,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         ReadQuery,
         "read",
         "List subscriptions",
-        {200: Answer("All subscriptions that the token may use", bodies.SubscriptionList)},
+        {200: Response("All subscriptions that the token may use", bodies.SubscriptionList)},
     ),
     Route(
         "GET",
@@ -340,7 +340,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         ReadQuery,
         "read",
         "Get the progress of all subscriptions",
-        {200: Answer("The progress of each subscription that the token may use", bodies.AllStats)},
+        {200: Response("The progress of each subscription that the token may use", bodies.AllStats)},
         by_leader=True,
     ),
     Route(
@@ -351,8 +351,8 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "append",
         "Create a subscription",
         {
-            201: Answer("The subscription was created", bodies.StoredSubscription, headers=("Location",)),
-            200: Answer("It existed already, with the same definition", bodies.StoredSubscription),
+            201: Response("The subscription was created", bodies.StoredSubscription, headers=("Location",)),
+            200: Response("It existed already, with the same definition", bodies.StoredSubscription),
         },
         Body(bodies.SentSubscription),
         (AlreadyExists, BodyTooLarge),
@@ -375,13 +375,13 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         "append",
         "Delete a subscription",
-        Answer("The subscription is deleted"),
+        Response("The subscription is deleted"),
     ),
     _call(
         "/pull",
         pull,
         "Pull events",
-        Answer("The delivered events, possibly none", bodies.DeliveredEvents),
+        Response("The delivered events, possibly none", bodies.DeliveredEvents),
         bodies.SentPull,
         AlreadyExists,
     ),
@@ -392,7 +392,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         Push,
         "read",
         "Receive events live, with `Accept: text/event-stream`",
-        Answer("Server-sent events, each with a lease", str, (negotiation.SSE,)),
+        Response("Server-sent events, each with a lease", str, (negotiation.SSE,)),
         None,
         (NotFound, AlreadyExists),
         by_leader=True,
@@ -402,7 +402,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "/nack",
         nack,
         "Retry, park or skip events",
-        Answer("The events will be retried, are parked, or are skipped", bodies.Checkpoint),
+        Response("The events will be retried, are parked, or are skipped", bodies.Checkpoint),
         bodies.SentNack,
         LeaseExpired,
     ),
@@ -410,22 +410,22 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "/extend",
         extend,
         "Extend the time to process events",
-        Answer("Each lease is valid for another `ack_timeout_ms` from now", bodies.Checkpoint),
+        Response("Each lease is valid for another `ack_timeout_ms` from now", bodies.Checkpoint),
         bodies.SentExtension,
         LeaseExpired,
     ),
     _call(
         "/attend",
-        attend,
+        keep_alive,
         "Show that a consumer is running, so that its end is noticed at once",
-        Answer("The connection lasted for `wait_ms`", bodies.Attended),
+        Response("The connection lasted for `wait_ms`", bodies.Attended),
         bodies.SentAttendance,
     ),
     _call(
         "/leave",
         leave,
         "Give back all events that a consumer has not acknowledged",
-        Answer("The events will be delivered again"),
+        Response("The events will be delivered again"),
         bodies.SentLeave,
     ),
     _route(
@@ -435,7 +435,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         ParkedRead,
         "read",
         "List parked events",
-        Answer("A page of parked events", bodies.ParkedEvents),
+        Response("A page of parked events", bodies.ParkedEvents),
     ),
     _route(
         "POST",
@@ -444,7 +444,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         Replay,
         "append",
         "Deliver parked events again",
-        Answer("The number of events", bodies.Replayed),
+        Response("The number of events", bodies.Replayed),
     ),
     _route(
         "POST",
@@ -453,7 +453,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         Skip,
         "append",
         "Skip parked events",
-        Answer("The number of events", bodies.Skipped),
+        Response("The number of events", bodies.Skipped),
         by_leader=True,
     ),
     _route(
@@ -473,7 +473,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         ReadQuery,
         "read",
         "Get the progress of a subscription",
-        Answer("Progress, counters and consumers", SubscriptionStats),
+        Response("Progress, counters and consumers", SubscriptionStats),
         by_leader=True,
     ),
 )

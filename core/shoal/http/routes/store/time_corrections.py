@@ -13,7 +13,7 @@ from msgspec import Meta
 from shoal.errors import InvalidRequest
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
-from shoal.http.protocol.routing import Answer, Body, Route
+from shoal.http.protocol.routing import Body, Response, Route
 from shoal.model.time.corrections import SHIFT_US_MAX, Correction
 from shoal.types import MAX_VERSION
 
@@ -53,7 +53,7 @@ class CorrectionList(msgspec.Struct, frozen=True):
 async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
     """Answer with all corrections."""
     found = [ShownCorrection(*msgspec.structs.astuple(each)) for each in call.store.corrections.all]
-    return call.answer(CorrectionList(found))
+    return call.respond(CorrectionList(found))
 
 
 async def add(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -61,7 +61,7 @@ async def add(call: Call, query: NoQuery) -> web.StreamResponse:
     sent = await call.decoded(SentCorrection, call.context.limits)
     new = Correction(sent.id or uuid4().hex[:8], sent.from_position, sent.to_position, sent.shift_us)
     await call.store.corrections.add(new)
-    return call.answer(ShownCorrection(*msgspec.structs.astuple(new)))
+    return call.respond(ShownCorrection(*msgspec.structs.astuple(new)))
 
 
 async def remove(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -83,7 +83,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         "read",
         "List corrections of event times",
-        {200: Answer("The corrections", CorrectionList)},
+        {200: Response("The corrections", CorrectionList)},
     ),
     Route(
         "POST",
@@ -92,7 +92,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         "admin",
         "Correct the times of a range of events",
-        {200: Answer("The correction", ShownCorrection)},
+        {200: Response("The correction", ShownCorrection)},
         Body(SentCorrection),
         all_streams=True,
     ),
@@ -103,7 +103,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         "admin",
         "Remove a correction of event times",
-        {204: Answer("The events have their uncorrected times again")},
+        {204: Response("The events have their uncorrected times again")},
         all_streams=True,
     ),
 )

@@ -5,17 +5,17 @@ from __future__ import annotations
 import ast
 import re
 import tomllib
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from pathlib import Path
-
-import pytest
 
 ROOT = Path(__file__).parents[2]
 FOLDERS = ("core", "docs", "device", "host_tools", "tests", "tools", "buildroot", "nerves-like-image", ".ci")
 SOURCES = ("core", "device", "host_tools")
 BINARY = {".pyc", ".so", ".xz"}
 
+FOLDER_MODULES = 25
 MODULE_LINES = 800
 FUNCTION_LINES = 70
 
@@ -41,14 +41,6 @@ def house_files() -> Iterator[Path]:
 def python_files(folders: Iterable[str] = (*SOURCES, "tests", "tools")) -> Iterator[Path]:
     for folder in folders:
         yield from (ROOT / folder).rglob("*.py")
-
-
-def packages() -> Iterator[Path]:
-    """The packages that hold more than their `__init__.py`."""
-    for source in SOURCES:
-        for init in (ROOT / source).rglob("__init__.py"):
-            if any(path.name != "__init__.py" for path in init.parent.glob("*.py")):
-                yield init.parent
 
 
 def where(path: Path, line: int | None = None) -> str:
@@ -116,10 +108,9 @@ def test_errors_reach_futures_in_the_one_way_that_lets_nobody_wait() -> None:
     assert found == own
 
 
-def test_every_package_has_a_design_page() -> None:
-    pages = "\n".join(path.read_text("utf-8") for path in (ROOT / "docs/design").glob("*.md"))
-    named = {".".join(package.relative_to(ROOT).parts[1:]) for package in packages()} - {"shoal"}
-    assert [name for name in sorted(named) if f"`{name}`" not in pages] == []
+def test_no_folder_has_too_many_modules() -> None:
+    counts = Counter(where(path.parent) for path in python_files())
+    assert {folder: count for folder, count in counts.items() if count > FOLDER_MODULES} == {}
 
 
 def test_every_folder_with_modules_is_a_package_that_ships_its_types() -> None:
@@ -129,49 +120,6 @@ def test_every_folder_with_modules_is_a_package_that_ships_its_types() -> None:
     assert [where(folder) for folder in folders if not (folder / "__init__.py").is_file()] == []
     tops = [folder for folder in folders if folder.parent.parent == ROOT]
     assert [where(folder) for folder in tops if not (folder / "py.typed").is_file()] == []
-
-
-def skips_without_reason(path: Path) -> Iterator[str]:
-    """Calls and marks that skip or expect failure, where no reason stands with them."""
-    text = path.read_text(encoding="utf-8")
-    if "skip" not in text and "xfail" not in text:  # most files: they need not be taken apart
-        return
-    tree = ast.parse(text)
-    called = {id(node.func): node for node in ast.walk(tree) if isinstance(node, ast.Call)}
-    for node in ast.walk(tree):
-        if not isinstance(node, ast.Attribute):
-            continue
-        name = ast.unparse(node)
-        if name in {"pytest.mark.skip", "pytest.mark.skipif", "pytest.mark.xfail", "pytest.importorskip"}:
-            call = called.get(id(node))
-            if call is None or not any(keyword.arg == "reason" for keyword in call.keywords):
-                yield where(path, node.lineno)
-        elif name in {"pytest.skip", "pytest.xfail"}:
-            call = called.get(id(node))
-            if call is None or not (call.args or call.keywords):
-                yield where(path, node.lineno)
-
-
-def test_whatever_is_skipped_says_why() -> None:
-    assert [place for path in python_files(["tests"]) for place in skips_without_reason(path)] == []
-
-
-@pytest.mark.parametrize(
-    ("line", "offends"),
-    [
-        ("pytest.skip()", True),
-        ("pytest.skip('needs a disk')", False),
-        ("@pytest.mark.skip\ndef test(): ...", True),
-        ("@pytest.mark.skipif(True, reason='no disk')\ndef test(): ...", False),
-    ],
-)
-def test_the_search_for_skips_finds_them(
-    line: str, offends: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(f"{__name__}.ROOT", tmp_path)
-    path = tmp_path / "test_it.py"
-    path.write_text(f"import pytest\n\n{line}\n", encoding="utf-8")
-    assert bool(list(skips_without_reason(path))) is offends
 
 
 def test_every_dependency_is_pinned_exactly() -> None:

@@ -1,0 +1,30 @@
+"""The row in which a recorded event is held in memory and read from SQLite, and the names of its fields.
+
+A row is a plain tuple, because SQLite returns those and a class would cost time for every event. Read a field as
+`row[VERSION]`; mypy knows the type of each.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+_Text = str | None
+_Bytes = bytes | None
+Row = tuple[str, int, int, bytes | str, str, int, bytes, _Text, _Bytes, _Text, _Bytes, int, int | None]
+"""The fields of `shoal.types.Event` in their order, followed by two times at which the event happened."""
+
+STREAM_ID: Final = 0
+VERSION: Final = 1
+POSITION: Final = 2
+EVENT_ID: Final = 3
+EVENT_TYPE: Final = 4
+EPOCH_US: Final = 5
+DATA: Final = 6
+CONTENT_TYPE: Final = 7
+METADATA: Final = 8
+METADATA_TYPE: Final = 9
+TAGS: Final = 10
+CLOCK_US: Final = 11
+"""When the event happened according to the clocks of the nodes."""
+OCCURRED_US: Final = 12
+"""When the event happened according to its sender, or None. If it is set, users get this time."""
