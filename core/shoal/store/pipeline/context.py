@@ -114,13 +114,13 @@ class StoreContext:
         self._keeps_up = True
         """Whether everything that the last read had to see was already applied."""
         self._moved = asyncio.Event()
-        sequencer.listeners[name] = self._wake
+        sequencer.decider.listeners[name] = self._wake
         own(self)
 
     @property
     def memory(self) -> StoreMemory:
         """The state of the store in memory. Raises ShuttingDown if the store is closed, NotFound if it was dropped."""
-        memory = self.sequencer.stores.get(self.name)
+        memory = self.sequencer.decider.stores.get(self.name)
         if memory is None or self._closed:
             raise self.closed_error()
         return memory
@@ -128,7 +128,7 @@ class StoreContext:
     @property
     def is_open(self) -> bool:
         """Whether the store can be used."""
-        return not self._closed and self.name in self.sequencer.stores
+        return not self._closed and self.name in self.sequencer.decider.stores
 
     def steady_us(self) -> int | None:
         """The current time if it is reliable enough to remove events by age, else None."""
@@ -142,7 +142,7 @@ class StoreContext:
         """The error for calls to a store that is closed or was dropped."""
         if self.is_inherited:
             return not_ours(f"store {self.name!r}")
-        if self._dropped or self.name not in self.sequencer.stores:
+        if self._dropped or self.name not in self.sequencer.decider.stores:
             return NotFound(f"store {self.name!r} does not exist", store=self.name)
         return ShuttingDown(f"store {self.name!r} is closed")
 
@@ -164,7 +164,7 @@ class StoreContext:
         Raises the errors of `memory`.
         """
         self._require_open()
-        self.sequencer.flush()
+        self.sequencer.decider.flush()
         return await self.reader.run_on_writer(query, *arguments)
 
     async def read_barrier(self, consistency: Consistency | None) -> None:
@@ -177,7 +177,7 @@ class StoreContext:
         if self._needs_no_barrier(consistency):
             return
         deadline_ms = self.now_ms() + self.timeout_ms
-        had = self.sequencer.applied_index
+        had = self.sequencer.decider.applied_index
         index = await self._read_index(consistency, deadline_ms)
         self._keeps_up = index <= had
         await self.sequencer.wait_applied(index, max(1, deadline_ms - self.now_ms()))
@@ -196,7 +196,7 @@ class StoreContext:
         if in_memory or not self._keeps_up:
             await self.read_barrier(consistency)
             return await read()
-        had = self.sequencer.applied_index
+        had = self.sequencer.decider.applied_index
         deadline_ms = self.now_ms() + self.timeout_ms
         asking = asyncio.ensure_future(self._read_index(consistency, deadline_ms))
         try:

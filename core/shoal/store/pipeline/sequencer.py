@@ -68,7 +68,7 @@ class Sequencer:
         self._forwarding = forwarding
         self._failed = failed
         self._loop = asyncio.get_running_loop()
-        self._decider = Decider(applier)
+        self.decider = Decider(applier)
         self._turn_set = self._sweeping = False
         self.committed_entries = Committed()
         self._under_way: UnderWay | None = None
@@ -78,11 +78,13 @@ class Sequencer:
         self._moved = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         lanes = Lanes()
-        conditions = Conditions(consensus, self.stores, fetcher, lanes, self._wake, self.wait_applied)
-        self._queue = CommandQueue(consensus, clock, lanes, conditions, forwarding, self.counters, self._wake)
+        conditions = Conditions(consensus, self.decider.stores, fetcher, lanes, self._wake, self.wait_applied)
+        self._queue = CommandQueue(
+            consensus, clock, lanes, conditions, forwarding, self.decider.counters, self._wake
+        )
         self.followers = FromFollowers(consensus, clock, self._queue_passed_on)
         """Accepts the commands that followers pass on."""
-        self._decider.catalog_changed = self._on_catalog
+        self.decider.catalog_changed = self._on_catalog
         self.catalog_changed: Callable[[CatalogCommand], None] = _ignore
         """Called for each decided command that changes the catalogue."""
         self.term_began: Callable[[], None] = _ignore
@@ -93,31 +95,31 @@ class Sequencer:
     @property
     def stores(self) -> dict[str, StoreMemory]:
         """The stores in memory, by name."""
-        return self._decider.stores
+        return self.decider.stores
 
     @property
     def listeners(self) -> dict[str, Callable[[], None]]:
         """By store name, the functions to call when a store has changed."""
-        return self._decider.listeners
+        return self.decider.listeners
 
     @property
     def counters(self) -> Counters:
         """Counters since the start of the process."""
-        return self._decider.counters
+        return self.decider.counters
 
     @property
     def applied_index(self) -> int:
         """The index of the last decided entry."""
-        return self._decider.applied_index
+        return self.decider.applied_index
 
     @property
     def applied_term(self) -> int:
         """The term of the last decided entry."""
-        return self._decider.applied_term
+        return self.decider.applied_term
 
     def begin_after(self, index: int, term: int, level: int, time_us: int) -> None:
         """See Decider.begin_after."""
-        self._decider.begin_after(index, term, level, time_us)
+        self.decider.begin_after(index, term, level, time_us)
 
     def _on_catalog(self, command: CatalogCommand) -> None:
         if isinstance(command, DropStore):
@@ -139,7 +141,7 @@ class Sequencer:
         if self._closing:
             raise ShuttingDown("the store is closing")
         store = command.store
-        if store not in self.stores and not isinstance(command, CatalogCommand):
+        if store not in self.decider.stores and not isinstance(command, CatalogCommand):
             raise NotFound(f"store {store!r} does not exist", store=store)
         if self.disk_full is not None and self._consensus.serves:
             self._require_room(command)
@@ -152,7 +154,7 @@ class Sequencer:
 
     def _require_room(self, command: Command) -> None:
         if self.disk_full is not None and needs_space(command):
-            self.counters.refused += 1
+            self.decider.counters.refused += 1
             raise DiskFull(self.disk_full.detail)
 
     @property
@@ -206,7 +208,7 @@ class Sequencer:
         if self._under_way is not None or self._broken:
             return
         if self._applier.backlog > BACKLOG_HIGH:
-            self.flush()
+            self.decider.flush()
             return
         if self.committed_entries:
             self._begin(self.committed_entries.take())
@@ -217,14 +219,14 @@ class Sequencer:
             self._propose(batch, use_reserve=False)
         elif not self._busy:
             self._idle.set()
-        if not batch or self._decider.holds_many:
-            self.flush()
+        if not batch or self.decider.holds_many:
+            self.decider.flush()
 
     def _propose(self, batch: list[Pending], *, use_reserve: bool) -> None:
-        proposal = make_proposal(batch, self._decider, self._clock, self._event_time)
+        proposal = make_proposal(batch, self.decider, self._clock, self._event_time)
         try:
             payload = encode(proposal)
-            needs = self._decider.needs(proposal.commands)
+            needs = self.decider.needs(proposal.commands)
         except Exception:  # noqa: BLE001 - a defect; `storable` finds the command that caused it
             self._propose_storable(batch, use_reserve=use_reserve)
             return
@@ -236,7 +238,7 @@ class Sequencer:
 
     def _propose_storable(self, batch: list[Pending], *, use_reserve: bool) -> None:
         """Propose the batch without the commands that cannot be stored, so that the others are not affected."""
-        good = storable(batch, self._decider)
+        good = storable(batch, self.decider)
         if len(good) == len(batch):  # the error is not in a single command, so the node cannot continue
             self._under_way = UnderWay(Decidable(Proposal(0, 0, []), 0, [], []), batch, own=True)
             self._break(RuntimeError("an entry cannot be proposed, though each of its commands can"))
@@ -260,7 +262,7 @@ class Sequencer:
         except CodecError as error:
             self._break(RuntimeError(f"entry {entry.index}: {error}. Install the release that wrote it"))
             return
-        needs = self._decider.needs(decidable.proposal.commands)
+        needs = self.decider.needs(decidable.proposal.commands)
         under_way = self._under_way = UnderWay(decidable, waiting, own=False, fetched=None if needs else {})
         under_way.proposed = Proposed(entry.index, entry.term)
         if any(
@@ -280,7 +282,9 @@ class Sequencer:
         try:
             for place, command in enumerate(under_way.entry.proposal.commands):
                 if isinstance(command, Append) and command.condition is not None:
-                    under_way.entry.checked[place] = await look_up(self.stores, self._fetcher, command)
+                    under_way.entry.checked[place] = await look_up(
+                        self.decider.stores, self._fetcher, command
+                    )
         except Exception as error:  # noqa: BLE001 - a member that cannot decide a committed entry must end
             self._break(error)
             return
@@ -326,10 +330,10 @@ class Sequencer:
         if broken is not None or isinstance(proposed, BaseException) or isinstance(fetched, BaseException):
             self._break(broken or RuntimeError("unreachable"))
             return
-        later_term = proposed.term > self._decider.applied_term
+        later_term = proposed.term > self.decider.applied_term
         try:
             self._decide_those_before(proposed.index)
-            self._decider.decide(proposed, under_way.entry, fetched, own=under_way.own)
+            self.decider.decide(proposed, under_way.entry, fetched, own=under_way.own)
         except Exception as error:  # a defect; nothing may continue from a state that is only partly changed
             self._break(error)
             if isinstance(error, StateDiverged):
@@ -340,7 +344,7 @@ class Sequencer:
             self._queue.lanes.put_back(self._forwarding.take_unapplied(proposed.term))
             self.term_began()
         self._moved.set()
-        self._decider.forget()
+        self.decider.forget()
         self._wake()
 
     def _decide_those_before(self, index: int) -> None:
@@ -348,7 +352,7 @@ class Sequencer:
         while self.committed_entries and self.committed_entries.next_index < index:
             entry = self.committed_entries.take()
             decidable, _ = committed_entry(entry, self._forwarding.answered)
-            self._decider.decide(Proposed(entry.index, entry.term), decidable, {})
+            self.decider.decide(Proposed(entry.index, entry.term), decidable, {})
 
     def _take_back(self, batch: list[Pending], why: DiskFull | Superseded) -> None:
         if isinstance(why, DiskFull):
@@ -359,7 +363,7 @@ class Sequencer:
 
     def flush(self) -> None:
         """Give decided entries to the writer thread. See Decider.flush."""
-        self._decider.flush()
+        self.decider.flush()
 
     def _break(self, error: BaseException) -> None:
         self.give_up(error)
@@ -380,7 +384,7 @@ class Sequencer:
         for pending in batch:
             if needs_space(pending.command) or pending.size < 0:
                 pending.fail(DiskFull(error.detail))
-                self.counters.refused += 1
+                self.decider.counters.refused += 1
             else:
                 pending.size = -1
                 again.append(pending)
@@ -398,11 +402,11 @@ class Sequencer:
 
     async def wait_applied(self, index: int, timeout_ms: int) -> None:
         """Wait until entry `index` is decided on this node. Raises Timeout, ShuttingDown."""
-        if self.applied_index >= index:
+        if self.decider.applied_index >= index:
             return
         try:
             async with asyncio.timeout(timeout_ms / 1_000):
-                while self.applied_index < index:
+                while self.decider.applied_index < index:
                     if self._closing:
                         raise ShuttingDown("the store is closing")
                     self._moved.clear()
@@ -414,9 +418,9 @@ class Sequencer:
 
     def committed(self, index: int, positions: dict[str, int]) -> None:
         """Note that SQLite has committed entries up to `index`. Memory for them is freed when no entry is undecided."""
-        self._decider.committed = (index, positions)
+        self.decider.committed = (index, positions)
         if self._under_way is None:
-            self._decider.forget()
+            self.decider.forget()
 
     async def close(self) -> None:
         """Refuse new commands, and wait until all accepted ones are answered."""
@@ -426,7 +430,7 @@ class Sequencer:
             self._wake()
             self._keep_sweeping()
             await self._idle.wait()
-        self.flush()
+        self.decider.flush()
 
 
 def _ignore(*_: object) -> None:
