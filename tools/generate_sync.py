@@ -1,4 +1,4 @@
-"""Generates the modules of `shoal.sync` that only pass calls on, from the protocols in `shoal.store.api`.
+"""Generates the modules of `shoal.sync` that only forward calls, from the protocols in `shoal.store.api`.
 
 `make sync` writes them. They are committed as source, so that editors and type checkers see every signature.
 """
@@ -33,24 +33,25 @@ import builtins
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
-from shoal.store import api, retention_api
+from shoal.store import api
 from shoal.sync.consumer import Consumer
 from shoal.sync.loop import LoopThread
 from shoal.sync.tail import Tail
 from shoal.types import {types}
 '''
 CLASS = '''
+@api.documented_by(api.{name})
 class {name}:
-    """`shoal.store.{module}.{name}` with blocking calls."""
+    """`shoal.store.api.{name}` with blocking calls."""
 
-    def __init__(self, loop: LoopThread, {target}: {module}.{name}) -> None:
+    def __init__(self, loop: LoopThread, {target}: api.{name}) -> None:
         self._loop = loop
         self._{target} = {target}
 '''
 
 
 def method_source(method, target: str) -> str:
-    """A method with the same parameters, which passes them all on to the attribute `_target`."""
+    """A method with the same parameters, which forwards the call to the attribute `_target`."""
     (node,) = ast.parse(textwrap.dedent(inspect.getsource(method))).body
     parameters = node.args
     passed = [each.arg for each in parameters.args[1:]]
@@ -68,13 +69,11 @@ def method_source(method, target: str) -> str:
 
 
 def class_source(protocol: type) -> str:
-    """The blocking class for a protocol, with the methods that it inherits."""
-    target, module = protocol.__name__.lower(), protocol.__module__.rpartition(".")[2]
-    names = dict.fromkeys(
-        name for base in protocol.__mro__ for name in vars(base) if not name.startswith("_")
-    )
+    """The blocking class for a protocol."""
+    target = protocol.__name__.lower()
+    names = [name for name in vars(protocol) if not name.startswith("_")]
     methods = [method_source(getattr(protocol, name), target) for name in names]
-    return CLASS.format(name=protocol.__name__, module=module, target=target) + "".join(methods)
+    return CLASS.format(name=protocol.__name__, target=target) + "".join(methods)
 
 
 def module_source(name: str) -> str:

@@ -6,28 +6,33 @@ import asyncio
 import os
 import random as chance
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Self
 from urllib.parse import quote
 
 from shoal.base.clock import Clock, SystemClock
+from shoal.base.decimals import exact_value
 from shoal.base.ids import EventIds
-from shoal.client import aggregates, wire
+from shoal.base.tagged import read_tag
+from shoal.client import wire
 from shoal.client.environment import token_of, urls_of
 from shoal.client.http_request import HttpExchange, trusting
 from shoal.client.members import is_base
 from shoal.client.retention import RemoteRetention
 from shoal.client.retry import RetryPolicy
+from shoal.client.selections import BOUNDLESS, stream_path, whole
 from shoal.client.snapshots import RemoteSnapshots
 from shoal.client.streams import RemoteStreams
 from shoal.client.subscriptions import RemoteSubscriptions
 from shoal.client.transport import HttpTransport, Options, Request, nobody_listens
-from shoal.errors import ConfigError, ShoalError
+from shoal.errors import ConfigError, InvalidRequest, ShoalError
+from shoal.model.machine.payload import check_stream_id
+from shoal.model.time.timestamps import as_sent, moment
 from shoal.security.tokens import check_sendable
-from shoal.store.api import Snapshots, Streams, Subscriptions
-from shoal.store.retention_api import Retention
-from shoal.store.streams.aggregation import Folding
-from shoal.types import AggregateResult, Consistency, Moment
+from shoal.store.api import Retention, Snapshots, Store, Streams, Subscriptions, documented_by
+from shoal.store.streams.aggregation import Folder, Folding
+from shoal.types import AggregateResult, Consistency, Moment, decode_payload
 
 if TYPE_CHECKING:
     import ssl
@@ -35,6 +40,7 @@ if TYPE_CHECKING:
     from shoal.client.alarms import RemoteAlarms
 
 
+@documented_by(Store)
 class RemoteStore:
     """A store on other boards. Implements `shoal.store.api.Store`. Use it with `async with`, or call `close`."""
 
@@ -48,7 +54,6 @@ class RemoteStore:
 
     @property
     def history(self) -> str:
-        """See shoal.store.api.Store; "" before the first answer."""
         return self._transport.history
 
     @property
@@ -69,8 +74,31 @@ class RemoteStore:
         consistency: Consistency | None = None,
         exact: bool = False,
     ) -> AggregateResult:
-        asked = Folding(stream_id, finalize, fold, at, until, exact)
-        return await aggregates.aggregate(self, self._transport, asked, consistency)
+        check_stream_id(stream_id, BOUNDLESS)
+        params = {"finalize": "true" if finalize else "false", "fold": fold}
+        if at is not None:
+            params["at"] = str(whole(at, "at"))
+        newer = {"exact": "true" if exact else "false"}
+        if until is not None:
+            newer["until"] = str(as_sent(moment(until, "until")))
+        request = partial(Request, "GET", f"{stream_path(stream_id)}/aggregate", consistency=consistency)
+        try:
+            reply = await self._transport.call(request(params=params | newer))
+        except InvalidRequest as error:
+            if error.facts.get("pointer") != "exact":
+                raise
+            # Nodes of feature levels 1 and 2 know neither parameter, and always add as floats.
+            if exact or until is not None:
+                folder = Folder(
+                    self.streams, Folding(stream_id, finalize, fold, at, until, exact), consistency
+                )
+                return await folder.result(partial(folder.snapshot_among, self.snapshots))
+            reply = await self._transport.call(request(params=params))
+        folded = wire.decode(reply.body, wire.FoldedAnswer)
+        state: dict[str, Any] = (exact_value if exact else decode_payload)(bytes(folded.state), None)
+        if not finalize:
+            state = {key: read_tag(value) for key, value in state.items()}
+        return AggregateResult(folded.version, state)
 
     async def ask(self, method: str, path: str) -> dict[str, Any]:
         """The answer to a request about the board itself that changes nothing, such as `GET /v1/health`.

@@ -12,6 +12,7 @@ from shoal.client.retry import Effect
 from shoal.client.selections import BOUNDLESS
 from shoal.client.transport import HttpTransport, Request
 from shoal.model.machine.retention_policies import check_policy, with_conflicts
+from shoal.store.api import Retention
 from shoal.types import RetentionPlan, RetentionPolicy
 
 
@@ -23,8 +24,8 @@ class _Conflicts(msgspec.Struct):
     overrules: list[str] | None = None
 
 
-class RemoteRetention:
-    """`shoal.store.retention_api.Retention` over HTTP."""
+class RemoteRetention(Retention):
+    """`shoal.store.api.Retention` over HTTP."""
 
     def __init__(self, transport: HttpTransport) -> None:
         self._transport = transport

@@ -15,10 +15,11 @@ from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest, NotFound
 from shoal.model import event_json
 from shoal.model.machine.payload import check_stream_id, encode_metadata, encode_value
+from shoal.store.api import Snapshots
 from shoal.types import Consistency, Snapshot
 
 
-class RemoteSnapshots:
+class RemoteSnapshots(Snapshots):
     """`shoal.store.api.Snapshots` over HTTP."""
 
     def __init__(self, transport: HttpTransport) -> None:

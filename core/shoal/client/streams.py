@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping, Sequence
 from types import MappingProxyType
-from typing import Any, Literal
+from typing import Any, Final
 from urllib.parse import quote
+
+import msgspec
 
 from shoal.base.ids import EventIds, unpack
 from shoal.client import wire
 from shoal.client.http_request import Reply
 from shoal.client.retry import Effect
-from shoal.client.scavenging import RemoteScavenging
 from shoal.client.selections import (
     BOUNDLESS,
     as_query,
@@ -35,19 +36,15 @@ from shoal.model import event_json
 from shoal.model.machine.commands import ProposedEvent, Write
 from shoal.model.machine.payload import check_stream_id, check_writable_stream_id, prepare_all
 from shoal.model.reads.query import (
-    batch,
     check_condition,
     check_filter,
     check_query,
-    tags_filter,
-    types_filter,
 )
-from shoal.store.by_time import ReadsByTime
+from shoal.model.time.timestamps import as_sent, moment
+from shoal.store.api import Streams
 from shoal.store.common.checks import check_each, check_flag
-from shoal.store.common.pages import follow, following
 from shoal.types import (
     ANY_VERSION,
-    DEFAULT_COUNT,
     NO_STREAM,
     Appended,
     AppendedMany,
@@ -61,13 +58,18 @@ from shoal.types import (
     Moment,
     NewEventLike,
     Query,
+    Scavenged,
+    ScavengedStreams,
     StreamPage,
     StreamsPage,
     StreamWrite,
 )
 
+_SCAVENGED: Final = 100_000
+"""The maximum number of events that one request removes, so that the node responds in time."""
 
-class RemoteStreams(RemoteScavenging, ReadsByTime):
+
+class RemoteStreams(Streams):
     """`shoal.store.api.Streams` over HTTP."""
 
     def __init__(self, transport: HttpTransport, ids: EventIds) -> None:
@@ -135,26 +137,79 @@ class RemoteStreams(RemoteScavenging, ReadsByTime):
         effect = Effect.KEYED if hard and expected_version == ANY_VERSION else Effect.ONCE
         await self._transport.call(Request("DELETE", stream_path(stream_id), effect, params))
 
-    # -- one stream ------------------------------------------------------------------------------
-
-    async def read(
+    async def scavenge(
         self,
         stream_id: str,
-        start: int | None = None,
-        count: int | None = DEFAULT_COUNT,
-        direction: Direction = "forward",
         *,
-        since: Moment | None = None,
-        until: Moment | None = None,
-        consistency: Consistency | None = None,
-    ) -> list[Event]:
-        async def read(at: int | None, left: int) -> tuple[list[Event], int | None]:
-            page = await self.read_page(
-                stream_id, at, left, direction, since=since, until=until, consistency=consistency
-            )
-            return page.events, page.next
+        before_version: int | None = None,
+        before: Moment | None = None,
+        keep_versions: int | None = None,
+        require_snapshot: bool = True,
+        force: bool = False,
+        limit: int | None = None,
+        dry_run: bool = False,
+    ) -> Scavenged:
+        check_stream_id(stream_id, BOUNDLESS)
+        asked = _asked(
+            before_version,
+            before,
+            keep_versions,
+            require_snapshot=require_snapshot,
+            force=force,
+            dry_run=dry_run,
+        )
+        events = size = 0
+        while True:
+            most = _SCAVENGED if limit is None else limit - events
+            asked["limit"] = limit if dry_run else most
+            done = await self._remove(f"{stream_path(stream_id)}/scavenge", {}, asked, Scavenged)
+            events, size = events + done.events, size + done.bytes
+            if not done.left or not done.events or events == limit or dry_run:
+                return msgspec.structs.replace(done, events=events, bytes=size)
 
-        return await follow(read, start, count)
+    async def scavenge_matching(
+        self,
+        pattern: str,
+        start: str | None = None,
+        *,
+        before_version: int | None = None,
+        before: Moment | None = None,
+        keep_versions: int | None = None,
+        require_snapshot: bool = True,
+        force: bool = False,
+        limit: int | None = None,
+        dry_run: bool = False,
+    ) -> ScavengedStreams:
+        check_stream_id(pattern, BOUNDLESS, "pattern")
+        asked = _asked(
+            before_version,
+            before,
+            keep_versions,
+            require_snapshot=require_snapshot,
+            force=force,
+            dry_run=dry_run,
+        )
+        asked["limit"] = limit
+        streams: dict[str, Scavenged] = {}
+        uncovered: list[str] = []
+        while True:
+            params = {"pattern": pattern} | ({} if start is None else {"from": start})
+            page = await self._remove("/scavenge", params, asked, ScavengedStreams)
+            for each in page.streams:
+                streams[each.stream_id] = _joined(streams.get(each.stream_id), each)
+            uncovered += page.uncovered
+            start = page.next
+            if start is None or limit is not None:
+                return ScavengedStreams([*streams.values()], uncovered, start)
+
+    async def _remove(
+        self, path: str, params: dict[str, str], asked: dict[str, Any], answer: type[wire.T]
+    ) -> wire.T:
+        body = wire.plain_body({name: value for name, value in asked.items() if value is not None})
+        request = Request("POST", path, Effect.KEYED, params, body=body.raw, content_type=body.content_type)
+        return wire.decode((await self._transport.call(request)).body, answer)
+
+    # -- one stream ------------------------------------------------------------------------------
 
     async def read_page(
         self,
@@ -202,67 +257,7 @@ class RemoteStreams(RemoteScavenging, ReadsByTime):
             return NO_STREAM
         return page.version
 
-    async def exists(self, stream_id: str, *, consistency: Consistency | None = None) -> bool:
-        return await self.get_version(stream_id, consistency=consistency) != NO_STREAM
-
     # -- all streams -----------------------------------------------------------------------------
-
-    async def read_all(
-        self,
-        after: int | None = None,
-        count: int | None = DEFAULT_COUNT,
-        direction: Direction = "forward",
-        *,
-        since: Moment | None = None,
-        until: Moment | None = None,
-        consistency: Consistency | None = None,
-    ) -> list[Event]:
-        return await self._read_up_to(
-            EventFilter(since=since, until=until), after, count, direction, consistency
-        )
-
-    async def read_by_event_types(
-        self,
-        types: Sequence[str],
-        count: int | Mapping[str, Any] | None = DEFAULT_COUNT,
-        after: int | None = None,
-        *,
-        since: Moment | None = None,
-        until: Moment | None = None,
-        consistency: Consistency | None = None,
-    ) -> list[Event]:
-        return await self._read_up_to(
-            types_filter(types, since, until), *batch(count, after), "forward", consistency
-        )
-
-    async def read_by_tags(
-        self,
-        tags: Sequence[str],
-        match: Literal["any", "all"] = "any",
-        count: int | None = DEFAULT_COUNT,
-        after: int | None = None,
-        *,
-        since: Moment | None = None,
-        until: Moment | None = None,
-        consistency: Consistency | None = None,
-    ) -> list[Event]:
-        return await self._read_up_to(
-            tags_filter(tags, match, since, until), after, count, "forward", consistency
-        )
-
-    async def _read_up_to(
-        self,
-        selection: EventFilter,
-        after: int | None,
-        count: int | None,
-        direction: Direction,
-        consistency: Consistency | None,
-    ) -> list[Event]:
-        async def read(at: int | None, left: int) -> tuple[list[Event], int | None]:
-            page = await self.read_events(selection, at, left, direction, consistency=consistency)
-            return page.events, following(page, direction)
-
-        return await follow(read, after, count)
 
     async def query(
         self,
@@ -335,22 +330,6 @@ class RemoteStreams(RemoteScavenging, ReadsByTime):
         params = {} if stream_id is None else {"stream": stream_id}
         reply = await self._get(f"/events/{quote(event_id, safe='')}", params, consistency)
         return wire.decode(reply.body, event_json.ReadEvent).event()
-
-    async def list_streams(
-        self,
-        prefix: str = "",
-        pattern: str | None = None,
-        after: str | None = None,
-        count: int | None = None,
-        *,
-        system: bool = False,
-        consistency: Consistency | None = None,
-    ) -> list[str]:
-        async def read(at: str | None, left: int) -> tuple[list[str], str | None]:
-            page = await self.list_page(prefix, pattern, at, left, system=system, consistency=consistency)
-            return [stream.stream_id for stream in page.streams], page.next
-
-        return await follow(read, after, count)
 
     async def list_page(
         self,
@@ -471,3 +450,20 @@ def _appended_many(answer: wire.AppendedManyAnswer, writes: Sequence[Write]) -> 
         results.insert(0, Appended(part.stream_id, *place, answer.duplicate, part.skipped))
         position -= len(write.events) - part.skipped
     return AppendedMany(answer.position, results, answer.duplicate)
+
+
+def _asked(
+    before_version: int | None, before: Moment | None, keep_versions: int | None, **flags: bool
+) -> dict[str, Any]:
+    """The fields of a request to remove events. Raises InvalidRequest."""
+    time = None if before is None else as_sent(moment(before, "before"))
+    return {"before_version": before_version, "before": time, "keep_versions": keep_versions, **flags}
+
+
+def _joined(earlier: Scavenged | None, later: Scavenged) -> Scavenged:
+    """The combined result of two requests for one stream."""
+    if earlier is None:
+        return later
+    return msgspec.structs.replace(
+        later, events=earlier.events + later.events, bytes=earlier.bytes + later.bytes
+    )

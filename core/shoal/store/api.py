@@ -18,14 +18,16 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping, Sequence
-from typing import Any, Literal, Protocol, Self
+from typing import Any, Literal, Protocol, Self, TypeVar
 
-from shoal.store.by_time import ReadsByTime
-from shoal.store.parked_api import Parking
-from shoal.store.retention_api import Retention, Scavenging
+from shoal.errors import BeginningRemoved
+from shoal.model.reads.query import batch, tags_filter, types_filter
+from shoal.model.time.timestamps import moment
+from shoal.store.common.pages import follow, following
 from shoal.types import (
     ANY_VERSION,
     DEFAULT_COUNT,
+    NO_STREAM,
     AggregateResult,
     Appended,
     AppendedMany,
@@ -41,7 +43,13 @@ from shoal.types import (
     Moment,
     NackAction,
     NewEventLike,
+    ParkedEvent,
+    ParkedPage,
     Query,
+    RetentionPlan,
+    RetentionPolicy,
+    Scavenged,
+    ScavengedStreams,
     Snapshot,
     StreamPage,
     StreamsPage,
@@ -51,8 +59,10 @@ from shoal.types import (
     SubscriptionType,
 )
 
+_Class = TypeVar("_Class", bound=type)
 
-class Streams(ReadsByTime, Scavenging, Protocol):
+
+class Streams(Protocol):
     """Appending to and reading from streams."""
 
     async def append(
@@ -86,6 +96,35 @@ class Streams(ReadsByTime, Scavenging, Protocol):
         `skip_known` is as in `append`. The condition and all expected versions are checked if any event is new.
         """
 
+    async def read(
+        self,
+        stream_id: str,
+        start: int | None = None,
+        count: int | None = DEFAULT_COUNT,
+        direction: Direction = "forward",
+        *,
+        since: Moment | None = None,
+        until: Moment | None = None,
+        consistency: Consistency | None = None,
+    ) -> list[Event]:
+        """Events from version `start` on (default: the beginning, or backward the head). Raises StreamNotFound.
+
+        Without a `count`, at most 100 are returned, with a TruncatedReadWarning if there are more. None reads all.
+
+        With `since` and `until`, only events that happened within that time: microseconds since 1970, RFC 3339, or an
+        aware datetime. A number that looks like seconds or milliseconds is refused, unless the store has events of
+        1970.
+        """
+        level = await self._page_consistency(consistency)
+
+        async def read(at: int | None, left: int) -> tuple[list[Event], int | None]:
+            page = await self.read_page(
+                stream_id, at, left, direction, since=since, until=until, consistency=level
+            )
+            return page.events, page.next
+
+        return await follow(read, start, count)
+
     async def read_page(
         self,
         stream_id: str,
@@ -104,6 +143,50 @@ class Streams(ReadsByTime, Scavenging, Protocol):
     ) -> Event:
         """One event. Raises StreamNotFound, and NotFound if the stream has no such version."""
 
+    async def read_until(
+        self,
+        stream_id: str,
+        until: Moment,
+        count: int | None = None,
+        direction: Direction = "forward",
+        *,
+        consistency: Consistency | None = None,
+    ) -> list[Event]:
+        """All events up to a time, or the first `count` of them in that direction, to reconstruct an earlier state.
+
+        Raises StreamNotFound, and BeginningRemoved if the first events of the stream were removed. `read` returns the
+        others.
+        """
+        events = await self.read(stream_id, None, count, direction, until=until, consistency=consistency)
+        first = min((event.version for event in events), default=1)
+        if first > 0 and (direction == "forward" or count is None or len(events) < count):
+            page = await self.read_page(stream_id, None, 1, consistency=consistency)
+            if page.begins_at is not None:
+                raise BeginningRemoved(stream_id, page.begins_at)
+        return events
+
+    async def read_range(
+        self,
+        stream_id: str,
+        since: Moment,
+        until: Moment,
+        count: int | None = None,
+        direction: Direction = "forward",
+        *,
+        consistency: Consistency | None = None,
+    ) -> list[Event]:
+        """All events within a span of time, or the first `count` in that direction. Raises StreamNotFound."""
+        return await self.read(
+            stream_id, None, count, direction, since=since, until=until, consistency=consistency
+        )
+
+    async def version_at(self, stream_id: str, at: Moment, *, consistency: Consistency | None = None) -> int:
+        """The version of the last event up to a time, or -1 if there was none. Raises StreamNotFound."""
+        latest = await self.read(
+            stream_id, None, 1, "backward", until=moment(at, "at"), consistency=consistency
+        )
+        return latest[0].version if latest else NO_STREAM
+
     async def read_all(
         self,
         after: int | None = None,
@@ -115,6 +198,8 @@ class Streams(ReadsByTime, Scavenging, Protocol):
         consistency: Consistency | None = None,
     ) -> list[Event]:
         """Events of all streams after position `after`, in the order of their positions."""
+        selection = EventFilter(since=since, until=until)
+        return await self._read_selected(selection, after, count, direction, consistency)
 
     async def read_by_event_types(
         self,
@@ -130,6 +215,8 @@ class Streams(ReadsByTime, Scavenging, Protocol):
 
         As in the reference, `count` may be a mapping with `after` and one of `count`, `limit` and `batch_size`.
         """
+        selection = types_filter(types, since, until)
+        return await self._read_selected(selection, *batch(count, after), "forward", consistency)
 
     async def read_by_tags(
         self,
@@ -146,6 +233,8 @@ class Streams(ReadsByTime, Scavenging, Protocol):
 
         Raises InvalidRequest if `tags` is empty.
         """
+        selection = tags_filter(tags, match, since, until)
+        return await self._read_selected(selection, after, count, "forward", consistency)
 
     async def query(
         self,
@@ -202,6 +291,7 @@ class Streams(ReadsByTime, Scavenging, Protocol):
 
     async def exists(self, stream_id: str, *, consistency: Consistency | None = None) -> bool:
         """Whether the stream has events that can be read."""
+        return await self.get_version(stream_id, consistency=consistency) != NO_STREAM
 
     async def list_streams(
         self,
@@ -214,6 +304,12 @@ class Streams(ReadsByTime, Scavenging, Protocol):
         consistency: Consistency | None = None,
     ) -> list[str]:
         """Stream ids sorted by their bytes. Those that begin with `$` need `system`, or a prefix that begins so."""
+
+        async def read(at: str | None, left: int) -> tuple[list[str], str | None]:
+            page = await self.list_page(prefix, pattern, at, left, system=system, consistency=consistency)
+            return [stream.stream_id for stream in page.streams], page.next
+
+        return await follow(read, after, count)
 
     async def list_page(
         self,
@@ -235,6 +331,72 @@ class Streams(ReadsByTime, Scavenging, Protocol):
         After a soft delete, the stream can be appended to again, and its versions continue. The ids of its events are
         refused for 30 days. After a `hard` delete, the stream can never be used again.
         """
+
+    async def scavenge(
+        self,
+        stream_id: str,
+        *,
+        before_version: int | None = None,
+        before: Moment | None = None,
+        keep_versions: int | None = None,
+        require_snapshot: bool = True,
+        force: bool = False,
+        limit: int | None = None,
+        dry_run: bool = False,
+    ) -> Scavenged:
+        """Remove the oldest events: those before a version, those before a time, or all but the last `keep_versions`.
+
+        If several limits are given, the one that removes the fewest events applies. The last event always stays.
+        `before` is compared with `Event.clock_time`: events are removed up to the first one that happened then or
+        later. A time that is later than the event's arrival by a trusted clock counts as its arrival.
+
+        Versions, positions and the head do not change, and reads begin with the first event that is left. Raises
+        InvalidRequest if no snapshot covers the removed events, because the stream could not be aggregated any more;
+        `require_snapshot=False` removes them nevertheless. Events that a subscription has not settled are kept for its
+        `retention_hold_max_ms` at most, unless `force` is given. The stream `$retention` records what subscriptions
+        have lost. `limit` is the highest number of events to remove. `dry_run` only reports what would be removed.
+        Raises StreamNotFound, StreamTombstoned.
+        """
+
+    async def scavenge_matching(
+        self,
+        pattern: str,
+        start: str | None = None,
+        *,
+        before_version: int | None = None,
+        before: Moment | None = None,
+        keep_versions: int | None = None,
+        require_snapshot: bool = True,
+        force: bool = False,
+        limit: int | None = None,
+        dry_run: bool = False,
+    ) -> ScavengedStreams:
+        """Call `scavenge` for each stream that `pattern` matches (`*`: any characters, `?`: one), by ascending id.
+
+        Streams are left unchanged if no snapshot covers what would be removed, and the result names them. A call with a
+        `limit` ends when that many events are removed, or after some hundred streams. The `next` in its result is the
+        `start` for the call that continues.
+        """
+
+    async def _read_selected(
+        self,
+        selection: EventFilter,
+        after: int | None,
+        count: int | None,
+        direction: Direction,
+        consistency: Consistency | None,
+    ) -> list[Event]:
+        level = await self._page_consistency(consistency)
+
+        async def read(at: int | None, left: int) -> tuple[list[Event], int | None]:
+            page = await self.read_events(selection, at, left, direction, consistency=level)
+            return page.events, following(page, direction)
+
+        return await follow(read, after, count)
+
+    async def _page_consistency(self, consistency: Consistency | None) -> Consistency | None:
+        """The consistency with which each page of a longer read is requested."""
+        return consistency
 
 
 class Snapshots(Protocol):
@@ -343,7 +505,7 @@ SubscriptionCheck = Callable[[Subscription], None]
 """Raises an error if the caller may not use the subscription."""
 
 
-class Subscriptions(Parking, Protocol):
+class Subscriptions(Protocol):
     """Persistent subscriptions. A `key` is a name, or a type and a name. Names are unique within a store."""
 
     def subscribe(
@@ -449,6 +611,62 @@ class Subscriptions(Parking, Protocol):
     async def all_stats(self) -> builtins.list[SubscriptionStats]:
         """The progress of each subscription, sorted by name."""
 
+    async def parked(
+        self, name: str, after: int = 0, count: int | None = DEFAULT_COUNT
+    ) -> builtins.list[ParkedEvent]:
+        """Parked events after position `after`, in the order of their positions. `count` is as in `read`."""
+
+    async def parked_page(self, name: str, after: int = 0, count: int = 100) -> ParkedPage:
+        """Read like `parked`, and also return where to continue."""
+
+    async def replay_parked(self, name: str, limit: int | None = None, *, position: int | None = None) -> int:
+        """Deliver parked events again: all, the first `limit`, or the one at `position`. Returns their number.
+
+        The checkpoint stays. In an ordered subscription, raises InvalidRequest if the event at `position` would
+        overtake a parked event of its stream.
+        """
+
+    async def skip_parked(self, name: str, *, position: int | None = None) -> int:
+        """Settle all parked events, or the one at `position`, without delivering them. Returns their number.
+
+        Events that are being delivered again (`replaying`) are left to their consumers.
+        """
+
+
+class Retention(Protocol):
+    """Policies that automatically remove the oldest events of each stream that a pattern matches."""
+
+    async def set(
+        self,
+        pattern: str,
+        *,
+        name: str | None = None,
+        max_age_ms: int | None = None,
+        max_count: int | None = None,
+        max_bytes: int | None = None,
+    ) -> RetentionPlan:
+        """Set the greatest age, number and total size of events to keep in each matching stream.
+
+        The result says what that removes now. The removal begins within seconds. A policy with the same `name`
+        (default: the pattern) is replaced. Raises InvalidRequest.
+
+        All policies that match a stream apply, so the strictest one decides. Check `overrules` and `overruled_by` in
+        the result, which name the other policies that this concerns.
+
+        Age is counted from `Event.clock_time`, or from the event's arrival by a trusted clock if that is earlier. Age
+        and number leave the events after a stream's latest snapshot, if they are 10,000 at most, so that the stream can
+        still be aggregated. The size applies regardless of snapshots.
+        """
+
+    async def get(self, name: str) -> RetentionPlan:
+        """A policy, and what it would remove now. Raises NotFound."""
+
+    async def list(self) -> builtins.list[RetentionPolicy]:
+        """All policies, sorted by name."""
+
+    async def remove(self, name: str) -> None:
+        """Remove a policy. Raises NotFound."""
+
 
 class Store(Protocol):
     """One store, to be used with `async with`. Closing it waits for acknowledged events, and refuses new calls."""
@@ -503,3 +721,15 @@ class Store(Protocol):
     async def __aenter__(self) -> Self: ...
 
     async def __aexit__(self, *exc: object) -> None: ...
+
+
+def documented_by(interface: type) -> Callable[[_Class], _Class]:
+    """A class decorator that copies missing docstrings from an interface which the class cannot inherit from."""
+
+    def decorate(cls: _Class) -> _Class:
+        for name, member in vars(cls).items():
+            if not name.startswith("_") and member.__doc__ is None:
+                member.__doc__ = getattr(interface, name).__doc__
+        return cls
+
+    return decorate

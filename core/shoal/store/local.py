@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Literal, Self
 
 from shoal.model.machine.payload import check_stream_id
+from shoal.store.api import Store, documented_by
 from shoal.store.documents import PrivateDocument
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.retention import LocalRetention
@@ -20,6 +21,7 @@ from shoal.store.subscriptions.subscriptions import LocalSubscriptions
 from shoal.types import AggregateResult, Consistency, Moment
 
 
+@documented_by(Store)
 class LocalStore:
     """One store. `close`, or leaving `async with`, calls `on_close` if its owner has set that."""
 
@@ -36,6 +38,10 @@ class LocalStore:
         self.scans = LocalScans(context)
         self.retention = LocalRetention(context, self.streams)
         self.documents = RevisedDocuments(context)
+        self.require_history = context.require_history
+        self.require_reached = context.require_reached
+        self.wait_for = context.wait_for
+        self.read_barrier = context.read_barrier
 
     @property
     def head(self) -> int:
@@ -53,24 +59,7 @@ class LocalStore:
 
     @property
     def history(self) -> str:
-        """See shoal.store.api.Store."""
         return self._context.history()
-
-    async def require_history(self, history: str) -> None:
-        """See StoreContext.require_history."""
-        await self._context.require_history(history)
-
-    async def require_reached(self, position: int, pointer: str) -> None:
-        """See StoreContext.require_reached."""
-        await self._context.require_reached(position, pointer)
-
-    async def wait_for(self, position: int, timeout_ms: int) -> None:
-        """Wait until the head is at `position`. Raises Timeout."""
-        await self._context.wait_for(position, timeout_ms)
-
-    async def read_barrier(self, consistency: Consistency | None) -> None:
-        """See StoreContext.read_barrier."""
-        await self._context.read_barrier(consistency)
 
     async def aggregate(
         self,
@@ -83,7 +72,6 @@ class LocalStore:
         consistency: Consistency | None = None,
         exact: bool = False,
     ) -> AggregateResult:
-        """See shoal.store.api.Store."""
         folder = Folder(
             self.streams, Folding(stream_id, finalize, fold, at, until, exact), turn=self._context.folds.take
         )

@@ -19,9 +19,12 @@ from shoal.model.machine.feature_levels import CUTS
 from shoal.model.machine.retention_policies import check_policy, end_behind_snapshot, with_conflicts
 from shoal.model.time.steady_time import waiting_reason
 from shoal.model.time.timestamps import EARLIEST_US, Exact
+from shoal.store.api import Retention
 from shoal.store.common.ports import Surplus
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams.retention_holds import backlogs
+from shoal.store.streams.scavenging import first_retained
+from shoal.store.streams.stream_reads import live_head
 from shoal.store.streams.streams import LocalStreams
 from shoal.types import RetentionPlan, RetentionPolicy, StreamInfo
 
@@ -52,8 +55,8 @@ class _Found(NamedTuple):
     young: int
 
 
-class LocalRetention:
-    """See shoal.store.retention_api.Retention."""
+class LocalRetention(Retention):
+    """The retention policies of a store in this process, and the timer that enforces them."""
 
     def __init__(self, context: StoreContext, streams: LocalStreams) -> None:
         self._context = context
@@ -75,7 +78,6 @@ class LocalRetention:
         max_count: int | None = None,
         max_bytes: int | None = None,
     ) -> RetentionPlan:
-        """See shoal.store.retention_api.Retention."""
         context = self._context
         named = pattern if name is None else name
         policy = check_policy(
@@ -89,19 +91,16 @@ class LocalRetention:
         return await self._plan(policy)
 
     async def get(self, name: str) -> RetentionPlan:
-        """See shoal.store.retention_api.Retention."""
         for policy in await self.list():
             if policy.name == name:
                 return await self._plan(policy)
         raise NotFound(f"there is no retention policy {name!r}", retention=name)
 
     async def list(self) -> builtins.list[RetentionPolicy]:
-        """See shoal.store.retention_api.Retention."""
         await self._context.read_barrier(None)
         return [*self._context.memory.state.policies]
 
     async def remove(self, name: str) -> None:
-        """See shoal.store.retention_api.Retention."""
         await self._context.submit(RemoveRetention(self._context.name, name), name, 0)
 
     async def _plan(self, policy: RetentionPolicy) -> RetentionPlan:
@@ -184,12 +183,12 @@ class LocalRetention:
         context, stream_id, last = self._context, stream.stream_id, stream.version
         end = young = 0
         if before_us is not None:
-            head = await self._streams.live_head(stream_id)
-            since = await self._streams.find_young(stream_id, head, before_us)
+            head = await live_head(context, stream_id)
+            since = await first_retained(context, stream_id, head, before_us)
             end = young = last if since is None else min(last, since)
         if policy.max_count is not None:
             end = max(end, last + 1 - policy.max_count)
-        if end > 0 and end > (first := (await self._streams.live_head(stream_id)).visible_from):
+        if end > 0 and end > (first := (await live_head(context, stream_id)).visible_from):
             latest = await context.read_applied(context.queries.covering_snapshot, stream_id, last)
             end = end_behind_snapshot(latest, first, end, last)
         surplus = await context.read_applied(

@@ -36,6 +36,7 @@ class _Job(NamedTuple):
             self.failure.set_result(None)
 
 
+@api.documented_by(api.Consumer)
 class Consumer(Iterator[Delivered]):
     """`shoal.store.api.Consumer` with blocking calls. Use it with `with`, and iterate over it in one thread only."""
 

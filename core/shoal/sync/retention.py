@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import builtins
 
-from shoal.store import retention_api
+from shoal.store import api
 from shoal.sync.loop import LoopThread
 from shoal.types import RetentionPlan, RetentionPolicy
 
 
+@api.documented_by(api.Retention)
 class Retention:
-    """`shoal.store.retention_api.Retention` with blocking calls."""
+    """`shoal.store.api.Retention` with blocking calls."""
 
-    def __init__(self, loop: LoopThread, retention: retention_api.Retention) -> None:
+    def __init__(self, loop: LoopThread, retention: api.Retention) -> None:
         self._loop = loop
         self._retention = retention
 

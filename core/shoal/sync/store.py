@@ -21,6 +21,7 @@ from shoal.types import (
 )
 
 
+@api.documented_by(api.Store)
 class Store:
     """A store with blocking calls. Use it with `with`, or call `close`."""
 
@@ -40,7 +41,6 @@ class Store:
 
     @property
     def history(self) -> str:
-        """See shoal.store.api.Store."""
         return self._store.history
 
     @property

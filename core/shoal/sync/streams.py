@@ -31,6 +31,7 @@ from shoal.types import (
 )
 
 
+@api.documented_by(api.Streams)
 class Streams:
     """`shoal.store.api.Streams` with blocking calls."""
 
@@ -58,6 +59,23 @@ class Streams:
     ) -> AppendedMany:
         return self._loop.call(self._streams.append_many(writes, condition, skip_known=skip_known))
 
+    def read(
+        self,
+        stream_id: str,
+        start: int | None = None,
+        count: int | None = DEFAULT_COUNT,
+        direction: Direction = "forward",
+        *,
+        since: Moment | None = None,
+        until: Moment | None = None,
+        consistency: Consistency | None = None,
+    ) -> list[Event]:
+        return self._loop.call(
+            self._streams.read(
+                stream_id, start, count, direction, since=since, until=until, consistency=consistency
+            )
+        )
+
     def read_page(
         self,
         stream_id: str,
@@ -77,6 +95,36 @@ class Streams:
 
     def read_event(self, stream_id: str, version: int, *, consistency: Consistency | None = None) -> Event:
         return self._loop.call(self._streams.read_event(stream_id, version, consistency=consistency))
+
+    def read_until(
+        self,
+        stream_id: str,
+        until: Moment,
+        count: int | None = None,
+        direction: Direction = "forward",
+        *,
+        consistency: Consistency | None = None,
+    ) -> list[Event]:
+        return self._loop.call(
+            self._streams.read_until(stream_id, until, count, direction, consistency=consistency)
+        )
+
+    def read_range(
+        self,
+        stream_id: str,
+        since: Moment,
+        until: Moment,
+        count: int | None = None,
+        direction: Direction = "forward",
+        *,
+        consistency: Consistency | None = None,
+    ) -> list[Event]:
+        return self._loop.call(
+            self._streams.read_range(stream_id, since, until, count, direction, consistency=consistency)
+        )
+
+    def version_at(self, stream_id: str, at: Moment, *, consistency: Consistency | None = None) -> int:
+        return self._loop.call(self._streams.version_at(stream_id, at, consistency=consistency))
 
     def read_all(
         self,
@@ -210,53 +258,6 @@ class Streams:
     def delete(self, stream_id: str, *, hard: bool = False, expected_version: int = ANY_VERSION) -> None:
         self._loop.call(self._streams.delete(stream_id, hard=hard, expected_version=expected_version))
 
-    def read(
-        self,
-        stream_id: str,
-        start: int | None = None,
-        count: int | None = DEFAULT_COUNT,
-        direction: Direction = "forward",
-        *,
-        since: Moment | None = None,
-        until: Moment | None = None,
-        consistency: Consistency | None = None,
-    ) -> list[Event]:
-        return self._loop.call(
-            self._streams.read(
-                stream_id, start, count, direction, since=since, until=until, consistency=consistency
-            )
-        )
-
-    def read_until(
-        self,
-        stream_id: str,
-        until: Moment,
-        count: int | None = None,
-        direction: Direction = "forward",
-        *,
-        consistency: Consistency | None = None,
-    ) -> list[Event]:
-        return self._loop.call(
-            self._streams.read_until(stream_id, until, count, direction, consistency=consistency)
-        )
-
-    def read_range(
-        self,
-        stream_id: str,
-        since: Moment,
-        until: Moment,
-        count: int | None = None,
-        direction: Direction = "forward",
-        *,
-        consistency: Consistency | None = None,
-    ) -> list[Event]:
-        return self._loop.call(
-            self._streams.read_range(stream_id, since, until, count, direction, consistency=consistency)
-        )
-
-    def version_at(self, stream_id: str, at: Moment, *, consistency: Consistency | None = None) -> int:
-        return self._loop.call(self._streams.version_at(stream_id, at, consistency=consistency))
-
     def scavenge(
         self,
         stream_id: str,
@@ -310,6 +311,7 @@ class Streams:
         )
 
 
+@api.documented_by(api.Snapshots)
 class Snapshots:
     """`shoal.store.api.Snapshots` with blocking calls."""
 

@@ -22,6 +22,7 @@ from shoal.types import (
 )
 
 
+@api.documented_by(api.Subscriptions)
 class Subscriptions:
     """`shoal.store.api.Subscriptions` with blocking calls."""
 

@@ -32,7 +32,15 @@ from shoal.model.reads.positions import check_reached
 from shoal.model.reads.query import (
     compile_query,
 )
-from shoal.model.rows import Row
+from shoal.model.rows import (
+    EVENT_ID,
+    EVENT_TYPE,
+    POSITION,
+    STREAM_ID,
+    TAGS,
+    VERSION,
+    Row,
+)
 from shoal.model.time.corrections import Correction, Corrections, corrected_rows
 from shoal.model.time.timestamps import ALWAYS, Span, happened
 from shoal.types import (
@@ -63,13 +71,16 @@ class Memory:
 
     def stored_id(self, stream_id: str, event_id: bytes | str) -> StoredId | None:
         for row in reversed(self.rows):
-            if row[0] == stream_id and row[3] == event_id:
+            if row[STREAM_ID] == stream_id and row[EVENT_ID] == event_id:
                 return stored_id_of(row)
         return None
 
     def first_match(self, query: Query, after: int) -> int | None:
         matches = compile_query(query)
-        return next((row[2] for row in self.readable() if row[2] > after and selected(matches, row)), None)
+        return next(
+            (row[POSITION] for row in self.readable() if row[POSITION] > after and selected(matches, row)),
+            None,
+        )
 
     def removed_match(self, query: Query, after: int) -> int | None:
         position = last_match(query, self.removed.last_of)
@@ -92,8 +103,8 @@ class Memory:
         return [row for row in self.rows if self.visible(row)]
 
     def visible(self, row: Row) -> bool:
-        head = self.heads[row[0]]
-        return head.live and row[1] >= head.visible_from
+        head = self.heads[row[STREAM_ID]]
+        return head.live and row[VERSION] >= head.visible_from
 
     async def run(self, command: StoreCommand) -> AppendedMany | SubscriptionResult | None:
         """Decide and apply one command, and wake who waits for events."""
@@ -134,10 +145,10 @@ class Memory:
 
     def removable(self, stream_id: str, end: int) -> tuple[list[Row], Removed]:
         """The readable events of a stream before version `end`, and what conditions must know of them."""
-        rows = [row for row in self.readable() if row[0] == stream_id and row[1] < end]
-        tags = {tag: row[2] for row in rows if row[10] is not None for tag in decode_tags(row[10])}
-        last = rows[-1][2] if rows else 0
-        return rows, Removed(last, {row[4]: row[2] for row in rows}, tags)
+        rows = [row for row in self.readable() if row[STREAM_ID] == stream_id and row[VERSION] < end]
+        tags = {tag: row[POSITION] for row in rows if row[TAGS] is not None for tag in decode_tags(row[TAGS])}
+        last = rows[-1][POSITION] if rows else 0
+        return rows, Removed(last, {row[EVENT_TYPE]: row[POSITION] for row in rows}, tags)
 
     def covering(self, stream_id: str, last: int) -> Snapshot | None:
         """The latest snapshot of at most version `last`."""
@@ -169,6 +180,6 @@ class MemoryCorrections:
 
 def selected(matches: Callable[[str, str, Sequence[str]], bool], row: Row, when: Span = ALWAYS) -> bool:
     """Whether an event is among those that match, and of that time."""
-    return matches(row[0], row[4], () if row[10] is None else decode_tags(row[10])) and when.has(
-        happened(row)
-    )
+    return matches(
+        row[STREAM_ID], row[EVENT_TYPE], () if row[TAGS] is None else decode_tags(row[TAGS])
+    ) and when.has(happened(row))

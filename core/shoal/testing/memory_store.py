@@ -8,11 +8,10 @@ millions.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+import builtins
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Self
-
-import msgspec
 
 from shoal.base.clock import Clock
 from shoal.base.ids import EventIds, pack
@@ -22,7 +21,9 @@ from shoal.model.machine.commands import (
     CutStream,
     DeleteSnapshots,
     DeleteStream,
+    RemoveRetention,
     SaveSnapshot,
+    SetRetention,
     Write,
     append_command,
 )
@@ -32,41 +33,40 @@ from shoal.model.machine.payload import (
     check_writable_stream_id,
     encode_metadata,
     encode_value,
-    prepare_all,
 )
+from shoal.model.machine.retention_policies import check_policy, end_behind_snapshot, with_conflicts
 from shoal.model.machine.sizes import EVENT_ROW_BYTES, row_bytes
 from shoal.model.reads.query import (
-    batch,
     check_condition,
     check_filter,
     compile_filter,
-    query_filter,
     scope_of,
-    tags_filter,
-    types_filter,
+)
+from shoal.model.rows import (
+    EVENT_ID,
+    POSITION,
+    STREAM_ID,
+    VERSION,
 )
 from shoal.model.time.steady_time import ClockState
 from shoal.model.time.timestamps import ALWAYS, beginning_of, between, happened, moment, span_of
-from shoal.store.common.pages import events_of, follow, following
+from shoal.store.api import Retention, Snapshots, Store, documented_by
+from shoal.store.common.checks import check_writes
 from shoal.store.common.time_bounds import check_bounds
 from shoal.store.streams.aggregation import Folder, Folding
+from shoal.store.streams.in_process import InProcessStreams
 from shoal.store.streams.removals import (
-    RemovesMatching,
     check_removal,
     end_of_removal,
     first_young,
     require_cover,
 )
-from shoal.testing.memory_retention import MemoryRetention
 from shoal.testing.memory_state import Memory, MemoryCorrections, selected
 from shoal.types import (
     ANY_VERSION,
-    DEFAULT_COUNT,
     MAX_VERSION,
     AggregateResult,
-    Appended,
     AppendedMany,
-    CaughtUp,
     Condition,
     Consistency,
     Direction,
@@ -75,60 +75,25 @@ from shoal.types import (
     EventsPage,
     Limits,
     Moment,
-    NewEventLike,
-    Query,
+    RetentionPlan,
+    RetentionPolicy,
     Scavenged,
     Snapshot,
     StreamInfo,
     StreamPage,
     StreamsPage,
-    StreamWrite,
 )
 
 if TYPE_CHECKING:
     from shoal.http.protocol.served_subscriptions import ServedSubscriptions
 
 
-def _within(
-    selection: EventFilter, since: Moment | None = None, until: Moment | None = None, **_: Any
-) -> EventFilter:
-    return msgspec.structs.replace(selection, since=since, until=until)
-
-
-class MemoryStreams(RemovesMatching):
+class MemoryStreams(InProcessStreams):
     """`shoal.store.api.Streams` over plain lists."""
 
     def __init__(self, memory: Memory, limits: Limits) -> None:
+        super().__init__(limits, EventIds(now_ms=lambda: memory.clock.wall().epoch_us // 1000))
         self._memory = memory
-        self._limits = limits
-        self._ids = EventIds(now_ms=lambda: memory.clock.wall().epoch_us // 1000)
-
-    async def append(
-        self,
-        stream_id: str,
-        expected_version: int,
-        events: Sequence[NewEventLike],
-        *,
-        reuse_ids: int | None = None,
-        skip_known: bool = False,
-    ) -> Appended:
-        many = await self.append_many(
-            [StreamWrite(stream_id, expected_version, events, reuse_ids)], skip_known=skip_known
-        )
-        return many.results[0]
-
-    async def append_many(
-        self, writes: Sequence[StreamWrite], condition: Condition | None = None, *, skip_known: bool = False
-    ) -> AppendedMany:
-        for write in writes:
-            check_writable_stream_id(write.stream_id, self._limits)
-        prepared = [
-            Write(write.stream_id, write.expected_version, prepare_all(write.events, self._limits, self._ids))
-            for write in writes
-        ]
-        return await self.append_proposed(
-            prepared, condition, [write.reuse_ids for write in writes], skip_known=skip_known
-        )
 
     async def append_proposed(
         self,
@@ -138,7 +103,9 @@ class MemoryStreams(RemovesMatching):
         *,
         skip_known: bool = False,
     ) -> AppendedMany:
-        """Append what is checked and encoded already."""
+        for write in writes:
+            check_writable_stream_id(write.stream_id, self._limits)
+        check_writes([w.stream_id for w in writes], sum(len(w.events) for w in writes), self._limits)
         if condition is not None:
             condition = check_condition(condition, self._limits)
             self._memory.require(None, condition.after, "/condition/after")
@@ -148,20 +115,6 @@ class MemoryStreams(RemovesMatching):
         if not isinstance(result, AppendedMany):
             raise AssertionError("an append always has a result")  # noqa: TRY004 - no caller's mistake
         return result
-
-    async def read(
-        self,
-        stream_id: str,
-        start: int | None = None,
-        count: int | None = DEFAULT_COUNT,
-        *more: Any,
-        **given: Any,
-    ) -> list[Event]:
-        async def read(at: int | None, left: int) -> tuple[list[Event], int | None]:
-            page = await self.read_page(stream_id, at, left, *more, **given)
-            return page.events, page.next
-
-        return await follow(read, start, count)
 
     async def read_page(
         self,
@@ -175,21 +128,16 @@ class MemoryStreams(RemovesMatching):
     ) -> StreamPage:
         await check_bounds(self, {"since": since, "until": until}, None)
         head, when = self._head(stream_id), between(since, until) or ALWAYS
-        rows = [row for row in self._memory.readable() if row[0] == stream_id and when.has(happened(row))]
+        rows = [
+            row for row in self._memory.readable() if row[STREAM_ID] == stream_id and when.has(happened(row))
+        ]
         if direction == "forward":
-            rows = [row for row in rows if row[1] >= (start or 0)]
+            rows = [row for row in rows if row[VERSION] >= (start or 0)]
         else:
-            rows = [row for row in reversed(rows) if start is None or row[1] <= start]
-        at = rows[count][1] if len(rows) > count else None
+            rows = [row for row in reversed(rows) if start is None or row[VERSION] <= start]
+        at = rows[count][VERSION] if len(rows) > count else None
         events = [Event.of_row(row) for row in rows[:count]]
         return StreamPage(stream_id, head.version, events, at, head.begins_at)
-
-    async def read_event(self, stream_id: str, version: int, **_: Any) -> Event:
-        self._head(stream_id)
-        for row in self._memory.readable():
-            if row[0] == stream_id and row[1] == version:
-                return Event.of_row(row)
-        raise NotFound(f"stream {stream_id!r} has no event {version}", stream_id=stream_id, version=version)
 
     def _head(self, stream_id: str) -> Head:
         head = self._memory.head(stream_id)
@@ -198,44 +146,6 @@ class MemoryStreams(RemovesMatching):
         if head is None or not head.live:
             raise StreamNotFound(stream_id)
         return head
-
-    async def read_all(
-        self,
-        after: int | None = None,
-        count: int | None = DEFAULT_COUNT,
-        direction: Direction = "forward",
-        **given: Any,
-    ) -> list[Event]:
-        return await self._read_up_to(_within(EventFilter(), **given), after, count, direction)
-
-    async def _read_up_to(
-        self, selection: EventFilter, after: int | None, count: int | None, direction: Direction = "forward"
-    ) -> list[Event]:
-        async def read(at: int | None, left: int) -> tuple[list[Event], int | None]:
-            page = await self.read_events(selection, at, left, direction)
-            return page.events, following(page, direction)
-
-        return await follow(read, after, count)
-
-    async def read_by_event_types(
-        self, types: Sequence[str], count: Any = DEFAULT_COUNT, after: int | None = None, **given: Any
-    ) -> list[Event]:
-        return await self._read_up_to(_within(types_filter(types), **given), *batch(count, after))
-
-    async def read_by_tags(
-        self,
-        tags: Sequence[str],
-        match: Literal["any", "all"] = "any",
-        count: int | None = DEFAULT_COUNT,
-        after: int | None = None,
-        **given: Any,
-    ) -> list[Event]:
-        return await self._read_up_to(_within(tags_filter(tags, match), **given), after, count)
-
-    async def query(
-        self, query: Query, after: int | None = None, count: int = 100, **given: Any
-    ) -> EventsPage:
-        return await self.read_events(_within(query_filter(query), **given), after, count, **given)
 
     async def read_events(
         self,
@@ -256,22 +166,12 @@ class MemoryStreams(RemovesMatching):
         rows = [row for row in self._memory.readable() if selected(matches, row, when)]
         if direction == "forward":
             start, end = after or 0, head
-            rows = [row for row in rows if row[2] > start]
+            rows = [row for row in rows if row[POSITION] > start]
         else:
             start, end = MAX_VERSION if after is None else after, 1
-            rows = [row for row in reversed(rows) if row[2] < start]
-        at = rows[count - 1][2] if len(rows) > count else end
+            rows = [row for row in reversed(rows) if row[POSITION] < start]
+        at = rows[count - 1][POSITION] if len(rows) > count else end
         return EventsPage([Event.of_row(row) for row in rows[:count]], head, at)
-
-    def tail(
-        self,
-        selection: EventFilter,
-        after: int | None = None,
-        stream_id: str | None = None,
-        *,
-        history: str | None = None,
-    ) -> AsyncIterator[Event | CaughtUp]:
-        return events_of(self.tail_pages(selection, after, stream_id, history=history))
 
     async def tail_pages(
         self,
@@ -282,7 +182,6 @@ class MemoryStreams(RemovesMatching):
         history: str | None = None,
         **_: Any,
     ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
-        """The pages of a tail, each with the head that it reaches."""
         memory, matches = self._memory, compile_filter(check_filter(selection, self._limits))
         when = beginning_of(selection)
         await check_bounds(self, {"since": selection.since}, None, scope_of(selection))
@@ -292,7 +191,11 @@ class MemoryStreams(RemovesMatching):
             if stream_id is not None and (gone := memory.head(stream_id)) is not None and gone.tombstoned:
                 raise StreamTombstoned(stream_id)
             changes = memory.changes
-            new = [row for row in memory.readable() if row[2] > position and stream_id in (None, row[0])]
+            new = [
+                row
+                for row in memory.readable()
+                if row[POSITION] > position and stream_id in (None, row[STREAM_ID])
+            ]
             position = max(position, memory.state.position)
             yield [Event.of_row(row) for row in new if selected(matches, row, when)], position
             async with memory.grown:
@@ -303,32 +206,24 @@ class MemoryStreams(RemovesMatching):
         self, event_id: str, stream_id: str | None = None, *, patterns: tuple[str, ...] = (), **_: Any
     ) -> Event:
         packed = pack(event_id)
-        found = [row for row in self._memory.readable() if row[3] == packed and stream_id in (None, row[0])]
-        found = [row for row in found if any(compile_wildcard(each)(row[0]) for each in patterns or ("*",))]
+        found = [
+            row
+            for row in self._memory.readable()
+            if row[EVENT_ID] == packed and stream_id in (None, row[STREAM_ID])
+        ]
+        found = [
+            row for row in found if any(compile_wildcard(each)(row[STREAM_ID]) for each in patterns or ("*",))
+        ]
         if not found:
             raise NotFound(f"no event has the id {event_id!r}", event_id=event_id)
         if len(found) > 1:
-            candidates = [{"stream_id": row[0], "version": row[1]} for row in found]
+            candidates = [{"stream_id": row[STREAM_ID], "version": row[VERSION]} for row in found]
             raise Ambiguous(f"{len(found)} streams hold the id {event_id!r}", candidates=candidates)
         return Event.of_row(found[0])
 
     async def get_version(self, stream_id: str, **_: Any) -> int:
         head = self._memory.head(stream_id)
         return -1 if head is None else head.actual
-
-    async def exists(self, stream_id: str, **_: Any) -> bool:
-        return await self.get_version(stream_id) >= 0
-
-    async def list_streams(
-        self,
-        prefix: str = "",
-        pattern: str | None = None,
-        after: str | None = None,
-        count: int | None = None,
-        **given: Any,
-    ) -> list[str]:
-        page = await self.list_page(prefix, pattern, after, MAX_VERSION if count is None else count, **given)
-        return [info.stream_id for info in page.streams]
 
     async def list_page(
         self,
@@ -376,7 +271,7 @@ class MemoryStreams(RemovesMatching):
         young = None
         if before is not None:
             await check_bounds(self, {"before": before}, None)
-            own = (row for row in self._memory.readable() if row[0] == stream_id)
+            own = (row for row in self._memory.readable() if row[STREAM_ID] == stream_id)
             young = first_young(own, moment(before, "before"), ClockState(self._memory.clock.wall()))
         end = end_of_removal(head, before_version, young, keep_versions)
         if require_snapshot and end > head.visible_from:
@@ -389,7 +284,7 @@ class MemoryStreams(RemovesMatching):
         return Scavenged(stream_id, stop, len(rows), size, end - stop, dry_run)
 
 
-class MemorySnapshots:
+class MemorySnapshots(Snapshots):
     """`shoal.store.api.Snapshots` over a dict."""
 
     def __init__(self, memory: Memory, limits: Limits) -> None:
@@ -446,6 +341,64 @@ class MemorySnapshots:
         return (stream_id, version) in self._memory.saved
 
 
+class MemoryRetention(Retention):
+    """`shoal.store.api.Retention` over plain lists. The policies are stored but never enforced."""
+
+    def __init__(self, memory: Memory, limits: Limits) -> None:
+        self._memory = memory
+        self._limits = limits
+
+    async def set(
+        self,
+        pattern: str,
+        *,
+        name: str | None = None,
+        max_age_ms: int | None = None,
+        max_count: int | None = None,
+        max_bytes: int | None = None,
+    ) -> RetentionPlan:
+        named = pattern if name is None else name
+        policy = check_policy(RetentionPolicy(named, pattern, max_age_ms, max_count, max_bytes), self._limits)
+        await self._memory.run(SetRetention(self._memory.name, policy))
+        return self._plan(policy)
+
+    async def get(self, name: str) -> RetentionPlan:
+        for policy in await self.list():
+            if policy.name == name:
+                return self._plan(policy)
+        raise NotFound(f"there is no retention policy {name!r}", retention=name)
+
+    async def list(self) -> builtins.list[RetentionPolicy]:
+        return [*self._memory.state.policies]
+
+    async def remove(self, name: str) -> None:
+        await self._memory.run(RemoveRetention(self._memory.name, name))
+
+    def _plan(self, policy: RetentionPolicy) -> RetentionPlan:
+        """By count and bytes only: a fake clock is never synchronised."""
+        matches, streams, events, size = compile_wildcard(policy.pattern), 0, 0, 0
+        for name, head in self._memory.heads.items():
+            sizes = [
+                row_bytes(row) + EVENT_ROW_BYTES for row in self._memory.readable() if row[STREAM_ID] == name
+            ]
+            count = left = len(sizes)
+            if not count or not matches(name):
+                continue
+            if policy.max_count is not None:
+                latest = self._memory.covering(name, head.version)
+                end = head.version + 1 - min(left, policy.max_count)
+                left = head.version + 1 - end_behind_snapshot(latest, head.visible_from, end, head.version)
+            while policy.max_bytes is not None and left > 1 and sum(sizes[count - left :]) > policy.max_bytes:
+                left -= 1
+            streams += left < count
+            events += count - left
+            size += sum(sizes[: count - left])
+        fields = (policy.name, policy.pattern, policy.max_age_ms, policy.max_count, policy.max_bytes)
+        plan = RetentionPlan(*fields, streams=streams, events=events, bytes=size, age_counts=False)
+        return with_conflicts(plan, self._memory.state.policies)
+
+
+@documented_by(Store)
 class MemoryStore:
     """An in-memory `shoal.store.api.Store`. It has `subscriptions` only if a test provides them.
 

@@ -24,6 +24,7 @@ from shoal.errors import (
 )
 from shoal.model.machine.commands import CreateStore, DropStore
 from shoal.node.node import Node
+from shoal.store.streams import stream_reads
 from shoal.types import ANY_VERSION, NO_STREAM, CaughtUp, EventFilter, NewEvent, StreamWrite
 from tests.support.fixtures.cluster import until
 from tests.support.fixtures.nodes import SEGMENT, commit, events, everything, opened, segments, settle, small
@@ -305,20 +306,20 @@ async def test_a_delete_is_seen_by_reads_that_began_after_it_though_sqlite_commi
         context.reader = context.reader_before
 
 
-async def test_a_tail_of_one_stream_that_begins_now_gives_only_what_comes(tmp_path):
+async def test_a_tail_of_one_stream_that_begins_now_gives_only_what_comes(tmp_path, monkeypatch):
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
         await store.streams.append("s", NO_STREAM, events(30))
         await commit(node)
         pages = []
-        read_page = store.streams._read_page
+        read_page = stream_reads.read_page
 
-        async def counted(stream_id, start, count, page_bytes, *, backward):
-            page = await read_page(stream_id, start, count, page_bytes, backward=backward)
+        async def counted(*arguments, backward):
+            page = await read_page(*arguments, backward=backward)
             pages.append(len(page.events))
             return page
 
-        store.streams._read_page = counted
+        monkeypatch.setattr(stream_reads, "read_page", counted)
         tail = store.streams.tail(EventFilter(), None, "s")
         assert await anext(tail) == CaughtUp(30)
         following = asyncio.ensure_future(anext(tail))

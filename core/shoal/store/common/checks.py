@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
-from shoal.errors import InvalidRequest
+from shoal.errors import BodyTooLarge, InvalidRequest
 from shoal.model.encoding.names import check_stream_id
 from shoal.types import ANY_VERSION, MAX_VERSION, NO_STREAM, STREAM_EXISTS, Appended, Limits
 
@@ -18,6 +19,34 @@ def check_expected_version(value: Any) -> None:
         )
     if value > MAX_VERSION:
         raise InvalidRequest(f"expected_version is at most {MAX_VERSION}", pointer="expected_version")
+
+
+def check_event_count(count: int, limits: Limits, pointer: str) -> None:
+    """Raise BodyTooLarge if one append has too many events."""
+    if count > limits.events_per_append:
+        raise BodyTooLarge(
+            f"{count} events in one append, {limits.events_per_append} are allowed", pointer=pointer
+        )
+
+
+def check_writes(stream_ids: Sequence[str], event_count: int, limits: Limits) -> None:
+    """Check the limits of an append that has one write for each of `stream_ids`. Raises InvalidRequest."""
+    if not stream_ids:
+        raise InvalidRequest("an append needs at least one write", pointer="/writes")
+    if len(stream_ids) > limits.writes_per_append:
+        raise BodyTooLarge(
+            f"{len(stream_ids)} writes in one append, {limits.writes_per_append} are allowed",
+            pointer="/writes",
+        )
+    check_event_count(event_count, limits, "/writes")
+    seen: set[str] = set()
+    for index, stream_id in enumerate(stream_ids):
+        if stream_id in seen:
+            raise InvalidRequest(
+                f"the stream {stream_id!r} is in two writes, make them one",
+                pointer=f"/writes/{index}/stream_id",
+            )
+        seen.add(stream_id)
 
 
 def check_range(name: str, value: Any, low: int, high: int) -> None:

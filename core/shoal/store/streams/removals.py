@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable
-from typing import Final, Protocol
+from collections.abc import Iterable
+from typing import Final
 
-from shoal.base.wildcard import compile_wildcard
-from shoal.errors import InvalidRequest, StreamNotFound, StreamTombstoned
+from shoal.errors import InvalidRequest
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.machine.head import Head
-from shoal.model.rows import Row
+from shoal.model.rows import (
+    CLOCK_US,
+    VERSION,
+    Row,
+)
 from shoal.model.time.event_time import capped_us
 from shoal.model.time.steady_time import ClockState
 from shoal.model.time.timestamps import happened, moment
-from shoal.store.by_time import ReadsByTime
 from shoal.store.common.checks import check_range
 from shoal.types import (
     MAX_VERSION,
-    Consistency,
     Moment,
-    Scavenged,
-    ScavengedStreams,
     Snapshot,
-    StreamsPage,
 )
 
 STREAMS_AT_ONCE: Final = 200
@@ -34,98 +32,6 @@ DOUBT_US: Final = 365 * 86_400_000_000
 
 class NotCovered(InvalidRequest):
     """No snapshot covers the events that would be removed."""
-
-
-class RemovesMatching(ReadsByTime, Protocol):
-    """Adds `scavenge_matching` to stores in this process, on top of `scavenge`."""
-
-    async def scavenge(
-        self,
-        stream_id: str,
-        *,
-        before_version: int | None = None,
-        before: Moment | None = None,
-        keep_versions: int | None = None,
-        require_snapshot: bool = True,
-        force: bool = False,
-        limit: int | None = None,
-        dry_run: bool = False,
-    ) -> Scavenged:
-        """See shoal.store.api.Streams."""
-        ...
-
-    async def list_page(
-        self,
-        prefix: str = "",
-        pattern: str | None = None,
-        after: str | None = None,
-        count: int = 100,
-        *,
-        system: bool = False,
-        consistency: Consistency | None = None,
-    ) -> StreamsPage:
-        """See shoal.store.api.Streams."""
-        ...
-
-    async def scavenge_matching(
-        self,
-        pattern: str,
-        start: str | None = None,
-        *,
-        before_version: int | None = None,
-        before: Moment | None = None,
-        keep_versions: int | None = None,
-        require_snapshot: bool = True,
-        force: bool = False,
-        limit: int | None = None,
-        dry_run: bool = False,
-    ) -> ScavengedStreams:
-        """See shoal.store.api.Streams."""
-        check_removal(before_version, before, keep_versions, limit)
-        done: list[Scavenged] = []
-        uncovered: list[str] = []
-        events = looked_at = 0
-        async for stream_id in self._matching(pattern, start):
-            if limit is not None and (events >= limit or looked_at == STREAMS_AT_ONCE):
-                return ScavengedStreams(done, uncovered, stream_id)
-            looked_at += 1
-            try:
-                one = await self.scavenge(
-                    stream_id,
-                    before_version=before_version,
-                    before=before,
-                    keep_versions=keep_versions,
-                    require_snapshot=require_snapshot,
-                    force=force,
-                    limit=None if limit is None or dry_run else limit - events,
-                    dry_run=dry_run,
-                )
-            except (StreamNotFound, StreamTombstoned):  # it was deleted during the call
-                continue
-            except NotCovered:
-                uncovered.append(stream_id)
-                continue
-            if one.events or one.held_by:
-                done.append(one)
-            events += one.events
-            if one.left:
-                return ScavengedStreams(done, uncovered, stream_id)
-        return ScavengedStreams(done, uncovered, None)
-
-    async def _matching(self, pattern: str, start: str | None) -> AsyncIterator[str]:
-        """The ids of matching streams in ascending order, beginning with `start`."""
-        system = pattern.startswith(SYSTEM_PREFIX)
-        matches = compile_wildcard(pattern)
-        if start is not None and matches(start) and (system or not start.startswith(SYSTEM_PREFIX)):
-            yield start
-        after = start
-        while True:
-            page = await self.list_page("", pattern, after, STREAMS_AT_ONCE, system=system)
-            for stream in page.streams:
-                yield stream.stream_id
-            if page.next is None:
-                return
-            after = page.next
 
 
 def check_removal(
@@ -158,7 +64,9 @@ def first_young(rows: Iterable[Row], before_us: int, clock: ClockState) -> int |
         trust = now_us, clock.since_us
     else:  # the sender may know the time better than the board, so only an absurd time is overridden
         trust = None if quality == "unknown" else max(now_us, before_us) + DOUBT_US, MAX_VERSION
-    return next((row[1] for row in rows if capped_us(happened(row), row[11], *trust) >= before_us), None)
+    return next(
+        (row[VERSION] for row in rows if capped_us(happened(row), row[CLOCK_US], *trust) >= before_us), None
+    )
 
 
 def end_of_removal(

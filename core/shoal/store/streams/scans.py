@@ -7,6 +7,9 @@ from typing import Final
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import Timeout
 from shoal.model.reads.series import Series, SeriesQuery
+from shoal.model.rows import (
+    STREAM_ID,
+)
 from shoal.store.common.ports import Bounds, Relation, ScanView, Scope
 from shoal.store.common.scan_limiter import Turns
 from shoal.store.pipeline.context import StoreContext
@@ -61,8 +64,8 @@ class LocalScans:
         memory = self._context.memory
         rows = memory.matching(selection, memory.base + 1, memory.state.position, MAX_VERSION, backward=False)
         if stream_id is not None:
-            rows = [row for row in rows if row[0] == stream_id]
+            rows = [row for row in rows if row[STREAM_ID] == stream_id]
         if scope.patterns:
             patterns = [*map(compile_wildcard, scope.patterns)]
-            rows = [row for row in rows if any(matches(row[0]) for matches in patterns)]
+            rows = [row for row in rows if any(matches(row[STREAM_ID]) for matches in patterns)]
         return ScanView(scope, memory.base, dict(memory.hidden()), rows)

@@ -12,13 +12,14 @@ from shoal import telemetry
 from shoal.errors import BodyTooLarge, NotFound
 from shoal.model.machine import payload
 from shoal.model.machine.commands import DeleteSnapshots, SaveSnapshot
+from shoal.store.api import Snapshots
 from shoal.store.common.checks import check_range
 from shoal.store.pipeline.context import StoreContext
 from shoal.types import MAX_VERSION, Consistency, Snapshot
 
 
-class LocalSnapshots:
-    """See shoal.store.api.Snapshots."""
+class LocalSnapshots(Snapshots):
+    """The snapshots of a store in this process. `shoal.store.api.Snapshots` describes the operations."""
 
     def __init__(self, context: StoreContext) -> None:
         self._context = context
@@ -26,7 +27,6 @@ class LocalSnapshots:
     async def save(
         self, stream_id: str, version: int, data: Any, metadata: Mapping[str, Any] | None = None
     ) -> None:
-        """See shoal.store.api.Snapshots."""
         context = self._context
         payload.check_writable_stream_id(stream_id, context.limits)
         check_range("version", version, 0, MAX_VERSION)
@@ -48,7 +48,6 @@ class LocalSnapshots:
         self._observe(telemetry.SNAPSHOT_CREATED, command.stream_id, command.version, size, started)
 
     async def load(self, stream_id: str, *, consistency: Consistency | None = None) -> Snapshot:
-        """See shoal.store.api.Snapshots."""
         started = time.perf_counter_ns()
         found = await self._find(stream_id, None, consistency, latest=True)
         if not found:
@@ -61,7 +60,6 @@ class LocalSnapshots:
     async def load_at(
         self, stream_id: str, version: int, *, consistency: Consistency | None = None
     ) -> Snapshot:
-        """See shoal.store.api.Snapshots."""
         check_range("version", version, 0, MAX_VERSION)
         found = await self._find(stream_id, version, consistency, latest=False)
         if not found:
@@ -78,7 +76,6 @@ class LocalSnapshots:
         return await context.read_applied(context.queries.covering_snapshot, stream_id, version)
 
     async def list(self, stream_id: str, *, consistency: Consistency | None = None) -> list[Snapshot]:
-        """See shoal.store.api.Snapshots."""
         return await self._find(stream_id, None, consistency, latest=False)
 
     async def sizes(self, stream_id: str) -> dict[int, int]:
@@ -88,22 +85,18 @@ class LocalSnapshots:
         return await context.read_applied(context.queries.snapshot_sizes, stream_id)
 
     async def delete(self, stream_id: str) -> None:
-        """See shoal.store.api.Snapshots."""
         await self._delete(stream_id, None)
 
     async def delete_at(self, stream_id: str, version: int) -> None:
-        """See shoal.store.api.Snapshots."""
         check_range("version", version, 0, MAX_VERSION)
         await self._delete(stream_id, version)
 
     async def exists(self, stream_id: str, *, consistency: Consistency | None = None) -> bool:
-        """See shoal.store.api.Snapshots."""
         return bool(await self._find(stream_id, None, consistency, latest=True))
 
     async def exists_at(
         self, stream_id: str, version: int, *, consistency: Consistency | None = None
     ) -> bool:
-        """See shoal.store.api.Snapshots."""
         check_range("version", version, 0, MAX_VERSION)
         return bool(await self._find(stream_id, version, consistency, latest=False))
 

@@ -1,88 +1,84 @@
-"""The streams of a local store. Appends and deletes go through the sequencer; reads are in separate modules."""
+"""The streams of a local store: validates each call, then submits a command to the sequencer or reads rows."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Sequence
+from functools import partial
+from operator import attrgetter
 
 from shoal import telemetry
-from shoal.errors import BodyTooLarge, InvalidRequest, ShoalError
+from shoal.base.ids import pack
+from shoal.errors import (
+    Ambiguous,
+    BodyTooLarge,
+    InvalidRequest,
+    NotFound,
+    ShoalError,
+)
+from shoal.model.encoding.names import check_stream_id
 from shoal.model.machine import payload
 from shoal.model.machine.commands import Append, DeleteStream, Write, append_command, has_own_times
-from shoal.model.machine.feature_levels import DELETED_IDS_REFUSED, OWN_TIMES, SKIP_KNOWN
+from shoal.model.machine.feature_levels import CUTS, DELETED_IDS_REFUSED, OWN_TIMES, SKIP_KNOWN
 from shoal.model.machine.sizes import entry_bytes, proposed_bytes
-from shoal.model.reads.query import check_condition, check_filter, scope_of
-from shoal.model.time.timestamps import beginning_of
+from shoal.model.reads.query import (
+    check_condition,
+    check_filter,
+    scope_of,
+)
+from shoal.model.rows import (
+    STREAM_ID,
+    VERSION,
+)
+from shoal.model.time.timestamps import beginning_of, between, moment
 from shoal.store.common.checks import (
-    check_each,
+    check_event_count,
     check_expected_version,
     check_flag,
     check_range,
+    check_writes,
+    is_backward,
+    page_size,
     plain_version,
 )
-from shoal.store.common.pages import events_of
 from shoal.store.common.time_bounds import check_bounds
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.streams.scavenging import LocalScavenging
-from shoal.store.streams.store_reads import StoreReads
+from shoal.store.streams import scavenging, store_reads, stream_reads
+from shoal.store.streams.in_process import InProcessStreams
+from shoal.store.streams.removals import (
+    check_removal,
+    end_of_removal,
+    require_cover,
+)
+from shoal.store.streams.retention_holds import backlogs, record_losses
 from shoal.types import (
     ANY_VERSION,
     MAX_VERSION,
-    Appended,
+    NO_STREAM,
     AppendedMany,
-    CaughtUp,
     Condition,
     Consistency,
+    Direction,
     Event,
     EventFilter,
-    NewEventLike,
-    StreamWrite,
+    EventsPage,
+    Moment,
+    Scavenged,
+    StreamInfo,
+    StreamPage,
+    StreamsPage,
 )
 
 EVENT_OVERHEAD = 128
 
 
-class LocalStreams(StoreReads, LocalScavenging):
-    """See shoal.store.api.Streams."""
+class LocalStreams(InProcessStreams):
+    """The streams of a store in this process. `shoal.store.api.Streams` describes the operations."""
 
     def __init__(self, context: StoreContext) -> None:
+        super().__init__(context.limits, context.ids)
         self._context = context
-
-    async def append(
-        self,
-        stream_id: str,
-        expected_version: int,
-        events: Sequence[NewEventLike],
-        *,
-        reuse_ids: int | None = None,
-        skip_known: bool = False,
-    ) -> Appended:
-        """See shoal.store.api.Streams."""
-        proposed = payload.prepare_all(events, self._context.limits, self._context.ids)
-        write = Write(stream_id, plain_version(expected_version), proposed)
-        answer = await self.append_proposed(
-            [write], reuse_ids=() if reuse_ids is None else (reuse_ids,), skip_known=skip_known
-        )
-        return answer.results[0]
-
-    async def append_many(
-        self, writes: Sequence[StreamWrite], condition: Condition | None = None, *, skip_known: bool = False
-    ) -> AppendedMany:
-        """See shoal.store.api.Streams."""
-        context = self._context
-        check_each(writes, StreamWrite, "/writes")
-        prepared = [
-            Write(
-                write.stream_id,
-                plain_version(write.expected_version),
-                payload.prepare_all(write.events, context.limits, context.ids, f"/writes/{number}/events"),
-            )
-            for number, write in enumerate(writes)
-        ]
-        return await self.append_proposed(
-            prepared, condition, [write.reuse_ids for write in writes], skip_known=skip_known
-        )
 
     def append_proposed(
         self,
@@ -92,7 +88,6 @@ class LocalStreams(StoreReads, LocalScavenging):
         *,
         skip_known: bool = False,
     ) -> Awaitable[AppendedMany]:
-        """Append events whose payloads are already checked and encoded (`shoal.model.machine.payload`)."""
         context = self._context
         size = self._check_writes(writes)
         for deletion in reuse_ids:
@@ -154,26 +149,16 @@ class LocalStreams(StoreReads, LocalScavenging):
                 pointer="skip_known",
             )
 
-    def _check_several(self, writes: list[Write]) -> None:
-        limits = self._context.limits
-        if not writes:
-            raise InvalidRequest("an append needs at least one write", pointer="/writes")
-        if len(writes) > limits.writes_per_append:
-            raise BodyTooLarge(f"at most {limits.writes_per_append} writes per append", pointer="/writes")
-        if len({write.stream_id for write in writes}) < len(writes):
-            raise InvalidRequest("a stream may be written once per append", pointer="/writes")
-
     def _check_writes(self, writes: list[Write]) -> int:
         """Refuse invalid writes. Returns how many bytes of memory the append takes."""
         limits = self._context.limits
-        memory = (
-            self._context.memory
-        )  # the id of a stream in the tail was checked before, unless the store wrote it
+        memory = self._context.memory
         if len(writes) != 1:
-            self._check_several(writes)
+            check_writes([w.stream_id for w in writes], sum(len(w.events) for w in writes), limits)
         count = size = 0
         for write in writes:
             stream_id = write.stream_id
+            # The id of a stream in the tail was checked earlier, unless the stream is a system stream.
             if (
                 type(stream_id) is not str
                 or stream_id not in memory.tail
@@ -184,10 +169,7 @@ class LocalStreams(StoreReads, LocalScavenging):
                 check_expected_version(write.expected_version)
             count += len(write.events)
             size += sum(map(proposed_bytes, write.events))
-        if count > limits.events_per_append:
-            raise BodyTooLarge(
-                f"{count} events in one append, at most {limits.events_per_append}", pointer="/events"
-            )
+        check_event_count(count, limits, "/events")
         # A character may take four bytes, and each event has some overhead. So only large appends are encoded here.
         if 8 * size > limits.body_bytes:
             whole = entry_bytes(writes)
@@ -202,23 +184,215 @@ class LocalStreams(StoreReads, LocalScavenging):
     async def delete(
         self, stream_id: str, *, hard: bool = False, expected_version: int = ANY_VERSION
     ) -> None:
-        """See shoal.store.api.Streams."""
         payload.check_writable_stream_id(stream_id, self._context.limits)
         expected_version = plain_version(expected_version)
         check_expected_version(expected_version)
         command = DeleteStream(self._context.name, stream_id, expected_version, hard)
         await self._context.submit(command, stream_id, EVENT_OVERHEAD)
 
-    def tail(
+    async def scavenge(
+        self,
+        stream_id: str,
+        *,
+        before_version: int | None = None,
+        before: Moment | None = None,
+        keep_versions: int | None = None,
+        require_snapshot: bool = True,
+        force: bool = False,
+        limit: int | None = None,
+        dry_run: bool = False,
+    ) -> Scavenged:
+        context = self._context
+        check_stream_id(stream_id, context.limits)
+        check_removal(before_version, before, keep_versions, limit)
+        if context.leadership.feature_level < CUTS:
+            raise InvalidRequest(
+                f"the beginning of a stream can be removed from feature level {CUTS} on: confirm it with "
+                "`shoal cluster confirm`"
+            )
+        await context.read_barrier(None)
+        await check_bounds(self, {"before": before}, "local")
+        head = await stream_reads.live_head(context, stream_id)
+        young = (
+            None
+            if before is None
+            else await scavenging.first_retained(context, stream_id, head, moment(before, "before"))
+        )
+        end = end_of_removal(head, before_version, young, keep_versions)
+        unsettled = (
+            [] if end == head.visible_from else await backlogs(context, stream_id, head.visible_from, end)
+        )
+        wanted = end
+        if not force:
+            end = min([end, *(each.held for each in unsettled)])
+        if require_snapshot and end > head.visible_from:
+            found = await context.read_applied(context.queries.covering_snapshot, stream_id, head.version)
+            require_cover(stream_id, found, end)
+        stop = end if limit is None else min(end, head.visible_from + limit)
+        if dry_run:
+            size = await scavenging.size_before(context, stream_id, head, stop)
+        else:
+            lost = [each for each in unsettled if each.first < stop]
+            await record_losses(context, stream_id, lost, stop)
+            size = await scavenging.remove_range(context, stream_id, head.visible_from, stop)
+        held_by = [] if force else sorted(each.subscription for each in unsettled if each.held < wanted)
+        return Scavenged(stream_id, stop, stop - head.visible_from, size, end - stop, dry_run, held_by)
+
+    async def read_page(
+        self,
+        stream_id: str,
+        start: int | None = None,
+        count: int = 100,
+        direction: Direction = "forward",
+        *,
+        since: Moment | None = None,
+        until: Moment | None = None,
+        consistency: Consistency | None = None,
+    ) -> StreamPage:
+        context = self._context
+        payload.check_stream_id(stream_id, context.limits)
+        backward = is_backward(direction)
+        if start is not None:
+            check_range("from", start, 0, MAX_VERSION)
+        count = page_size("limit", count, context.limits)
+        when = between(since, until)
+        asked = (stream_id, start, count, context.limits.page_bytes)
+        read = partial(stream_reads.read_page, context, *asked, backward=backward)
+        if when is not None:
+            await check_bounds(self, {"since": since, "until": until}, consistency)
+            read = partial(stream_reads.read_page_within, context, *asked, when=when, backward=backward)
+        if not telemetry.enabled_any(telemetry.STREAM_READ):
+            return await context.read_consistently(consistency, read)
+        with telemetry.Span(
+            telemetry.STREAM_READ_START,
+            telemetry.STREAM_READ_STOP,
+            None,
+            {"store_id": context.name, "stream_id": stream_id},
+            {"start_version": start, "count": count, "direction": direction},
+        ) as span:
+            page = await context.read_consistently(consistency, read)
+            span.measurements["event_count"] = len(page.events)
+        return page
+
+    async def get_version(self, stream_id: str, *, consistency: Consistency | None = None) -> int:
+        context = self._context
+        payload.check_stream_id(stream_id, context.limits)
+        head = await context.read_consistently(
+            consistency,
+            partial(stream_reads.find_head, context, stream_id),
+            in_memory=context.memory.knows(stream_id),
+        )
+        return NO_STREAM if head is None else head.actual
+
+    async def is_tombstoned(self, stream_id: str) -> bool:
+        """Whether the stream was deleted for ever, as far as this node has decided."""
+        head = await stream_reads.find_head(self._context, stream_id)
+        return head is not None and head.tombstoned
+
+    async def had_event(self, stream_id: str, version: int) -> bool:
+        """Whether the stream ever had an event with that version, even if it was deleted."""
+        head = await stream_reads.find_head(self._context, stream_id)
+        return head is not None and version <= head.version
+
+    async def list_page(
+        self,
+        prefix: str = "",
+        pattern: str | None = None,
+        after: str | None = None,
+        count: int = 100,
+        *,
+        system: bool = False,
+        consistency: Consistency | None = None,
+    ) -> StreamsPage:
+        context = self._context
+        count = page_size("limit", count, context.limits)
+        for name, value in (("prefix", prefix or None), ("pattern", pattern), ("after", after)):
+            if value is not None:
+                payload.check_stream_id(value, context.limits, name)
+        await context.read_barrier(consistency)
+        changed = context.memory.changed_heads()
+        limit = count + sum(not head.live for head in changed.values())  # deleted streams are removed below
+        stored = await context.reader.run(context.queries.streams, prefix, pattern, after, limit, system)
+        found = [stream for stream in stored if stream.stream_id not in changed]
+        listed = stream_reads.listed(prefix, pattern, after, system=system)
+        found += [StreamInfo(n, head.version) for n, head in changed.items() if head.live and listed(n)]
+        # The order of code points equals SQLite's order of UTF-8 bytes.
+        found.sort(key=attrgetter("stream_id"))
+        del found[count:]
+        return StreamsPage(found, found[-1].stream_id if len(found) == count else None)
+
+    async def read_events(
         self,
         selection: EventFilter,
         after: int | None = None,
+        count: int = 100,
+        direction: Direction = "forward",
+        *,
+        consistency: Consistency | None = None,
+        history: str | None = None,
+    ) -> EventsPage:
+        context = self._context
+        selection = check_filter(selection, context.limits)
+        count = page_size("limit", count, context.limits)
+        if after is not None:
+            check_range("after", after, 0, MAX_VERSION)
+        backward = is_backward(direction)
+        bounds = {"since": selection.since, "until": selection.until}
+        await check_bounds(self, bounds, consistency, scope_of(selection))
+        if history:
+            await context.require_history(history)
+        if after is not None:
+            await context.require_reached(after - 1 if backward else after, "after")
+        if backward:
+            return await context.read_consistently(
+                consistency, partial(store_reads.read_backward, context, selection, after, count)
+            )
+        return await context.read_consistently(
+            consistency,
+            partial(
+                store_reads.read_forward, context, selection, after or 0, count, context.limits.page_bytes
+            ),
+        )
+
+    async def find_event(
+        self,
+        event_id: str,
         stream_id: str | None = None,
         *,
-        history: str | None = None,
-    ) -> AsyncIterator[Event | CaughtUp]:
-        """See shoal.store.api.Streams."""
-        return events_of(self.tail_pages(selection, after, stream_id, history=history))
+        consistency: Consistency | None = None,
+        patterns: tuple[str, ...] = (),
+    ) -> Event:
+        # The HTTP layer passes `patterns` to search only the streams that a token may read.
+        context = self._context
+        payload.check_event_id(event_id, context.limits)
+        if stream_id is not None:
+            payload.check_stream_id(stream_id, context.limits)
+        find = partial(
+            context.read_applied, context.queries.events_of_id, pack(event_id), stream_id, patterns
+        )
+        rows = await context.read_consistently(consistency, find)
+        if not rows:
+            raise NotFound(f"no event has the id {event_id!r}", event_id=event_id)
+        if len(rows) > 1:
+            candidates = [{"stream_id": row[STREAM_ID], "version": row[VERSION]} for row in rows]
+            raise Ambiguous(
+                f"{len(rows)} streams hold an event {event_id!r}; name one with stream=",
+                candidates=candidates,
+            )
+        return Event.of_row(rows[0])
+
+    async def events_with_ids(self, event_ids: Sequence[str]) -> list[Event]:
+        """The readable events of all streams that have one of these ids, as far as this node has decided."""
+        find = self._context.queries.events_of_id
+        rows = await self._context.read_applied(
+            lambda connection: [row for each in event_ids for row in find(connection, pack(each), None)]
+        )
+        return [Event.of_row(row) for row in rows]
+
+    async def _page_consistency(self, consistency: Consistency | None) -> Consistency | None:
+        """Wait for the leader once, so that the pages can be read locally."""
+        await self._context.read_barrier(consistency)
+        return "local"
 
     async def tail_pages(
         self,
@@ -229,10 +403,6 @@ class LocalStreams(StoreReads, LocalScavenging):
         history: str | None = None,
         consistency: Consistency | None = None,
     ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
-        """Like `tail`, in small pages. A page that reaches the store's head comes with that position, others with None.
-
-        The caller may clear a page to free its events. `consistency` is for the read that checks the unit of `since`.
-        """
         context = self._context
         selection = check_filter(selection, context.limits)
         if history:
@@ -244,10 +414,10 @@ class LocalStreams(StoreReads, LocalScavenging):
         await check_bounds(self, {"since": selection.since}, consistency, scope_of(selection))
         if after is None:
             after = context.memory.state.position if selection.since is None else 0
-        source = self._tail_all(selection, after)
+        source = store_reads.tail_all(context, selection, after)
         if stream_id is not None:
             payload.check_stream_id(stream_id, context.limits)
-            source = self._tail_stream(stream_id, after, when)
+            source = stream_reads.tail_stream(context, stream_id, after, when)
         deletes = context.memory.deletes
         async for page, head in source:
             yield page, head

@@ -1,0 +1,207 @@
+"""The stream operations that the local store and the in-memory fake implement in the same way."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Sequence
+
+from shoal.base.ids import EventIds
+from shoal.base.wildcard import compile_wildcard
+from shoal.errors import (
+    NotFound,
+    StreamNotFound,
+    StreamTombstoned,
+)
+from shoal.model.encoding.names import SYSTEM_PREFIX
+from shoal.model.machine import payload
+from shoal.model.machine.commands import Write
+from shoal.model.reads.query import (
+    query_filter,
+)
+from shoal.store.api import Streams
+from shoal.store.common.checks import (
+    check_each,
+    plain_version,
+)
+from shoal.store.common.pages import events_of
+from shoal.store.streams import removals
+from shoal.store.streams.removals import (
+    NotCovered,
+    check_removal,
+)
+from shoal.types import (
+    Appended,
+    AppendedMany,
+    CaughtUp,
+    Condition,
+    Consistency,
+    Event,
+    EventFilter,
+    EventsPage,
+    Limits,
+    Moment,
+    NewEventLike,
+    Query,
+    Scavenged,
+    ScavengedStreams,
+    StreamWrite,
+)
+
+
+class InProcessStreams(Streams):
+    """The base of streams whose state is in this process, so that they need no request for a call."""
+
+    def __init__(self, limits: Limits, ids: EventIds) -> None:
+        self._limits = limits
+        self._ids = ids
+
+    async def append(
+        self,
+        stream_id: str,
+        expected_version: int,
+        events: Sequence[NewEventLike],
+        *,
+        reuse_ids: int | None = None,
+        skip_known: bool = False,
+    ) -> Appended:
+        proposed = payload.prepare_all(events, self._limits, self._ids)
+        write = Write(stream_id, plain_version(expected_version), proposed)
+        answer = await self.append_proposed(
+            [write], reuse_ids=() if reuse_ids is None else (reuse_ids,), skip_known=skip_known
+        )
+        return answer.results[0]
+
+    async def append_many(
+        self, writes: Sequence[StreamWrite], condition: Condition | None = None, *, skip_known: bool = False
+    ) -> AppendedMany:
+        check_each(writes, StreamWrite, "/writes")
+        prepared = [
+            Write(
+                write.stream_id,
+                plain_version(write.expected_version),
+                payload.prepare_all(write.events, self._limits, self._ids, f"/writes/{number}/events"),
+            )
+            for number, write in enumerate(writes)
+        ]
+        return await self.append_proposed(
+            prepared, condition, [write.reuse_ids for write in writes], skip_known=skip_known
+        )
+
+    def tail(
+        self,
+        selection: EventFilter,
+        after: int | None = None,
+        stream_id: str | None = None,
+        *,
+        history: str | None = None,
+    ) -> AsyncIterator[Event | CaughtUp]:
+        return events_of(self.tail_pages(selection, after, stream_id, history=history))
+
+    @abstractmethod
+    def append_proposed(
+        self,
+        writes: list[Write],
+        condition: Condition | None = None,
+        reuse_ids: Sequence[int | None] = (),
+        *,
+        skip_known: bool = False,
+    ) -> Awaitable[AppendedMany]:
+        """Append events whose payloads `shoal.model.machine.payload` has already checked and encoded."""
+
+    @abstractmethod
+    def tail_pages(
+        self,
+        selection: EventFilter,
+        after: int | None,
+        stream_id: str | None,
+        *,
+        history: str | None = None,
+        consistency: Consistency | None = None,
+    ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
+        """Yield the events of `tail` in small pages, each with the store's head if it reaches the head, else None.
+
+        The caller may clear a page to free its events. `consistency` applies to the check of the unit of `since`.
+        """
+
+    async def read_event(
+        self, stream_id: str, version: int, *, consistency: Consistency | None = None
+    ) -> Event:
+        page = await self.read_page(stream_id, version, 1, consistency=consistency)
+        if not page.events or page.events[0].version != version:
+            raise NotFound(
+                f"stream {stream_id!r} has no event {version}", stream_id=stream_id, version=version
+            )
+        return page.events[0]
+
+    async def query(
+        self,
+        query: Query,
+        after: int | None = None,
+        count: int = 100,
+        *,
+        since: Moment | None = None,
+        until: Moment | None = None,
+        consistency: Consistency | None = None,
+        history: str | None = None,
+    ) -> EventsPage:
+        selection = query_filter(query, since, until)
+        return await self.read_events(selection, after, count, consistency=consistency, history=history)
+
+    async def scavenge_matching(
+        self,
+        pattern: str,
+        start: str | None = None,
+        *,
+        before_version: int | None = None,
+        before: Moment | None = None,
+        keep_versions: int | None = None,
+        require_snapshot: bool = True,
+        force: bool = False,
+        limit: int | None = None,
+        dry_run: bool = False,
+    ) -> ScavengedStreams:
+        check_removal(before_version, before, keep_versions, limit)
+        done: list[Scavenged] = []
+        uncovered: list[str] = []
+        events = looked_at = 0
+        async for stream_id in self._matching(pattern, start):
+            if limit is not None and (events >= limit or looked_at == removals.STREAMS_AT_ONCE):
+                return ScavengedStreams(done, uncovered, stream_id)
+            looked_at += 1
+            try:
+                one = await self.scavenge(
+                    stream_id,
+                    before_version=before_version,
+                    before=before,
+                    keep_versions=keep_versions,
+                    require_snapshot=require_snapshot,
+                    force=force,
+                    limit=None if limit is None or dry_run else limit - events,
+                    dry_run=dry_run,
+                )
+            except (StreamNotFound, StreamTombstoned):  # it was deleted during the call
+                continue
+            except NotCovered:
+                uncovered.append(stream_id)
+                continue
+            if one.events or one.held_by:
+                done.append(one)
+            events += one.events
+            if one.left:
+                return ScavengedStreams(done, uncovered, stream_id)
+        return ScavengedStreams(done, uncovered, None)
+
+    async def _matching(self, pattern: str, start: str | None) -> AsyncIterator[str]:
+        """The ids of matching streams in ascending order, beginning with `start`."""
+        system = pattern.startswith(SYSTEM_PREFIX)
+        matches = compile_wildcard(pattern)
+        if start is not None and matches(start) and (system or not start.startswith(SYSTEM_PREFIX)):
+            yield start
+        after = start
+        while True:
+            page = await self.list_page("", pattern, after, removals.STREAMS_AT_ONCE, system=system)
+            for stream in page.streams:
+                yield stream.stream_id
+            if page.next is None:
+                return
+            after = page.next
