@@ -58,6 +58,7 @@ class Overflow:
         self.announced = announced
         self._new: dict[str, None] = {}
         self._restored = announced
+        self._scanned_ms: int | None = None
         self._notices = self._noticed_ms = 0
 
     def add(self, subject: str) -> None:
@@ -67,8 +68,12 @@ class Overflow:
             if len(self._new) < MAX_SUBJECTS:
                 self._new[subject] = None
 
-    def announce(self, now_ms: int) -> str | None:
-        """The message of a notification, if one is due."""
+    def announce(self, now_ms: int, *, scanning: bool = False) -> str | None:
+        """The message of a notification, if one is due. `scanning` means that some subjects are still unchecked."""
+        if scanning or self._scanned_ms is None:
+            self._scanned_ms = now_ms
+        if len(self._new) < self._restored and now_ms - self._scanned_ms < SETTLE_MS:
+            return None  # the subjects that the former leader announced may still be found
         if len(self._new) <= self._restored:  # the former leader has announced them
             self._new.clear()
         self._restored = 0

@@ -19,15 +19,20 @@ from shoal.alarms.timeline import PROMPT_US, Reading, Timeline, age_ms, time_of
 from shoal.base.clock import WallReading
 from shoal.errors import StreamNotFound, StreamTombstoned
 from shoal.model.encoding.names import SYSTEM_PREFIX
-from shoal.model.reads.series import number_in
 from shoal.model.time.timestamps import EARLIEST_US
 from shoal.store.common.pages import following
-from shoal.types import NO_STREAM, Direction, Event, EventFilter, timestamp
+from shoal.types import NO_STREAM, Event, EventFilter, StreamsPage, timestamp
 
 PAGE: Final = 200
 FIRST_PAGE: Final = 4
 REPLAYED_EVENTS: Final = 10_000
 """How many events a probe goes back at most: in the store for what was not evaluated yet, and in one stream."""
+SEARCHED_EVENTS: Final = 1_000
+"""How far back a value is searched in a stream that the alarm neither names nor is known to follow."""
+READ_COST: Final = 10
+"""A read costs about as much as decoding this many events."""
+SCAN_COST: Final = 5_000
+"""How much work one poll spends on the scan of streams, counted in events."""
 PAUSE_FACTOR: Final = 20
 """An alarm about silence pauses this many times as long as it took to check its streams."""
 LATE_WARNING_MS: Final = 600_000
@@ -52,6 +57,13 @@ class _EventProbe(Probe[C]):
         system = (stream or "").startswith(SYSTEM_PREFIX)
         self._selection = EventFilter(types=types, stream_pattern=stream, system=system)
         self._started = False
+        self._cost = 0
+
+    async def _list_page(self, after: str | None) -> StreamsPage:
+        pattern, system = self._selection.stream_pattern, self._selection.system
+        return await self._store.streams.list_page(
+            "", pattern, after, self._page, system=system, consistency="local"
+        )
 
     async def _now(self) -> WallReading:
         """The time for the age of stored events. A clock that is not set counts as far as the store's last event."""
@@ -69,22 +81,22 @@ class _EventProbe(Probe[C]):
     ) -> None:
         """Give `take` the matching events of a stream, going back from the version `start`, or from its end.
 
-        It returns the time before which events cannot change its result, or None if no further event can. Versions up
+        `take` returns the time before which events cannot change its result, or None if no further event can. Versions up
         to `known` are left out.
         """
         types, since, position = self._selection.types, None, None
         count, read = min(FIRST_PAGE, self._page), 0
         while read < REPLAYED_EVENTS:
             async with self._fields.reading:
-                if (
-                    types and read >= PAGE
-                ):  # the type is rare in this stream, so its own index is the better one
+                if types and read >= PAGE:
+                    # The type is rare in this stream, so the index of types is faster.
                     selection = replace(self._selection, stream_pattern=stream_id, since=since)
                     events, position = await self._read_by_type(selection, position)
                     done = position is None
                 else:
                     events, start = await self._read_stream(stream_id, start, count, since)
                     done, position = start is None, events[-1].position if events else position
+                self._cost += READ_COST + len(events)
                 for event in events:
                     if event.stream_id != stream_id:  # an id may contain wildcards
                         continue
@@ -142,9 +154,8 @@ class SilenceProbe(_EventProbe[SilentCondition]):
 
     def __init__(self, condition: SilentCondition, state: AlarmState, sources: Sources) -> None:
         super().__init__(condition, state, sources, condition.stream, condition.types)
-        self.judge = Evaluator(
-            0, state.firing, overflow=state.overflow
-        )  # a stream is silent only after `for_ms`
+        # The evaluator does not wait, because a stream is reported as silent only after `for_ms`.
+        self.judge = Evaluator(0, state.firing, overflow=state.overflow)
         self._fired_at = {name: incident.version for name, incident in state.firing.items()}
         self._silences: dict[str, _Silence] = {}
         self._unmatched_since_ms = self._stored_since_ms.get(condition.stream)
@@ -157,7 +168,6 @@ class SilenceProbe(_EventProbe[SilentCondition]):
         return {} if self._unmatched_since_ms is None else {self._condition.stream: self._unmatched_since_ms}
 
     def backdate(self, first_check_ms: int) -> None:
-        """See Probe."""
         now_ms, now_us = self._now_ms(), self._clock.wall().epoch_us
         for silence in self._silences.values():
             if silence.seen_ms <= first_check_ms and silence.began_us is not None:
@@ -168,7 +178,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
 
     async def poll(self) -> None:
         pattern, began_ms = self._condition.stream, self._now_ms()
-        versions = await self._list(pattern)
+        versions = await self._list()
         if versions is None:
             self._tell(pattern, f"matches more than {MAX_SUBJECTS:,} streams: narrow it", holds=True)
             return
@@ -217,7 +227,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
             if silence.timeline.add(Reading(newest_us, newest.position, holds=False)):
                 silence.seen_ms, silence.began_us = self._now_ms(), newest.epoch_us
                 silence.age_ms = age_ms(newest, now, just_arrived=self._started)
-                # Whatever the clock says, a stream that fired before a restart needs a new event.
+                # Regardless of the clock, a stream that fired before a restart needs a new event.
                 fired_at = self._fired_at.get(stream_id)
                 if silence.age_ms < self._for_ms and (fired_at is None or newest.version > fired_at):
                     self._tell(stream_id, "gets events again", holds=False)
@@ -240,14 +250,12 @@ class SilenceProbe(_EventProbe[SilentCondition]):
             Observation(subject, holds=True, message=message, at_ms=self._now_ms(), version=version)
         )
 
-    async def _list(self, pattern: str) -> dict[str, int] | None:
+    async def _list(self) -> dict[str, int] | None:
         """The versions of the streams that match; None if they are too many."""
         found: dict[str, int] = {}
         after = None
         while True:
-            page = await self._store.streams.list_page(
-                "", pattern, after, self._page, system=self._selection.system, consistency="local"
-            )
+            page = await self._list_page(after)
             found |= {stream.stream_id: stream.version for stream in page.streams}
             if len(found) > MAX_SUBJECTS:
                 return None
@@ -258,91 +266,123 @@ class SilenceProbe(_EventProbe[SilentCondition]):
 
 
 class ValueProbe(_EventProbe[ValueCondition]):
-    """Reads every new event that matches, so that it misses no spike."""
+    """Reads every new event that matches, so that it misses no spike.
+
+    It also scans all matching streams once for their latest value, a limited number in each poll.
+    """
 
     def __init__(self, condition: ValueCondition, state: AlarmState, sources: Sources) -> None:
         super().__init__(condition, state, sources, condition.stream, condition.types)
         self.position = max(state.position, self._store.head - REPLAYED_EVENTS)
-        self._stored = [*state.firing, *state.pending]
+        self._unscanned = [*state.firing, *state.pending]
+        self._searched_deeply = {*self._unscanned, condition.stream}
+        self._scan_after: str | None = ""
+        """The cursor of the scan in the list of streams; None after its last page."""
+        self.scanning = True
         self._timelines: dict[str, Timeline] = {}
-        self._has_events = self._has_values = False
-        self._unreadable: dict[str, Value] = {}
+        self._has_events = False
+        self._stream_with_value: str | None = None
+        self._unreadable: dict[str, tuple[tuple[int, int], Value]] = {}
+        """The streams whose latest value cannot be compared, with the time and position of that value."""
         self._late_ms: dict[str, tuple[int, int]] = {}
         """When the first and the last outdated reading arrived, for streams that have had no other since."""
-        self._recalled = False
         self._deletes: int | None = None
 
     async def poll(self) -> None:
-        if not self._recalled:
-            await self._find_present_values()
-            self._recalled = True
-        head = self._store.head
-        while self.position < head:
-            events, after = await self._read(self.position, "forward")
-            for event, value in events:
-                await self._take(event, value)
-                self.position = event.position
-            self.position = after
-            await asyncio.sleep(0)  # a read from memory does not let other tasks run
-        self._started = True
         if (deletes := self._store.deletes) != self._deletes:
-            for stream_id in {*self.judge.holding, *self._unreadable, *self._late_ms}:
-                if not await self._store.streams.exists(stream_id, consistency="local"):
-                    self._tell(stream_id, "was deleted", holds=False)
-                    self._unreadable.pop(stream_id, None)
-                    self._late_ms.pop(stream_id, None)
-            if self._deletes is not None:  # a stream may have been created again; the others are recalled
-                self._timelines.clear()
+            await self._forget_deleted_streams()
             self._deletes = deletes
+        await self._continue_scan()
+        await self._read_new_events()
+        self._started = True
         self.warning = self._warning()
 
-    async def _read(self, at: int, direction: Direction) -> tuple[list[tuple[Event, Value]], int]:
-        """A page of events without their payloads but with the field's value, and where the next page begins."""
+    async def _forget_deleted_streams(self) -> None:
+        self._timelines.clear()  # a stream may have been created again; the others are rebuilt when needed
+        followed = {*self.judge.holding, *self._unreadable, *self._late_ms, self._stream_with_value}
+        for stream_id in filter(None, followed):
+            if not await self._store.streams.exists(stream_id, consistency="local"):
+                self._tell(stream_id, "was deleted", holds=False)
+                self._unreadable.pop(stream_id, None)
+                self._late_ms.pop(stream_id, None)
+                if stream_id == self._stream_with_value:  # find out whether another stream has a value
+                    self._stream_with_value, self._has_events = None, False
+                    self._scan_after, self.scanning = "", True
+
+    async def _continue_scan(self) -> None:
+        self._cost = 0
+        while self.scanning and self._cost < SCAN_COST:
+            if self._unscanned:
+                if self._unscanned[-1] not in self._timelines:
+                    await self._recall_timeline(self._unscanned[-1], None)
+                self._unscanned.pop()
+            elif self._scan_after is None:
+                self.scanning = False
+            else:
+                page = await self._list_page(self._scan_after or None)
+                self._unscanned = [stream.stream_id for stream in reversed(page.streams)]
+                self._scan_after = page.next
+
+    async def _read_new_events(self) -> None:
+        """Evaluate the events after `position` in batches, which split only a very large append."""
+        head, after = self._store.head, self.position
+        batch: list[tuple[Event, Value]] = []
+        while after < head:
+            events, after = await self._read_values(after)
+            for event, value in events:
+                if batch and self._ends_batch(batch[-1][0], event, len(batch)):
+                    await self._take_batch(batch)
+                batch.append((event, value))
+            await asyncio.sleep(0)  # a read from memory does not let other tasks run
+        await self._take_batch(batch)
+        self.position = after
+
+    def _ends_batch(self, last: Event, event: Event, size: int) -> bool:
+        if 0 <= event.epoch_us - last.epoch_us <= event.position - last.position:  # they arrived together
+            return size >= REPLAYED_EVENTS
+        # A backlog may come in several appends, and a wait must see all of it. A live reading ends the backlog.
+        return not self._for_ms or size >= PAGE or time_of(last, self._clock.wall()) == last.epoch_us
+
+    async def _take_batch(self, batch: list[tuple[Event, Value]]) -> None:
+        """Evaluate events in the order in which they happened, and empty the list."""
+        now = self._clock.wall()
+        for event, value in sorted(batch, key=lambda each: time_of(each[0], now)):
+            await self._take(event, value)
+        if batch:
+            self.position = batch[-1][0].position
+        batch.clear()
+
+    async def _read_values(self, after: int) -> tuple[list[tuple[Event, Value]], int]:
+        """The events of a page that have the field, with its value in place of their payload, and the next cursor."""
         async with self._fields.reading:
             page = await self._store.streams.read_events(
-                self._selection, at, self._page, direction, consistency="local"
+                self._selection, after, self._page, consistency="local"
             )
-            self._has_events |= bool(page.events)
-            values = [self._value(event) for event in page.events]
-            for event in page.events:
+            found = [(event, value) for event in page.events if (value := self._value(event)) is not None]
+            for event, _ in found:
                 event.data_raw, event.metadata_raw = b"", None
-            return [*zip(page.events, values, strict=True)], page.next
+            return found, page.next
 
     def _value(self, event: Event) -> Value:
+        self._has_events = True
         return self._fields.value(event, self._condition.field)
-
-    async def _find_present_values(self) -> None:
-        """Begin with the streams that were stored, that are in the last page of events, or that the rule names."""
-        events, _ = await self._read(self.position + 1, "backward")
-        streams = list(self._stored)
-        for event, value in reversed(events):
-            self._note(event.stream_id, value)
-            if value is not None:
-                streams.append(event.stream_id)
-        if (pattern := self._condition.stream) is not None:
-            streams += await self._store.streams.list_streams(
-                "", pattern, None, PAGE, system=self._selection.system, consistency="local"
-            )
-        for stream_id in dict.fromkeys(streams):
-            await self._recall_timeline(stream_id, None)
 
     async def _recall_timeline(self, stream_id: str, start: int | None) -> None:
         """Rebuild a timeline from the events up to `position`. Only its latest reading is evaluated."""
         timeline, now = Timeline(), await self._now()
         latest: Event | None = None
-        without_value = 0
+        remaining = REPLAYED_EVENTS if stream_id in self._searched_deeply else SEARCHED_EVENTS
 
         def take(event: Event) -> int | None:
-            nonlocal latest, without_value
+            nonlocal latest, remaining
             if event.position > self.position:
                 return EARLIEST_US
-            reading = self._reading(event, self._value(event), time_of(event, now))
-            if reading is None:
-                without_value += 1
-            elif timeline.add(reading):
+            reading = self._reading(event, self._value(event), time_of(event, now), timeline)
+            if reading is not None and timeline.add(reading):
                 latest = event
             if timeline.latest is None:
-                return EARLIEST_US if without_value < PAGE else None
+                remaining -= 1
+                return EARLIEST_US if remaining else None
             if not self._for_ms:
                 return timeline.latest.time_us
             long_enough = timeline.held_ms(timeline.latest.time_us) >= self._for_ms
@@ -358,18 +398,20 @@ class ValueProbe(_EventProbe[ValueCondition]):
 
     async def _take(self, event: Event, value: Value) -> None:
         stream_id, now = event.stream_id, self._clock.wall()
-        self._note(stream_id, value)
-        reading = self._reading(event, value, time_of(event, now))
-        if reading is None:
-            return
+        time_us = time_of(event, now)
+        live = time_us >= event.epoch_us
         if stream_id not in self._timelines:
-            if event.version and (reading.time_us < event.epoch_us or self._for_ms):
+            if event.version and (self._for_ms or not live or self._condition.compare(value) is None):
                 await self._recall_timeline(stream_id, event.version - 1)
             else:
                 self._keep(stream_id, Timeline())
         timeline = self._timelines[stream_id]
-        timeline.follow_clock(reading.time_us, now.epoch_us)
-        held_ms, since_us = timeline.held_ms(reading.time_us), timeline.since_us
+        timeline.follow_clock(time_us, now.epoch_us)
+        if live:  # it is the latest value even if the clock was set back
+            self._unreadable.pop(stream_id, None)
+        if (reading := self._reading(event, value, time_us, timeline)) is None:
+            return
+        held_ms, since_us = timeline.held_ms(time_us), timeline.since_us
         if timeline.add(reading):
             self._late_ms.pop(stream_id, None)
             self._observe(stream_id, reading, held_ms, age_ms(event, now, just_arrived=self._started))
@@ -382,7 +424,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
 
     def _keep(self, stream_id: str, timeline: Timeline) -> None:
         if len(self._timelines) >= MAX_SUBJECTS:
-            self._timelines.clear()  # they are recalled when they are needed
+            self._timelines.clear()  # they are rebuilt when they are needed
         self._timelines[stream_id] = timeline
 
     def _observe(self, stream_id: str, reading: Reading, held_ms: int, age: int) -> None:
@@ -390,39 +432,38 @@ class ValueProbe(_EventProbe[ValueCondition]):
             Observation(stream_id, reading.holds, reading.message, self._now_ms(), None, held_ms, age)
         )
 
-    def _reading(self, event: Event, value: Value, time_us: int) -> Reading | None:
-        """None if the value cannot be compared."""
-        if (compared := self._condition.compare(value)) is None:
-            return None
-        self._has_values = True
-        holds, text = compared
-        message = f"{short(self._condition.field)} in {short(event.stream_id)} is {short(text)}"
-        return Reading(time_us, event.position, holds, message)
-
-    def _note(self, stream_id: str, value: Value) -> None:
-        """Remember the streams whose last value cannot be compared, such as the text `unavailable`."""
+    def _reading(self, event: Event, value: Value, time_us: int, timeline: Timeline) -> Reading | None:
+        """Compare a value with the condition, and keep `_unreadable` current. None if it cannot be compared."""
         if value is None:
-            return
-        if value != () and (self._condition.equals is not None or number_in(value) is not None):
-            self._unreadable.pop(stream_id, None)
-        elif stream_id in self._unreadable or len(self._unreadable) < MAX_FIRING:
-            self._unreadable[stream_id] = value
+            return None
+        stream_id, order = event.stream_id, (time_us, event.position)
+        if stream_id in self._unreadable and self._unreadable[stream_id][0] < order:
+            del self._unreadable[stream_id]
+        if (compared := self._condition.compare(value)) is None:
+            is_latest = timeline.latest is None or timeline.latest[:2] < order
+            if is_latest and len(self._unreadable) < MAX_SUBJECTS:
+                self._unreadable.setdefault(stream_id, (order, value))
+            return None
+        self._stream_with_value = stream_id
+        holds, text = compared
+        message = f"{short(self._condition.field)} in {short(stream_id)} is {short(text)}"
+        return Reading(time_us, event.position, holds, message)
 
     def _warning(self) -> str | None:
         name = short(self._condition.field)
+        if self.scanning:
+            return "has not checked all streams yet"
         if self._unreadable:
-            stream_id, value = next(iter(self._unreadable.items()))
+            stream_id, (_, value) = next(iter(self._unreadable.items()))
             problem = "is not a single value: name a field inside it"
             if isinstance(value, str):
                 shown = short(msgspec.json.encode(value).decode())
-                problem = f"is {shown}, which is no number: to compare with a text, use equals"
-            return (
-                f"has {'' if self._has_values else 'seen '}no value: {name} in {short(stream_id)} {problem}"
-            )
+                problem = f"is {shown}, which is not a number: to compare with a text, use equals"
+            return f"has {'' if self._stream_with_value else 'seen '}no value: {name} in {short(stream_id)} {problem}"
         for stream_id, (first_ms, last_ms) in self._late_ms.items():
             if last_ms - first_ms >= LATE_WARNING_MS:
                 return f"ignores readings in {short(stream_id)} that are dated before its latest: check their clock"
-        if self._has_values:
+        if self._stream_with_value:
             return None
         if self._has_events:
             return f"has seen no value: no recent event has the field {name}; check its spelling"

@@ -41,6 +41,8 @@ class Probe(ABC, Generic[C]):
     """Observes the condition of one alarm. Events up to `position` have been given to `judge`."""
 
     interval_s = 1.0
+    scanning = False
+    """Whether there are subjects that the probe has not checked since it started."""
 
     def __init__(self, condition: C, state: AlarmState, sources: Sources) -> None:
         self._condition = condition

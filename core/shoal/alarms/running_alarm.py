@@ -148,7 +148,7 @@ class RunningAlarm:
         state.position = probe.position  # no change worth a write: it is saved with the next one
         for change in probe.judge.changes(now_ms):
             self._record(change)
-        if (message := probe.judge.overflow.announce(now_ms)) is not None:
+        if (message := probe.judge.overflow.announce(now_ms, scanning=probe.scanning)) is not None:
             state.overflow = probe.judge.overflow.announced
             notice = self._notice("firing" if state.overflow else "over", "", message)
             self._announce(notice)

@@ -229,7 +229,7 @@ async def test_an_alarm_that_sees_nothing_says_why(node):
     assert (await node.set(HOT)).warning == "has seen no value: no event matches yet"
     await node.add("oven", "ON")
     assert "field Celsius; check its spelling" in (await node.set(HOT | {"field": "Celsius"})).warning
-    assert 'celsius in oven is "ON", which is no number' in (await node.set(HOT)).warning
+    assert 'celsius in oven is "ON", which is not a number' in (await node.set(HOT)).warning
     await node.add("oven", 20)
     assert (await node.set(HOT)).warning is None
     await node.add("oven", {"inner": 20})
@@ -297,3 +297,86 @@ async def test_a_sensor_whose_clock_was_reset_is_not_ignored_in_silence(node):
         await node.after(600)
         warnings.append(node.alarms.get("a").view().warning)
     assert [warning and warning.endswith("check their clock") for warning in warnings] == [None, True, None]
+
+
+async def add_unrelated(node, stream="noise", count=250):
+    await node.store.streams.append(stream, ANY_VERSION, [NewEvent("read", {}) for _ in range(count)])
+
+
+@pytest.mark.parametrize("for_s", [0, 5])
+async def test_streams_beyond_the_limit_are_found_again_after_a_restart(tmp_path, monkeypatch, for_s):
+    monkeypatch.setattr(evaluation, "MAX_FIRING", 2)
+    monkeypatch.setattr(event_probes, "PAGE", 2)
+    clock = FakeClock()
+    async with stepped(tmp_path, clock) as node:
+        await node.set(HOT, for_s)
+        for number in range(5):
+            await node.add(f"k-{number}", 40)
+        await add_unrelated(node, "a", 3)
+        assert "and 3 more" in (await node.after(10))[-1]
+    monkeypatch.setattr(event_probes, "SCAN_COST", 1)
+    async with stepped(tmp_path, clock) as node:
+        assert await node.after(10) == []
+        assert node.alarms.get("a").view().warning == "has not checked all streams yet"
+        for _ in range(4):
+            assert await node.after(10) == []
+        shown = node.alarms.get("a").view()
+        assert (len(shown.firing), shown.more.count, shown.warning) == (2, 3, None)
+
+
+@pytest.mark.parametrize("stream", ["noise", "oven"])
+async def test_a_value_and_its_wait_are_found_behind_unrelated_events(node, stream):
+    await node.add("oven", 40)
+    await add_unrelated(node, stream)
+    await node.set(HOT, for_s=HOUR)
+    assert await node.after(10) == []
+    await node.set(HOT, for_s=600)
+    assert await node.after(589) == []
+    assert await node.after(1) == [FIRING]
+
+
+@pytest.mark.parametrize(
+    ("readings", "expected"),
+    [
+        ([(40, 1800), (20, 60), (20, 1790)], []),
+        ([(20, 60), (40, 1000), (40, 1800), (20, 1900)], [FIRING, OVER]),
+    ],
+)
+@pytest.mark.parametrize("one_append", [True, False])
+async def test_a_backlog_is_evaluated_in_the_order_of_its_times(node, monkeypatch, readings, expected, one_append):
+    monkeypatch.setattr(event_probes, "PAGE", 2 if one_append else 200)
+    await node.set(HOT, for_s=600)
+    events = [NewEvent("read", {"celsius": value}, occurred_at=START_US - s * 10**6) for value, s in readings]
+    for batch in [events] if one_append else [[event] for event in events]:
+        await node.store.streams.append("oven", ANY_VERSION, batch)
+        node.clock.advance(10)
+    assert await node.after(5) == expected
+
+
+async def test_the_warning_follows_the_latest_value_of_each_stream(node):
+    async def warnings():
+        await node.after(1)
+        restarted = await node.set(HOT, for_s=len(node.alarms.list().alarms), name=str(node.store.head))
+        return [bool(each.warning) for each in (node.alarms.get("a").view(), restarted)]
+
+    await node.set(HOT)
+    await node.add("oven", "unavailable")
+    await node.store.streams.append("shed", ANY_VERSION, [NewEvent("read", {"celsius": 1})] * 250)
+    assert await warnings() == [True, True]
+    await node.add("oven", 20, ago_s=2 * HOUR)
+    assert await warnings() == [True, True]
+    await node.add("oven", 20)
+    assert await warnings() == [False, False]
+    await node.add("oven", "unavailable", ago_s=HOUR)
+    assert await warnings() == [False, False]
+
+
+async def test_an_alarm_warns_when_its_last_stream_is_deleted(node):
+    await node.set(HOT)
+    for stream in ("oven", "shed"):
+        await node.add(stream, 20)
+    await node.after()
+    for stream, warning in (("shed", None), ("oven", "has seen no value: no event matches yet")):
+        await node.store.streams.delete(stream)
+        await node.after()
+        assert node.alarms.get("a").view().warning == warning
