@@ -97,8 +97,12 @@ repository unit property contract integration e2e released fuzz evidence: $(DEV)
 	$(BIN)/pytest tests/$@ $(ARGS)
 
 .PHONY: docs
-docs: $(DEV)  ## Write the parts of the manual anew that are made from the code.
-	SHOAL_WRITE_DOCS=1 $(BIN)/pytest -q tests/repository/test_docs.py -k generated
+docs: reference $(PAGE)  ## `make reference`, and the screenshot in the README; needs chromium and npm.
+	$(BIN)/python -m tools.screenshot
+
+.PHONY: reference
+reference: $(DEV)  ## Regenerate the parts of the manual that are made from the code.
+	$(BIN)/python -m tools.manual
 
 .PHONY: sync
 sync: $(DEV)  ## Generate the blocking calls of shoal.sync from shoal.store.api.

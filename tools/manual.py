@@ -15,9 +15,11 @@ from shoal.config import CONFIGURATION, Key
 from shoal.http.protocol.problems import STATUS
 from shoal.model.machine.feature_levels import CHANGES
 from shoal.observe.metrics import METRICS
-from shoal_host.group import COMMANDS, main
+from shoal_host.group import COMMANDS
+from shoal_host.group import main as cli
 from shoal_host.image.generated import manual_table
 from shoal_host.image.sources import card_layout
+from tools import python_reference
 
 DOCS: Final = Path(__file__).parents[1] / "docs"
 SHARED: Final = ("url", "token", "token_file", "ca_file", "store", "as_json", "help")
@@ -82,8 +84,8 @@ def problems() -> str:
 
 def commands() -> str:
     """Every command with its options, after a table of all."""
-    context = click.Context(main)
-    made = {name: main.get_command(context, name) for name in sorted(COMMANDS)}
+    context = click.Context(cli)
+    made = {name: cli.get_command(context, name) for name in sorted(COMMANDS)}
     index = _table(
         "| command | what it does |",
         (
@@ -93,14 +95,14 @@ def commands() -> str:
         ),
     )
     return f"{index}\n" + "\n".join(
-        part for name in sorted(COMMANDS) for part in _command(main, name, "shoal")
+        part for name in sorted(COMMANDS) for part in _command(cli, name, "shoal")
     )
 
 
 def shared_options() -> str:
     """Options that most commands take."""
-    context = click.Context(main)
-    read = main.get_command(context, "read")
+    context = click.Context(cli)
+    read = cli.get_command(context, "read")
     assert read is not None
     return _options(read, lambda name: name in SHARED)
 
@@ -155,6 +157,7 @@ SECTIONS: Final[dict[tuple[str, str], Callable[[], str]]] = {
     ("http.md", "errors"): problems,
     ("cli.md", "shared options"): shared_options,
     ("cli.md", "commands"): commands,
+    **{("python.md", name): part for name, part in python_reference.PARTS.items()},
 }
 """By page and name of the part."""
 
@@ -167,3 +170,14 @@ def parts(page: str, name: str) -> tuple[str, str, str]:
     part, found, after = rest.partition(end)
     assert found, f"{page}: the part {name!r} has no end"
     return before + begin, part, end + after
+
+
+def main() -> None:
+    """Regenerate all parts."""
+    for (page, name), generate in SECTIONS.items():
+        before, _, after = parts(page, name)
+        (DOCS / page).write_text(before + generate() + after, "utf-8")
+
+
+if __name__ == "__main__":
+    main()

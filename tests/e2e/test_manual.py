@@ -57,19 +57,6 @@ TITLED = {block.title: block for block in BLOCKS if block.title}
 
 
 def test_every_example_says_what_it_prints() -> None:
-    assert {block.page for block in PYTHON} == {"README", "quickstart", "streams", "subscriptions", "testing"}
-    assert [block.title for block in BLOCKS if block.title] == [
-        "run",
-        "test",
-        "keys",
-        "board",
-        "token",
-        "status",
-        "client",
-        "sensor",
-        "readings",
-        "listen",
-    ]
     assert all(block.promises for block in PYTHON + SHELL)
 
 

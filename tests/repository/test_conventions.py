@@ -13,7 +13,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 FOLDERS = ("core", "docs", "device", "host_tools", "tests", "tools", "buildroot", "nerves-like-image", ".ci")
 SOURCES = ("core", "device", "host_tools")
-BINARY = {".pyc", ".so", ".xz"}
+BINARY = {".png", ".pyc", ".so", ".xz"}
 
 FOLDER_MODULES = 25
 MODULE_LINES = 800

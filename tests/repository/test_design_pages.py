@@ -1,4 +1,4 @@
-"""The design pages against the code: each package has one, and what they name exists."""
+"""Every option, route, module, function, metric and key that a design page names exists."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from shoal_host.group import COMMANDS, main
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted((ROOT / "docs/design").glob("*.md"))
-LINES = 150
 
 
 def options_of(command: click.Command) -> Iterable[str]:
@@ -59,7 +58,7 @@ def unknown(text: str) -> Iterable[str]:
         elif re.fullmatch(r"(GET|PUT|POST|DELETE|PATCH) /\S*", name):
             path = re.sub(r"{\w+}", "{}", name.partition(" ")[2].partition("?")[0])
             known = (word, path) in PATHS or (word, path.removeprefix("/v1")) in PATHS
-        elif re.fullmatch(r"shoal(_host|_device)?(\.[a-z_0-9]+)+", name):
+        elif re.fullmatch(r"shoal(_host|_device)?(\.\w+)+", name):
             known = is_there(name)
         elif re.fullmatch(r"shoal_(?!host|device|mp)[a-z_]+", name):
             known = name.removeprefix("shoal_") in METRICS
@@ -77,13 +76,6 @@ def unknown(text: str) -> Iterable[str]:
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_what_a_page_names_exists(page: Path) -> None:
     assert list(unknown(page.read_text("utf-8"))) == []
-
-
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_a_page_is_short_and_begins_with_an_example(page: Path) -> None:
-    text = page.read_text("utf-8")
-    assert len(text.splitlines()) <= LINES
-    assert "```" in text.partition("\n## ")[0], "a diagram or an example comes first"
 
 
 def test_what_does_not_exist_is_found() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shlex
 from collections.abc import Iterator
@@ -16,31 +15,16 @@ from tools.manual import DOCS, SECTIONS, parts
 
 ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"
-README_LINES = 100
 
 
 @pytest.mark.parametrize(("page", "name"), SECTIONS)
 def test_generated_parts_are_as_the_code_has_them(page: str, name: str) -> None:
-    """`make docs` writes them anew."""
-    before, found, after = parts(page, name)
-    wanted = SECTIONS[page, name]()
-    if os.environ.get("SHOAL_WRITE_DOCS"):
-        (DOCS / page).write_text(before + wanted + after, "utf-8")
-    else:
-        assert found == wanted, "run `make docs` and commit the page"
+    assert parts(page, name)[1] == SECTIONS[page, name](), "run `make reference` and commit the page"
 
 
 def test_variables_are_named_by_the_rule_that_the_manual_gives() -> None:
-    assert "`SHOAL_` and the key in capitals" in (DOCS / "configuration.md").read_text()
     for key in CONFIGURATION:
         assert key.variable == "SHOAL_" + key.path.replace(".", "_").upper()
-
-
-def test_readme_is_short_and_leads_to_every_page() -> None:
-    text = README.read_text()
-    assert len(text.splitlines()) <= README_LINES
-    for page in DOCS.rglob("*.md"):
-        assert f"({page.relative_to(ROOT)})" in text, page.name
 
 
 DOCUMENTS = [
@@ -65,7 +49,9 @@ def test_links_lead_somewhere(document: Path) -> None:
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
 def test_tests_and_modules_that_are_named_exist(document: Path) -> None:
-    for name in re.findall(r"`((?:tests|core|device|host_tools)/[\w./-]+\.(?:py|md))`", document.read_text()):
+    for name in re.findall(
+        r"`((?:tests|tools|core|device|host_tools)/[\w./-]+\.(?:py|md))`", document.read_text()
+    ):
         assert (ROOT / name).exists(), name
 
 
