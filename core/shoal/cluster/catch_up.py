@@ -195,7 +195,7 @@ class CatchUp:
         members = self._node.driver.core.configuration.members
         witness = any(m.witness and m.node_id == sending.node_id for m in members)
         if witness:
-            await self._node.hold(_nothing)  # so that the committed data includes the witness
+            await self._node.hold()  # so that the committed data includes the witness
         await run_job(self._thread(), partial(exporter.begin, sending.ask.cursor or None))
         if witness:
             await self._send_all(sending, islice(exporter.events(), 1))
@@ -240,7 +240,3 @@ class CatchUp:
 def pause_s(size: int) -> float:
     """The pause after a chunk of this size, shorter than the timeout of the receiver."""
     return min(size / RATE_BYTES_S, SILENCE_S / 2)
-
-
-def _nothing() -> None:
-    """Does nothing: `Node.hold` first commits what was applied, and only that is wanted."""

@@ -23,7 +23,7 @@ from shoal.cluster.bootstrap import Candidate
 from shoal.cluster.bootstrap_driver import Beginning
 from shoal.cluster.catch_up import CatchUp, CopyMessage
 from shoal.cluster.codec import decode_message, encode_message
-from shoal.cluster.duplicate_identities import DuplicateIdentities
+from shoal.cluster.identity_conflicts import DuplicateIdentities
 from shoal.cluster.members import Membership
 from shoal.cluster.monitor import ClusterMonitor
 from shoal.cluster.stale_members import StaleMemberDetector
@@ -39,7 +39,7 @@ from shoal.peers.frames import FrameError
 from shoal.peers.hello import PROTOCOL_VERSION, Hello, PeerSeen, Refusal
 from shoal.peers.transport import PeerTransport
 from shoal.raft.log import Member
-from shoal.raft.member_keys import holds_key
+from shoal.raft.membership import holds_key
 from shoal.security.identity import TlsIdentity, identity_files, load_identity
 from shoal.security.key_watch import KeyWatch
 from shoal.store.pipeline.forwarding import Forward, Refused
@@ -93,9 +93,9 @@ class ClusterNode:
         self._copies = CatchUp(node, self._driver.send_bulk, self.must_reopen.set)
         self._tokens = TokenSync(node, self._driver.send_bulk)
         self.hints: Callable[[], Sequence[str]] = lambda: config.seeds
-        self.on_member: Callable[[str, Sequence[str]], None] = _nobody
+        self.on_member: Callable[[str, Sequence[str]], None] = lambda _node_id, _addresses: None
         """Called with the addresses at which a member was reached."""
-        self.on_moved: Callable[[Sequence[str]], None] = _nobody_hears
+        self.on_moved: Callable[[Sequence[str]], None] = lambda _addresses: None
         """Called when the addresses of this board have changed."""
         self._enroller = self._make_enroller() if enrols else None
         self._twins = DuplicateIdentities(f"this one, {identity.node_id}", node.means.clock.monotonic_ms)
@@ -486,11 +486,3 @@ def _require_own_data(node: Node, identity: TlsIdentity) -> None:
             f"shoal ca init --cluster-id {info['cluster_id']}, then a certificate for {info['node_id']}.\n"
             "To copy its events into another cluster: shoal cluster add --adopt",
         )
-
-
-def _nobody(_node_id: str, _addresses: Sequence[str]) -> None:
-    """Does nothing until discovery is connected."""
-
-
-def _nobody_hears(_addresses: Sequence[str]) -> None:
-    """Does nothing until discovery is connected."""

@@ -15,17 +15,17 @@ from typing import Any, Final
 
 import msgspec
 
-from shoal.cluster.joining import check_joining, check_place
+import shoal
+from shoal.base.address import split_address
 from shoal.consensus.driver import RaftDriver
 from shoal.consensus.membership_changes import Change, MembershipChanges
 from shoal.errors import AlreadyExists, InvalidRequest, NotFound, Unavailable
 from shoal.peers.addresses import Place
-from shoal.peers.hello import KNOWN_MAX, OLD_KEY, OLD_RELEASE, STRANGER, PeerSeen, Refusal
+from shoal.peers.hello import KNOWN_MAX, OLD_KEY, OLD_RELEASE, STRANGER, Hello, PeerSeen, Refusal
 from shoal.raft import membership
 from shoal.raft.errors import ChangeRefused
 from shoal.raft.log import Configuration, Member
-from shoal.raft.member_keys import holds_key, is_retired
-from shoal.raft.quorum import voters
+from shoal.raft.membership import holds_key, is_retired, voters
 from shoal.raft.state import RandomSource
 from shoal.security.identity import TlsIdentity
 
@@ -41,6 +41,7 @@ SILENT_MS: Final = 30_000
 """A board that is not a member connects every few seconds; after this silence it counts as gone."""
 MEET_S: Final = 5.0
 """How long to search for a board that is to be added."""
+
 
 _log = logging.getLogger("shoal.cluster")
 
@@ -497,3 +498,45 @@ class Membership:
         }
         lags = {node_id: max(0, commit - matched) for node_id, (matched, _) in followers.items()}
         return numbers | {f"follower_lag_entries:{node_id}": lag for node_id, lag in lags.items()}
+
+
+def check_place(node_id: str | None, address: str | None) -> None:
+    """Check that a board is given, by node id or address. Raises InvalidRequest."""
+    if node_id is None and address is None:
+        raise InvalidRequest("name a board, by its node_id or its address", pointer="node_id")
+    if address is not None:
+        try:
+            split_address(address)
+        except ValueError as error:
+            raise InvalidRequest(
+                f"a peer address is HOST:PORT, not {address!r}", pointer="address"
+            ) from error
+
+
+def check_joining(hello: Hello, member: Member | None, *, alive: bool, level: int) -> None:
+    """Check that a board may be added to a cluster at feature level `level`.
+
+    `member` is the member with its node id, if any, and `alive` whether that one is connected. Raises AlreadyExists,
+    InvalidRequest.
+    """
+    node_id = hello.node_id
+    if member is not None and member.incarnation == hello.incarnation:
+        raise AlreadyExists(f"{node_id} is in the cluster already", node_id=node_id)
+    if hello.feature_level < level:
+        raise InvalidRequest(
+            f"{node_id} runs a release that supports feature level {hello.feature_level}, and the cluster is at "
+            f"{level}: install shoal {shoal.__version__} there, as on this board, or a later release",
+            pointer="node_id",
+        )
+    if member is not None and alive:
+        raise InvalidRequest(
+            f"another board named {node_id!r} is in the cluster and runs: give the new one another node id",
+            pointer="node_id",
+        )
+    if not hello.empty:
+        raise InvalidRequest(
+            f"board {node_id!r} contains data, and only an empty board can be added. Stop it, move its data directory "
+            "aside, start it with --bootstrap-expect 0, and add it. To keep events that only this board has, stop it "
+            f"and run there: shoal cluster add {node_id} --adopt DATA_DIR",
+            pointer="node_id",
+        )

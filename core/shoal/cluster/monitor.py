@@ -15,7 +15,7 @@ from shoal.cluster.members import CAUGHT_UP_ENTRIES, Membership
 from shoal.consensus.driver import RaftDriver
 from shoal.errors import NoLeader, NoQuorum, Unavailable
 from shoal.peers.hello import OLD_KEY, OLD_RELEASE, STRANGER
-from shoal.raft.quorum import voters
+from shoal.raft.membership import voters
 
 LAG_MS_MAX: Final = 5_000
 """A node that is further behind refuses requests until it has caught up."""

@@ -19,10 +19,9 @@ from typing import Any, Final
 
 import msgspec
 
-from shoal.cluster.duplicate_identities import SILENT_MS, TWINS_MAX, DuplicateIdentities
+from shoal.cluster.identity_conflicts import SILENT_MS, TWINS_MAX, DuplicateIdentities, Moves, why_it_waits
 from shoal.cluster.member_starts import MemberProcesses, StartsRecord, load_record, save_record
 from shoal.cluster.members import Membership
-from shoal.cluster.other_hardware import Moves, why_it_waits
 from shoal.errors import InvalidRequest, NoLeader, Unavailable
 from shoal.node.node import Node
 from shoal.peers.hello import (
@@ -38,8 +37,8 @@ from shoal.peers.hello import (
 )
 from shoal.peers.known_peers import next_boot
 from shoal.peers.transport import PeerTransport
+from shoal.raft.membership import voters
 from shoal.raft.messages import AskVote, Message
-from shoal.raft.quorum import voters
 from shoal.raft.state import Own
 from shoal.storage.disk.workers import run_job
 from shoal.system.hardware import digests

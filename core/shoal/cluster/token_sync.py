@@ -155,7 +155,7 @@ class TokenSync:
         async with asyncio.timeout(ANSWER_S):
             applied = await self._node.leadership.read_index(confirmed=True)
             await self._node.sequencer.wait_applied(applied, round(ANSWER_S * 1_000))
-            await self._node.hold(_nothing)
+            await self._node.hold()
         return self._node.shared_tokens
 
     async def _propose(self, found: Shared, shared: SharedTokens) -> None:
@@ -175,7 +175,7 @@ class TokenSync:
                 await submit(timeout_ms=round(POLL_S * 1_000))
             return
         await submit(timeout_ms=round(ANSWER_S * 1_000))
-        await self._node.hold(_nothing)
+        await self._node.hold()
         self._woken.set()
 
     # -- the other boards ------------------------------------------------------------------------
@@ -210,7 +210,3 @@ def _remember(held: Sequence[Token] | None, before: TokenRecord) -> Shared:
     """Remember the tokens of this board before the cluster shares them, so that a revoked one stays revoked."""
     seen = dict.fromkeys((*before.seen, *(token.id for token in held or ())))
     return Shared(None, msgspec.structs.replace(before, seen=tuple(seen)))
-
-
-def _nothing() -> None:
-    """Does nothing: `Node.hold` first commits what was applied, and only that is wanted."""

@@ -7,22 +7,25 @@ writes the journal on another thread. A single board uses the same code, as a gr
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from shoal import telemetry
 from shoal.base.clock import Clock
 from shoal.base.futures import resolve
-from shoal.consensus.log_reader import LogReader
-from shoal.consensus.log_start import begin_log, configuration_record, read_start
-from shoal.consensus.log_writer import LogWriter
+from shoal.consensus.log_io import (
+    LogReader,
+    LogWriter,
+    begin_log,
+    configuration_record,
+    read_start,
+    write_sole_voter,
+)
+from shoal.consensus.pending import Proposals, ReadRequests
 from shoal.consensus.ports import Log, LogWorker, NoPeers, Peers
-from shoal.consensus.proposals import Proposals
-from shoal.consensus.read_requests import ReadRequests
-from shoal.consensus.response_time import ResponseTime
-from shoal.consensus.sole_voter import write_sole_voter
 from shoal.errors import DiskFull, NoLeader
 from shoal.raft.entries import LogStart
 from shoal.raft.errors import ChangeRefused, NotLeader
@@ -39,6 +42,9 @@ FULL_TRANSFER_INTERVAL_MS = 30_000
 """Pause between transfers of leadership because of a full disk. Without it, boards with full disks would never stop."""
 RETRY_FULL_S = 1.0
 """Pause before a write that failed on a full disk is tried again."""
+SAMPLES: Final = 64
+FACTOR: Final = 10
+FIRST_MS: Final = 1_000
 
 
 class RaftDriver:
@@ -70,10 +76,10 @@ class RaftDriver:
         self._failed = failed
         self._loop = asyncio.get_running_loop()
         self.peers: Peers = NoPeers()
-        self.take: Callable[[Sequence[Entry]], None] = _nobody
-        self.accepts: Callable[[Message], bool] = _anything
-        self.changed: Callable[[], None] = _nothing
-        self.behind: Callable[[str], None] = _nobody
+        self.take: Callable[[Sequence[Entry]], None] = lambda _: None
+        self.accepts: Callable[[Message], bool] = lambda _: True
+        self.changed: Callable[[], None] = lambda: None
+        self.behind: Callable[[str], None] = lambda _: None
         self.response_time = ResponseTime()
         self._proposals = Proposals()
         self._reads = ReadRequests(self._ask_read)
@@ -387,10 +393,6 @@ class RaftDriver:
         else:
             self._fail(outcome if isinstance(outcome, BaseException) else RuntimeError(repr(outcome)))
 
-    def dropped(self, first_index: int) -> None:
-        """Tell the core that the journal now begins at `first_index`."""
-        self.core.dropped(first_index)
-
     # -- time ------------------------------------------------------------------------------------
 
     def _keep_time(self) -> None:
@@ -421,13 +423,26 @@ class RaftDriver:
         self._failed(error)
 
 
-def _nobody(_: object) -> None:
-    """Ignore the argument, until a callback is set."""
+class ResponseTime:
+    """The current round-trip time and the latest sync times, in milliseconds. The core limits the resulting timeout."""
+
+    def __init__(self) -> None:
+        self._syncs: deque[float] = deque(maxlen=SAMPLES)
+        self.trip_ms = 0.0
+        """The usual round-trip time to the slowest peer."""
+
+    def synced(self, ms: float) -> None:
+        """Record how long a journal write took."""
+        self._syncs.append(ms)
+
+    @property
+    def election_timeout_ms(self) -> int:
+        """Ten times the second slowest sync (so that a single stall does not count) or the round trip, if longer."""
+        if not self._syncs:
+            return FIRST_MS
+        return round(FACTOR * max(_usual_worst(self._syncs), self.trip_ms))
 
 
-def _anything(_: Message) -> bool:
-    return True
-
-
-def _nothing() -> None:
-    """Do nothing, until a callback is set."""
+def _usual_worst(samples: deque[float]) -> float:
+    ordered = sorted(samples)
+    return ordered[-2] if len(ordered) > 1 else ordered[-1] if ordered else 0.0

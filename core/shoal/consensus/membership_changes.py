@@ -12,7 +12,7 @@ from shoal.errors import InvalidRequest, NoLeader, Timeout, Unavailable
 from shoal.raft import membership
 from shoal.raft.errors import ChangeRefused
 from shoal.raft.log import Configuration
-from shoal.raft.member_keys import after_change
+from shoal.raft.membership import after_change
 from shoal.store.common.ports import Superseded
 
 CHANGE_S: Final = 10.0

@@ -86,7 +86,7 @@ class Backups:
 
     async def _paced(self, parts: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
         """The same parts, with pauses while entries are being appended, which leave half of the time to these."""
-        loop, counters = asyncio.get_running_loop(), self._node.sequencer.counters
+        loop, counters = asyncio.get_running_loop(), self._node.sequencer.decider.counters
         began, entries = loop.time(), counters.entries
         async for part in parts:
             if counters.entries != entries:

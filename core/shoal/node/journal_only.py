@@ -79,7 +79,11 @@ class JournalOnly:
     def applied_index(self) -> int:
         """The last entry that is applied; on a witness, the last one that is committed and durable."""
         log = self._driver.core.log
-        return min(log.commit, log.durable) if self._driver.core.is_witness else self._sequencer.applied_index
+        return (
+            min(log.commit, log.durable)
+            if self._driver.core.is_witness
+            else self._sequencer.decider.applied_index
+        )
 
     def _take(self, entries: Sequence[Entry]) -> None:
         if not self._driver.core.stateless:

@@ -79,7 +79,7 @@ class JournalRetention:
     def _dropped(self, outcome: object) -> None:
         self._dropping = False
         self._done(outcome)
-        self._driver.dropped(self._journal.first_index)
+        self._driver.core.dropped(self._journal.first_index)
 
     def _done(self, outcome: object) -> None:
         if isinstance(outcome, BaseException):

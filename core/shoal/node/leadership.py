@@ -65,7 +65,7 @@ class RaftLeadership:
     @property
     def term(self) -> int:
         """See shoal.store.pipeline.context.Leadership."""
-        return self._driver.term
+        return self._driver.core.term
 
     @property
     def feature_level(self) -> int:
@@ -80,7 +80,7 @@ class RaftLeadership:
     @property
     def serves(self) -> bool:
         """See shoal.store.pipeline.context.Leadership."""
-        return self._driver.serves and self._sequencer.applied_term == self._driver.term
+        return self._driver.core.serves and self._sequencer.decider.applied_term == self._driver.core.term
 
     @property
     def has_decided_all(self) -> bool:
@@ -88,16 +88,16 @@ class RaftLeadership:
 
         A quorum may commit entries before the own disk has written them, and they are applied only after that.
         """
-        return self.serves and self._driver.commit_index <= self._sequencer.applied_index
+        return self.serves and self._driver.core.log.commit <= self._sequencer.decider.applied_index
 
     @property
     def leader(self) -> str | None:
         """See shoal.store.pipeline.context.Leadership."""
-        return self._driver.leader
+        return self._driver.core.leader
 
     def require_leader(self) -> None:
         """See shoal.store.pipeline.context.Leadership."""
-        if self._driver.leader is None and self._now_ms() - self._leaderless_ms > PATIENCE_MS:
+        if self._driver.core.leader is None and self._now_ms() - self._leaderless_ms > PATIENCE_MS:
             raise self.why_leaderless()
 
     async def read_index(self, *, confirmed: bool) -> int:
@@ -138,7 +138,7 @@ class RaftLeadership:
         """
         while self.serves:
             try:
-                if not self._sequencer.stores:
+                if not self._sequencer.decider.stores:
                     await self._begin_group()
                 for name in self._wanted:
                     if name not in stores.by_name:

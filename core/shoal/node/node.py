@@ -8,10 +8,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
+from random import Random
 from typing import Any, Final, Self
 
 from shoal import telemetry
@@ -20,6 +22,7 @@ from shoal.base.futures import fail
 from shoal.base.ids import EventIds
 from shoal.config import Config
 from shoal.consensus.driver import RaftDriver
+from shoal.consensus.log_io import read_start, require_only_member, write_first_configuration
 from shoal.consensus.membership_changes import MembershipChanges
 from shoal.errors import DiskFull, ShuttingDown, StateDiverged, TransferRefused
 from shoal.model.machine.shared_tokens import SharedTokens
@@ -28,14 +31,11 @@ from shoal.node.feature_level import FeatureLevel
 from shoal.node.journal_only import JournalOnly
 from shoal.node.journal_retention import JournalRetention
 from shoal.node.leadership import RaftLeadership
-from shoal.node.node_stats import node_info, node_stats
-from shoal.node.raft_start import start_raft
 from shoal.node.shared_clock import SharedClock
 from shoal.node.stores import Stores
-from shoal.node.threads import Threads
-from shoal.node.verification import verify_stores
 from shoal.raft.history import history_id
-from shoal.raft.log import level_at
+from shoal.raft.log import Member, level_at
+from shoal.raft.node import RaftNode
 from shoal.raft.state import Own
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.free_space import FreeSpace
@@ -43,7 +43,7 @@ from shoal.storage.disk.generation import places_of
 from shoal.storage.disk.no_room import is_disk_full
 from shoal.storage.disk.reserve import Reserve
 from shoal.storage.disk.workers import Worker, run_job
-from shoal.storage.engine.engine import Report
+from shoal.storage.engine.engine import Engine, Report
 from shoal.storage.engine.readers import ReadSetFetcher, StoreReaders
 from shoal.storage.engine.store_db import is_corrupt
 from shoal.storage.engine.writer import Writer
@@ -53,7 +53,7 @@ from shoal.storage.transfer.compaction import Compaction
 from shoal.storage.transfer.exporter import Exporter
 from shoal.storage.transfer.importer import Importer
 from shoal.storage.transfer.witness_importer import ManifestOnly
-from shoal.storage.verify import Verification
+from shoal.storage.verify import Verification, verify_file
 from shoal.store.local import LocalStore
 from shoal.store.pipeline.forwarding import Forwarding
 from shoal.store.pipeline.sequencer import Sequencer
@@ -63,6 +63,7 @@ __all__ = ["Dependencies", "Node"]
 
 OUTCOME_S: Final = 2.0
 """How long a closing member of a cluster waits for the outcome of pending commands. An election takes less time."""
+
 
 _log = logging.getLogger("shoal.node")
 
@@ -132,7 +133,9 @@ class Node:
         self._make_pipeline(opened.last_event_us)
         self._make_stores()
         for name, store in self._engine.stores.items():
-            self.sequencer.stores[name] = StoreMemory(store.state, subscriptions=store.subscriptions())
+            self.sequencer.decider.stores[name] = StoreMemory(
+                store.state, subscriptions=store.subscriptions()
+            )
             self._stores.serve(name, self._engine.created[name])
         self.driver.start()
         if self.driver.core.is_alone:
@@ -218,7 +221,7 @@ class Node:
         )
         engine, applied = self._engine, self._engine.applied_index
         level = level_at(self._journal.configurations, applied)
-        self.sequencer.begin_after(applied, engine.applied_term, level, last_event_us)
+        self.sequencer.decider.begin_after(applied, engine.applied_term, level, last_event_us)
         self.journal_only = JournalOnly(self.driver, self._journal, self._retention, storage, self.sequencer)
 
     def _make_stores(self) -> None:
@@ -332,9 +335,9 @@ class Node:
         self._compaction.stop_for_install()
         return Importer(self.means.files, self._places, self._journal.identity, vfs=self.means.vfs)
 
-    async def hold(self, job: Callable[[], object]) -> None:
+    async def hold(self, job: Callable[[], object] = lambda: None) -> None:
         """Commit everything that is applied, then run the job on the writer's thread."""
-        self.sequencer.flush()
+        self.sequencer.decider.flush()
         await self._writer.commit_and(job)
 
     def _install(self, importer: Importer | ManifestOnly) -> None:
@@ -360,7 +363,17 @@ class Node:
     def info(self) -> dict[str, Any]:
         """The node's identity and current state."""
         quality = self.means.clock.wall().quality
-        return node_info(self.config, self._journal.identity, self.driver) | {
+        config, identity, driver = self.config, self._journal.identity, self.driver
+        return {
+            "node_id": identity.node_id,
+            "cluster_id": identity.cluster_id,
+            "incarnation": identity.incarnation.hex(),
+            "mode": config.mode,
+            "role": driver.role,
+            "term": driver.term,
+            "commit_index": driver.commit_index,
+            "feature_level": driver.core.configuration.feature_level,
+            "data_dir": str(config.data_dir),
             "clock": {"quality": quality, "disagreement": self.clock.event_time.disagreement},
             "applied_index": self.journal_only.applied_index,
             "disk_full": self.sequencer.disk_full is not None or self.journal_only.full,
@@ -372,10 +385,32 @@ class Node:
         await asyncio.gather(*(store.subscriptions.count_lags() for store in self.stores.values()))
 
     def stats(self) -> dict[str, float]:
-        """Counters and gauges for metrics."""
-        reads = sum(readers.reads for readers in self._readers.values())
-        return node_stats(self.sequencer, self._journal, self._writer, self._engine, self.stores) | {
-            "reads_total": reads
+        """Counters and gauges for metrics. The name of a per-store value ends with a colon and the store's name."""
+        sequencer, journal, engine, stores = self.sequencer, self._journal, self._engine, self.stores
+        counters, written = sequencer.decider.counters, journal.stats
+        memories = sequencer.decider.stores.values()
+        opened = tuple(engine.stores.items())  # copied first, since the writer's thread may add one
+        files = {name: store.db for name, store in opened}
+        return {
+            "entries_total": counters.entries,
+            "commands_total": counters.commands,
+            "events_appended_total": sum(memory.events_appended for memory in memories),
+            "event_bytes_total": sum(memory.bytes_appended for memory in memories),
+            "conflicts_total": counters.conflicts,
+            "refused_total": counters.refused,
+            "appends_waiting": sequencer.waiting,
+            "writer_backlog_rows": self._writer.backlog,
+            "journal_bytes_total": written.bytes_appended,
+            "journal_syncs_total": written.batches,
+            "journal_sync_seconds_total": written.sync_seconds,
+            "journal_segments": journal.segment_count,
+            "database_commits_total": engine.commits,
+            "stores": len(stores),
+            **{f"database_bytes:{name}": file.size_bytes for name, file in files.items()},
+            **{f"database_free_bytes:{name}": file.free_bytes for name, file in files.items()},
+            **{f"head_position:{name}": store.head for name, store in stores.items()},
+            **dict(numbers for store in stores.values() for numbers in store.subscriptions.metrics()),
+            "reads_total": sum(readers.reads for readers in self._readers.values()),
         }
 
     async def verify(self) -> Verification:
@@ -384,7 +419,7 @@ class Node:
         Raises ShuttingDown when the node closes meanwhile.
         """
         async with self._verifying:
-            self.sequencer.flush()
+            self.sequencer.decider.flush()
             self._writer.commit()
             await self._threads.wait_for_writer()
             return await verify_stores(list(self.stores), self._engine, self.means, self._go_on)
@@ -465,3 +500,76 @@ class Node:
     def _release(self) -> None:
         while self._locks:
             self._locks.pop().close()
+
+
+class Threads:
+    """Starts the threads, and ends them in an order in which none is still needed by another."""
+
+    def __init__(self, config: Config, means: Dependencies) -> None:
+        make = means.workers
+        self.journal = make("journal", 1)
+        self.writer = make("writer", 1)
+        self.reader = make("reader", max(config.store(s.name).reader_pool_size for s in config.stores))
+        self.helper = make("helper", 1)
+        self.fetch = make("fetch", 1)
+        self.conditions = make("conditions", 1)
+
+    async def wait_for_writer(self) -> None:
+        """Wait until the writer's thread has done every job that is queued now."""
+        await run_job(self.writer, lambda: None)
+
+    async def stop(self, last: Callable[[], object]) -> None:
+        """Let every thread finish its queue and end. `last` runs on the writer's thread when the others have ended."""
+        fetching = (self.reader, self.fetch, self.conditions)
+        for worker in (*fetching, self.helper, self.journal):
+            await run_job(self.writer, worker.close)
+        await run_job(self.writer, last)
+        await run_job(self.writer, self.writer.close)
+
+
+async def start_raft(
+    own: Own, opened: Opened, config: Config, means: Dependencies, journal_worker: Worker
+) -> tuple[RaftNode, Random]:
+    """The core and its source of randomness. A single board with an empty journal becomes the only member."""
+    journal = opened.journal
+    if journal.last_index == 0 and (config.mode == "single" or config.begins_with == 1):
+        alone = [Member(own.node_id, own.incarnation)]
+        await run_job(journal_worker, partial(write_first_configuration, journal, alone))
+    start = await run_job(journal_worker, partial(read_start, journal, opened.applied))
+    random = Random(int.from_bytes(means.entropy(8)))  # noqa: S311 - spreads elections
+    clock = means.clock
+    core = RaftNode(own, start, journal.hard_state, random=random, now_ms=clock.monotonic_ms())
+    if config.mode == "single":
+        require_only_member(own.node_id, core.configuration, config.data_dir)
+    core.rebuilding = opened.rebuilding
+    return core, random
+
+
+async def verify_stores(
+    names: Sequence[str], engine: Engine, means: Dependencies, progress: Callable[[str, int], None]
+) -> Verification:
+    """Verify what is committed in these stores. An error that `progress` raises ends the verification.
+
+    If the caller is cancelled, the thread stops at its next report of progress.
+    """
+    found = Verification()
+    abandoned = threading.Event()
+
+    def report(what: str, count: int) -> None:
+        if abandoned.is_set():
+            raise asyncio.CancelledError
+        progress(what, count)
+
+    worker = means.workers("verify", 1)
+    try:
+        for name in names:
+            created_index = engine.created.get(name, 0)
+            part, path = Verification(), engine.file_of(name, created_index)
+            look = partial(verify_file, progress=report, vfs=means.vfs, running=True)
+            await run_job(worker, partial(look, path, name, part))
+            if engine.created.get(name) == created_index:  # else it was dropped meanwhile
+                found.take_in(part)
+    finally:
+        abandoned.set()
+        await asyncio.to_thread(worker.close)
+    return found

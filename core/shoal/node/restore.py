@@ -12,7 +12,7 @@ from contextlib import ExitStack, closing
 from typing import Final
 
 from shoal.config import Config
-from shoal.consensus.sole_voter import write_sole_voter
+from shoal.consensus.log_io import write_sole_voter
 from shoal.errors import ConfigError, DiskFull, StorageError, TransferRefused
 from shoal.raft.history import MARK_BYTES
 from shoal.raft.state import Own

@@ -1,10 +1,17 @@
-"""A clock that takes the time from other boards or from an operator. See shoal.model.time.shared_time."""
+"""A clock that takes the time from other nodes or from an operator, by the rules in shoal.model.time.shared_time.
+
+That time is saved, so that a restart of `shoald` does not lose it. It is saved as an offset from the monotonic clock,
+which keeps running until the machine restarts.
+"""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
 
 from shoal.base.clock import Clock, WallReading
 from shoal.errors import InvalidRequest
@@ -22,7 +29,12 @@ from shoal.model.time.shared_time import (
     is_plausible,
     known_from,
 )
+from shoal.system.durable import write_durably
 from shoal.types import timestamp
+
+TIME_FILE: Final = "time.json"
+_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
+
 
 _log = logging.getLogger("shoal.clock")
 
@@ -49,7 +61,7 @@ class SharedClock:
         self._own_id = own_id
         self._known: KnownTime | None = None
         self._heard: dict[str, _Heard] = {}
-        self.on_new: Callable[[KnownTime], None] = _nobody
+        self.on_new: Callable[[KnownTime], None] = lambda _: None
         """Called with each new time from another board or an operator."""
 
     def restore(self, known: KnownTime | None) -> None:
@@ -154,5 +166,39 @@ class SharedClock:
             )
 
 
-def _nobody(_known: KnownTime) -> None:
-    """Do nothing with it."""
+class _Kept(msgspec.Struct, frozen=True):
+    """`boot` is the kernel's id of the machine's last start: after another one the offset is wrong."""
+
+    boot: str
+    known: KnownTime
+
+
+def boot_id() -> str:
+    """The kernel's id of the machine's last start; empty if the system has none. Blocks."""
+    try:
+        return _BOOT_ID.read_text("ascii").strip()
+    except (OSError, ValueError):
+        return ""
+
+
+def read_time(data_dir: Path, boot: str) -> KnownTime | None:
+    """The saved time; None if there is none, or if the machine was restarted since. Blocks."""
+    path = data_dir / TIME_FILE
+    try:
+        kept = msgspec.json.decode(path.read_bytes(), type=_Kept)
+    except FileNotFoundError:
+        return None
+    except (OSError, msgspec.MsgspecError, UnicodeError) as error:
+        _log.warning("%s cannot be read and is ignored: %s", path, error)
+        return None
+    return kept.known if boot and kept.boot == boot else None
+
+
+def keep_time(data_dir: Path, boot: str, known: KnownTime) -> None:
+    """Save the time. A failure is only logged, because somebody can set the time again. Blocks."""
+    try:
+        write_durably(data_dir / TIME_FILE, msgspec.json.encode(_Kept(boot, known)) + b"\n")
+    except OSError as error:
+        _log.warning(
+            "the time cannot be saved and may have to be set again after a restart of shoald: %s", error
+        )

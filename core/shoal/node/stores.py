@@ -131,7 +131,7 @@ class Stores:
         await self._until_served(name)
 
     async def _until_served(self, name: str) -> None:
-        while name not in self._open and name in self._sequencer.stores and not self._closed:
+        while name not in self._open and name in self._sequencer.decider.stores and not self._closed:
             self._served.clear()
             await self._served.wait()
 
@@ -152,7 +152,7 @@ class Stores:
         name = command.store
         if isinstance(command, CreateStore):
             if name not in self._open:
-                self._run(self._begin(name, self._sequencer.stores[name]))
+                self._run(self._begin(name, self._sequencer.decider.stores[name]))
         elif name in self._open:
             # At once: the next entry may create a store of the same name, which must not read from the old file.
             context, readers = self._contexts.pop(name), self._readers.pop(name)
@@ -172,9 +172,11 @@ class Stores:
             self._failed(error)
 
     async def _begin(self, name: str, made: StoreMemory) -> None:
-        self._sequencer.flush()
+        self._sequencer.decider.flush()
         await run_job(self._writer, _nothing)  # the writer has applied the entry, so the file exists
-        if self._sequencer.stores.get(name) is not made:  # dropped meanwhile, and perhaps created again
+        if (
+            self._sequencer.decider.stores.get(name) is not made
+        ):  # dropped meanwhile, and perhaps created again
             await self._remove_files()
         elif name not in self._open:
             self.serve(name, made.since)
@@ -187,7 +189,7 @@ class Stores:
         await self._remove_files()
 
     async def _remove_files(self) -> None:
-        self._sequencer.flush()
+        self._sequencer.decider.flush()
         self._writer.commit()
         await run_job(self._writer, _nothing)
 

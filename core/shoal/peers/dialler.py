@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from shoal.base.address import split_address
+from shoal.base.backoff import backoff
 from shoal.base.clock import Clock
 from shoal.peers.link import FAREWELL_S, Link
 
@@ -22,24 +23,6 @@ SILENT_MS: Final = 1_250
 EXTRA_PING_MS: Final = 250
 
 _log: Final = logging.getLogger("shoal.transport")
-
-
-class Backoff:
-    """Exponential backoff with jitter: the delay doubles, and a random part of up to half is subtracted."""
-
-    def __init__(self, source: random.Random) -> None:
-        self._random = source
-        self._next_s = BACKOFF_S_MIN
-
-    def next_s(self) -> float:
-        """Seconds to wait now."""
-        wait_s = self._next_s * (1 - self._random.random() / 2)
-        self._next_s = min(self._next_s * 2, BACKOFF_S_MAX)
-        return wait_s
-
-    def reset(self) -> None:
-        """Return to the shortest delay after a success."""
-        self._next_s = BACKOFF_S_MIN
 
 
 class RoundTrips:
@@ -166,7 +149,7 @@ class Dialler:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def _keep(self, *, bulk: bool) -> None:
-        backoff = Backoff(self._random)
+        failures = 0
         broken = False
         while True:
             link, refused = await self._attempt()
@@ -174,13 +157,14 @@ class Dialler:
                 await self._use(link, bulk=bulk)
                 broken = broken or link.was_ready
                 if link.was_ready and link.age_ticks:
-                    backoff.reset()
+                    failures = 0
                     continue  # retry at once: a refused connection shows that the process is gone
             elif refused and broken:
                 broken = False
                 if not bulk:
                     self._lost(self.node_id)
-            await self._pause(backoff.next_s())
+            failures += 1
+            await self._pause(backoff(failures, BACKOFF_S_MIN, BACKOFF_S_MAX, self._random.random()))
 
     async def _pause(self, seconds: float) -> None:
         """Wait before the next try, until `try_now` at the latest."""

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from shoal.raft.membership import has_quorum
 from shoal.raft.messages import AskVote, TimeoutNow, Vote
-from shoal.raft.quorum import has_quorum
 from shoal.raft.state import State
 
 LOST_MS = 100

@@ -1,13 +1,23 @@
-"""The rules for membership changes: one voter at a time (thesis 4.1, with its correction of 2015)."""
+"""The rules for a configuration: membership changes, quorums, and the validity of members' keys.
+
+Only one voter is added or removed at a time (thesis 4.1, with its correction of 2015). The current keys of members are
+valid; replaced keys and the keys of former members are not.
+"""
 
 from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Final
 
 from msgspec import structs
 
 from shoal.raft.errors import ChangeRefused
+from shoal.raft.history import KEY_PREFIX_BYTES, is_mark, prefixes
 from shoal.raft.log import Configuration, Member
 
 MEMBERS_MAX = 9
+RETIRED_MAX: Final = 128
+"""How many retired keys are remembered, across all current and former members."""
 
 
 def check_change(before: Configuration, after: Configuration) -> None:
@@ -22,15 +32,11 @@ def check_change(before: Configuration, after: Configuration) -> None:
     known = {member.node_id: member.incarnation for member in before.members}
     if any(known.get(member.node_id, member.incarnation) != member.incarnation for member in after.members):
         raise ChangeRefused("a member with other data is another member: remove the old one first")
-    voting_before, voting_after = _voting(before), _voting(after)
+    voting_before, voting_after = set(voters(before)), set(voters(after))
     if not voting_after:
         raise ChangeRefused("the last voter cannot be removed")
     if len(voting_before ^ voting_after) > 1:
         raise ChangeRefused("only one voter can be added or removed at a time")
-
-
-def _voting(configuration: Configuration) -> set[str]:
-    return {member.node_id for member in configuration.members if member.voter}
 
 
 def with_learner(before: Configuration, learner: Member) -> Configuration:
@@ -89,3 +95,44 @@ def _require(configuration: Configuration, node_id: str) -> Member:
             return member
     known = ", ".join(member.node_id for member in configuration.members) or "nobody"
     raise ChangeRefused(f"{node_id} is no member; members are {known}")
+
+
+def voters(configuration: Configuration) -> list[str]:
+    """Node ids of those who vote."""
+    return [member.node_id for member in configuration.members if member.voter]
+
+
+def has_quorum(configuration: Configuration, node_ids: Collection[str]) -> bool:
+    """Whether more than half of the voters are among `node_ids`; never where nobody votes."""
+    having = sum(member.voter and member.node_id in node_ids for member in configuration.members)
+    return having >= configuration.quorum
+
+
+def matched_by_quorum(configuration: Configuration, matched: Mapping[str, int]) -> int:
+    """The highest index that more than half of the voters hold, 0 where nobody votes."""
+    held = sorted((matched.get(node_id, 0) for node_id in voters(configuration)), reverse=True)
+    return held[configuration.quorum - 1] if held else 0
+
+
+def holds_key(member: Member, key_hash: bytes) -> bool:
+    """Whether a member may use this key: it is the one in the configuration, or none is recorded yet."""
+    return member.key_hash in {b"", key_hash}
+
+
+def is_retired(configuration: Configuration, key_hash: bytes) -> bool:
+    """Whether a member had this key and has another now, or left with it."""
+    return key_hash[:KEY_PREFIX_BYTES] in prefixes(configuration.retired_keys)
+
+
+def after_change(before: Configuration, after: Configuration) -> Configuration:
+    """The new configuration, with every key retired that only the old one used. A key in use is never retired.
+
+    The mark of the group's history stays, however many keys there are.
+    """
+    marks = [prefix for prefix in prefixes(after.retired_keys) if is_mark(prefix)]
+    used = {member.key_hash[:KEY_PREFIX_BYTES] for member in after.members}
+    had = (member.key_hash[:KEY_PREFIX_BYTES] for member in before.members)
+    known = (prefix for prefix in prefixes(before.retired_keys) if not is_mark(prefix))
+    retired = [key for key in (*known, *had) if key and key not in used]
+    newest_first = list(dict.fromkeys(reversed(retired)))[: RETIRED_MAX - len(marks)]
+    return structs.replace(after, retired_keys=b"".join((*marks, *reversed(newest_first))))

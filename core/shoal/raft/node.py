@@ -101,7 +101,9 @@ class RaftNode:
         leading = self._leading
         if leading is None or leading.target is not None or self.stateless:
             return False
-        return leading.serves and self._state.log.handed >= leading.began  # with a slow disk that is later
+        return (
+            leading.has_committed and self._state.log.handed >= leading.began
+        )  # with a slow disk that is later
 
     @property
     def abstains(self) -> bool:
@@ -265,7 +267,7 @@ class RaftNode:
 
     def _transfer_if_stateless(self, leading: Replication) -> None:
         """A leader without a state machine brings a full member up to date and transfers leadership to it."""
-        if self.stateless and leading.serves and leading.target is None:
+        if self.stateless and leading.has_committed and leading.target is None:
             target = leading.best_target()
             if target is not None:
                 leading.transfer(target)
@@ -286,7 +288,7 @@ class RaftNode:
         self._state.now_ms = now_ms
         leading = self._require_leading()
         log = self._state.log
-        if not leading.serves:
+        if not leading.has_committed:
             raise ChangeRefused("the leader was just elected; try again")
         if log.configuration_index > log.commit:
             raise ChangeRefused("another change of members is under way; try again when it is done")

@@ -8,8 +8,8 @@ far. The request itself confirms the leader, so no round is needed if the two fo
 
 from __future__ import annotations
 
+from shoal.raft.membership import has_quorum
 from shoal.raft.messages import AskRead, ReadAt, ReadState
-from shoal.raft.quorum import has_quorum
 from shoal.raft.replication import Replication
 from shoal.raft.state import State
 
@@ -57,7 +57,7 @@ class Reads:
         return has_quorum(state.configuration, (sender, state.own.node_id))
 
     def _take(self, member: str, read_id: int, leading: Replication, *, by_round: bool) -> None:
-        if not by_round and leading.serves:
+        if not by_round and leading.has_committed:
             self._answer(member, read_id, self._state.log.commit)
             return
         self._waiting.append((member, read_id))
@@ -69,7 +69,7 @@ class Reads:
             served, self._round = self._round, []
             for member, read_id in served:
                 self._answer(member, read_id, self._round_index)
-        if self._waiting and not self._round and leading.serves:
+        if self._waiting and not self._round and leading.has_committed:
             self._round, self._waiting = self._waiting, []
             self._round_index = self._state.log.commit
             self._round_number = leading.read_round + 1

@@ -6,9 +6,9 @@ from collections.abc import Callable, Sequence
 
 from shoal.raft.entries import encode_configuration
 from shoal.raft.log import Configuration
+from shoal.raft.membership import has_quorum, matched_by_quorum
 from shoal.raft.messages import CONFIGURATION, NO_OP, NORMAL, Append, Appended, Behind, Entry, TimeoutNow
 from shoal.raft.progress import Progress, SendMode
-from shoal.raft.quorum import has_quorum, matched_by_quorum
 from shoal.raft.state import NEVER_MS, TIMEOUT_MS_MAX, TIMEOUT_MS_MIN, State
 
 HEARTBEATS = 4
@@ -71,7 +71,7 @@ class Replication:
             self.progress[node_id] = Progress(self._state.log.last_index + 1, self._state.now_ms)
 
     @property
-    def serves(self) -> bool:
+    def has_committed(self) -> bool:
         """Whether an entry of the own term is committed: what is committed is known only then (6.4, 8)."""
         return self._state.log.commit >= self.began
 

@@ -12,9 +12,11 @@ import errno
 import logging
 import socket
 import ssl
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -29,17 +31,18 @@ from shoal.devices.discovery_responder import Responder
 from shoal.devices.fleet import Fleet
 from shoal.errors import AlreadyExists, ConfigError, DataDirLocked, ShoalError
 from shoal.http import Connections, Service
+from shoal.http.protocol.context import ServedCluster
+from shoal.http.routes.admin.board_health import Health, read_health
 from shoal.http.routes.admin.diagnostics import Diagnostics
 from shoal.http.tls import ServedCertificate
 from shoal.node.backups import Backups
 from shoal.node.node import Dependencies, Node
+from shoal.node.shared_clock import boot_id, keep_time, read_time
 from shoal.observe.recent_log import RecentLog
 from shoal.observe.wear import WARM_UP_S
 from shoal.security.token_record import stand_alone
 from shoal.security.tokens import TokenFile
-from shoal.server.alarm_members import ClusterBoards
 from shoal.server.log_lines import configure_logging
-from shoal.server.saved_time import boot_id, keep_time, read_time
 from shoal.server.service_manager import this_manager
 from shoal.server.signals import Daemon
 from shoal.server.supervisor import Supervisor
@@ -67,6 +70,8 @@ OTHER_FILES: Final = 256
 EXIT_OK: Final = 0
 EXIT_FAILED: Final = 1
 EXIT_USAGE: Final = 2
+AskMember = Callable[[str, str], Awaitable[bytes | None]]
+"""See LeaderProxy.ask_member."""
 
 _log = logging.getLogger(__name__)
 
@@ -446,3 +451,24 @@ def _quietly(detach: Callable[[], None]) -> None:
 def _shown(sock: socket.socket) -> str:
     host, port = sock.getsockname()[:2]
     return join_address(host, port)
+
+
+class ClusterBoards:
+    """See shoal.alarms.probes.Boards. `ask_member` is None on a board that is in no cluster."""
+
+    def __init__(self, cluster: ServedCluster, data_dir: Path, ask_member: AskMember | None) -> None:
+        self._cluster = cluster
+        self._data_dir = data_dir
+        self._ask_member = ask_member
+
+    def answering(self) -> dict[str, bool]:
+        return {member["id"]: member["alive"] for member in self._cluster.view()["members"]}
+
+    async def disk_percent(self, node_id: str) -> float | None:
+        if self._ask_member is None or node_id == self._cluster.view()["node_id"]:
+            health = await asyncio.to_thread(read_health, self._data_dir, time.time())
+        elif (answer := await self._ask_member(node_id, "/v1/health")) is not None:
+            health = msgspec.json.decode(answer, type=Health)
+        else:
+            return None
+        return health.disk.used_percent()

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, Self
 
 from shoal import telemetry
+from shoal.base.backoff import backoff
 from shoal.base.clock import Clock, SystemClock
 from shoal.base.futures import fail
 from shoal.errors import AlreadyExists, InternalError, ShoalError, ShuttingDown
@@ -30,8 +31,7 @@ class RestartBackoff(NamedTuple):
 
     def delay_ms(self, attempt: int, jitter: float) -> float:
         """The delay before restart `attempt`, counted from 1. `jitter`, from 0 to 1, shortens it by up to half."""
-        doubled: int = self.first_ms << min(attempt - 1, 32)
-        return min(doubled, self.most_ms) * (1 - jitter / 2)
+        return backoff(attempt, self.first_ms, self.most_ms, jitter)
 
 
 class _Child(NamedTuple):

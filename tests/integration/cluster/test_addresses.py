@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -11,7 +12,7 @@ from shoal.cluster import cluster_node, members
 from shoal.peers import addresses
 from shoal.peers.wrong_port import http_port_advice
 from shoal_host.local.cluster_layout import free_ports
-from tests.support.fixtures.cluster import Reef, reef, until
+from tests.support.fixtures.cluster import PATIENCE_S, Reef, reef, until
 
 
 @pytest.fixture
@@ -40,8 +41,13 @@ async def test_a_board_that_moved_is_found_by_the_one_that_knows_it(cluster: Ree
     await cluster.ready("n2")
     core = (first := cluster.up["n1"]).node._driver.core
     await until(lambda: core.role != "leader" or core.followers()["n2"][0] == core.log.last_index)
-    if core.role == "leader":
-        await first.change("transfer-leader", node_id="n2")
+    async with asyncio.timeout(PATIENCE_S):
+        # Under load a transfer can time out with an unknown outcome, so check who leads before trying again.
+        while core.leader != "n2":
+            if core.serves:
+                reply = await first.board.call("POST", "/v1/cluster/transfer-leader", {"node_id": "n2"})
+                assert reply.status in {200, 503}, reply.body
+            await asyncio.sleep(0.05)
     await cluster.start("n3", seeds=seeds)
     await cluster.ready("n3")
 

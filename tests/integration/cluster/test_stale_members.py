@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from shoal.cluster.member_starts import MEMBER_STARTS_FILE
-from shoal.raft import quorum
+from shoal.raft import membership
 from tests.support.fixtures.cluster import Reef, reef, until, voters
 
 
@@ -124,4 +124,4 @@ async def test_a_restart_is_no_old_image(cluster: Reef) -> None:
         await cluster.ready(node_id)
         assert not member.node.recognition.life.forgot
     changes = cluster.up["n1"].node.node._journal.configurations
-    assert all(len(quorum.voters(configuration)) == 3 for index, configuration in changes if index >= grown)
+    assert all(len(membership.voters(configuration)) == 3 for index, configuration in changes if index >= grown)

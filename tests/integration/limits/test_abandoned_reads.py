@@ -12,7 +12,7 @@ import apsw
 import pytest
 
 from shoal.errors import Timeout, TooBusy
-from shoal.node import verification
+from shoal.node import node as node_module
 from shoal.storage.engine.readers import HEAVY_READS
 from shoal.storage.queries import queries
 from shoal.store.common.scan_limiter import Turns
@@ -87,7 +87,7 @@ async def test_a_verification_ends_when_its_client_leaves(
     async with running_board(tmp_path) as board:
         endless = Endless(endless_verification)
         with monkeypatch.context() as patched:
-            patched.setattr(verification, "verify_file", endless)
+            patched.setattr(node_module, "verify_file", endless)
             await ask_and_leave(board, "POST /v1/verify", endless.began)
             await asyncio.wait_for(endless.ended.wait(), 10)
         assert (await board.call("POST", "/v1/verify")).status == 200

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from shoal.consensus import log_reader
-from shoal.consensus.log_reader import IDLE_TICKS_MAX, LogReader
+from shoal.consensus import log_io
+from shoal.consensus.log_io import IDLE_TICKS_MAX, LogReader
 from shoal.raft.log import Kind
 from tests.support.fixtures.nodes import journal_in
 
@@ -24,7 +24,7 @@ class Log:
 
 @pytest.fixture
 def log(tmp_path, monkeypatch):
-    monkeypatch.setattr(log_reader, "FETCH_BYTES", 100)
+    monkeypatch.setattr(log_io, "FETCH_BYTES", 100)
     journal = journal_in(tmp_path / "j")
     journal.append_records([(Kind.NORMAL, index, 1, b"%30d" % index) for index in range(1, 31)])
     yield Log(journal)
@@ -86,7 +86,7 @@ def test_what_nobody_asks_for_any_more_is_let_go(log):
 
 def test_a_segment_that_was_dropped_meanwhile_is_an_answer_and_no_failure(tmp_path, monkeypatch):
     """The journal is shortened on its own thread between two parts: what is gone is asked for in another way."""
-    monkeypatch.setattr(log_reader, "FETCH_BYTES", 100)
+    monkeypatch.setattr(log_io, "FETCH_BYTES", 100)
     journal = journal_in(tmp_path / "j", segment_bytes=8192)
     for index in range(1, 31):
         journal.append_records([(Kind.NORMAL, index, 1, bytes(1000))])

@@ -138,7 +138,7 @@ async def test_a_store_that_is_dropped_while_it_is_verified_is_no_damaged_one(tm
             await node.drop_store("gone")
             await commit(node)
 
-        monkeypatch.setattr("shoal.node.verification.verify_file", dropped_meanwhile)
+        monkeypatch.setattr("shoal.node.node.verify_file", dropped_meanwhile)
         found = await node.verify()
         assert sorted(going) == ["gone", "main"]
         assert (found.problems, found.stores) == ([], 1)

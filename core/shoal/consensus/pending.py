@@ -1,9 +1,11 @@
-"""Matches committed entries with the proposals of this node, so that each proposer learns its outcome."""
+"""The proposals and reads of this node that wait for a result from Raft."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 
+from shoal.base.futures import resolve
 from shoal.raft.log import Kind
 from shoal.raft.messages import Entry
 from shoal.store.common.ports import Proposed, Superseded
@@ -44,3 +46,38 @@ class Proposals:
         """Fail pending proposals of earlier terms: after a commit of a later term, they can no longer be committed."""
         for index in [i for i, (term, _) in self._pending.items() if term < committed_term]:
             self._pending.pop(index)[1](Superseded(committed_term))
+
+
+class ReadRequests:
+    """The reads that wait for an index. `ask` is called with the id of each request, and its `confirmed`."""
+
+    def __init__(self, ask: Callable[[int, bool], None]) -> None:
+        self._ask = ask
+        self._loop = asyncio.get_running_loop()
+        self._gathering: dict[bool, list[asyncio.Future[int]]] = {}
+        self._asked: dict[int, list[asyncio.Future[int]]] = {}
+        self._last_id = 0
+
+    def add(self, *, confirmed: bool) -> asyncio.Future[int]:
+        """Add a read to the next request. The future gets the index, or -1 if no leader can answer."""
+        future: asyncio.Future[int] = self._loop.create_future()
+        gathering = self._gathering.setdefault(confirmed, [])
+        if not gathering:
+            self._loop.call_soon(self._send, confirmed)
+        gathering.append(future)
+        return future
+
+    def _send(self, confirmed: bool) -> None:  # noqa: FBT001 - a callback
+        self._last_id += 1
+        self._asked[self._last_id] = self._gathering.pop(confirmed)
+        self._ask(self._last_id, confirmed)
+
+    def answer(self, read_id: int, index: int) -> None:
+        """Give the index to all reads of a request."""
+        for future in self._asked.pop(read_id):
+            resolve(future, index)
+
+    def fail_all(self) -> None:
+        """Answer all requests that were sent with -1."""
+        for read_id in list(self._asked):
+            self.answer(read_id, -1)

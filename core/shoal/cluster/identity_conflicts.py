@@ -1,6 +1,10 @@
-"""Members that run on other hardware than before. Each waits until an operator accepts it.
+"""Tracks nodes that share an identity, and members that run on other hardware than before.
 
-Its card may be a copy, so the former board may run again with the data that it had then.
+Two nodes share an identity if a card was copied, or if two certificates have the same name. Both have a valid
+certificate, so neither can be preferred. The operator is shown the command that gives a copy its own identity.
+
+A member on other hardware waits until an operator accepts it. Its card may be a copy, in which case the former board
+could start again with older data.
 """
 
 from __future__ import annotations
@@ -10,8 +14,42 @@ from typing import Final
 
 from shoal.peers.hello import MOVED, PeerSeen, Refusal
 
+TWINS_MAX: Final = 8
 SILENT_MS: Final = 30_000
-"""A waiting board calls the others every second or two. After this silence it counts as gone."""
+"""A board that misses others contacts them every second or two; after this silence it counts as gone."""
+
+
+class DuplicateIdentities:
+    """The duplicates of a board that have connected lately. `whom` names the board in a sentence."""
+
+    def __init__(self, whom: str, now_ms: Callable[[], int]) -> None:
+        self._whom = whom
+        self._now_ms = now_ms
+        self._heard: dict[bytes, tuple[str, int]] = {}
+
+    def receive(self, seen: PeerSeen) -> None:
+        """Another board with the same identity has connected."""
+        run = seen.hello.life.run
+        told = self._heard.get(run, (next(iter(seen.hello.addresses), seen.address), 0))[0]
+        if run in self._heard or len(self._heard) < TWINS_MAX:
+            self._heard[run] = (seen.reached or told, self._now_ms())
+
+    def addresses(self) -> list[str]:
+        """The addresses of the duplicates."""
+        oldest_ms = self._now_ms() - SILENT_MS
+        self._heard = {run: heard for run, heard in self._heard.items() if heard[1] >= oldest_ms}
+        return sorted({address for address, _ in self._heard.values()})
+
+    def conflict(self) -> str:
+        """A text for the operator; empty if there are no duplicates."""
+        addresses = self.addresses()
+        if not addresses:
+            return ""
+        return (
+            f"another board, at {', '.join(addresses)}, has the same identity as {self._whom}. Its card is a copy, and "
+            "only one of them may be in a cluster. Make each copy a board of its own: stop it, and run `shoal ca "
+            "rename NEW_NAME --to TLS_DIR --data-dir DATA_DIR` on its card"
+        )
 
 
 class Moves:

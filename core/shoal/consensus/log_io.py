@@ -1,0 +1,179 @@
+"""Reads and writes the Raft log in the journal: at startup, during replication, and in a recovery."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from shoal.consensus.ports import Log, LoggedEntry, Records
+from shoal.errors import ConfigError, DiskFull
+from shoal.raft.entries import LogStart, encode_configuration
+from shoal.raft.history import with_new_history
+from shoal.raft.log import Configuration, HardState, Kind, Member
+from shoal.raft.membership import after_change
+from shoal.raft.messages import Entry, Ready
+from shoal.raft.state import Own
+
+FETCH_BYTES: Final = 1024 * 1024
+IDLE_TICKS_MAX: Final = 16
+
+
+def read_start(log: Log, applied: int | None) -> LogStart:
+    """The core's initial state, for a log whose entries up to `applied` are in the databases. Blocks.
+
+    `applied` is None on a node without databases. Such a node applies nothing, so no entries are loaded: the leader
+    tells which are committed, and what another member lacks is fetched from the journal.
+    """
+    first = log.first_index
+    entries = [] if applied is None else [_entry(record) for record in log.read(applied)]
+    known = first - 1 if applied is None else applied
+    return LogStart(first, log.previous_term, log.terms, log.last_index, entries, log.configurations, known)
+
+
+def _entry(record: LoggedEntry) -> Entry:
+    return Entry(record.index, record.term, int(record.kind), record.payload)
+
+
+def configuration_record(configuration: Configuration) -> tuple[Kind, int, int, bytes]:
+    """The first record of a log: all members that begin with the same configuration write the same bytes."""
+    return (Kind.CONFIGURATION, 1, 0, msgspec.msgpack.encode(configuration))
+
+
+def write_first_configuration(log: Log, members: Sequence[Member]) -> None:
+    """Write the first configuration to an empty log."""
+    log.append_records([configuration_record(Configuration(tuple(members)))], use_reserve=True)
+
+
+def require_only_member(own_id: str, configuration: Configuration, data_dir: Path) -> None:
+    """Raises ConfigError if there are other members: as a single board, this one could not reach a quorum."""
+    members = [member.node_id for member in configuration.members]
+    if members != [own_id]:
+        raise ConfigError(
+            "mode",
+            f"{data_dir} holds the data of {own_id} of a cluster ({', '.join(members)}): start it with --mode cluster "
+            "and its --tls-dir",
+        )
+
+
+def begin_log(log: Log, members: Sequence[Member]) -> bool:
+    """Write the first configuration unless a leader has already sent entries. Returns whether it did. Blocks."""
+    if log.last_index == 0:
+        write_first_configuration(log, members)
+        return True
+    return False
+
+
+def write_sole_voter(log: Log, own: Own, term: int, random_bytes: bytes) -> None:
+    """Begin a term above `term` in which `own` is the only voter; entries stay. Blocks. Raises OSError, DiskFull.
+
+    It also begins a new history, marked by `random_bytes`: events that only other members had are lost, and their
+    positions will be used again.
+    """
+    state = HardState(max(term, log.hard_state.term) + 1)
+    before = log.configurations[-1][1] if log.configurations else Configuration()
+    known = next((m for m in before.members if m.node_id == own.node_id), None)
+    key_hash = b"" if known is None else known.key_hash
+    members = (Member(own.node_id, own.incarnation, key_hash=key_hash),)
+    alone = msgspec.structs.replace(with_new_history(before, random_bytes), members=members)
+    records: Records = [
+        (Kind.HARD_STATE, 0, state.term, msgspec.msgpack.encode(state)),
+        (
+            Kind.CONFIGURATION,
+            log.last_index + 1,
+            state.term,
+            encode_configuration(after_change(before, alone)),
+        ),
+    ]
+    log.append_records(records, use_reserve=True)
+
+
+class LogWriter:
+    """Its methods run on the journal's thread. `give_reserve` frees the space that is kept for a full disk."""
+
+    def __init__(self, log: Log, give_reserve: Callable[[], None]) -> None:
+        self._log = log
+        self._give_reserve = give_reserve
+
+    def reserve_space(self, size: int, *, use_reserve: bool) -> None:
+        """Reserve space before an entry is proposed, since an entry that followers have cannot be withdrawn."""
+        try:
+            self._log.reserve_space(size, use_reserve=use_reserve)
+        except DiskFull:
+            if not use_reserve:
+                raise
+            self._give_reserve()
+            self._log.reserve_space(size, use_reserve=True)
+
+    def persist(self, ready: Ready) -> int:
+        """Write durably, and return the duration of the sync in nanoseconds. Raises DiskFull, OSError.
+
+        Only writes without events may use the reserve: Raft cannot do without them.
+        """
+        records: list[tuple[Kind, int, int, bytes]] = []
+        state = ready.hard_state
+        if state is not None:
+            records.append((Kind.HARD_STATE, 0, state.term, msgspec.msgpack.encode(state)))
+        own = not any(entry.kind == Kind.NORMAL for entry in ready.entries)
+        records.extend((Kind(e.kind), e.index, e.term, e.data) for e in ready.entries)
+        try:
+            return self._log.append_records(records, use_reserve=own)
+        except DiskFull:
+            if not own:
+                raise
+            self._give_reserve()
+            return self._log.append_records(records, use_reserve=True)
+
+
+class LogReader:
+    """Remembers where the last read ended. `read` runs on the journal's thread, `release_if_idle` on the loop.
+
+    A member that lacks many entries is sent one part after the other. Scanning the segment from its beginning for each
+    part would delay the thread's syncs, so a read continues where the last one ended. It may then return entries that
+    were replaced in the log meanwhile. The core compares terms before it sends anything, and asks for the same part
+    again, which makes the reader start anew.
+    """
+
+    def __init__(self, log: Log) -> None:
+        self._log = log
+        self._next = 0
+        self._records: Iterator[LoggedEntry] | None = None
+        self._peeked: LoggedEntry | None = None
+        self._idle_ticks = 0
+
+    def read(self, index: int) -> list[Entry]:
+        """At least one entry from `index` on; none if the journal no longer has them."""
+        self._idle_ticks = 0
+        try:
+            return self._read(index)
+        except FileNotFoundError:  # the segment was dropped after the log had listed it
+            self._records = self._peeked = None
+            return []
+
+    def _read(self, index: int) -> list[Entry]:
+        if self._records is None or self._next != index:
+            self._records, self._peeked = iter(self._log.read(index - 1)), None
+        found: list[Entry] = []
+        size = 0
+        while (record := self._peeked or next(self._records, None)) is not None:
+            size += len(record.payload)
+            self._peeked = record
+            if found and size > FETCH_BYTES:
+                break
+            self._peeked = None
+            found.append(_entry(record))
+        if record is None:
+            self._records = None  # at the end: later entries need a new iterator
+        if not found or found[0].index != index:
+            self._records = self._peeked = None  # `index` itself is gone
+            return []
+        self._next = index + len(found)
+        return found
+
+    def release_if_idle(self) -> None:
+        """Called by the driver's timer: after `IDLE_TICKS_MAX` calls without a read, free the memory."""
+        self._idle_ticks += 1
+        if self._idle_ticks > IDLE_TICKS_MAX:
+            self._records = self._peeked = None
