@@ -7,8 +7,12 @@ import sys
 from contextlib import asynccontextmanager
 
 import aiohttp
+import msgspec
 import pytest
 
+import shoal
+from shoal.alarms.rules import AlarmRule
+from shoal.errors import InvalidRequest
 from tests.support.fixtures.alarms import HOT, hurry, measure, set_alarm, shown, webhook
 from tests.support.fixtures.http_node import Board, running_board
 from tests.support.processes.shoald import Shoald
@@ -52,6 +56,13 @@ async def test_alarms_survive_an_update_a_rollback_and_the_confirmation(level_2,
             await measure(board, "oven", 31)
             await set_alarm(board, "hot", HOT, hook.url)
             await shown(board, "hot", "delivery_error")
+            async with shoal.connect(board.url) as store:
+                for condition in (LEAK, QUIET):
+                    rule = msgspec.convert({"condition": condition, "for_ms": 1}, AlarmRule)
+                    with pytest.raises(
+                        InvalidRequest, match="update every node, then run `shoal cluster confirm`"
+                    ):
+                        await store.alarms.set("new", rule)
         async with running_board(data_dir) as board:
             for condition in (LEAK, QUIET):
                 refused = await board.call("PUT", "/v1/alarms/new", {"condition": condition, "for_ms": 1})

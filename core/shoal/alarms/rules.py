@@ -12,6 +12,7 @@ from msgspec import Meta
 from shoal.alarms.notify.targets import hide_secrets, lacks_secrets, parse_target
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.names import check_event_type, check_stream_id, check_text
+from shoal.model.machine.feature_levels import SEPARATE_ALARMS
 from shoal.model.reads.series import field_path, number_in
 from shoal.types import MAX_VERSION, Limits
 
@@ -110,6 +111,17 @@ def at_level_2(condition: AlarmCondition) -> AlarmCondition:
             return msgspec.structs.replace(condition, equals=None)
         case _:
             return condition
+
+
+def check_level_2(condition: AlarmCondition) -> None:
+    """Raises InvalidRequest, with the remedy, if a condition has a field that feature level 2 does not support."""
+    if at_level_2(condition) != condition:
+        field = "equals" if isinstance(condition, ValueCondition) else "types"
+        raise InvalidRequest(
+            f"an alarm with {field} needs feature level {SEPARATE_ALARMS}: update every node, then run "
+            "`shoal cluster confirm`",
+            pointer=f"/condition/{field}",
+        )
 
 
 def check_rule(rule: AlarmRule, former_targets: Sequence[str], limits: Limits) -> AlarmRule:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from shoal.alarms.fields import FieldCache
-from shoal.alarms.rules import AlarmRule, ValueCondition, at_level_2, check_rule
+from shoal.alarms.rules import AlarmRule, ValueCondition, at_level_2, check_level_2, check_rule
 from shoal.alarms.state import AlarmState, decode, encode
 from shoal.alarms.views import Alarm, AlarmList
 from shoal.base.clock import Clock
@@ -82,13 +82,8 @@ class StoreAlarms:
         async with self._saving:
             former = self._alarms.get(name)
             rule = check_rule(rule, () if former is None else former.state.rule.notify, self._store.limits)
-            if at_level_2(rule.condition) != rule.condition and not self._collection.separate:
-                field = "equals" if isinstance(rule.condition, ValueCondition) else "types"
-                raise InvalidRequest(
-                    f"an alarm with {field} needs feature level {SEPARATE_ALARMS}: confirm it with "
-                    "`shoal cluster confirm`",
-                    pointer=f"/condition/{field}",
-                )
+            if not self._collection.separate:
+                check_level_2(rule.condition)
             if former is None:
                 if len(self._alarms) >= MAX_ALARMS:
                     raise InvalidRequest(

@@ -7,11 +7,12 @@ from urllib.parse import quote
 import msgspec
 
 from shoal.alarms.notify.attempt import TIMEOUT_S
-from shoal.alarms.rules import AlarmRule
+from shoal.alarms.rules import AlarmRule, check_level_2
 from shoal.alarms.views import Alarm, AlarmList, AlarmTest
 from shoal.client import wire
 from shoal.client.retry import Effect
 from shoal.client.transport import HttpTransport, Request
+from shoal.errors import InvalidRequest
 
 
 class RemoteAlarms:
@@ -23,7 +24,12 @@ class RemoteAlarms:
     async def set(self, name: str, rule: AlarmRule) -> Alarm:
         """Create or replace an alarm."""
         request = Request("PUT", _path(name), Effect.KEYED, body=msgspec.json.encode(rule))
-        return wire.decode((await self._transport.call(request)).body, Alarm)
+        try:
+            return wire.decode((await self._transport.call(request)).body, Alarm)
+        except InvalidRequest as error:
+            if "unknown field" in error.detail:  # the node or its leader runs an older release
+                check_level_2(rule.condition)
+            raise
 
     async def list(self) -> AlarmList:
         """All alarms, and what they fire for."""

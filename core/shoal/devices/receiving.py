@@ -13,8 +13,8 @@ from shoal.devices.events import Draft, Drafter, Source, writes_of
 from shoal.devices.log_progress import Mark, Marks, Progress, advance
 from shoal.devices.wire import Batch
 from shoal.errors import EventDeleted, EventIdReused, StreamTombstoned
+from shoal.store.documents import Revision
 from shoal.store.local import LocalStore
-from shoal.store.revised_documents import Revision
 
 _log = logging.getLogger("shoal.devices")
 

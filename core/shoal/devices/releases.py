@@ -12,8 +12,8 @@ import msgspec
 from msgspec import Meta
 
 from shoal.errors import AlreadyExists, BodyTooLarge, InvalidRequest, NotFound
+from shoal.store.documents import Revision
 from shoal.store.local import LocalStore
-from shoal.store.revised_documents import Revision
 
 FILES_BYTES: Final = 256 * 1024
 TARGETS_MAX: Final = 16

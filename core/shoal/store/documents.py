@@ -1,29 +1,37 @@
 """Documents that the leader keeps in a store for itself. They are replicated, but no client can read or write them.
 
 A document is a snapshot under an id that no client can name (see `PRIVATE_PREFIX`), so it takes no position. Its
-secrets are the snapshot's metadata, which backups leave out.
+secrets are the snapshot's metadata, which backups leave out. There are two ways to keep a late save from replacing a
+newer one: `PrivateDocument` orders saves by the leader's term, and `RevisedDocuments` uses compare-and-set.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import NamedTuple
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from shoal.errors import NoLeader, OutcomeUnknown
+from shoal.errors import InvalidRequest, NoLeader, OutcomeUnknown, TooBusy, WrongExpectedVersion
 from shoal.model.encoding.names import PRIVATE_PREFIX
-from shoal.model.machine.commands import DeleteSnapshots, SaveSnapshot
+from shoal.model.machine.commands import AppendAndSave, DeleteSnapshots, SaveSnapshot, TimedWrite
+from shoal.model.machine.feature_levels import DEVICES
+from shoal.model.machine.sizes import proposed_bytes
 from shoal.store.pipeline.context import StoreContext
+from shoal.store.streams.streams import EVENT_OVERHEAD
+
+T = TypeVar("T")
+
+_NOT_LEADER: Final = "this node is no longer the leader: try again"
 
 
 class PrivateDocument:
     """A JSON document, for use during one term of this node as the leader. Call `load` first.
 
-    A board that has lost the leadership passes its queued commands on to the new leader, so a save can arrive late.
-    It must not replace a newer one. Each leader therefore saves under a higher version than all leaders before it, and
-    only the highest version counts.
+    A node that has lost the leadership forwards its queued commands to the new leader, so a save can arrive late. A
+    late save must not replace a newer one. Each leader therefore saves under a higher version than all leaders before
+    it, and only the highest version counts.
     """
 
     def __init__(self, context: StoreContext, name: str) -> None:
@@ -51,7 +59,7 @@ class PrivateDocument:
             partial(context.queries.snapshots, version=None, latest=False), self._id
         )
         self._outdated = [snapshot.version for snapshot in saved]
-        # The term alone would not do: it begins again after a restore.
+        # The term alone is not enough, because terms start again after a restore.
         self._version = max(self._outdated, default=0) + self._term
         return (saved[-1].data_raw, saved[-1].metadata_raw) if saved else (None, None)
 
@@ -59,7 +67,7 @@ class PrivateDocument:
         """Replace the document. Raises Unavailable."""
         context = self._context
         if not self.writable:
-            raise NoLeader("this board is not the leader any more: try again")
+            raise NoLeader(_NOT_LEADER)
         command = SaveSnapshot(context.name, self._id, self._version, content, metadata=secrets)
         await context.submit(command, self._id, len(content) + len(secrets))
         if not self.writable:
@@ -80,7 +88,7 @@ class PrivateCollection:
 
     Before the feature level `separate_from`, all items are in the shared document `name`. From then on, each is in a
     slot of its own: `name/0`, `name/1` and so on. A removal empties a slot instead of deleting it, so that a late save
-    of a former leader cannot bring the item back. Slots are reused, and the first that was never saved ends them.
+    of a former leader cannot bring the item back. Slots are reused, and loading stops at the first unsaved one.
     """
 
     def __init__(self, document: Callable[[str], PrivateDocument], name: str, separate_from: int) -> None:
@@ -95,7 +103,7 @@ class PrivateCollection:
 
     @property
     def writable(self) -> bool:
-        """See PrivateDocument."""
+        """Whether the store is open, and this node still leads in the same term."""
         return self._shared.writable
 
     @property
@@ -129,7 +137,7 @@ class PrivateCollection:
         if self._shared_items:
             for name, item in self._shared_items.items():
                 await self._save_slot(name, item)
-            await self._shared.save(*_encode({}))  # until here, a crash only makes the move begin again
+            await self._shared.save(*_encode({}))  # a crash before this only restarts the move
             self._shared_items = {}
         for name, changed in changes.items():
             if changed is not None or name in self._slot_of:
@@ -151,7 +159,7 @@ class PrivateCollection:
         if self._slot_of[name] == len(self._slots):
             await self._load_next_slot()
         if not self.writable:  # a slot that was loaded just now would belong to a later term
-            raise NoLeader("this board is not the leader any more: try again")
+            raise NoLeader(_NOT_LEADER)
         await self._slots[self._slot_of[name]].save(*_encode({} if item is None else {name: item}))
         if item is None:
             del self._slot_of[name]
@@ -171,3 +179,69 @@ def _decode(content: bytes | None, secrets: bytes | None) -> dict[str, Item]:
         name: Item(bytes(raw), bytes(hidden[name]) if name in hidden else None)
         for name, raw in contents.items()
     }
+
+
+Decode = Callable[[bytes | None, bytes | None], T]
+"""Makes a value from the content and the secrets of a document; it gets None for what is missing."""
+
+
+class Revision(NamedTuple, Generic[T]):
+    """A document as it was loaded. `number` is 0 if it was never saved. `value` is shared, and must not be changed."""
+
+    document_id: str
+    number: int
+    value: T
+    decode: Decode[T]
+
+
+class RevisedDocuments:
+    """The documents of one store that are replaced by compare-and-set, optionally in one step with an append.
+
+    The version of the snapshot is the document's revision. A save that is based on an older revision is refused. Each
+    document that was loaded stays in memory, so callers must limit their number.
+    """
+
+    def __init__(self, context: StoreContext) -> None:
+        self._context = context
+        self._loaded: dict[str, Revision[Any]] = {}
+
+    async def load(self, name: str, decode: Decode[T]) -> Revision[T]:
+        """The latest revision that this node knows. It is read again only after a change. Raises Unavailable."""
+        context, document_id = self._context, PRIVATE_PREFIX + name
+        found = self._loaded.get(document_id)
+        if found is None or found.number < context.memory.revisions.get(document_id, 0):
+            saved = await context.read_applied(context.queries.snapshots, document_id, None, True)  # noqa: FBT003 - the arguments are passed by position
+            value = decode(saved[0].data_raw, saved[0].metadata_raw) if saved else decode(None, None)
+            found = self._loaded[document_id] = Revision(
+                document_id, saved[0].version if saved else 0, value, decode
+            )
+        return found
+
+    async def save(
+        self,
+        base: Revision[T],
+        content: bytes,
+        secrets: bytes | None = None,
+        *,
+        writes: Sequence[TimedWrite] = (),
+        urgent: bool = False,
+    ) -> None:
+        """Replace the revision `base` and append checked events, all or nothing. See `AppendAndSave`.
+
+        Raises TooBusy if `base` is outdated, InvalidRequest at feature level 1, and the errors of an append.
+        """
+        context = self._context
+        if context.leadership.feature_level < DEVICES:
+            raise InvalidRequest(
+                f"this needs feature level {DEVICES}: confirm it with `shoal cluster confirm`"
+            )
+        document = SaveSnapshot(context.name, base.document_id, base.number + 1, content, metadata=secrets)
+        command = AppendAndSave(context.name, [*writes], document=document, urgent=urgent)
+        size = sum(proposed_bytes(event) + EVENT_OVERHEAD for write in writes for event in write.events)
+        try:
+            await context.submit(command, base.document_id, size + len(content) + len(secrets or b""))
+        except WrongExpectedVersion as error:
+            raise TooBusy("another request has changed the same data meanwhile: try again") from error
+        self._loaded[base.document_id] = base._replace(
+            number=document.version, value=base.decode(content, secrets)
+        )

@@ -13,9 +13,8 @@ from email.message import EmailMessage
 from email.policy import SMTP
 from typing import Any, Final
 
-from shoal.alarms.notify.attempt import TOO_LATE, Attempt, NotDelivered, Outcome, TooLate
+from shoal.alarms.notify.attempt import TOO_LATE, Attempt, NotDelivered, Outcome, TooLate, verifying_context
 from shoal.alarms.notify.targets import Mailbox, Server
-from shoal.alarms.notify.tls import verifying_context
 from shoal.alarms.views import Notification
 from shoal.base.address import is_loopback
 

@@ -1,20 +1,106 @@
-"""Publishes a notification as JSON to an MQTT broker, with QoS 1. It blocks."""
+"""Publishes a notification as JSON with QoS 1, by MQTT 5 or, if the broker lacks that, by 3.1.1. All calls block."""
 
 from __future__ import annotations
 
+import secrets
+import socket
+from collections.abc import Callable
 from contextlib import closing
-from typing import Final
+from math import ceil
+from typing import Final, cast
 
 import msgspec
+from paho.mqtt.client import Client
+from paho.mqtt.enums import CallbackAPIVersion, MQTTErrorCode, MQTTProtocolVersion
 from paho.mqtt.reasoncodes import ReasonCode
 
-from shoal.alarms.notify.attempt import Attempt, Outcome
-from shoal.alarms.notify.broker import ConnectionEnded, connect
-from shoal.alarms.notify.targets import Topic
+from shoal.alarms.notify.attempt import Attempt, NotDelivered, Outcome, TooLate, verifying_context
+from shoal.alarms.notify.targets import Server, Topic
 from shoal.alarms.views import Notification
+
+_UNSUPPORTED_VERSION: Final = 0x84
 
 _ABOUT_THE_MESSAGE: Final = ("Packet too large", "Payload format invalid")
 _CLOSED_ON_PUBLISH: Final = "check that this user may publish to the topic, and the broker's size limit"
+
+
+class ConnectionEnded(NotDelivered):
+    """The broker refused or closed the connection. `reason` is its reason code, if it sent one."""
+
+    def __init__(self, message: str, reason: ReasonCode | None = None) -> None:
+        super().__init__(message if reason is None else f"{message}: {str(reason).lower()}")
+        self.reason = reason
+
+
+class Connection(Client):
+    """A client that reads within the limits of an attempt. By itself, paho accepts packets of 256 MB."""
+
+    def __init__(self, version: MQTTProtocolVersion, attempt: Attempt) -> None:
+        # Every broker must accept 23 letters and digits. The id is random because equal ids disconnect each other.
+        client_id = f"shoal{secrets.token_hex(9)}"
+        super().__init__(CallbackAPIVersion.VERSION2, client_id, protocol=version, reconnect_on_failure=False)
+        self._attempt = attempt
+        self._farewells: list[ReasonCode] = []
+        self.on_disconnect = lambda _client, _data, flags, reason, _properties: self._farewells.extend(
+            [reason] if flags.is_disconnect_packet_from_server and reason.is_failure else []
+        )
+
+    def read_until(self, done: Callable[[], bool], hint: str) -> None:
+        """Raises NotDelivered, whose text has `hint` if the connection ends without a reason code."""
+        while not done():
+            try:
+                connected = self.loop_read() == MQTTErrorCode.MQTT_ERR_SUCCESS
+            except (LookupError, ValueError):  # how paho 2.1 reports a packet that it cannot decode
+                connected = False
+            if self._farewells and not done():
+                raise ConnectionEnded("the broker closed the connection", self._farewells[0])
+            if not connected and not done():
+                raise ConnectionEnded(f"the connection to the broker was lost: {hint}")
+
+    def close(self) -> None:
+        """Disconnect without waiting for the broker."""
+        if (connection := self.socket()) is not None:
+            self.disconnect()
+            connection.close()
+
+    def _sock_recv(self, bufsize: int) -> bytes:
+        return self._attempt.receive(cast("socket.socket", self.socket()), bufsize)
+
+
+def connect(server: Server, attempt: Attempt) -> Connection:
+    """A connection that the broker has accepted, which the caller must close. Raises NotDelivered, OSError."""
+    timeout_s = attempt.left_s()
+    try:
+        return _connect(server, MQTTProtocolVersion.MQTTv5, attempt)
+    except ConnectionEnded as error:  # older brokers should send a code, but many only close the connection
+        if error.reason is not None and error.reason.value != _UNSUPPORTED_VERSION:
+            raise
+    except TooLate:  # and some ignore a packet that they cannot parse
+        pass
+    attempt.allow(timeout_s)
+    return _connect(server, MQTTProtocolVersion.MQTTv311, attempt)
+
+
+def _connect(server: Server, version: MQTTProtocolVersion, attempt: Attempt) -> Connection:
+    reasons: list[ReasonCode] = []
+    connection = Connection(version, attempt)
+    connection.connect_timeout = attempt.left_s()
+    connection.on_connect = lambda _client, _data, _flags, reason, _properties: reasons.append(reason)
+    if server.user:
+        connection.username_pw_set(server.user, server.password or None)
+    if server.tls:
+        connection.tls_set_context(verifying_context())
+    # In paho 2.1, the keepalive also limits the TLS handshake.
+    connection.connect(server.host, server.port, keepalive=ceil(attempt.left_s()))
+    try:
+        connection.read_until(lambda: bool(reasons), "check the scheme and the port")
+    except BaseException:
+        connection.close()
+        raise
+    if reasons[0].is_failure:
+        connection.close()
+        raise ConnectionEnded("the broker refused the connection", reasons[0])
+    return connection
 
 
 def publish(target: Topic, notification: Notification, attempt: Attempt) -> Outcome:

@@ -14,6 +14,7 @@ from shoal.alarms.notify.sending import NOT_RESTORED, deliver, send
 from shoal.alarms.notify.targets import hide_secrets, lacks_secrets
 from shoal.alarms.state import AlarmState, Notice
 from shoal.alarms.views import AlarmTest, Notification, TargetResult
+from shoal.base.backoff import backoff
 from shoal.errors import Unavailable
 
 RETRY_FIRST_S: Final = 1.0
@@ -82,7 +83,7 @@ class _TargetQueue:
         self.error = NOT_RESTORED if lacks_secrets(self.url) else None
         self.woken = asyncio.Event()
         self._outcomes: dict[str, Outcome] = {}  # by the id of a notice that was tried and still waits
-        self._pause_s = RETRY_FIRST_S
+        self._failures = 0
 
     async def run(self) -> None:
         while True:
@@ -103,12 +104,13 @@ class _TargetQueue:
         return self._source.state.waiting_for(self._index)
 
     async def _pause(self, outcome: Outcome) -> None:
+        self._failures += 1
+        pause_s = backoff(self._failures, RETRY_FIRST_S, RETRY_MOST_S)
         if outcome.status == "failed":
-            await sleep(max(self._pause_s, outcome.retry_after_s))
+            await sleep(max(pause_s, outcome.retry_after_s))
         else:  # the target is reachable, so a new notice need not wait
             with suppress(TimeoutError):
-                await asyncio.wait_for(self.woken.wait(), self._pause_s)
-        self._pause_s = min(2 * self._pause_s, RETRY_MOST_S)
+                await asyncio.wait_for(self.woken.wait(), pause_s)
 
     async def _deliver_waiting(self) -> Outcome:
         """Send the oldest notice, and those that were not tried yet. Returns the outcome that users need to see."""
@@ -128,7 +130,7 @@ class _TargetQueue:
             if outcome.status == "failed":
                 return outcome
             if outcome.status == "delivered":
-                self._pause_s = RETRY_FIRST_S
+                self._failures = 0
             self._outcomes[notice.id] = outcome._replace(reached=reached | outcome.reached)
             loss = self._remove_finished() or loss
         with suppress(Unavailable):  # the task that evaluates the alarm saves again, and reports the error

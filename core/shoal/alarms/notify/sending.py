@@ -11,9 +11,8 @@ from concurrent.futures import Future
 from typing import Final
 
 from shoal.alarms.notify import attempt
-from shoal.alarms.notify.attempt import TOO_LATE, Attempt, NotDelivered, Outcome
+from shoal.alarms.notify.attempt import TOO_LATE, Attempt, NotDelivered, Outcome, verifying_context
 from shoal.alarms.notify.targets import Mailbox, Topic, Webhook, lacks_secrets, parse_target
-from shoal.alarms.notify.tls import verifying_context
 from shoal.alarms.views import Notification
 
 NOT_RESTORED = "a backup does not keep the secrets of a target: set the alarm again with the whole URL"
