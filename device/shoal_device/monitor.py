@@ -13,6 +13,9 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any, Protocol
 
+import msgspec
+
+from shoal.base.backoff import backoff
 from shoal.base.clock import Clock, WallReading
 from shoal.errors import (
     EventDeleted,
@@ -25,7 +28,6 @@ from shoal.errors import (
     Unauthorized,
 )
 from shoal.types import ANY_VERSION, NewEvent
-from shoal_device.occurred_at import OwnTimes
 from shoal_device.outbox import Outbox
 from shoal_device.readings import MEASURED, STARTED, Board, measured
 
@@ -35,6 +37,8 @@ HOPELESS = (InvalidRequest, Unauthorized, Forbidden, NotFound, StreamTombstoned,
 BACKOFF_FIRST_S = 0.25
 BACKOFF_MOST_S = 10.0
 FAREWELL_S = 2.0
+RETRY_OCCURRED_AT_MS = 3_600_000
+"""A store refuses `occurred_at` until its upgrade is confirmed, so the field is tried again after this time."""
 FIRST_READING_MS = 100
 """The first event does not wait for a whole interval, only until the processor's use can be measured."""
 
@@ -73,11 +77,36 @@ class Dependencies:
     report: Callable[[str], None]
 
 
+class OccurredAtFallback:
+    """Wraps a sink. A batch once sent without times is retried without them, so that the store recognises it."""
+
+    def __init__(self, sink: Sink, clock: Clock) -> None:
+        self._sink = sink
+        self._clock = clock
+        self._without_until_ms: int | None = None
+        self._sent_without: str | None = None
+
+    async def append(self, stream_id: str, expected_version: int, events: Sequence[NewEvent]) -> int:
+        """Append through the wrapped sink."""
+        first, now_ms = events[0].event_id, self._clock.monotonic_ms()
+        refuses = self._without_until_ms is not None and now_ms < self._without_until_ms
+        if not refuses and first != self._sent_without:
+            try:
+                return await self._sink.append(stream_id, expected_version, events)
+            except InvalidRequest as error:
+                if not (error.pointer or "").endswith("occurred_at"):
+                    raise
+                self._without_until_ms = now_ms + RETRY_OCCURRED_AT_MS
+        self._sent_without = first
+        plain = [msgspec.structs.replace(event, occurred_at=None) for event in events]
+        return await self._sink.append(stream_id, expected_version, plain)
+
+
 class Monitor:
     """Reads the board and appends what it read until told to `stop`."""
 
     def __init__(self, sink: Sink, settings: Settings, surroundings: Dependencies) -> None:
-        self._sink = OwnTimes(sink, surroundings.clock)
+        self._sink = OccurredAtFallback(sink, surroundings.clock)
         self._settings = settings
         self._around = surroundings
         self._outbox = Outbox(settings.capacity, settings.batch_events)
@@ -174,6 +203,6 @@ class Monitor:
         """Exponential backoff, with jitter so that the agents of a site do not all retry at once."""
         if not self._failures:
             self._around.report(f"the store does not take readings, keeping them meanwhile: {error}")
-        longest = min(BACKOFF_MOST_S, BACKOFF_FIRST_S * 2**self._failures)
-        self._failures = min(self._failures + 1, 16)
-        await self._around.sleep(longest * self._around.random.uniform(0.5, 1.0))
+        self._failures += 1
+        jitter = self._around.random.random()
+        await self._around.sleep(backoff(self._failures, BACKOFF_FIRST_S, BACKOFF_MOST_S, jitter))

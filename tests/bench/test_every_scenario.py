@@ -11,7 +11,7 @@ import pytest
 from shoal_host.bench.catalogue import SCENARIOS
 from shoal_host.bench.harness.bench import Bench, Sizes
 from shoal_host.bench.report import one_line
-from shoal_host.bench.scenarios.memory import build_large
+from shoal_host.bench.scenarios.footprint import build_large
 
 TINY = Sizes(
     phase_s=0.05,

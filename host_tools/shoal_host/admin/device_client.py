@@ -12,6 +12,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from shoal.base.backoff import backoff
 from shoal.client.http_request import HttpExchange, Outgoing, trusting
 from shoal.errors import BodyTooLarge, DiskFull, Unavailable, Unreachable
 from shoal.firmware.device import CHUNK_BYTES, SLOWEST_ANSWER_S, DeviceStatus, LogText, Upload
@@ -82,13 +83,13 @@ class DeviceClient:
     async def _put(self, path: str, chunk: bytes, start: int, total: int) -> Upload:
         headers = {"Content-Range": f"bytes {start}-{start + len(chunk) - 1}/{total}"}
         outgoing = Outgoing("PUT", _PREFIX + path, {}, chunk, "application/octet-stream", headers=headers)
-        for attempt in range(_CHUNK_TRIES - 1):
+        for attempt in range(1, _CHUNK_TRIES):
             try:
                 return await self._ask(outgoing, Upload)
             except DiskFull:
                 raise
             except Unavailable:
-                await asyncio.sleep(0.25 * 2**attempt)
+                await asyncio.sleep(backoff(attempt, first=0.25, longest=16.0))
         return await self._ask(outgoing, Upload)
 
     async def _ask(self, outgoing: Outgoing, shape: type[T]) -> T:

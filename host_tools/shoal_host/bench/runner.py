@@ -16,7 +16,7 @@ from shoal_host.bench.harness import probe
 from shoal_host.bench.harness.bench import FULL, QUICK, Bench, Scenario
 from shoal_host.bench.harness.processes import JobFailed
 from shoal_host.bench.harness.rows import Row
-from shoal_host.bench.scenarios.memory import build_large
+from shoal_host.bench.scenarios.footprint import build_large
 from shoal_host.terminal.signals import run_until_signalled
 
 EXIT_OK: Final = 0

@@ -15,12 +15,13 @@ from shoal.errors import Unavailable
 from shoal.security.tokens import TokenFile
 from shoal.testing.faulty_files import DiskFaults, FaultFile
 from shoal_host.lab.network import Network
-from shoal_host.local.children import Child
+from shoal_host.local.children import Child, poll
+from shoal_host.local.cluster import leader_index
 from shoal_host.local.cluster_layout import Place, shoald_options
 
 READY_S: Final = 30.0
+_TIMEOUT: Final = aiohttp.ClientTimeout(total=1.0)
 _STOP_S: Final = 10.0
-_POLL_S: Final = 0.05
 _LAB_TOKEN: Final = "shoal lab"  # noqa: S105 - its name, not its text
 
 # The limits are small, so that the behaviour at the limits is exercised constantly.
@@ -88,9 +89,7 @@ class LabNode:
     async def ready(self) -> None:
         """Wait until it answers. Raises Unavailable."""
         try:
-            async with asyncio.timeout(READY_S):
-                while not await self._is_ready():  # noqa: ASYNC110 - another process has no event to wait on
-                    await asyncio.sleep(_POLL_S)
+            await asyncio.wait_for(poll(self._is_ready), READY_S)
         except TimeoutError:
             said = "; ".join(self._child.last_lines) if self._child is not None else ""
             raise Unavailable(
@@ -128,7 +127,7 @@ class LabNode:
     async def ask(self, path: str) -> dict[str, Any] | None:
         """What it answers to a GET; None when it does not."""
         with suppress(aiohttp.ClientError, TimeoutError):
-            async with self._session.get(self.url + path, headers=self.headers, timeout=_short()) as answer:
+            async with self._session.get(self.url + path, headers=self.headers, timeout=_TIMEOUT) as answer:
                 if answer.status == 200:
                     value: dict[str, Any] = await answer.json()
                     return value
@@ -145,8 +144,8 @@ class LabNode:
             self._died(f"{self.node_id} ended by itself ({how}); it said last: {said}")
 
     def _signal(self, number: signal.Signals) -> None:
-        if self._child is not None and self._child.running:
-            os.kill(self._child.process.pid, number)
+        if self._child is not None:
+            self._child.send_signal(number)
 
     def _write_log(self, line: str) -> None:
         with self._log.open("a", encoding="utf-8") as file:
@@ -192,23 +191,17 @@ class LabCluster:
                 await node.start()
         await asyncio.gather(*(node.ready() for node in self.nodes))
         try:
-            async with asyncio.timeout(READY_S):
-                while await self.leader() is None or not await self._have_stores():  # noqa: ASYNC110 - as in `ready`
-                    await asyncio.sleep(_POLL_S)
+            await asyncio.wait_for(poll(self._is_ready), READY_S)
         except TimeoutError:
             raise Unavailable(f"no node leads {READY_S:g} s after all were ready") from None
 
-    async def _have_stores(self) -> bool:
-        return all(info is not None and info["stores"] for info in await self.infos())
+    async def _is_ready(self) -> bool:
+        infos = await self.infos()
+        return leader_index(infos) is not None and all(info and info["stores"] for info in infos)
 
     async def leader(self) -> int | None:
         """The number of the node that says it leads, the one of the highest term if several do."""
-        leading = [
-            (info["node"]["term"], number)
-            for number, info in enumerate(await self.infos())
-            if info and info["node"]["role"] == "leader"
-        ]
-        return max(leading)[1] if leading else None
+        return leader_index(await self.infos())
 
     async def term(self) -> int:
         """The highest term that any node knows."""
@@ -228,7 +221,3 @@ class LabCluster:
 def _environ(environ: Mapping[str, str]) -> dict[str, str]:
     """The environment without the variables that would change the nodes' configuration."""
     return {name: value for name, value in environ.items() if not name.startswith("SHOAL_")} | _STORAGE
-
-
-def _short() -> aiohttp.ClientTimeout:
-    return aiohttp.ClientTimeout(total=1.0)

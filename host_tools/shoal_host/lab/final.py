@@ -14,6 +14,7 @@ from shoal.errors import Unavailable
 from shoal.testing.history import Placed
 from shoal_host.lab.calls import placed_event
 from shoal_host.lab.cluster import LabNode
+from shoal_host.local.children import poll
 
 CONVERGE_S: Final = 60.0
 _PAGE: Final = 1_000
@@ -70,10 +71,7 @@ async def _events(node: LabNode) -> list[Placed]:
 async def _page(node: LabNode, path: str) -> dict[str, Any]:
     """What the node answers, once it does. Raises Unavailable."""
     with suppress(TimeoutError):
-        async with asyncio.timeout(CONVERGE_S):
-            while (page := await node.ask(path)) is None:  # noqa: ASYNC110 - another process has no event to wait on
-                await asyncio.sleep(_POLL_S)
-            return page
+        return await asyncio.wait_for(poll(lambda: node.ask(path), _POLL_S), CONVERGE_S)
     raise Unavailable(f"{node.node_id} does not tell its events, though all is healed")
 
 

@@ -4,16 +4,57 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import sys
 from asyncio.subprocess import DEVNULL, PIPE, Process
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
-from typing import Final
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, TypeVar
 
 from shoal_host.local import die_with_parent
 
+T = TypeVar("T")
+
+_POLL_S: Final = 0.05
 _LAST_LINES: Final = 20
 _LINE_BYTES: Final = 64 * 1024
+
+
+async def spawn(*command: str, stdout: int = DEVNULL, stderr: int = PIPE, **options: Any) -> Process:
+    """Start a process that exits when this one does. It has its own session, so Ctrl-C does not reach it."""
+    wrapper = (sys.executable, "-I", "-S", die_with_parent.__file__, str(os.getpid()))
+    return await asyncio.create_subprocess_exec(
+        *wrapper, *command, stdin=DEVNULL, stdout=stdout, stderr=stderr, start_new_session=True, **options
+    )
+
+
+async def terminate(process: Process, grace_s: float) -> bool:
+    """Send SIGTERM and wait. Returns false if the process is still running after `grace_s`."""
+    if process.returncode is None:
+        with suppress(ProcessLookupError):
+            process.terminate()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(process.wait(), grace_s)
+    return process.returncode is not None
+
+
+async def poll(check: Callable[[], Awaitable[T | None]], interval_s: float = _POLL_S) -> T:
+    """Call `check` until it returns a true value, and return that value. The caller sets the timeout."""
+    while not (result := await check()):  # noqa: ASYNC110 - another process has no event to wait on
+        await asyncio.sleep(interval_s)
+    return result
+
+
+async def unless_exited(process: Process, work: Coroutine[Any, Any, T], timeout_s: float) -> T | None:
+    """Returns the result of `work`, or None if the process exits or the timeout expires first."""
+    exited, working = asyncio.create_task(process.wait()), asyncio.create_task(work)
+    try:
+        await asyncio.wait((exited, working), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        return working.result() if working.done() and not exited.done() else None
+    finally:
+        exited.cancel()
+        working.cancel()
 
 
 class Child:
@@ -36,16 +77,7 @@ class Child:
         heard: Callable[[str], None],
     ) -> Child:
         """Start `python ARGUMENTS...`; each line it writes to stderr goes to `heard`."""
-        python = sys.executable
-        process = await asyncio.create_subprocess_exec(
-            *(python, "-I", "-S", die_with_parent.__file__, str(os.getpid()), python, *arguments),
-            stdin=DEVNULL,
-            stdout=DEVNULL,
-            stderr=PIPE,
-            env=environ,
-            start_new_session=True,
-            limit=_LINE_BYTES,
-        )
+        process = await spawn(sys.executable, *arguments, env=environ, limit=_LINE_BYTES)
         return cls(name, process, heard)
 
     @property
@@ -61,13 +93,9 @@ class Child:
 
     async def stop(self, grace_s: float) -> None:
         """Send SIGTERM, then SIGKILL if the process does not end in time."""
-        if self.running:
-            self.process.terminate()
-            try:
-                await asyncio.wait_for(self.process.wait(), grace_s)
-            except TimeoutError:
-                self._heard(f"{self.name} did not stop within {grace_s:g} s and was killed")
-                self.kill()
+        if not await terminate(self.process, grace_s):
+            self._heard(f"{self.name} did not stop within {grace_s:g} s and was killed")
+            self.kill()
         await self.ended()
         self._listening.cancel()
 
@@ -75,6 +103,11 @@ class Child:
         """SIGKILL."""
         if self.running:
             self.process.kill()
+
+    def send_signal(self, number: signal.Signals) -> None:
+        """Send a signal if the process is running."""
+        if self.running:
+            os.kill(self.process.pid, number)
 
     async def _listen(self) -> None:
         stderr = self.process.stderr
@@ -91,3 +124,7 @@ async def _line(stream: asyncio.StreamReader) -> bytes:
         return await stream.readline()
     except ValueError:
         return b"(a line too long to show)\n"
+
+
+def discard(line: str) -> None:
+    """Ignore a line of output. The last lines are still shown if the process exits unexpectedly."""

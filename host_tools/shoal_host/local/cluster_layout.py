@@ -33,8 +33,13 @@ class Place:
         return f"http://{self.listen}"
 
 
+def shoald_arguments(data_dir: Path, listen: str, options: Sequence[str] = ()) -> list[str]:
+    """The arguments that make Python run `shoald`."""
+    return ["-m", "shoal", "--data-dir", str(data_dir), "--listen", listen, *options]
+
+
 def shoald_options(place: Place, places: Sequence[Place]) -> list[str]:
-    """All options for one board's `shoald`."""
+    """All options of one node's `shoald`."""
     return ["--data-dir", str(place.data_dir), "--listen", place.listen, *cluster_options(place, places)]
 
 
@@ -73,6 +78,13 @@ def places_in(data_dir: Path, listen: str, count: int) -> list[Place]:
         )
         for number in range(count)
     ]
+
+
+def places_on_free_ports(directory: Path, node_ids: Sequence[str]) -> list[Place]:
+    """Lay out nodes below `directory` on free loopback ports, and issue their certificates."""
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(2 * len(node_ids))]
+    tls = issue_identities(directory / "tls", node_ids)
+    return [Place(name, addresses.pop(), addresses.pop(), directory / name, tls[name]) for name in node_ids]
 
 
 def boards_in(data_dir: Path) -> int:
@@ -121,3 +133,8 @@ def free_ports(count: int) -> list[int]:
             if port not in found:
                 found.append(port)
     return found
+
+
+def free_port() -> int:
+    """One loopback port that is currently free."""
+    return free_ports(1)[0]

@@ -9,12 +9,14 @@ import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from shoal.base.address import split_address
 from shoal.errors import ConfigError, ShoalError, Unauthorized, Unavailable
-from shoal_host.local.children import Child
+from shoal_host.local.children import Child, poll, unless_exited
+from shoal_host.local.cluster_layout import shoald_arguments
 from shoal_host.local.data_dir import in_use
 from shoal_host.local.own_token import OwnToken
 from shoal_host.terminal.exits import ERROR, USAGE, Failure, exit_code
@@ -24,7 +26,6 @@ if TYPE_CHECKING:
 
 READY_S: Final = 60.0
 STOP_S: Final = 20.0
-_POLL_S: Final = 0.05
 _ANSWER_S: Final = 1.0
 _EVERYWHERE: Final = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}  # noqa: S104 - addresses to ask, not to listen on
 
@@ -113,15 +114,13 @@ async def start_node(
     Raises Died, Unavailable.
     """
     await asyncio.to_thread(token.begin)
-    arguments = ["-m", "shoal", "--data-dir", str(data_dir), "--listen", listen, *options]
-    child = await Child.start(name, arguments, heard=heard)
+    child = await Child.start(name, shoald_arguments(data_dir, listen, options), heard=heard)
     url = url_of(listen)
     try:
         info = await _until_ready(child, url, token.text, "/readyz" if alone else "/livez")
     except Died as error:
-        if (
-            error.exit_code == ERROR and not options
-        ):  # one of a cluster must not be opened as if it were alone
+        # The directory of a cluster member must not be opened as a single node.
+        if error.exit_code == ERROR and not options:
             error.exit_code = await _code_of_opening(data_dir)
         raise
     except BaseException:
@@ -177,55 +176,45 @@ async def until_admitted(node: LocalNode) -> None:
         async with asyncio.timeout(READY_S), _session(node.token.text) as session:
             for url in (node.url, *node.others):
                 with suppress(TimeoutError, aiohttp.ClientError):
-                    while await _refuses(session, url):  # noqa: ASYNC110 - as in `_ask`
-                        await asyncio.sleep(_POLL_S)
+                    await poll(partial(_accepts_token, session, url))
+
+
+async def is_ok(session: aiohttp.ClientSession, url: str) -> bool:
+    """Whether a GET request succeeds with status 200."""
+    import aiohttp
+
+    with suppress(aiohttp.ClientError):
+        async with session.get(url) as response:
+            return response.status == 200
+    return False
 
 
 async def _until_ready(child: Child, url: str, token: str | None, path: str) -> dict[str, Any]:
-    ended = asyncio.create_task(child.ended())
-    asking = asyncio.create_task(_ask(url, token, path))
-    try:
-        await asyncio.wait((ended, asking), timeout=READY_S, return_when=asyncio.FIRST_COMPLETED)
-        if ended.done():
-            raise Died(child, ended.result())
-        if not asking.done():
-            raise Unavailable(f"shoald was not ready within {READY_S:g} s; --logs shows what it does")
-        return asking.result()
-    finally:
-        for task in (ended, asking):
-            task.cancel()
+    info = await unless_exited(child.process, _info_when_ok(url, token, path), READY_S)
+    if info is not None:
+        return info
+    if not child.running:
+        raise Died(child, await child.ended())
+    raise Unavailable(f"shoald was not ready within {READY_S:g} s; --logs shows its log")
 
 
-async def _ask(url: str, token: str | None, path: str) -> dict[str, Any]:
-    """Ask until `path` is answered with 200; the result is what the board says of itself."""
+async def _info_when_ok(url: str, token: str | None, path: str) -> dict[str, Any]:
+    """Poll `path` until it responds with 200, then return the node's `/v1/info`."""
     async with _session(token) as session:
-        while not await _is_good(session, f"{url}{path}"):  # noqa: ASYNC110 - another process has no event to wait on
-            await asyncio.sleep(_POLL_S)
-        async with session.get(f"{url}/v1/info") as answer:
-            if answer.status != 200:
-                raise Unauthorized(f"the board answers {answer.status}: SHOAL_TOKEN is not a token of it")
-            info: dict[str, Any] = await answer.json()
+        await poll(partial(is_ok, session, url + path))
+        async with session.get(f"{url}/v1/info") as response:
+            if response.status != 200:
+                raise Unauthorized(
+                    f"the node responds with {response.status}: it does not accept SHOAL_TOKEN"
+                )
+            info: dict[str, Any] = await response.json()
             return info
 
 
-async def _is_good(session: aiohttp.ClientSession, url: str) -> bool:
-    import aiohttp
-
-    try:
-        return await _status(session, url) == 200
-    except aiohttp.ClientError:
-        return False
-
-
-async def _refuses(session: aiohttp.ClientSession, url: str) -> bool:
-    """Whether a board does not know the token. Raises TimeoutError for one that is paused."""
-    async with asyncio.timeout(_ANSWER_S):
-        return await _status(session, f"{url}/v1/info") == 401
-
-
-async def _status(session: aiohttp.ClientSession, url: str) -> int:
-    async with session.get(url) as answer:
-        return answer.status
+async def _accepts_token(session: aiohttp.ClientSession, url: str) -> bool:
+    """Whether a node accepts the session's token. Raises TimeoutError if the node is paused."""
+    async with asyncio.timeout(_ANSWER_S), session.get(f"{url}/v1/info") as response:
+        return response.status != 401
 
 
 def _session(token: str | None) -> aiohttp.ClientSession:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import subprocess
 import sys
 import time
@@ -20,6 +19,7 @@ from shoal.firmware.provisioning import Credentials, Provisioning
 from shoal.firmware.status import REPAIR_PORT, SystemStatus
 from shoal.security.tokens import make_token
 from shoal_host.image.programs import run
+from shoal_host.local.cluster_layout import free_ports
 from shoal_host.qemu.cards import copy_to_card
 from shoal_host.qemu.machine import Machine, virt_arguments
 from tests.support.fixtures.firmware import LAYOUT
@@ -44,14 +44,6 @@ def until(condition: Callable[[], Any], describe: Callable[[], str] = str) -> An
                 return found
         time.sleep(0.25)
     raise AssertionError(f"not within {PATIENCE_S} s\n{describe()}")
-
-
-def free_ports(count: int) -> list[int]:
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [each.getsockname()[1] for each in sockets]
-    for each in sockets:
-        each.close()
-    return ports
 
 
 class EmulatedBoard:

@@ -31,7 +31,7 @@ from shoal_device.updates.engine import SignedBundle
 from shoal_device.updates.fake_engine import FakeEngine
 from shoal_device.updates.service import UpdateService
 from shoal_host.image.sources import SOURCES
-from shoal_host.local.cluster_layout import Place, shoald_options
+from shoal_host.local.cluster_layout import Place, cluster_options, shoald_arguments
 from tests.support import ROOT
 from tests.support.fixtures.board_files import board_paths, publish
 from tests.support.fixtures.firmware import LAYOUT, RELEASE
@@ -49,7 +49,8 @@ class ProcessBoard:
         self.paths = board_paths(place.data_dir.parents[1])
         self.boots: list[tuple[float, str]] = []
         self.may_boot, self.is_down, self._off = threading.Event(), threading.Event(), threading.Event()
-        self._options, self._crashes = shoald_options(place, places), ()
+        self._shoald = shoald_arguments(place.data_dir, place.listen, cluster_options(place, places))
+        self._crashes = ()
         for file in (self.paths.card, self.paths.layout):
             file.parent.mkdir(parents=True)
         self.paths.layout.write_bytes((SOURCES / "layout.toml").read_bytes())
@@ -99,9 +100,7 @@ class ProcessBoard:
             )
         ]
         if works:
-            programs.append(
-                (("-m", "shoal", *self._options), {"SHOAL_AGENT_SOCKET": str(paths.agent_socket)})
-            )
+            programs.append((self._shoald, {"SHOAL_AGENT_SOCKET": str(paths.agent_socket)}))
         with ExitStack() as stack:
             processes = [
                 stack.enter_context(

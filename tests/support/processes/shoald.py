@@ -1,33 +1,47 @@
-"""The real `shoald` as a child of a test: start, wait until ready, kill, stop."""
+"""Runs the real `shoald` and `shoal up` as children of a test, with or without an event loop."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 import os
+import select
 import signal
+import subprocess
 import sys
-from asyncio.subprocess import DEVNULL, Process
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from asyncio.subprocess import PIPE, Process
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from urllib.request import Request, urlopen
 
 import aiohttp
+import psutil
 
-from shoal_host.local.cluster_layout import free_ports
+from shoal_host.local.children import poll, spawn, unless_exited
+from shoal_host.local.cluster_layout import (
+    Place,
+    cluster_options,
+    free_port,
+    places_on_free_ports,
+    shoald_arguments,
+)
+from shoal_host.local.node import is_ok
 
 READY_S = 30.0
 STOP_S = 30.0
-
-
-def free_port() -> int:
-    """A port that nobody listens on at the moment, and that no outgoing connection of another test takes."""
-    return free_ports(1)[0]
+PATIENCE_S = 40
 
 
 def clean_environ() -> dict[str, str]:
     """This environment without what would configure shoal."""
     return {name: value for name, value in os.environ.items() if not name.startswith("SHOAL_")}
+
+
+def shoald_command(data_dir: Path, listen: str, options: Sequence[str] = ()) -> list[str]:
+    """The command that runs `shoald`. PYTHONPATH in its environment selects an earlier release."""
+    return [sys.executable, *shoald_arguments(data_dir, listen, options)]
 
 
 class Shoald:
@@ -56,15 +70,9 @@ class Shoald:
 
     async def launch(self) -> None:
         """Start the process without waiting for it to be ready."""
-        address = f"127.0.0.1:{self.port}"
+        command = shoald_command(self.data_dir, f"127.0.0.1:{self.port}")
         with self.log_path.open("ab") as log:
-            self._process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-m", "shoal", "--data-dir", str(self.data_dir), "--listen", address),
-                stdin=DEVNULL,
-                stdout=log,
-                stderr=log,
-                env=self._environ,
-            )
+            self._process = await spawn(*command, stdout=log.fileno(), stderr=log.fileno(), env=self._environ)
 
     async def start(self) -> None:
         """Start and wait until it is ready."""
@@ -73,23 +81,11 @@ class Shoald:
 
     async def until_ready(self) -> None:
         """Wait until the process takes requests."""
-        ended = asyncio.create_task(self.ended())
-        ready = asyncio.create_task(self._ready())
-        done, waiting = await asyncio.wait(
-            (ended, ready), timeout=READY_S, return_when=asyncio.FIRST_COMPLETED
-        )
-        for task in waiting:
-            task.cancel()
-        assert ready in done, f"shoald did not become ready:\n{self.log}"
-
-    async def _ready(self) -> None:
         async with aiohttp.ClientSession() as session:
-            while True:
-                with suppress(aiohttp.ClientError):
-                    async with session.get(f"{self.url}/readyz") as answer:
-                        if answer.status == 200:
-                            return
-                await asyncio.sleep(0.02)  # another process: there is nothing here to wait on
+            ready = poll(lambda: is_ok(session, f"{self.url}/readyz"), 0.02)
+            assert await unless_exited(self._process, ready, READY_S), (
+                f"shoald did not become ready:\n{self.log}"
+            )
 
     async def ended(self) -> int:
         """Wait for the end of the process; the result is its exit code."""
@@ -136,3 +132,97 @@ def by_stream(events: list[dict[str, Any]]) -> Iterator[tuple[str, list[dict[str
     for event in events:
         streams.setdefault(event["stream_id"], []).append(event)
     yield from streams.items()
+
+
+class Board:
+    """A `shoald` process for tests that have no event loop."""
+
+    def __init__(self, place: Place, places: list[Place]) -> None:
+        self.name, self.url, self.data_dir = place.node_id, place.url, place.data_dir
+        self._command = shoald_command(place.data_dir, place.listen, cluster_options(place, places))
+
+    def start(self) -> None:
+        self.process = subprocess.Popen(
+            self._command, env=clean_environ() | {"SHOAL_DISCOVERY_DEVICE_PORT": "0"}, stdout=subprocess.PIPE
+        )
+        assert b"ready" in self.process.stdout.readline()
+
+    def kill(self) -> None:
+        with self.process:
+            self.process.kill()
+
+    def call(self, method: str, path: str, body=None):
+        data = None if body is None else json.dumps(body).encode()
+        request = Request(self.url + path, data, {"Content-Type": "application/json"}, method=method)  # noqa: S310 - our board
+        with urlopen(request) as answer:  # noqa: S310 - our board
+            return json.loads(answer.read() or "null")
+
+
+@contextmanager
+def running(directory: Path, *names: str) -> Iterator[list[Board]]:
+    """One board, or a cluster."""
+    places = places_on_free_ports(directory, names)
+    boards = [Board(place, places) for place in places]
+    with ExitStack() as stack:
+        for board in boards:
+            stack.callback(board.kill)
+            board.start()
+        yield boards
+
+
+@asynccontextmanager
+async def up(data_dir: Path, *options: str, listen: str | None = None) -> AsyncIterator[Process]:
+    """`shoal up` in a session of its own; nothing of it outlives the block."""
+    address = listen or f"127.0.0.1:{free_port()}"
+    command = ("-m", "shoal_host.cli", "up", "--data-dir", str(data_dir), "--listen", address, *options)
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, *command, stdout=PIPE, stderr=PIPE, env=clean_environ(), start_new_session=True
+    )
+    try:
+        yield process
+    finally:
+        children = family(process) if process.returncode is None else []
+        for one in children:
+            one.kill()
+        await process.wait()
+
+
+def family(process: Process) -> list[psutil.Process]:
+    """The process and what it started."""
+    me = psutil.Process(process.pid)
+    return [me, *me.children(recursive=True)]
+
+
+async def line_of(process: Process, *, having: str = "") -> str:
+    """The next line on stdout that has this in it."""
+    assert process.stdout is not None
+    assert process.stderr is not None
+    seen = []
+    with suppress(TimeoutError):
+        async with asyncio.timeout(PATIENCE_S):
+            while line := (await process.stdout.readline()).decode():
+                if having in line:
+                    return line.rstrip()
+                seen.append(line)
+    if process.returncode is None:
+        process.kill()
+    raise AssertionError(f"no line with {having!r}: {seen}, {(await process.stderr.read()).decode()}")
+
+
+def number(reading: str) -> int:
+    """The version of a reading's event."""
+    return int(reading.split("#")[1].split(maxsplit=1)[0])
+
+
+async def gone(processes: list[psutil.Process]) -> None:
+    """Wait until all have ended, by the handles the kernel gives."""
+    for one in processes:
+        try:
+            handle = os.pidfd_open(one.pid)
+        except ProcessLookupError:
+            continue
+        try:
+            ready, _, _ = await asyncio.to_thread(select.select, [handle], [], [], PATIENCE_S)
+            assert ready, f"{one} is still there"
+        finally:
+            os.close(handle)

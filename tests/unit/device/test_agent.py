@@ -25,8 +25,14 @@ from shoal.errors import (
 )
 from shoal.types import NewEvent
 from shoal_device import agent, readings
-from shoal_device.monitor import FAREWELL_S, Dependencies, Monitor, Settings
-from shoal_device.occurred_at import ASK_AGAIN_MS, OwnTimes
+from shoal_device.monitor import (
+    FAREWELL_S,
+    RETRY_OCCURRED_AT_MS,
+    Dependencies,
+    Monitor,
+    OccurredAtFallback,
+    Settings,
+)
 from shoal_device.outbox import Outbox
 from shoal_device.readings import PsutilBoard, Reading, Space, measured
 
@@ -248,20 +254,20 @@ async def test_a_store_before_its_update_is_confirmed_gets_readings_without_time
         assert stream.appends == 12  # refused once
         stream.confirmed = True
         stream.failures = [Timeout("no answer", outcome="unknown")]
-        await bench.time.advance(ASK_AGAIN_MS)
-        assert stream.numbers() == list(range(11 + ASK_AGAIN_MS // 1000))
+        await bench.time.advance(RETRY_OCCURRED_AT_MS)
+        assert stream.numbers() == list(range(11 + RETRY_OCCURRED_AT_MS // 1000))
         assert stream.events[-12].occurred_at is None
         assert stream.events[-1].occurred_at is not None
 
 
 async def test_a_batch_that_was_sent_without_times_is_repeated_without_them() -> None:
     stream, time = EarlierStream(), VirtualTime()
-    sink, batch = OwnTimes(stream, time), [NewEvent("e", {}, event_id="0", occurred_at=1)]
+    sink, batch = OccurredAtFallback(stream, time), [NewEvent("e", {}, event_id="0", occurred_at=1)]
     stream.failures = [Timeout("no answer", outcome="unknown")]
     with pytest.raises(Timeout):
         await sink.append("board-n1", -2, batch)
     stream.confirmed = True
-    time.now_ms += ASK_AGAIN_MS
+    time.now_ms += RETRY_OCCURRED_AT_MS
     sent = list[Sequence[NewEvent]]()
     stream._store = lambda _stream_id, events: sent.append(events)  # type: ignore[method-assign]
     await sink.append("board-n1", -2, batch)

@@ -11,7 +11,8 @@ import pytest
 
 from shoal.errors import ConfigError
 from shoal.security.identity import load_identity
-from shoal_host.commands.dev.up_cluster import LocalCluster
+from shoal_host.commands.dev.up_cluster import run_keys
+from shoal_host.local.cluster import LocalCluster
 from shoal_host.local.cluster_layout import (
     Place,
     boards_in,
@@ -63,22 +64,22 @@ async def test_keys_kill_and_start_and_pause_and_continue(boards) -> None:
     assert [boards.nodes[number].node_id for number in (0, 1)] == ["n1", "n2"]
     assert await answers(boards, 0)
     assert await answers(boards, 1)
-    assert "n2 was killed and stays down" in await boards.obey("k2\n")
+    assert "n2 was killed and stays down" in await run_keys(boards, "k2\n")
     assert not await answers(boards, 1)
     assert await answers(boards, 0)
-    assert "n2 is down" in await boards.obey("p2")
-    assert "n2 is back" in await boards.obey("s2")
+    assert "n2 is down" in await run_keys(boards, "p2")
+    assert "n2 is back" in await run_keys(boards, "s2")
     assert await answers(boards, 1)
-    assert "n2 runs already" in await boards.obey("s2")
-    assert "n1 is paused" in await boards.obey("p1")
+    assert "n2 is already running" in await run_keys(boards, "s2")
+    assert "n1 is paused" in await run_keys(boards, "p1")
     await asyncio.to_thread(  # until it is stopped
         os.waitid, os.P_PID, boards.nodes[0].child.process.pid, os.WSTOPPED | os.WNOWAIT
     )
-    assert "n1 goes on" in await boards.obey("c1")
+    assert "n1 continues" in await run_keys(boards, "c1")
     assert await answers(boards, 0)
     for nonsense in ("", "k", "k3", "x1", "k0", "kill 1"):
-        assert "a board from 1 to 2" in await boards.obey(nonsense)
-    await boards.obey("p1")  # one that is paused is stopped too
+        assert "a node from 1 to 2" in await run_keys(boards, nonsense)
+    await run_keys(boards, "p1")  # one that is paused is stopped too
 
 
 async def test_a_board_that_ends_by_itself_stays_down_and_is_told(boards, capsys) -> None:
@@ -89,7 +90,7 @@ async def test_a_board_that_ends_by_itself_stays_down_and_is_told(boards, capsys
     assert "n1 was ended by signal 9" in told
     assert "the others go on" in told
     assert await answers(boards, 1)
-    assert "n1 is back" in await boards.obey("s1")
+    assert "n1 is back" in await run_keys(boards, "s1")
 
 
 async def test_when_one_cannot_start_none_stays(tmp_path) -> None:

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import shutil
-import time
 from collections.abc import Awaitable, Callable
 from itertools import count
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 
+from shoal_host.bench.harness.processes import call
 from shoal_host.bench.harness.rows import Row
 
+T = TypeVar("T")
 PHASES: Final = 3
 
 
@@ -120,7 +121,6 @@ class Bench:
         self._build_large = build_large
         self._large: Large | None = None
         self._numbers = count()
-        self._began = time.monotonic()
 
     def fresh(self, name: str) -> Path:
         """A directory of its own for a phase."""
@@ -131,6 +131,18 @@ class Bench:
     def done_with(self, path: Path) -> None:
         """Give the space of a phase back."""
         shutil.rmtree(path)
+
+    async def run_job(self, kind: type[T], job: Callable[..., Any], *arguments: Any) -> T:
+        """Run a job in a new process, passing it a temporary directory before `arguments`. Raises JobFailed."""
+        directory = self.fresh(job.__name__)
+        try:
+            return await call(kind, job, str(directory), *arguments)
+        finally:
+            self.done_with(directory)
+
+    async def run_phases(self, kind: type[T], job: Callable[..., Any], *arguments: Any) -> list[T]:
+        """Run a job once for each phase."""
+        return [await self.run_job(kind, job, *arguments) for _ in range(PHASES)]
 
     async def large(self) -> Large:
         """The large store, closed cleanly."""

@@ -6,20 +6,25 @@ It runs in a process of its own, so that it shares no interpreter lock with the 
 from __future__ import annotations
 
 import asyncio
+import gc
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
 import msgspec
 
 from shoal.base.futures import fail
-from shoal_host.bench.harness.loops import best_loop, run_on
+from shoal_host.bench.harness.processes import on_best_loop
 from shoal_host.bench.harness.rows import percentile
 from shoal_host.bench.harness.workload import COMMON_TYPE, RARE_TYPE, payload
 
 _encode: Final = msgspec.json.Encoder().encode
 _HEAD_END: Final = b"\r\n\r\n"
 _CREATED: Final = b"HTTP/1.1 201"
+WARM_UP_S: Final = 0.3
+
+Append = Callable[[], Awaitable[object]]
+"""Appends the next event of one writer's stream; returns when it is durable on a majority."""
 
 
 class Load(msgspec.Struct, frozen=True):
@@ -103,17 +108,9 @@ def request(method: str, path: str, body: bytes = b"", accept: str = "*/*") -> b
     return head.encode() + body
 
 
-def run_load(port: int, connections: int, seconds: float, prefix: str) -> Load:
-    """Job: every connection appends one event after another to a stream of its own."""
-    return run_load_on([port], connections, seconds, prefix)
-
-
-def run_load_on(ports: list[int], connections: int, seconds: float, prefix: str) -> Load:
-    """Job: the same, the connections spread over several boards."""
-    return run_on(best_loop(), _load(ports, connections, seconds, prefix))
-
-
-async def _load(ports: list[int], connections: int, seconds: float, prefix: str) -> Load:
+@on_best_loop
+async def run_load(ports: list[int], connections: int, seconds: float, prefix: str) -> Load:
+    """Job: each connection appends single events to its own stream. The connections are spread over `ports`."""
     end = time.perf_counter() + seconds
 
     def appends(stream_id: str) -> Callable[[], bytes | None]:
@@ -130,8 +127,12 @@ async def _load(ports: list[int], connections: int, seconds: float, prefix: str)
 
         return next_request
 
+    return await _measure(_converse(ports, [appends(f"{prefix}-{number}") for number in range(connections)]))
+
+
+async def _measure(requests: Awaitable[list[float]]) -> Load:
     began, cpu = time.perf_counter(), time.process_time()
-    took = await _converse(ports, [appends(f"{prefix}-{number}") for number in range(connections)])
+    took = await requests
     elapsed = time.perf_counter() - began
     busy = (time.process_time() - cpu) / elapsed
     return Load(len(took), len(took) / elapsed, percentile(took, 50), percentile(took, 99), busy)
@@ -152,15 +153,12 @@ async def _converse(ports: list[int], clients: list[Callable[[], bytes | None]])
     return [took for protocol in protocols for took in protocol.took_s]
 
 
-def fill_by_http(port: int, events: int, rare: int, long_stream: str, long_events: int) -> float:
+@on_best_loop
+async def fill_by_http(port: int, events: int, rare: int, long_stream: str, long_events: int) -> float:
     """Job: append so many events, 1,000 at a time over 4 connections; seconds it took.
 
     The first `long_events` go to one stream, the others to a hundred; `rare` ones are spread evenly.
     """
-    return run_on(best_loop(), _fill(port, events, rare, long_stream, long_events))
-
-
-async def _fill(port: int, events: int, rare: int, long_stream: str, long_events: int) -> float:
     blocks = iter(range(0, events, 1_000))
     every = events // rare
 
@@ -180,3 +178,24 @@ async def _fill(port: int, events: int, rare: int, long_stream: str, long_events
     began = time.perf_counter()
     await _converse([port], [next_request] * 4)
     return time.perf_counter() - began
+
+
+async def drive(appends: Sequence[Append], seconds: float) -> Load:
+    """Warm up, then let all append for so long. Raises what a writer raised."""
+    await _run(appends, min(WARM_UP_S, seconds))
+    gc.collect()
+    return await _measure(_run(appends, seconds))
+
+
+async def _run(appends: Sequence[Append], seconds: float) -> list[float]:
+    """Run the writers and return the latency of each append."""
+    took: list[float] = []
+    end = time.perf_counter() + seconds
+
+    async def write(append: Append) -> None:
+        while (at := time.perf_counter()) < end:
+            await append()
+            took.append(time.perf_counter() - at)
+
+    await asyncio.gather(*map(write, appends))
+    return took

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import socket
 import sys
 import time
 from asyncio.subprocess import DEVNULL, PIPE, Process
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from functools import wraps
+from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal, ParamSpec, TypeVar
 
 import msgspec
 
-from shoal_host.local import die_with_parent
+from shoal_host.local.children import poll, spawn, terminate, unless_exited
+from shoal_host.local.cluster_layout import shoald_arguments
 
 T = TypeVar("T")
+P = ParamSpec("P")
+Loop = Literal["asyncio", "uvloop"]
 READY_S: Final = 30.0
 STOP_S: Final = 30.0
 _LAST_BYTES: Final = 4_000
@@ -27,6 +30,30 @@ class JobFailed(Exception):
     """A benchmark process failed. The message names it and includes its last output."""
 
 
+def best_loop() -> Loop:
+    """The event loop that shoald uses."""
+    return "uvloop" if find_spec("uvloop") else "asyncio"
+
+
+def run_on(loop: Loop, main: Coroutine[Any, Any, T]) -> T:
+    """Run `main` on a new loop of that kind."""
+    if loop == "asyncio":
+        return asyncio.run(main)
+    import uvloop
+
+    return uvloop.run(main)
+
+
+def on_best_loop(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
+    """Turn a coroutine function into a job that runs on the event loop that shoald uses."""
+
+    @wraps(function)
+    def job(*arguments: P.args, **options: P.kwargs) -> T:
+        return run_on(best_loop(), function(*arguments, **options))
+
+    return job
+
+
 async def call(kind: type[T], function: Callable[..., Any], *arguments: Any) -> T:
     """The result of `function(*arguments)` run in a fresh process. Raises JobFailed.
 
@@ -34,7 +61,7 @@ async def call(kind: type[T], function: Callable[..., Any], *arguments: Any) -> 
     """
     text = msgspec.json.encode(arguments).decode()
     module, name = function.__module__, function.__name__
-    process = await _start(sys.executable, "-m", "shoal_host.bench.job", module, name, text, stdout=PIPE)
+    process = await spawn(sys.executable, "-m", "shoal_host.bench.job", module, name, text, stdout=PIPE)
     async with _ending(process):
         out, err = await process.communicate()
     if process.returncode != 0:
@@ -42,23 +69,22 @@ async def call(kind: type[T], function: Callable[..., Any], *arguments: Any) -> 
     return msgspec.json.decode(out.rstrip().rpartition(b"\n")[2], type=kind)
 
 
-@asynccontextmanager
-async def server(arguments: list[str], port: int, log: Path) -> AsyncIterator[int]:
-    """`python ARGUMENTS...` while the block runs, once its port answers; the value is its process id.
-
-    Raises JobFailed when it ends or does not listen in time.
-    """
-    async with program([sys.executable, *arguments], port, log) as pid:
-        yield pid
+def shoald(data_dir: Path, port: int) -> AbstractAsyncContextManager[int]:
+    """Run `shoald` for the duration of the block, and yield its process id. Raises JobFailed."""
+    command = [sys.executable, *shoald_arguments(data_dir, f"127.0.0.1:{port}")]
+    return program(command, port, data_dir.with_name(f"{data_dir.name}.log"))
 
 
 @asynccontextmanager
 async def program(command: list[str], port: int, log: Path) -> AsyncIterator[int]:
-    """The same for any program, named by its path."""
+    """Run a server for the duration of the block, and yield its process id once it listens on `port`.
+
+    Raises JobFailed if the server exits or does not listen in time.
+    """
     with log.open("wb") as stderr:
-        process = await _start(*command, stderr=stderr.fileno())
+        process = await spawn(*command, stderr=stderr.fileno())
     async with _ending(process):
-        if not await _listens(process, port):
+        if not await unless_exited(process, poll(lambda: _listens(port), 0.01), READY_S):
             raise JobFailed(f"{' '.join(command[:3])}: {_last_words(log.read_bytes())}")
         yield process.pid
 
@@ -80,51 +106,25 @@ async def first_line_after_s(*arguments: str) -> float:
     return took_s
 
 
-def free_port() -> int:
-    """A port that nobody listens on at the moment."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
-
-
-async def _start(*command: str, stdout: int = DEVNULL, stderr: int = PIPE) -> Process:
-    """Start a process that ends if the benchmark is killed. Its own session shields it from Ctrl-C."""
-    leashed = ("-I", "-S", die_with_parent.__file__, str(os.getpid()))
-    return await asyncio.create_subprocess_exec(
-        *(sys.executable, *leashed, *command),
-        stdin=DEVNULL,
-        stdout=stdout,
-        stderr=stderr,
-        start_new_session=True,
-    )
-
-
 @asynccontextmanager
 async def _ending(process: Process) -> AsyncIterator[None]:
     """However the block ends, the process is gone."""
     try:
         yield
     finally:
+        with suppress(asyncio.CancelledError):
+            await terminate(process, STOP_S)
         if process.returncode is None:
             with suppress(ProcessLookupError):
-                process.terminate()
-            try:
-                await asyncio.wait_for(process.wait(), STOP_S)
-            except (TimeoutError, asyncio.CancelledError):
-                with suppress(ProcessLookupError):
-                    process.kill()
-                await process.wait()
+                process.kill()
+            await process.wait()
 
 
-async def _listens(process: Process, port: int) -> bool:
-    deadline = time.monotonic() + READY_S
-    while process.returncode is None and time.monotonic() < deadline:
-        with suppress(OSError):
-            _, writer = await asyncio.open_connection("127.0.0.1", port)
-            writer.close()
-            return True
-        await asyncio.sleep(0.01)
+async def _listens(port: int) -> bool:
+    with suppress(OSError):
+        _, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.close()
+        return True
     return False
 
 

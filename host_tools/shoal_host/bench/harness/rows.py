@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, Self
 
 import msgspec
@@ -74,3 +74,11 @@ def percentile(values: list[float], percent: float) -> float:
     """A percentile of one or more values, which need not be sorted."""
     ordered = sorted(values)
     return ordered[min(len(ordered) - 1, int(len(ordered) * percent / 100))]
+
+
+def latency_details(phases: Sequence[Any]) -> dict[str, Spread]:
+    """The latency entries of a row's details, from phase results that have `p50_s` and `p99_s`."""
+    return {
+        "p50_ms": Spread.of(phase.p50_s * 1000 for phase in phases),
+        "p99_ms": Spread.of(phase.p99_s * 1000 for phase in phases),
+    }

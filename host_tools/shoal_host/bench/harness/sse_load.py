@@ -13,7 +13,7 @@ import msgspec
 
 from shoal.base.futures import fail
 from shoal_host.bench.harness.load import content_length, request
-from shoal_host.bench.harness.loops import best_loop, run_on
+from shoal_host.bench.harness.processes import on_best_loop
 from shoal_host.bench.harness.workload import COMMON_TYPE, payload
 
 CONSUMER: Final = "reader"
@@ -80,16 +80,11 @@ async def subscribe(port: int, name: str, pattern: str) -> None:
 # --- the producer
 
 
-def produce(
+@on_best_loop
+async def produce(
     port: int, subscription: str, seconds: float, rate: int, batch: int, connections: int
 ) -> Produced:
     """Job: append batches at this rate, or as fast as it goes, once the subscription has its consumer."""
-    return run_on(best_loop(), _produce(port, subscription, seconds, rate, batch, connections))
-
-
-async def _produce(
-    port: int, subscription: str, seconds: float, rate: int, batch: int, connections: int
-) -> Produced:
     await _consumer_there(port, subscription)
     began, cpu = time.perf_counter(), time.process_time()
     counts = await asyncio.gather(
@@ -130,12 +125,9 @@ async def _append(port: int, stream_id: str, seconds: float, rate: float, batch:
 # --- the reader
 
 
-def read(port: int, subscription: str, seconds: float, ack_every: int) -> Arrived:
+@on_best_loop
+async def read(port: int, subscription: str, seconds: float, ack_every: int) -> Arrived:
     """Job: count what is pushed for so long from the first event on, acking by position on another connection."""
-    return run_on(best_loop(), _read(port, subscription, seconds, ack_every))
-
-
-async def _read(port: int, subscription: str, seconds: float, ack_every: int) -> Arrived:
     wire = await Wire.open(port)
     path = f"/v1/subscriptions/{subscription}"
     _, pushed = await asyncio.get_running_loop().create_connection(Pushed, "127.0.0.1", port)

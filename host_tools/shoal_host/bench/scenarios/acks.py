@@ -9,10 +9,9 @@ from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
 
-from shoal_host.bench.harness.bench import PHASES, Bench
+from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.probe import Disk, mean_disk, probe_disk
-from shoal_host.bench.harness.processes import call
-from shoal_host.bench.harness.rows import Ratio, Row, Spread, percentile
+from shoal_host.bench.harness.rows import Ratio, Row, Spread, latency_details, percentile
 from shoal_host.bench.harness.workload import fill
 
 if TYPE_CHECKING:
@@ -43,12 +42,7 @@ class Acked(msgspec.Struct, frozen=True):
 
 async def acks(bench: Bench) -> list[Row]:
     """Acks one by one, of many subscriptions, in batches, and lazy."""
-    found: list[dict[Way, Acked]] = []
-    sizes = bench.sizes
-    for _ in range(PHASES):
-        directory = bench.fresh("acks")
-        found.append(await call(dict[Way, Acked], ack_phase, str(directory), sizes.ack_s, sizes.probe_s / 2))
-        bench.done_with(directory)
+    found = await bench.run_phases(dict[Way, Acked], ack_phase, bench.sizes.ack_s, bench.sizes.probe_s / 2)
     return [_row(way, [phase[way] for phase in found]) for way in WAYS]
 
 
@@ -58,8 +52,7 @@ def _row(way: Way, found: list[Acked]) -> Row:
     disk = Spread.of(phase.disk_rate for phase in found)
     details = {
         "journal_bytes_per_ack": Spread.of(phase.bytes for phase in found),
-        "p50_ms": Spread.of(phase.p50_s * 1000 for phase in found),
-        "p99_ms": Spread.of(phase.p99_s * 1000 for phase in found),
+        **latency_details(found),
         "ratio": ratio,
     }
     against = Ratio(ratio.median, "fdatasync rate", disk.median)

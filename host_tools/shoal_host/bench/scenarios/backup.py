@@ -14,9 +14,9 @@ import msgspec
 
 from shoal_host.bench.harness import load
 from shoal_host.bench.harness.bench import PHASES, Bench
-from shoal_host.bench.harness.processes import call, free_port
+from shoal_host.bench.harness.processes import call, shoald
 from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_most
-from shoal_host.bench.scenarios.http import shoald
+from shoal_host.local.cluster_layout import free_port
 
 _CONNECTIONS: Final = 8
 _SLOW_BYTES_S: Final = 1_000_000
@@ -77,7 +77,7 @@ async def rows(bench: Bench) -> list[Row]:
     copied: list[Saved] = []
     took: dict[str, list[float]] = {"alone": [], "fast": [], "slow": []}
     async with shoald(large.data_dir, port):
-        await call(load.Load, load.run_load, port, _CONNECTIONS, 0.3, f"{directory.name}-warm")
+        await call(load.Load, load.run_load, [port], _CONNECTIONS, 0.3, f"{directory.name}-warm")
         for _ in range(PHASES):
             for found, job, source in ((copied, copy, str(large.data_dir / "db")), (saved, save, port)):
                 path = directory / "saved"
@@ -125,7 +125,7 @@ def _beside(name: str, took_s: list[float], alone_s: list[float]) -> Row:
 
 async def _p99_s(port: int, seconds: float, stream: str, name: str) -> float:
     """The p99 latency of appends while backups are read in the given way."""
-    appending = call(load.Load, load.run_load, port, _CONNECTIONS, seconds, stream)
+    appending = call(load.Load, load.run_load, [port], _CONNECTIONS, seconds, stream)
     if name == "alone":
         return (await appending).p99_s
     pace = _SLOW_BYTES_S if name == "slow" else None

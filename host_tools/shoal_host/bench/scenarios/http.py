@@ -3,38 +3,30 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any, Final
 
 from shoal_host.bench.harness import load
 from shoal_host.bench.harness.bench import PHASES, Bench
-from shoal_host.bench.harness.loops import best_loop, run_on
 from shoal_host.bench.harness.probe import probe_disk
-from shoal_host.bench.harness.processes import call, free_port, server
-from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_least
+from shoal_host.bench.harness.processes import call, on_best_loop, program, shoald
+from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_least, latency_details
+from shoal_host.local.cluster_layout import free_ports
 
 _CONNECTIONS: Final = 64
 
 
-def shoald(data_dir: Path, port: int) -> AbstractAsyncContextManager[int]:
-    """Run the real `shoald` in its own process, and yield the process id."""
-    arguments = ["-m", "shoal", "--data-dir", str(data_dir), "--listen", f"127.0.0.1:{port}"]
-    return server(arguments, port, data_dir.with_name(f"{data_dir.name}.log"))
-
-
 def empty_server(directory: Path, port: int) -> AbstractAsyncContextManager[int]:
     """Run a bare aiohttp server on the event loop that shoald uses."""
-    arguments = ["-m", "shoal_host.bench.job", __name__, "serve_empty", f"[{port}]"]
-    return server(arguments, port, directory / "empty.log")
+    command = [sys.executable, "-m", "shoal_host.bench.job", __name__, "serve_empty", f"[{port}]"]
+    return program(command, port, directory / "empty.log")
 
 
-def serve_empty(port: int) -> None:
-    """Job: read each request's body and answer 201 with nothing, until killed."""
-    run_on(best_loop(), _serve_empty(port))
-
-
-async def _serve_empty(port: int) -> None:
+@on_best_loop
+async def serve_empty(port: int) -> None:
+    """Job: read the body of each request and respond with an empty 201, until the process is killed."""
     from aiohttp import web
 
     async def answer(request: web.BaseRequest) -> web.StreamResponse:
@@ -50,16 +42,18 @@ async def appends(bench: Bench) -> list[Row]:
     """64 keep-alive connections, 1 event per request."""
     directory = bench.fresh("http")
     sizes = bench.sizes
-    store_port, empty_port = free_port(), free_port()
+    store_port, empty_port = free_ports(2)
     ours: list[load.Load] = []
     empty: list[load.Load] = []
     disk = [probe_disk(directory, sizes.probe_s)]
     async with shoald(directory / "data", store_port), empty_server(directory, empty_port):
-        await call(load.Load, load.run_load, store_port, _CONNECTIONS, 0.3, "warm")
+        await call(load.Load, load.run_load, [store_port], _CONNECTIONS, 0.3, "warm")
         for phase in range(PHASES):
             for port, found in ((empty_port, empty), (store_port, ours)):
                 found.append(
-                    await call(load.Load, load.run_load, port, _CONNECTIONS, sizes.phase_s, f"stream-{phase}")
+                    await call(
+                        load.Load, load.run_load, [port], _CONNECTIONS, sizes.phase_s, f"stream-{phase}"
+                    )
                 )
             disk.append(probe_disk(directory, sizes.probe_s))
     bench.done_with(directory)
@@ -77,8 +71,7 @@ async def appends(bench: Bench) -> list[Row]:
             {
                 "ratio": ratio,
                 "empty_rate": against,
-                "p50_ms": Spread.of(one.p50_s * 1000 for one in ours),
-                "p99_ms": Spread.of(one.p99_s * 1000 for one in ours),
+                **latency_details(ours),
                 "client_cpu": Spread.of(one.client_cpu for one in ours),
                 "client_cpu_empty": Spread.of(one.client_cpu for one in empty),
                 "disk_rate": Spread.of(one.rate for one in disk),

@@ -14,10 +14,9 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from shoal_host.bench.harness.bench import Bench
-from shoal_host.bench.harness.processes import call
 from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_most
 from shoal_host.bench.harness.workload import append_for, new_events
-from shoal_host.bench.scenarios.memory import resident_bytes
+from shoal_host.bench.scenarios.footprint import resident_bytes
 
 if TYPE_CHECKING:
     from shoal.store.local import LocalStore
@@ -45,9 +44,7 @@ class Idle(msgspec.Struct, frozen=True):
 
 async def idle(bench: Bench) -> list[Row]:
     """Run 64 writers alternately on a store with 1,000 idle subscriptions and on one with none."""
-    directory, sizes = bench.fresh("idle"), bench.sizes
-    found = await call(Idle, idle_phases, str(directory), sizes.idle_pairs)
-    bench.done_with(directory)
+    found = await bench.run_job(Idle, idle_phases, bench.sizes.idle_pairs)
     alone = Spread.of(found.alone)
     ratios = [beside / other for beside, other in zip(found.beside, found.alone, strict=True)]
     collecting = found.collecting - found.collecting_before

@@ -16,9 +16,9 @@ import shoal_mp
 from shoal.store.api import Store
 from shoal.types import ANY_VERSION, NewEvent
 from shoal_host.bench.harness.bench import PHASES, Bench
-from shoal_host.bench.harness.processes import JobFailed, free_port
+from shoal_host.bench.harness.processes import JobFailed, shoald
 from shoal_host.bench.harness.rows import Ratio, Row, Spread
-from shoal_host.bench.scenarios.http import shoald
+from shoal_host.local.cluster_layout import free_port
 
 _NAME: Final = "microcontroller"
 _WHAT: Final = "59-byte events from MicroPython, in a heap of 64 KB"

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import importlib.util
+import sys
 import threading
 import time
 import uuid
@@ -22,10 +23,11 @@ import msgspec
 
 from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.probe import mean_disk, probe_disk
-from shoal_host.bench.harness.processes import call, free_port, server
-from shoal_host.bench.harness.rows import Ratio, Row, Spread, percentile
+from shoal_host.bench.harness.processes import program
+from shoal_host.bench.harness.rows import Ratio, Row, Spread, latency_details, percentile
 from shoal_host.bench.harness.workload import COMMON_TYPE, payload_json
 from shoal_host.bench.scenarios.writes import Phase, append_phase
+from shoal_host.local.cluster_layout import free_port
 
 _WARM_UP_S: Final = 0.1
 _SHAPES: Final = ((1, 1), (64, 1), (1, 100))
@@ -72,8 +74,7 @@ def _row(peer: Peer, writers: int, batch: int, ours: list[float], found: list[Ph
         Ratio(ratio.median, "shoal", Spread.of(ours).median),
         details={
             "ratio": ratio,
-            "p50_ms": Spread.of(phase.p50_s * 1000 for phase in found),
-            "p99_ms": Spread.of(phase.p99_s * 1000 for phase in found),
+            **latency_details(found),
             "disk_rate": Spread.of(phase.disk_rate for phase in found),
         },
     )
@@ -88,11 +89,7 @@ def _installed(peer: Peer) -> bool:
 
 
 async def _phase(bench: Bench, job: Callable[..., Any], writers: int, batch: int, extra: Any) -> Phase:
-    directory, sizes = bench.fresh("peer"), bench.sizes
-    try:
-        return await call(Phase, job, str(directory), writers, batch, sizes.phase_s, sizes.probe_s, extra)
-    finally:
-        bench.done_with(directory)
+    return await bench.run_job(Phase, job, writers, batch, bench.sizes.phase_s, bench.sizes.probe_s, extra)
 
 
 # --- a phase with threads
@@ -184,7 +181,7 @@ def _eventsourcing_writer(recorder: Any) -> Append:
 async def _umadb(bench: Bench, writers: int, batch: int) -> Phase:
     directory, port = bench.fresh("umadb"), free_port()
     arguments = ["-c", _SERVE_UMADB, "--listen", f"127.0.0.1:{port}", "--db-path", str(directory / "uma.db")]
-    async with server(arguments, port, directory / "umadb.log"):
+    async with program([sys.executable, *arguments], port, directory / "umadb.log"):
         found = await _phase(bench, umadb_phase, writers, batch, port)
     bench.done_with(directory)
     return found

@@ -7,9 +7,9 @@ from typing import Final
 
 from shoal_host.bench.harness import sse_load
 from shoal_host.bench.harness.bench import PHASES, Bench
-from shoal_host.bench.harness.processes import call, free_port
+from shoal_host.bench.harness.processes import call, shoald
 from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_least
-from shoal_host.bench.scenarios.http import shoald
+from shoal_host.local.cluster_layout import free_port
 
 _PACE: Final = 12_000
 _GOAL: Final = 10_000

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+import shoal
 from shoal_host.bench.harness.bench import PHASES, Bench
 from shoal_host.bench.harness.processes import call
 from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_least, at_most, percentile
@@ -29,13 +30,6 @@ class Reads(msgspec.Struct, frozen=True):
     plain: list[float]
     touched: list[float]
     raw: list[float]
-
-
-async def _filled(directory: Path, work: Callable[[LocalStore], Awaitable[None]]) -> None:
-    import shoal
-
-    async with shoal.open(data_dir=directory) as store:
-        await work(store)
 
 
 async def pages(bench: Bench) -> list[Row]:
@@ -60,13 +54,12 @@ async def pages(bench: Bench) -> list[Row]:
 
 async def fill_stream(directory: str, events: int) -> None:
     """Job: one stream, closed cleanly, so that reading it is reading the file."""
-    await _filled(Path(directory), lambda store: fill(store, STREAM, events))
+    async with shoal.open(data_dir=Path(directory)) as store:
+        await fill(store, STREAM, events)
 
 
 async def read_phases(directory: str, events: int, seconds: float) -> Reads:
     """Job: read the stream from its beginning to its end again and again."""
-    import shoal
-
     result = Reads([], [], [])
     async with shoal.open(data_dir=Path(directory)) as store:
         await _read_whole(store, events, touch=True)
@@ -153,8 +146,7 @@ def is_rare(position: int, every: int) -> bool:
 
 async def fill_mixed(directory: str, events: int, rare: int) -> None:
     """Job: a store whose rare events are spread evenly among the common ones."""
-
-    async def work(store: LocalStore) -> None:
+    async with shoal.open(data_dir=Path(directory)) as store:
         every = events // rare
         for start in range(0, events, _BLOCK):
             block = [
@@ -163,13 +155,9 @@ async def fill_mixed(directory: str, events: int, rare: int) -> None:
             ]
             await store.streams.append(f"stream-{start // _BLOCK % 10}", -2, block)
 
-    await _filled(Path(directory), work)
-
 
 async def type_phases(small: str, large: str, rare: int) -> ByType:
     """Job: both stores open, read in turns. The first read of each only warms the caches."""
-    import shoal
-
     result = ByType([], [])
     async with shoal.open(data_dir=Path(small)) as few, shoal.open(data_dir=Path(large)) as many:
         for turn in range(2 * PHASES + 1):
@@ -215,8 +203,6 @@ async def long_stream(bench: Bench) -> list[Row]:
 
 async def long_phases(directory: str, appends: int) -> LongStream:
     """Job: one append to the long stream, one to a new one, and so on."""
-    import shoal
-
     result = LongStream([], [])
     async with shoal.open(data_dir=Path(directory)) as store:
         at = await store.streams.get_version(LONG_STREAM)

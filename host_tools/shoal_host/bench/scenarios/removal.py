@@ -12,7 +12,6 @@ import msgspec
 
 from shoal.types import ANY_VERSION
 from shoal_host.bench.harness.bench import Bench
-from shoal_host.bench.harness.processes import call
 from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_most, percentile
 from shoal_host.bench.harness.workload import fill, new_events
 
@@ -40,9 +39,8 @@ class Removal(msgspec.Struct, frozen=True):
 
 async def rows(bench: Bench) -> list[Row]:
     """The p99 of appends during the removal, against that before and after it."""
-    directory, events = bench.fresh("removal"), bench.sizes.large_events // 2
-    found = await call(Removal, measure, str(directory), events, 4 * bench.sizes.phase_s)
-    bench.done_with(directory)
+    events = bench.sizes.large_events // 2
+    found = await bench.run_job(Removal, measure, events, 4 * bench.sizes.phase_s)
     ratio = found.p99_s / found.alone_p99_s
     return [
         Row(

@@ -13,7 +13,7 @@ from shoal.types import NO_STREAM
 from shoal_host.bench.harness.bench import PHASES, Bench
 from shoal_host.bench.harness.probe import mean_disk, probe_disk
 from shoal_host.bench.harness.processes import call
-from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_least, at_most, percentile
+from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_least, at_most, latency_details, percentile
 from shoal_host.bench.harness.workload import COMMON_TYPE, new_events
 
 if TYPE_CHECKING:
@@ -43,16 +43,9 @@ class Latency(msgspec.Struct, frozen=True):
 
 async def latency(bench: Bench) -> list[Row]:
     """Measure the time from an append until a waiting consumer's iterator yields the event."""
-    found: list[Latency] = []
     sizes = bench.sizes
-    for _ in range(PHASES):
-        directory = bench.fresh("latency")
-        found.append(await call(Latency, latency_phase, str(directory), sizes.latency_events, sizes.probe_s))
-        bench.done_with(directory)
-    p50, p99 = (
-        Spread.of(phase.p50_s * 1000 for phase in found),
-        Spread.of(phase.p99_s * 1000 for phase in found),
-    )
+    found = await bench.run_phases(Latency, latency_phase, sizes.latency_events, sizes.probe_s)
+    p50, p99 = latency_details(found).values()
     ratio = Spread.of(phase.p50_s / phase.disk_p50_s for phase in found)
     disk_ms = Spread.of(phase.disk_p50_s * 1000 for phase in found)
     targets = (

@@ -6,7 +6,7 @@ import asyncio
 import os
 import selectors
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -174,18 +174,13 @@ def append_slowly(data_dir: str, seconds: int) -> Wear:
 async def _append_slowly(data_dir: Path, seconds: int, clock: FakeClock) -> int:
     """Payload bytes, as the polls gave them."""
     import shoal
+    from shoal.node.node import Dependencies
 
     event_bytes = 0
-    async with shoal.open(data_dir=data_dir, means=_means(clock)) as store:
+    async with shoal.open(data_dir=data_dir, means=Dependencies(clock=clock)) as store:
         for second in range(seconds):
             clock.advance(1_000)
             await store.streams.append(f"stream-{second % _STREAMS}", -2, new_events(second, 1))
             (event,) = await store.streams.read_all(second)
             event_bytes += len(event.data_raw)
     return event_bytes
-
-
-def _means(clock: FakeClock) -> Any:
-    from shoal.node.node import Dependencies
-
-    return Dependencies(clock=clock)

@@ -13,10 +13,18 @@ from typing import Any, Final
 import msgspec
 
 from shoal_host.bench.harness.bench import PHASES, Bench
-from shoal_host.bench.harness.loops import Loop, best_loop, run_on
 from shoal_host.bench.harness.probe import mean_disk, probe_disk
-from shoal_host.bench.harness.processes import call
-from shoal_host.bench.harness.rows import Ratio, Row, Spread, Target, at_least, at_most, percentile
+from shoal_host.bench.harness.processes import Loop, best_loop, run_on
+from shoal_host.bench.harness.rows import (
+    Ratio,
+    Row,
+    Spread,
+    Target,
+    at_least,
+    at_most,
+    latency_details,
+    percentile,
+)
 from shoal_host.bench.harness.workload import append_for, payload_json
 
 _WARM_UP_S: Final = 0.1
@@ -65,17 +73,8 @@ async def _append_phase(directory: Path, writers: int, batch: int, seconds: floa
 
 async def phases(bench: Bench, writers: int, batch: int, *, loop: Loop = "asyncio") -> list[Phase]:
     """Several short phases, each with a store and a process of its own."""
-    found: list[Phase] = []
-    for _ in range(PHASES):
-        directory = bench.fresh("append")
-        sizes = bench.sizes
-        found.append(
-            await call(
-                Phase, append_phase, str(directory), writers, batch, sizes.phase_s, sizes.probe_s, loop
-            )
-        )
-        bench.done_with(directory)
-    return found
+    sizes = bench.sizes
+    return await bench.run_phases(Phase, append_phase, writers, batch, sizes.phase_s, sizes.probe_s, loop)
 
 
 async def one_writer(bench: Bench) -> list[Row]:
@@ -138,14 +137,10 @@ async def _batched(bench: Bench, batch: int, must: float) -> Row:
     """The ratio is of sustained rates: SQLite's commits are in both."""
     found: list[Phase] = []
     raw: list[float] = []
+    seconds, probe_s = bench.sizes.phase_s, bench.sizes.probe_s
     for _ in range(PHASES):  # alternating, so that both run under the same conditions
-        raw.append(await _raw(bench, 1))
-        directory = bench.fresh("append")
-        sizes = bench.sizes
-        found.append(
-            await call(Phase, append_phase, str(directory), 1, batch, sizes.phase_s, sizes.probe_s, "asyncio")
-        )
-        bench.done_with(directory)
+        raw.append(await bench.run_job(float, raw_phase, seconds, 1))
+        found.append(await bench.run_job(Phase, append_phase, 1, batch, seconds, probe_s, "asyncio"))
     rate = Spread.of(phase.rate for phase in found)
     ratio = Spread.of(phase.sustained / other for phase, other in zip(found, raw, strict=True))
     targets: tuple[Target, ...] = (
@@ -162,7 +157,7 @@ async def _batched(bench: Bench, batch: int, must: float) -> Row:
         {
             **_details(found),
             "raw_apsw_rate": Spread.of(raw),
-            "raw_apsw_250_rows_a_statement": await _raw(bench, 250),
+            "raw_apsw_250_rows_a_statement": await bench.run_job(float, raw_phase, seconds, 250),
         },
     )
 
@@ -171,8 +166,7 @@ def _details(found: list[Phase]) -> dict[str, Any]:
     return {
         "rate": Spread.of(phase.rate for phase in found),
         "sustained_rate": Spread.of(phase.sustained for phase in found),
-        "p50_ms": Spread.of(phase.p50_s * 1000 for phase in found),
-        "p99_ms": Spread.of(phase.p99_s * 1000 for phase in found),
+        **latency_details(found),
         "disk_rate": Spread.of(phase.disk_rate for phase in found),
     }
 
@@ -182,13 +176,6 @@ def _disk_rate(found: list[Phase]) -> float:
 
 
 # --- raw SQLite
-
-
-async def _raw(bench: Bench, rows_per_statement: int) -> float:
-    directory = bench.fresh("raw")
-    rate = await call(float, raw_phase, str(directory), bench.sizes.phase_s, rows_per_statement)
-    bench.done_with(directory)
-    return rate
 
 
 def raw_phase(directory: str, seconds: float, rows_per_statement: int) -> float:

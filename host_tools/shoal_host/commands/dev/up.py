@@ -17,7 +17,7 @@ from shoal.system.safe_output import forget_unprinted
 from shoal_host.arguments.options import DEFAULT_URL, data_dir_option, json_option
 from shoal_host.commands.dev.up_cluster import up_cluster
 from shoal_host.local.agent import LocalAgent, show_readings
-from shoal_host.local.children import Child
+from shoal_host.local.children import Child, discard
 from shoal_host.local.cluster_layout import boards_in
 from shoal_host.local.node import (
     STOP_S,
@@ -94,6 +94,7 @@ def up(
     there = boards_in(data_dir)
     if there not in {0, nodes}:
         raise ConfigError("--nodes", f"{data_dir} holds a cluster of {there} boards, write --nodes {there}")
+    heard = _log if logs else discard
     if nodes > 1:
         up_cluster(
             data_dir.absolute(),
@@ -101,13 +102,12 @@ def up(
             nodes,
             agent_interval_s=interval if agent else None,
             open_page=open_page,
-            logs=logs,
+            heard=heard,
             as_json=as_json,
         )
         return
     require_free(listen, "make run ARGS='--listen {}'" if from_make else "--listen {}")
     require_unused(data_dir)
-    heard = _log if logs else _ignore
     board = _Board(
         data_dir.absolute(), listen, heard, interval if agent else None, open_page=open_page, as_json=as_json
     )
@@ -223,7 +223,3 @@ class _Board:
 
 def _log(line: str) -> None:
     note(one_line(line))
-
-
-def _ignore(line: str) -> None:
-    """Keep quiet: what matters is shown when a process ends."""

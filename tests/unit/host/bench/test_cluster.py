@@ -9,11 +9,10 @@ from types import SimpleNamespace
 import pytest
 
 from shoal_host.bench.catalogue import CLUSTER, SCENARIOS
-from shoal_host.bench.harness.load import Load, _converse, post
-from shoal_host.bench.harness.processes import free_port, program
+from shoal_host.bench.harness.load import Append, Load, _converse, drive, post
+from shoal_host.bench.harness.processes import program
 from shoal_host.bench.harness.rows import Row
 from shoal_host.bench.scenarios.cluster import (
-    closed_loop,
     comparison,
     disks,
     embedded,
@@ -22,6 +21,7 @@ from shoal_host.bench.scenarios.cluster import (
     outage_clients,
     outages,
 )
+from shoal_host.local.cluster_layout import free_port
 from tests.support.fakes.tcp_server import tcp_server
 
 
@@ -105,7 +105,7 @@ def test_a_server_is_looked_for_where_it_may_be(monkeypatch: pytest.MonkeyPatch,
 async def test_every_writer_awaits_its_answer_before_the_next() -> None:
     under_way = [0, 0]
 
-    def writer(number: int) -> closed_loop.Append:
+    def writer(number: int) -> Append:
         async def append() -> None:
             under_way[number] += 1
             assert under_way[number] == 1
@@ -114,7 +114,7 @@ async def test_every_writer_awaits_its_answer_before_the_next() -> None:
 
         return append
 
-    found = await closed_loop.drive([writer(0), writer(1)], 0.2)
+    found = await drive([writer(0), writer(1)], 0.2)
     assert found.requests > 2
     assert found.p50_s <= found.p99_s
 
@@ -124,7 +124,7 @@ async def test_what_a_writer_raises_ends_the_load() -> None:
         raise RuntimeError("etcd has it already")
 
     with pytest.raises(RuntimeError, match="already"):
-        await closed_loop.drive([append], 0.2)
+        await drive([append], 0.2)
 
 
 async def test_connections_are_spread_over_the_boards() -> None:

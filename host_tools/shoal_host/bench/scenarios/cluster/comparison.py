@@ -6,7 +6,6 @@ clients.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from pathlib import Path
@@ -19,7 +18,7 @@ from shoal_host.bench.harness.bench import PHASES, Bench
 from shoal_host.bench.harness.load import Load
 from shoal_host.bench.harness.probe import probe_disk
 from shoal_host.bench.harness.processes import call
-from shoal_host.bench.harness.rows import Ratio, Row, Spread, Target, at_least
+from shoal_host.bench.harness.rows import Ratio, Row, Spread, Target, at_least, latency_details
 from shoal_host.bench.scenarios.cluster import etcd, nats, shoal_nodes
 
 CONNECTIONS: Final = 64
@@ -67,19 +66,17 @@ async def appends(bench: Bench) -> list[Row]:
     found: dict[str, list[Load]] = {name: [] for name in (*_OURS, *(rival.name for rival in there))}
     disk = []
     async with AsyncExitStack() as stack:
-        where = await asyncio.to_thread(shoal_nodes.places, directory)
+        where = await shoal_nodes.places(directory)
         await stack.enter_async_context(shoal_nodes.boards(where))
         jobs: list[tuple[str, Callable[..., Any], Any]] = [
-            ("cluster-http", load.run_load_on, shoal_nodes.ports_of(where)),
+            ("cluster-http", load.run_load, shoal_nodes.ports_of(where)),
             ("cluster-connect", shoal_nodes.run_connect, [place.url for place in where]),
         ]
         for rival in there:
             (directory / rival.name).mkdir()
             ports = await stack.enter_async_context(rival.servers(directory / rival.name))
             jobs.append((rival.name, rival.job, ports))
-        await call(
-            Load, load.run_load_on, shoal_nodes.ports_of(where), CONNECTIONS, sizes.phase_s / 2, "warm"
-        )
+        await call(Load, load.run_load, shoal_nodes.ports_of(where), CONNECTIONS, sizes.phase_s / 2, "warm")
         for phase in range(PHASES):
             disk.append(probe_disk(directory, sizes.probe_s).rate)
             for name, job, target in jobs:
@@ -124,7 +121,6 @@ def _rival_row(rival: Rival, found: dict[str, list[Load]], rates: dict[str, Spre
 
 def _details(found: list[Load]) -> dict[str, Any]:
     return {
-        "p50_ms": Spread.of(one.p50_s * 1000 for one in found),
-        "p99_ms": Spread.of(one.p99_s * 1000 for one in found),
+        **latency_details(found),
         "client_cpu": Spread.of(one.client_cpu for one in found),
     }

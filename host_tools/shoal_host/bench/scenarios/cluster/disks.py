@@ -115,7 +115,7 @@ async def _lab(directory: Path) -> AsyncIterator[LabCluster]:
     from shoal_host.lab.network import Proxies
 
     died: list[str] = []
-    where = await asyncio.to_thread(shoal_nodes.places, directory)
+    where = await shoal_nodes.places(directory)
     try:
         async with LabCluster(where, Proxies(()), died.append) as lab:
             yield lab

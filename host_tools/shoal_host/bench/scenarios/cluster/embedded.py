@@ -6,21 +6,32 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 
-from shoal_host.bench.harness.bench import PHASES, Bench
-from shoal_host.bench.harness.loops import best_loop, run_on
+from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.probe import Disk, probe_disk
-from shoal_host.bench.harness.processes import call
-from shoal_host.bench.harness.rows import Ratio, Row, Spread, Target, at_least, at_most, percentile
+from shoal_host.bench.harness.processes import on_best_loop
+from shoal_host.bench.harness.rows import (
+    Ratio,
+    Row,
+    Spread,
+    Target,
+    at_least,
+    at_most,
+    latency_details,
+    percentile,
+)
 from shoal_host.bench.harness.workload import append_for
-from shoal_host.bench.scenarios.cluster import pings, shoal_nodes
+from shoal_host.bench.scenarios.cluster import shoal_nodes
+from shoal_host.local.children import discard
 
 if TYPE_CHECKING:
     from shoal.cluster.cluster_node import ClusterNode
+    from shoal.peers.link import Link
     from shoal.store.local import LocalStore
     from shoal_host.local.cluster_layout import Place
 
@@ -30,6 +41,7 @@ _WARM_UP_S: Final = 0.3
 _PATIENCE_S: Final = 30
 _PAUSE_S: Final = 0.05
 _READS: Final = 300
+_numbers = count(1 << 40)  # far above the numbers of the transport's own pings
 
 
 class Shape(msgspec.Struct, frozen=True):
@@ -88,14 +100,42 @@ class Found(msgspec.Struct, frozen=True):
     reads: dict[Side, Reads]
 
 
+class Peer:
+    """Measures the round trip to a peer with a ping on the connection that carries Raft's messages.
+
+    The time includes framing, TLS, both event loops and the transport. It excludes the disk and Raft.
+    """
+
+    def __init__(self, member: ClusterNode, node_id: str) -> None:
+        self._dialler = member.transport._diallers[node_id]  # noqa: SLF001 - nothing else needs a ping timed so finely
+        self._before = self._dialler.answered
+        self._awaited: dict[int, asyncio.Future[None]] = {}
+        self._dialler.answered = self._answered  # type: ignore[method-assign]  # to hear of the pong at once
+
+    def _answered(self, link: Link, number: int) -> None:
+        awaited = self._awaited.pop(number, None)
+        if awaited is None:
+            self._before(link, number)
+        else:
+            awaited.set_result(None)
+
+    async def round_trip(self) -> float:
+        """Seconds until the pong is here. Raises ConnectionError while there is no connection."""
+        link = self._dialler.control
+        if link is None or not link.ready:
+            raise ConnectionError(f"there is no connection to {self._dialler.node_id}")
+        number = next(_numbers)
+        self._awaited[number] = asyncio.get_running_loop().create_future()
+        awaited = self._awaited[number]
+        began = time.perf_counter()
+        link.ping(number)
+        await awaited
+        return time.perf_counter() - began
+
+
 async def rows(bench: Bench) -> list[Row]:
     """Appends and linearizable reads, embedded, of a cluster of three."""
-    found = []
-    for _ in range(PHASES):
-        directory = bench.fresh("cluster")
-        sizes = bench.sizes
-        found.append(await call(Found, phase, str(directory), sizes.phase_s, sizes.probe_s))
-        bench.done_with(directory)
+    found = await bench.run_phases(Found, phase, bench.sizes.phase_s, bench.sizes.probe_s)
     made = [appends_row(shape, [one.appends[shape.name] for one in found]) for shape in SHAPES]
     return made + [reads_row(side, [one.reads[side] for one in found]) for side in SIDES]
 
@@ -113,8 +153,7 @@ def appends_row(shape: Shape, found: list[Done]) -> Row:
     disk = Spread.of(one.disk_rate for one in found)
     details = {
         "ratio": ratio,
-        "p50_ms": Spread.of(one.p50_s * 1000 for one in found),
-        "p99_ms": Spread.of(one.p99_s * 1000 for one in found),
+        **latency_details(found),
         "disk_rate": disk,
     }
     against = Ratio(ratio.median, "fdatasync rate", disk.median)
@@ -144,24 +183,22 @@ def reads_row(side: Side, found: list[Reads]) -> Row:
 # --- the job
 
 
-def phase(directory: str, seconds: float, probe_s: float) -> Found:
+@on_best_loop
+async def phase(directory: str, seconds: float, probe_s: float) -> Found:
     """Job: a new cluster; on the leader first, then leadership is handed over."""
-    return run_on(best_loop(), _phase(Path(directory), seconds, probe_s))
-
-
-async def _phase(directory: Path, seconds: float, probe_s: float) -> Found:
     appends: dict[str, Done] = {}
     reads: dict[Side, Reads] = {}
-    where = await asyncio.to_thread(shoal_nodes.places, directory)
+    place = Path(directory)
+    where = await shoal_nodes.places(place)
     async with member_beside(where) as (member, store):
-        peer = pings.Peer(member, where[1].node_id)
+        peer = Peer(member, where[1].node_id)
         for side in SIDES:
             await hand_over(member, where, side)
             reads[side] = await measure_reads(store, peer)
             for shape in SHAPES:
                 if shape.side == side:
                     appends[shape.name] = await measure_appends(
-                        store, shape, seconds, lambda: probe_disk(directory, probe_s)
+                        store, shape, seconds, lambda: probe_disk(place, probe_s)
                     )
     return Found(appends, reads)
 
@@ -176,7 +213,7 @@ async def measure_appends(store: LocalStore, shape: Shape, seconds: float, probe
     return Done(done.events / done.seconds, percentile(took, 50), percentile(took, 99), disk_rate)
 
 
-async def measure_reads(store: LocalStore, peer: pings.Peer) -> Reads:
+async def measure_reads(store: LocalStore, peer: Peer) -> Reads:
     """Alternate single reads and round trips, so that both run under the same conditions."""
     took: list[float] = []
     trips: list[float] = []
@@ -199,7 +236,7 @@ async def member_beside(where: list[Place]) -> AsyncIterator[tuple[ClusterNode, 
     """Run the first member in this process and the others as `shoald`."""
     from shoal.cluster.cluster_node import ClusterNode
     from shoal.config import load
-    from shoal_host.commands.dev.up_cluster import LocalCluster
+    from shoal_host.local.cluster import LocalCluster
     from shoal_host.local.cluster_layout import cluster_options
 
     own, others = where[0], where[1:]
@@ -213,7 +250,7 @@ async def member_beside(where: list[Place]) -> AsyncIterator[tuple[ClusterNode, 
         "seeds": [place.peer_listen for place in others],
         "tls_dir": str(own.tls_dir),
     }
-    running = LocalCluster(others, lambda _: None, lambda place, _: cluster_options(place, where))
+    running = LocalCluster(others, discard, lambda place, _: cluster_options(place, where))
     starting = asyncio.create_task(running.start())
     try:
         async with await ClusterNode.open(load(values, {}, None)) as member:

@@ -15,11 +15,9 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Final
 
-from shoal_host.bench.harness.load import Load
-from shoal_host.bench.harness.loops import best_loop, run_on
-from shoal_host.bench.harness.processes import program
+from shoal_host.bench.harness.load import Append, Load, drive
+from shoal_host.bench.harness.processes import on_best_loop, program
 from shoal_host.bench.harness.workload import payload_json
-from shoal_host.bench.scenarios.cluster.closed_loop import Append, drive
 from shoal_host.local.cluster_layout import free_ports
 
 NODES: Final = 3
@@ -57,12 +55,9 @@ async def servers(directory: Path) -> AsyncIterator[list[int]]:
         yield clients
 
 
-def run_load(ports: list[int], connections: int, seconds: float, prefix: str) -> Load:
+@on_best_loop
+async def run_load(ports: list[int], connections: int, seconds: float, prefix: str) -> Load:
     """Job: every client appends to a stream of its own."""
-    return run_on(best_loop(), _load(ports, connections, seconds, prefix))
-
-
-async def _load(ports: list[int], connections: int, seconds: float, prefix: str) -> Load:
     import aetcd
 
     async with AsyncExitStack() as stack:

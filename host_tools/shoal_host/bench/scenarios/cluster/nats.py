@@ -17,11 +17,9 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Final
 
-from shoal_host.bench.harness.load import Load
-from shoal_host.bench.harness.loops import best_loop, run_on
-from shoal_host.bench.harness.processes import JobFailed, program
+from shoal_host.bench.harness.load import Append, Load, drive
+from shoal_host.bench.harness.processes import JobFailed, on_best_loop, program
 from shoal_host.bench.harness.workload import payload_json
-from shoal_host.bench.scenarios.cluster.closed_loop import Append, drive
 from shoal_host.local.cluster_layout import free_ports
 
 NODES: Final = 3
@@ -88,12 +86,9 @@ async def _make_stream(port: int) -> None:
         await client.close()
 
 
-def run_load(ports: list[int], connections: int, seconds: float, prefix: str) -> Load:
+@on_best_loop
+async def run_load(ports: list[int], connections: int, seconds: float, prefix: str) -> Load:
     """Job: every client appends to a subject of its own."""
-    return run_on(best_loop(), _load(ports, connections, seconds, prefix))
-
-
-async def _load(ports: list[int], connections: int, seconds: float, prefix: str) -> Load:
     import nats
 
     async with AsyncExitStack() as stack:

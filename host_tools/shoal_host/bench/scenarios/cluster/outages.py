@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import time
 from typing import TYPE_CHECKING, Final
 
@@ -12,8 +13,7 @@ from shoal_host.bench.scenarios.cluster import shoal_nodes
 from shoal_host.bench.scenarios.cluster.outage_clients import Watched, clients, until
 
 if TYPE_CHECKING:
-    from shoal_host.commands.dev.up_cluster import LocalCluster
-    from shoal_host.local.cluster_layout import Place
+    from shoal_host.local.cluster import LocalCluster
 
 CLIENTS: Final = 6
 _PAUSE_S: Final = 1.5
@@ -26,17 +26,17 @@ async def killed(bench: Bench) -> list[Row]:
     """SIGKILL to the leader, and the time until an append that began later is answered."""
     took: list[float] = []
     directory = bench.fresh("killed")
-    where = await asyncio.to_thread(shoal_nodes.places, directory)
+    where = await shoal_nodes.places(directory)
     urls = [place.url for place in where]
     async with shoal_nodes.boards(where) as boards, clients(urls, CLIENTS, "killed") as watched:
         for trial in range(bench.sizes.kills):
             await asyncio.sleep(_PAUSE_S)
-            leader = await _leader(boards, where)
+            leader = await _leader(boards)
             moment = time.monotonic()
-            await boards.obey(f"k{leader}")
+            await boards.kill(leader)
             took.append(await _first_after(watched, moment))
             bench.say(f"    trial {trial + 1}: {took[-1]:.3f} s")
-            await boards.obey(f"s{leader}")
+            await boards.restart(leader)
             await boards.until_led()
     bench.done_with(directory)
     return [killed_row(took, watched.errors)]
@@ -63,19 +63,19 @@ async def paused(bench: Bench) -> list[Row]:
     gaps: list[float] = []
     hung = 0
     directory = bench.fresh("paused")
-    where = await asyncio.to_thread(shoal_nodes.places, directory)
+    where = await shoal_nodes.places(directory)
     urls = [place.url for place in where]
     async with shoal_nodes.boards(where) as boards, clients(urls, CLIENTS, "paused") as watched:
         for _ in range(bench.sizes.pauses):
             await asyncio.sleep(_PAUSE_S)
-            leader = await _leader(boards, where)
+            leader = await _leader(boards)
             moment = time.monotonic()
-            await boards.obey(f"p{leader}")
+            boards.nodes[leader].child.send_signal(signal.SIGSTOP)
             await asyncio.sleep(_PAUSED_S)
             end = time.monotonic()
             gaps.append(watched.longest_silence(moment, end))
             hung += sum(not any(a.began > moment for a in answers) for answers in watched.answers)
-            await boards.obey(f"c{leader}")
+            boards.nodes[leader].child.send_signal(signal.SIGCONT)
             await boards.until_led()
     bench.done_with(directory)
     return [paused_row(gaps, hung, watched.errors)]
@@ -94,10 +94,10 @@ def paused_row(gaps: list[float], hung: int, errors: list[str]) -> Row:
     )
 
 
-async def _leader(boards: LocalCluster, where: list[Place]) -> int:
-    """The leader's number, counted from 1 as `obey` expects. Raises Unavailable."""
+async def _leader(boards: LocalCluster) -> int:
+    """The leader's index. Raises Unavailable."""
     name = await boards.until_led()
-    return [place.node_id for place in where].index(name) + 1
+    return [place.node_id for place in boards.places].index(name)
 
 
 async def _first_after(watched: Watched, moment: float) -> float:

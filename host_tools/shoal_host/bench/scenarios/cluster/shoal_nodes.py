@@ -2,45 +2,37 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import count
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from shoal.errors import ShoalError
 from shoal.types import NO_STREAM
-from shoal_host.bench.harness.load import Load
-from shoal_host.bench.harness.loops import best_loop, run_on
-from shoal_host.bench.harness.processes import JobFailed
+from shoal_host.bench.harness.load import Append, Load, drive
+from shoal_host.bench.harness.processes import JobFailed, on_best_loop
 from shoal_host.bench.harness.workload import new_events
-from shoal_host.bench.scenarios.cluster.closed_loop import Append, drive
-from shoal_host.local.cluster_layout import Place, free_ports, issue_identities
+from shoal_host.local.children import discard
+from shoal_host.local.cluster_layout import Place, places_on_free_ports
 
 if TYPE_CHECKING:
     from shoal.client import RemoteStore
-    from shoal_host.commands.dev.up_cluster import LocalCluster
-
-NODES: Final = 3
+    from shoal_host.local.cluster import LocalCluster
 
 
-def places(directory: Path, nodes: int = NODES) -> list[Place]:
-    """Boards below `directory` on free ports, with certificates."""
-    ports = free_ports(2 * nodes)
-    names = [f"n{number + 1}" for number in range(nodes)]
-    identities = issue_identities(directory / "tls", names)
-    return [
-        Place(name, f"127.0.0.1:{http}", f"127.0.0.1:{peer}", directory / name, identities[name])
-        for name, http, peer in zip(names, ports[:nodes], ports[nodes:], strict=True)
-    ]
+async def places(directory: Path) -> list[Place]:
+    """Lay out three nodes below `directory`."""
+    return await asyncio.to_thread(places_on_free_ports, directory, ("n1", "n2", "n3"))
 
 
 @asynccontextmanager
 async def boards(where: list[Place]) -> AsyncIterator[LocalCluster]:
     """Run the boards, with an elected leader and their store, for the duration of the block. Raises JobFailed."""
-    from shoal_host.commands.dev.up_cluster import LocalCluster
+    from shoal_host.local.cluster import LocalCluster
 
-    running = LocalCluster(where, _ignore)
+    running = LocalCluster(where, discard)
     try:
         await running.start()
         await running.until_led()
@@ -56,16 +48,9 @@ def ports_of(where: list[Place]) -> list[int]:
     return [int(place.listen.rpartition(":")[2]) for place in where]
 
 
-def _ignore(line: str) -> None:
-    """What a board says is shown only when it fails."""
-
-
-def run_connect(urls: list[str], clients: int, seconds: float, prefix: str) -> Load:
+@on_best_loop
+async def run_connect(urls: list[str], clients: int, seconds: float, prefix: str) -> Load:
     """Job: a `shoal.connect` for each writer, each given one board, appends to a stream of its own."""
-    return run_on(best_loop(), _connect(urls, clients, seconds, prefix))
-
-
-async def _connect(urls: list[str], clients: int, seconds: float, prefix: str) -> Load:
     import shoal
 
     async with AsyncExitStack() as stack:

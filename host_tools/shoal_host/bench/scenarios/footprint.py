@@ -9,10 +9,10 @@ from typing import Final
 from shoal.config import Config
 from shoal_host.bench.harness import load
 from shoal_host.bench.harness.bench import Bench, Large
-from shoal_host.bench.harness.processes import call, free_port
+from shoal_host.bench.harness.processes import call, first_line_after_s, shoald
 from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_most
-from shoal_host.bench.scenarios.http import shoald
 from shoal_host.bench.scenarios.reads import LONG_STREAM
+from shoal_host.local.cluster_layout import free_port
 
 _MB: Final = 1_000_000
 _PAUSE_S: Final = 1.0
@@ -66,3 +66,41 @@ async def resident(bench: Bench) -> list[Row]:
             {"peak_mb": large.peak_bytes / _MB, "append_rate": large.events / large.seconds},
         ),
     ]
+
+
+async def first_append(bench: Bench) -> list[Row]:
+    """Start to first append, on an empty directory and on the large store, in turns."""
+    large = await bench.large()
+    bare: list[float] = []
+    new: list[float] = []
+    again: list[float] = []
+    for _ in range(bench.sizes.starts):
+        directory = bench.fresh("start")
+        bare.append(await first_line_after_s("-c", "print()"))
+        new.append(await _start(directory / "data"))
+        again.append(await _start(large.data_dir))
+        bench.done_with(directory)
+    python = Spread.of(bare)
+    first, reopened = Spread.of(new), Spread.of(again)
+    return [
+        Row(
+            "start",
+            "start of the process to its first append, durable",
+            "s",
+            first,
+            Ratio(first.median / python.median, "Python starting", python.median),
+            (at_most("0.6 s", first.median, 0.6),),
+        ),
+        Row(
+            "start-large",
+            f"the same on a store of {large.events:,} events",
+            "s",
+            reopened,
+            Ratio(reopened.median / first.median, "on nothing", first.median),
+            (at_most("within 0.2 s of that", reopened.median - first.median, 0.2),),
+        ),
+    ]
+
+
+async def _start(data_dir: Path) -> float:
+    return await first_line_after_s("-m", "shoal_host.bench.first_append", str(data_dir))

@@ -1,0 +1,127 @@
+"""Runs the nodes of one cluster as child processes, and kills, pauses and restarts them on request."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from shoal.errors import Unavailable
+from shoal_host.local.children import poll
+from shoal_host.local.cluster_layout import Place, cluster_options
+from shoal_host.local.node import (
+    READY_S,
+    STOP_S,
+    Died,
+    LocalNode,
+    info_of,
+    start_node,
+)
+from shoal_host.local.own_token import OWN_NAME, OwnToken
+from shoal_host.terminal.output import note
+
+_POLL_S: Final = 0.1
+
+Options = Callable[[Place, Sequence[Place]], list[str]]
+Heard = Callable[[str], None]
+
+
+class LocalCluster:
+    """Boards of one cluster, from start to stop. One that ends by itself stays down until it is started again."""
+
+    def __init__(self, places: Sequence[Place], heard: Heard, options: Options = cluster_options) -> None:
+        self.places = places
+        self._heard = heard
+        self._options = options
+        given = os.environ.get("SHOAL_TOKEN")
+        self._tokens = [OwnToken(p.data_dir, given, f"{OWN_NAME}, {p.node_id}") for p in places]
+        self._watching: dict[int, asyncio.Task[None]] = {}
+        self.nodes: dict[int, LocalNode] = {}
+
+    async def start(self) -> None:
+        """Start all at once, as they need each other, and wait until all are ready. Raises Died, Unavailable."""
+        numbers = range(len(self.places))
+        starting = [asyncio.create_task(self._start(number)) for number in numbers]
+        try:
+            for started in asyncio.as_completed(starting):
+                await started
+        except BaseException:
+            for task in starting:
+                task.cancel()
+            await asyncio.gather(*starting, return_exceptions=True)
+            raise
+
+    async def leader(self) -> str | None:
+        """Who leads, as far as those know that answer."""
+        return _leader_id(await self._infos())
+
+    async def until_led(self) -> str:
+        """Wait until there is a leader and every node has its stores, and return the leader. Raises Unavailable."""
+        try:
+            return await asyncio.wait_for(poll(self._leader_when_ready, _POLL_S), READY_S)
+        except TimeoutError:
+            raise Unavailable(
+                f"the nodes elected no leader within {READY_S:g} s; --logs shows their logs"
+            ) from None
+
+    async def _leader_when_ready(self) -> str | None:
+        infos = await self._infos()
+        # A token limited to some streams sees no stores. Nodes with tokens have run before, so their stores exist.
+        limited = any(token.text for token in self._tokens)
+        return _leader_id(infos) if all(info and (info["stores"] or limited) for info in infos) else None
+
+    async def _infos(self) -> list[dict[str, Any] | None]:
+        running = [node for node in self.nodes.values() if node.child.running]
+        return await asyncio.gather(*map(info_of, running))
+
+    async def stop(self) -> None:
+        """Stop all."""
+        for task in self._watching.values():
+            task.cancel()
+        for node in self.nodes.values():
+            node.child.send_signal(signal.SIGCONT)
+        await asyncio.gather(*(node.child.stop(STOP_S) for node in self.nodes.values()))
+        for token in self._tokens:
+            await asyncio.to_thread(token.revoke)
+
+    def kill_all(self) -> None:
+        """SIGKILL to all."""
+        for node in self.nodes.values():
+            node.child.kill()
+
+    async def kill(self, number: int) -> None:
+        """Kill a running node, counted from 0, and wait until it has exited."""
+        self._watching.pop(number).cancel()
+        self.nodes[number].child.kill()
+        await self.nodes[number].child.ended()
+
+    async def restart(self, number: int) -> None:
+        """Start a node that is down. It need not become ready, since there may be no quorum. Raises ShoalError."""
+        await self._start(number, alone=False)
+
+    async def _start(self, number: int, *, alone: bool = True) -> None:
+        place, token = self.places[number], self._tokens[number]
+        options = self._options(place, self.places)
+        node = await start_node(
+            place.data_dir, place.listen, token, self._heard, name=place.node_id, options=options, alone=alone
+        )
+        self.nodes[number] = node
+        self._watching[number] = asyncio.create_task(self._watch(node))
+
+    async def _watch(self, node: LocalNode) -> None:
+        code = await node.child.ended()
+        note(f"shoal: {Died(node.child, code)}\nthe others go on")
+
+
+def leader_index(infos: Sequence[dict[str, Any] | None]) -> int | None:
+    """The index of the `/v1/info` response from the leader. If several nodes claim to lead, the highest term wins."""
+    nodes = {number: info["node"] for number, info in enumerate(infos) if info}
+    leaders = [(node["term"], number) for number, node in nodes.items() if node["role"] == "leader"]
+    return max(leaders)[1] if leaders else None
+
+
+def _leader_id(infos: Sequence[Any]) -> str | None:
+    number = leader_index(infos)
+    return None if number is None else str(infos[number]["node"]["node_id"])
