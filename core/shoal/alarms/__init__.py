@@ -1,1 +1,5 @@
-"""Alarms: rules that the leader judges, and notifications by webhook, MQTT or e-mail."""
+"""Alarms: rules that the leader evaluates, and the state that it stores for them.
+
+Probes observe the store and the cluster, `evaluation` decides when an alarm fires, and `notify` delivers the
+notifications. See docs/design/alarms.md.
+"""

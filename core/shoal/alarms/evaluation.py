@@ -15,7 +15,7 @@ CALM_MS: Final = (0, 60_000, 300_000, 1_800_000)
 A single incident is thus over at once, while a value that hovers around the threshold keeps the alarm firing.
 """
 FORGET_MS: Final = 3_600_000
-"""When a condition has been false for this long, the count of firings begins again."""
+"""When a condition has been false for this long, the count of firings is reset."""
 SETTLE_MS: Final = 2_000
 """The age of an event counts only after this time, because the next part of a backlog may be about to arrive."""
 OVERFLOW_PAUSES_MS: Final = (0, 1_000, 5_000, 15_000, 60_000, 300_000)
@@ -25,9 +25,9 @@ NAME_CHARACTERS: Final = 80
 
 
 class Observation(NamedTuple):
-    """Whether the condition holds for a subject: a stream, a board or a subscription.
+    """Whether the condition holds for a subject: a stream, a node or a subscription.
 
-    `version` is that of a silent stream. By it, the next leader can tell whether the stream is still silent.
+    `version` is the version of a silent stream, which shows the next leader whether the stream is still silent.
     If the observation comes from an event, `age_ms` is the age of the event at `at_ms`, and `held_ms` is how long the
     condition had held when the event happened.
     """
@@ -45,12 +45,12 @@ class Observation(NamedTuple):
 class _Subject:
     latest: Observation
     since_ms: int
-    """Since when `latest.holds` has been what it is."""
+    """When `latest.holds` last changed."""
     firings: int = 0
 
 
 class Overflow:
-    """The subjects that would fire if there were room. `announced` is the number in the last notification."""
+    """The subjects that would fire without `MAX_FIRING`. `announced` is the number in the last notification."""
 
     def __init__(self, announced: int) -> None:
         self.subjects: dict[str, None] = {}
@@ -62,7 +62,7 @@ class Overflow:
         self._notices = self._noticed_ms = 0
 
     def add(self, subject: str) -> None:
-        """Take a subject. It is announced even if it has left again by then."""
+        """Add a subject. The next notification names it even if it has recovered by then."""
         if subject not in self.subjects:
             self.subjects[subject] = None
             if len(self._new) < MAX_SUBJECTS:
@@ -91,8 +91,8 @@ class Overflow:
 class Evaluator:
     """Evaluates the subjects of one alarm.
 
-    The other arguments say what was stored before a restart, or by another leader: the subjects that fire, since when
-    others have been waiting, and how many were beyond the limit.
+    The arguments after `for_ms` contain what was stored before a restart, or by another leader: the subjects that
+    fire, since when others have been waiting, and how many were beyond the limit.
     """
 
     def __init__(
@@ -127,29 +127,30 @@ class Evaluator:
         observed = {name: self._subjects[name].since_ms for name in self.holding if name not in self._firing}
         return self._restored | observed
 
-    def observe(self, seen: Observation) -> None:
-        """Take an observation. It stays valid until the next one of its subject."""
-        since_ms = self._restored.pop(seen.subject, seen.at_ms)
-        subject = self._subjects.get(seen.subject)
+    def observe(self, observation: Observation) -> None:
+        """Record an observation. It stays valid until the next one of its subject."""
+        since_ms = self._restored.pop(observation.subject, observation.at_ms)
+        subject = self._subjects.get(observation.subject)
         if subject is None:
-            if not seen.holds or self.full:
+            if not observation.holds or self.full:
                 return
-            subject = self._subjects[seen.subject] = _Subject(seen, since_ms)
-        if seen.holds != subject.latest.holds:
+            subject = self._subjects[observation.subject] = _Subject(observation, since_ms)
+        if observation.holds != subject.latest.holds:
             # A spike may begin and end between two calls of `changes`.
-            held_ms = seen.at_ms - subject.since_ms if seen.held_ms is None else seen.held_ms
+            held_ms = (
+                observation.at_ms - subject.since_ms if observation.held_ms is None else observation.held_ms
+            )
             self._fire_if_due(subject, held_ms)
-            self.overflow.subjects.pop(seen.subject, None)
-            subject.since_ms = seen.at_ms
-        subject.latest = seen
-        if seen.holds:
-            subject.since_ms = min(subject.since_ms, seen.at_ms - (seen.held_ms or 0))
-            if (
-                not self._for_ms
-            ):  # otherwise the next events, which may be here already, can still show a break
+            self.overflow.subjects.pop(observation.subject, None)
+            subject.since_ms = observation.at_ms
+        subject.latest = observation
+        if observation.holds:
+            subject.since_ms = min(subject.since_ms, observation.at_ms - (observation.held_ms or 0))
+            # With `for_ms`, wait for the next events, which may have arrived already and can still show a break.
+            if not self._for_ms:
                 self._fire_if_due(subject, 0)
         elif not subject.firings:
-            del self._subjects[seen.subject]
+            del self._subjects[observation.subject]
 
     def move_wait(self, name: str, held_ms: int) -> None:
         """Correct how long the condition had held at the latest observation, because of an earlier event."""
@@ -166,7 +167,7 @@ class Evaluator:
             subject.since_ms = min(subject.since_ms, since_ms)
 
     def changes(self, now_ms: int) -> list[Observation]:
-        """What has changed since the last call, in order. An observation that holds fired; any other is over."""
+        """The changes since the last call, in order. A subject fires if `holds` is true, and is over otherwise."""
         # A stored wait ends if its subject is not observed for some time, such as a member that has left.
         self._restored = {
             name: since for name, since in self._restored.items() if now_ms - since < self._for_ms + FORGET_MS

@@ -26,7 +26,7 @@ from shoal.types import NO_STREAM, Event, EventFilter, StreamsPage, timestamp
 PAGE: Final = 200
 FIRST_PAGE: Final = 4
 REPLAYED_EVENTS: Final = 10_000
-"""How many events a probe goes back at most: in the store for what was not evaluated yet, and in one stream."""
+"""The maximum number of past events that a probe reads, both in the store and in one stream."""
 SEARCHED_EVENTS: Final = 1_000
 """How far back a value is searched in a stream that the alarm neither names nor is known to follow."""
 READ_COST: Final = 10
@@ -34,7 +34,7 @@ READ_COST: Final = 10
 SCAN_COST: Final = 5_000
 """How much work one poll spends on the scan of streams, counted in events."""
 PAUSE_FACTOR: Final = 20
-"""An alarm about silence pauses this many times as long as it took to check its streams."""
+"""A silence probe pauses this many times as long as it took to check its streams."""
 LATE_WARNING_MS: Final = 600_000
 """A stream that gets only outdated readings for this long probably has a clock that was reset."""
 RESTART_REPORTS: Final = frozenset(
@@ -66,7 +66,7 @@ class _EventProbe(Probe[C]):
         )
 
     async def _now(self) -> WallReading:
-        """The time for the age of stored events. A clock that is not set counts as far as the store's last event."""
+        """The time from which ages are computed. If the clock is not set, it is at least that of the last event."""
         now = self._clock.wall()
         if now.quality != "unknown" or self._started:
             return now
@@ -76,10 +76,10 @@ class _EventProbe(Probe[C]):
             )
             return now._replace(epoch_us=max([now.epoch_us, *(event.epoch_us for event in page.events)]))
 
-    async def _recall(
+    async def _read_backward(
         self, stream_id: str, start: int | None, take: Callable[[Event], int | None], known: int = NO_STREAM
     ) -> None:
-        """Give `take` the matching events of a stream, going back from the version `start`, or from its end.
+        """Call `take` for each matching event of a stream, backward from the version `start` or from the end.
 
         `take` returns the time before which events cannot change its result, or None if no further event can. Versions up
         to `known` are left out.
@@ -112,7 +112,7 @@ class _EventProbe(Probe[C]):
                 count, read, events = min(4 * count, self._page), read + len(events), []
             if done:
                 return
-            await asyncio.sleep(0)  # a read from memory does not let other tasks run
+            await asyncio.sleep(0)  # a read from memory does not yield to other tasks
 
     async def _read_stream(
         self, stream_id: str, start: int | None, count: int, since: str | None
@@ -155,7 +155,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
     def __init__(self, condition: SilentCondition, state: AlarmState, sources: Sources) -> None:
         super().__init__(condition, state, sources, condition.stream, condition.types)
         # The evaluator does not wait, because a stream is reported as silent only after `for_ms`.
-        self.judge = Evaluator(0, state.firing, overflow=state.overflow)
+        self.evaluator = Evaluator(0, state.firing, overflow=state.overflow)
         self._fired_at = {name: incident.version for name, incident in state.firing.items()}
         self._silences: dict[str, _Silence] = {}
         self._unmatched_since_ms = self._stored_since_ms.get(condition.stream)
@@ -180,14 +180,14 @@ class SilenceProbe(_EventProbe[SilentCondition]):
         pattern, began_ms = self._condition.stream, self._now_ms()
         versions = await self._list()
         if versions is None:
-            self._tell(pattern, f"matches more than {MAX_SUBJECTS:,} streams: narrow it", holds=True)
+            self._observe_now(pattern, f"matches more than {MAX_SUBJECTS:,} streams: narrow it", holds=True)
             return
         self._silences = {name: each for name, each in self._silences.items() if name in versions}
         for stream_id, version in versions.items():
             if stream_id not in self._silences or version != self._silences[stream_id].version:
                 await self._check(stream_id, version)
             if self._silences[stream_id].lasted_ms(began_ms) >= self._for_ms:
-                self._report(stream_id, version)
+                self._report_silence(stream_id, version)
         if self._started:
             self.interval_s = max(Probe.interval_s, (self._now_ms() - began_ms) * PAUSE_FACTOR / 1000)
         self._started = True
@@ -196,17 +196,17 @@ class SilenceProbe(_EventProbe[SilentCondition]):
             self.warning = None if counted else f"{short(pattern)} {self._nothing} that counts"
             self._unmatched_since_ms = None
             if pattern not in versions:
-                self._tell(pattern, "matches streams now", holds=False)
+                self._observe_now(pattern, "matches streams now", holds=False)
         else:  # The pattern itself is silent. Otherwise nobody would notice a misspelt one.
             self.warning = f"no stream matches {short(pattern)}"
             if self._unmatched_since_ms is None:
                 self._unmatched_since_ms = began_ms
             if began_ms - self._unmatched_since_ms >= self._for_ms:
-                self._report(pattern, NO_STREAM)
+                self._report_silence(pattern, NO_STREAM)
         self._clear_all_but(versions or [pattern], "was deleted")
 
     async def _check(self, stream_id: str, version: int) -> None:
-        """Begin the wait again if the stream has a new event that did not happen before an earlier one."""
+        """Restart the wait if the stream has a new event that happened after all its earlier events."""
         silence, now = self._silences.get(stream_id) or _Silence(self._now_ms()), await self._now()
         newest: Event | None = None
         newest_us = EARLIEST_US
@@ -218,7 +218,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
                 newest, newest_us = event, time_of(event, now)
             return newest_us
 
-        await self._recall(stream_id, version, take, silence.version)
+        await self._read_backward(stream_id, version, take, silence.version)
         if newest is None:
             if stream_id not in self._silences:
                 silence.age_ms = await self._stream_age_ms(stream_id)
@@ -230,7 +230,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
                 # Regardless of the clock, a stream that fired before a restart needs a new event.
                 fired_at = self._fired_at.get(stream_id)
                 if silence.age_ms < self._for_ms and (fired_at is None or newest.version > fired_at):
-                    self._tell(stream_id, "gets events again", holds=False)
+                    self._observe_now(stream_id, "gets events again", holds=False)
         self._fired_at.pop(stream_id, None)
         silence.version = version
         self._silences[stream_id] = silence
@@ -244,14 +244,14 @@ class SilenceProbe(_EventProbe[SilentCondition]):
             (age_ms(event, self._clock.wall(), just_arrived=False) for event in page.events), default=0
         )
 
-    def _report(self, subject: str, version: int) -> None:
+    def _report_silence(self, subject: str, version: int) -> None:
         message = f"{short(subject)} {self._nothing} for {duration(self._for_ms)}"
-        self.judge.observe(
+        self.evaluator.observe(
             Observation(subject, holds=True, message=message, at_ms=self._now_ms(), version=version)
         )
 
     async def _list(self) -> dict[str, int] | None:
-        """The versions of the streams that match; None if they are too many."""
+        """The versions of the streams that match; None if there are too many."""
         found: dict[str, int] = {}
         after = None
         while True:
@@ -299,10 +299,10 @@ class ValueProbe(_EventProbe[ValueCondition]):
 
     async def _forget_deleted_streams(self) -> None:
         self._timelines.clear()  # a stream may have been created again; the others are rebuilt when needed
-        followed = {*self.judge.holding, *self._unreadable, *self._late_ms, self._stream_with_value}
+        followed = {*self.evaluator.holding, *self._unreadable, *self._late_ms, self._stream_with_value}
         for stream_id in filter(None, followed):
             if not await self._store.streams.exists(stream_id, consistency="local"):
-                self._tell(stream_id, "was deleted", holds=False)
+                self._observe_now(stream_id, "was deleted", holds=False)
                 self._unreadable.pop(stream_id, None)
                 self._late_ms.pop(stream_id, None)
                 if stream_id == self._stream_with_value:  # find out whether another stream has a value
@@ -314,7 +314,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
         while self.scanning and self._cost < SCAN_COST:
             if self._unscanned:
                 if self._unscanned[-1] not in self._timelines:
-                    await self._recall_timeline(self._unscanned[-1], None)
+                    await self._rebuild_timeline(self._unscanned[-1], None)
                 self._unscanned.pop()
             elif self._scan_after is None:
                 self.scanning = False
@@ -333,7 +333,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
                 if batch and self._ends_batch(batch[-1][0], event, len(batch)):
                     await self._take_batch(batch)
                 batch.append((event, value))
-            await asyncio.sleep(0)  # a read from memory does not let other tasks run
+            await asyncio.sleep(0)  # a read from memory does not yield to other tasks
         await self._take_batch(batch)
         self.position = after
 
@@ -367,7 +367,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
         self._has_events = True
         return self._fields.value(event, self._condition.field)
 
-    async def _recall_timeline(self, stream_id: str, start: int | None) -> None:
+    async def _rebuild_timeline(self, stream_id: str, start: int | None) -> None:
         """Rebuild a timeline from the events up to `position`. Only its latest reading is evaluated."""
         timeline, now = Timeline(), await self._now()
         latest: Event | None = None
@@ -388,11 +388,11 @@ class ValueProbe(_EventProbe[ValueCondition]):
             long_enough = timeline.held_ms(timeline.latest.time_us) >= self._for_ms
             return timeline.since_us if long_enough else timeline.cleared_us
 
-        await self._recall(stream_id, start, take)
+        await self._read_backward(stream_id, start, take)
         self._keep(stream_id, timeline)
         if latest is not None and timeline.latest is not None:
             if timeline.cleared_us > EARLIEST_US:
-                self.judge.move_wait(stream_id, 0)
+                self.evaluator.move_wait(stream_id, 0)
             held_ms = timeline.held_ms(timeline.latest.time_us)
             self._observe(stream_id, timeline.latest, held_ms, age_ms(latest, now, just_arrived=False))
 
@@ -402,7 +402,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
         live = time_us >= event.epoch_us
         if stream_id not in self._timelines:
             if event.version and (self._for_ms or not live or self._condition.compare(value) is None):
-                await self._recall_timeline(stream_id, event.version - 1)
+                await self._rebuild_timeline(stream_id, event.version - 1)
             else:
                 self._keep(stream_id, Timeline())
         timeline = self._timelines[stream_id]
@@ -420,7 +420,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
             now_ms = self._now_ms()
             self._late_ms[stream_id] = self._late_ms.get(stream_id, (now_ms, now_ms))[0], now_ms
         if timeline.since_us != since_us and timeline.latest is not None:
-            self.judge.move_wait(stream_id, timeline.held_ms(timeline.latest.time_us))
+            self.evaluator.move_wait(stream_id, timeline.held_ms(timeline.latest.time_us))
 
     def _keep(self, stream_id: str, timeline: Timeline) -> None:
         if len(self._timelines) >= MAX_SUBJECTS:
@@ -428,7 +428,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
         self._timelines[stream_id] = timeline
 
     def _observe(self, stream_id: str, reading: Reading, held_ms: int, age: int) -> None:
-        self.judge.observe(
+        self.evaluator.observe(
             Observation(stream_id, reading.holds, reading.message, self._now_ms(), None, held_ms, age)
         )
 

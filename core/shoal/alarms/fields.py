@@ -20,7 +20,7 @@ Value = str | float | bool | tuple[()] | None
 
 
 class FieldCache:
-    """Hold `reading` for as long as a page of events is in memory, so that all alarms together hold only one."""
+    """Field values by event. Hold the lock `reading` while a page of events is in memory, so only one page is."""
 
     def __init__(self) -> None:
         self.reading = asyncio.Lock()
@@ -28,7 +28,7 @@ class FieldCache:
         self._values: OrderedDict[int, dict[str, Value]] = OrderedDict()
 
     def watch(self, fields: Iterable[str]) -> None:
-        """Say which fields the alarms compare."""
+        """Set the fields that the alarms compare."""
         self._paths = {field: field_path(field, "field") for field in fields}
         self._values.clear()
 

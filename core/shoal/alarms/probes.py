@@ -18,27 +18,27 @@ from shoal.store.local import LocalStore
 C = TypeVar("C")
 
 
-class Boards(Protocol):
+class Members(Protocol):
     """The members of the cluster as the leader sees them, including itself."""
 
     def answering(self) -> Mapping[str, bool]:
-        """Whether each member answers, by node id."""
+        """Whether each member responds, by node id."""
 
     async def disk_percent(self, node_id: str) -> float | None:
-        """How full the disk of a member is; None if it does not answer."""
+        """How full the disk of a member is; None if it does not respond."""
 
 
 class Sources(NamedTuple):
-    """What probes look at."""
+    """The data sources of probes."""
 
     store: LocalStore
-    boards: Boards
+    members: Members
     clock: Clock
     fields: FieldCache
 
 
 class Probe(ABC, Generic[C]):
-    """Observes the condition of one alarm. Events up to `position` have been given to `judge`."""
+    """Observes the condition of one alarm. Events up to `position` have been passed to `evaluator`."""
 
     interval_s = 1.0
     scanning = False
@@ -46,24 +46,24 @@ class Probe(ABC, Generic[C]):
 
     def __init__(self, condition: C, state: AlarmState, sources: Sources) -> None:
         self._condition = condition
-        self._store, self._boards, self._clock, self._fields = sources
+        self._store, self._members, self._clock, self._fields = sources
         self._now_ms = self._clock.monotonic_ms
         self.position = state.position
         self.warning: str | None = None
-        """Why the condition cannot be checked as it was meant, such as a field that no event has."""
+        """Why the condition cannot be checked as intended, such as a field that no event has."""
         self._stored_since_us = dict(state.pending)
         self._stored_since_ms = self._stored_waits()
-        self.judge = Evaluator(state.rule.for_ms, state.firing, self._stored_since_ms, state.overflow)
+        self.evaluator = Evaluator(state.rule.for_ms, state.firing, self._stored_since_ms, state.overflow)
 
     @property
     def waiting_since_ms(self) -> dict[str, int]:
         """The waiting periods that the next leader needs to know."""
-        return self.judge.waiting_since_ms
+        return self.evaluator.waiting_since_ms
 
     def backdate(self, first_check_ms: int) -> None:
-        """Compute the waits that began before the first check again, because the clock has been set since."""
+        """Recompute the waits that began before the first check, after the clock has been set."""
         for name, since_ms in self._stored_waits().items():
-            self.judge.backdate(name, since_ms, first_check_ms)
+            self.evaluator.backdate(name, since_ms, first_check_ms)
 
     def _stored_waits(self) -> dict[str, int]:
         now_ms, now_us = self._now_ms(), self._clock.wall().epoch_us
@@ -73,25 +73,27 @@ class Probe(ABC, Generic[C]):
 
     @abstractmethod
     async def poll(self) -> None:
-        """Give the judge what is new. Raises ShoalError if the store cannot be read."""
+        """Pass new observations to the evaluator. Raises ShoalError if the store cannot be read."""
 
-    def _tell(self, subject: str, predicate: str, *, holds: bool) -> None:
-        self.judge.observe(Observation(subject, holds, f"{short(subject)} {predicate}", self._now_ms()))
+    def _observe_now(self, subject: str, predicate: str, *, holds: bool) -> None:
+        self.evaluator.observe(Observation(subject, holds, f"{short(subject)} {predicate}", self._now_ms()))
 
     def _clear_all_but(self, subjects: Collection[str], predicate: str) -> None:
-        for subject in self.judge.holding:
+        for subject in self.evaluator.holding:
             if subject not in subjects:
-                self._tell(subject, predicate, holds=False)
+                self._observe_now(subject, predicate, holds=False)
 
 
 class AwayProbe(Probe[AwayCondition]):
     """Checks which members respond to the leader."""
 
     async def poll(self) -> None:
-        members = self._boards.answering()
+        members = self._members.answering()
         self.warning = None if len(members) > 1 else "cannot fire: there is no other member to watch"
-        for node_id, answers in members.items():
-            self._tell(node_id, "answers again" if answers else "does not answer", holds=not answers)
+        for node_id, responds in members.items():
+            self._observe_now(
+                node_id, "responds again" if responds else "does not respond", holds=not responds
+            )
         self._clear_all_but(members, "has left the cluster")
 
 
@@ -101,13 +103,13 @@ class DiskProbe(Probe[DiskCondition]):
     interval_s = 10.0
 
     async def poll(self) -> None:
-        members = self._boards.answering()
-        used = await asyncio.gather(*map(self._boards.disk_percent, members))
+        members = self._members.answering()
+        used = await asyncio.gather(*map(self._members.disk_percent, members))
         missing = [node_id for node_id, percent in zip(members, used, strict=True) if percent is None]
         self.warning = f"has no value for the disk of {', '.join(missing)}" if missing else None
         for node_id, percent in zip(members, used, strict=True):
             if percent is not None:
-                self._tell(
+                self._observe_now(
                     node_id, f"uses {percent:.1f} % of its disk", holds=percent > self._condition.above
                 )
         self._clear_all_but(members, "has left the cluster")
@@ -122,9 +124,9 @@ class LagProbe(Probe[LagCondition]):
             stats = await self._store.subscriptions.stats(name)
         except NotFound:
             self.warning = f"there is no subscription {short(name)}"
-            self._tell(name, "does not exist as a subscription", holds=True)
+            self._observe_now(name, "does not exist as a subscription", holds=True)
         else:
             self.warning = None
             counted, above = stats.lag - stats.uncounted, self._condition.above
             if counted > above or stats.lag <= above:  # otherwise the next check continues the count
-                self._tell(name, f"is {counted:,} events behind", holds=counted > above)
+                self._observe_now(name, f"is {counted:,} events behind", holds=counted > above)

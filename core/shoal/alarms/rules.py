@@ -81,7 +81,7 @@ class LagCondition(_Condition, frozen=True, tag="lag"):
 
 
 class AwayCondition(_Condition, frozen=True, tag="away"):
-    """A member of the cluster does not answer the leader."""
+    """A member of the cluster does not respond to the leader."""
 
 
 AlarmCondition = SilentCondition | ValueCondition | DiskCondition | LagCondition | AwayCondition
@@ -146,7 +146,7 @@ def check_rule(rule: AlarmRule, former_targets: Sequence[str], limits: Limits) -
 
 
 def _meant_by(hidden: str, count: int, former_targets: Sequence[str]) -> list[str]:
-    """The targets that are shown as `hidden`. If several look alike, it cannot be told which of them is left out."""
+    """The targets that are shown as `hidden`. If several look alike, a list that omits one of them is refused."""
     meant = [url for url in former_targets if hide_secrets(url) == hidden]
     if len(meant) != count:
         raise ValueError("it is not known what *** in this target stands for: give the whole URL")
@@ -194,7 +194,7 @@ def describe(rule: AlarmRule) -> str:
         case LagCondition(subscription, events):
             what = f"subscription {subscription} is more than {events:,} events behind"
         case AwayCondition():
-            what = "a board of the cluster does not answer"
+            what = "a member of the cluster does not respond"
     return f"Fires when {what} for {duration(rule.for_ms)}." if rule.for_ms else f"Fires when {what}."
 
 

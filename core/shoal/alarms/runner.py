@@ -12,11 +12,11 @@ from shoal.errors import NoLeader
 from shoal.store.local import LocalStore
 
 if TYPE_CHECKING:
-    from shoal.alarms.probes import Boards
+    from shoal.alarms.probes import Members
 
 
-class AlarmedNode(Protocol):
-    """What alarms need of a node."""
+class AlarmNode(Protocol):
+    """What alarms need from a node."""
 
     @property
     def leads(self) -> bool: ...
@@ -25,15 +25,15 @@ class AlarmedNode(Protocol):
     @property
     def stores(self) -> Mapping[str, LocalStore]: ...
     def store(self, name: str) -> LocalStore:
-        """Raises NotFound."""
+        """The store with this name. Raises NotFound."""
 
 
 class AlarmRunner:
     """Keep `run` running under a supervisor, and call `wake` when the leader may have changed."""
 
-    def __init__(self, node: AlarmedNode, boards: Boards) -> None:
+    def __init__(self, node: AlarmNode, members: Members) -> None:
         self._node = node
-        self._boards = boards
+        self._members = members
         self._stores: dict[str, StoreAlarms] = {}
         self._loading = asyncio.Lock()
         self._woken = asyncio.Event()
@@ -48,11 +48,11 @@ class AlarmRunner:
         async with self._loading:
             await self._close_outdated()
             if not self._node.leads:
-                raise NoLeader("this board is not the leader any more: try again")
+                raise NoLeader("this node is no longer the leader: try again")
             return await self._load(store_name)
 
     async def run(self) -> None:
-        """Run until cancelled. Raises the error with which an alarm has failed; the next run loads all anew."""
+        """Run until cancelled. Raises the error with which an alarm has failed; the next run reloads all alarms."""
         try:
             while not self._failures:
                 self._woken.clear()
@@ -73,7 +73,7 @@ class AlarmRunner:
 
     async def _load(self, store_name: str) -> StoreAlarms:
         if store_name not in self._stores:
-            alarms = StoreAlarms(self._node.store(store_name), self._boards, self._node.clock, self._failed)
+            alarms = StoreAlarms(self._node.store(store_name), self._members, self._node.clock, self._failed)
             await alarms.start()
             self._stores[store_name] = alarms
         return self._stores[store_name]

@@ -1,4 +1,4 @@
-"""One alarm on the leader: a task that judges it, and a task for each target that delivers its notifications."""
+"""One alarm on the leader: a task that evaluates it, and a task for each target that delivers its notifications."""
 
 from __future__ import annotations
 
@@ -47,9 +47,9 @@ _log = logging.getLogger("shoal.alarms")
 
 
 class AlarmContext(NamedTuple):
-    """What an alarm works with. `changed` says that its state has changed, and `save` makes all changes durable.
+    """The dependencies of an alarm. `changed` marks its state as changed, and `save` makes all changes durable.
 
-    `stores_waits` says whether the feature level allows `AlarmState.pending`.
+    `stores_waits` returns whether the feature level allows `AlarmState.pending`.
     """
 
     sources: Sources
@@ -59,20 +59,19 @@ class AlarmContext(NamedTuple):
 
 
 class RunningAlarm:
-    """An alarm with one rule. A change of the rule makes a new one."""
+    """An alarm with one rule. A change of the rule creates a new instance."""
 
-    def __init__(self, name: str, state: AlarmState, surroundings: AlarmContext) -> None:
+    def __init__(self, name: str, state: AlarmState, context: AlarmContext) -> None:
         self.name = name
         self.state = state
-        sources, self._changed, self._save, self._stores_waits = surroundings
+        sources, self._changed, self._save, self._stores_waits = context
         self._store, self._clock = sources.store, sources.clock
         self._probe = _PROBES[type(state.rule.condition)](state.rule.condition, state, sources)
         self._error: str | None = None
         self._checked = asyncio.Event()
         self._first_check_ms: int | None = None
-        self._awaits_clock = (
-            self._clock.wall().quality == "unknown"
-        )  # as after a boot without a hardware clock
+        # The time is unknown after a boot without a hardware clock, for example.
+        self._awaits_clock = self._clock.wall().quality == "unknown"
         self._outbox = Outbox(Source(name, state, self._notification, self._changed, self._save))
 
     def view(self) -> Alarm:
@@ -80,7 +79,7 @@ class RunningAlarm:
         rule = self.state.rule
         targets = [hide_secrets(url) for url in rule.notify]
         firing = [Firing(name, each.since, each.message) for name, each in sorted(self.state.firing.items())]
-        beyond = [*self._probe.judge.overflow.subjects]
+        beyond = [*self._probe.evaluator.overflow.subjects]
         more = More(len(beyond), and_more(beyond)) if beyond else None
         error, warning = self._outbox.error, self._warning()
         return Alarm(
@@ -92,12 +91,12 @@ class RunningAlarm:
             return f"cannot be evaluated: {self._error}"
         if self._first_check_ms is None:
             return "has not been evaluated yet"
-        if self._probe.judge.full:
+        if self._probe.evaluator.full:
             return f"follows {MAX_SUBJECTS:,} streams and ignores further ones: narrow it"
         return self._probe.warning
 
     async def until_checked(self) -> None:
-        """Wait a short time for the first check, so that the view can say whether the alarm sees anything."""
+        """Wait a short time for the first check, so that the view can include its warning."""
         with suppress(TimeoutError):
             await asyncio.wait_for(self._checked.wait(), FIRST_CHECK_S)
 
@@ -115,12 +114,12 @@ class RunningAlarm:
         return await self._outbox.test(self._notice("test", "", "this is a test"))
 
     async def run(self) -> None:
-        """Judge and deliver until cancelled."""
+        """Evaluate and deliver until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._keep_judging())
+            tasks.create_task(self._evaluate_repeatedly())
             tasks.create_task(self._outbox.run())
 
-    async def _keep_judging(self) -> None:
+    async def _evaluate_repeatedly(self) -> None:
         while True:
             try:
                 await self._evaluate()
@@ -145,11 +144,11 @@ class RunningAlarm:
         if self._awaits_clock and self._clock.wall().quality != "unknown":
             self._awaits_clock = False
             probe.backdate(self._first_check_ms)
-        state.position = probe.position  # no change worth a write: it is saved with the next one
-        for change in probe.judge.changes(now_ms):
+        state.position = probe.position  # this alone causes no write; it is saved with the next change
+        for change in probe.evaluator.changes(now_ms):
             self._record(change)
-        if (message := probe.judge.overflow.announce(now_ms, scanning=probe.scanning)) is not None:
-            state.overflow = probe.judge.overflow.announced
+        if (message := probe.evaluator.overflow.announce(now_ms, scanning=probe.scanning)) is not None:
+            state.overflow = probe.evaluator.overflow.announced
             notice = self._notice("firing" if state.overflow else "over", "", message)
             self._announce(notice)
             state.queue(notice)
@@ -162,7 +161,7 @@ class RunningAlarm:
         pending: dict[str, int] = {}
         for subject, since_ms in self._probe.waiting_since_ms.items():
             since_us = now_us - (now_ms - since_ms) * 1_000
-            # It is stored again only if a break or a change of the clock has moved it.
+            # A wait is stored again only if a break or a change of the clock has moved it.
             if subject in stored and (
                 self._awaits_clock or abs(stored[subject] - since_us) <= (least_ms + 1_000) * 1_000
             ):

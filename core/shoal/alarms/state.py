@@ -35,11 +35,12 @@ class Incident(msgspec.Struct, frozen=True):
 
 
 class AlarmState(msgspec.Struct, omit_defaults=True):
-    """One alarm. Events up to `position` have been judged.
+    """One alarm. Events up to `position` have been evaluated.
 
-    `waiting` says for each target of the rule how many notices at the end of `outbox` it has not got yet.
-    `pending` has the subjects that wait for `for_ms`, and when they began to, in microseconds since 1970. `overflow` is
-    the number of subjects beyond the limit that was announced last. These two are stored from feature level 3 on.
+    `waiting` counts, for each target of the rule, the notices at the end of `outbox` that it has not received yet.
+    `pending` has the subjects that wait for `for_ms`, with the start of each wait in microseconds since 1970.
+    `overflow` is the number of subjects beyond the limit that was announced last. These two are stored from feature
+    level 3 on.
     """
 
     rule: AlarmRule
@@ -65,7 +66,7 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
         self._trim()
 
     def waiting_for(self, target: int) -> list[Notice]:
-        """The notices that the target with this index has not got, oldest first."""
+        """The notices that the target with this index has not received, oldest first."""
         return self.outbox[len(self.outbox) - self.waiting[target] :]
 
     def delivered(self, target: int, notice: Notice) -> None:
@@ -75,7 +76,7 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
             self._trim()
 
     def with_rule(self, rule: AlarmRule) -> AlarmState:
-        """A copy with another rule. Targets that stay keep what waits for them."""
+        """A copy with another rule. Targets that remain keep their undelivered notices."""
         before = dict(zip(self.rule.notify, self.waiting, strict=True))
         # A target is still the same if its password is corrected, or is given again after a restore.
         replaced = {hide_secrets(url): count for url, count in before.items() if url not in rule.notify}
@@ -89,7 +90,7 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
 
 
 def encode(alarm: AlarmState, *, level_2: bool) -> tuple[bytes, bytes]:
-    """An alarm with its secrets hidden, and the whole URLs of its targets."""
+    """An alarm with its secrets hidden, and the full URLs of its targets."""
     public = replace(alarm, rule=replace(alarm.rule, notify=tuple(map(hide_secrets, alarm.rule.notify))))
     if level_2:
         public = replace(public, pending={}, overflow=0)

@@ -1,4 +1,4 @@
-"""The alarms of one store during one term of its leader: changes them, saves them, and keeps their tasks."""
+"""The alarms of one store during one term of its leader: changes them, saves them, and runs their tasks."""
 
 from __future__ import annotations
 
@@ -20,22 +20,22 @@ from shoal.store.documents import Item, PrivateCollection
 from shoal.store.local import LocalStore
 
 if TYPE_CHECKING:
-    from shoal.alarms.probes import Boards
+    from shoal.alarms.probes import Members
     from shoal.alarms.running_alarm import RunningAlarm
 
 MAX_ALARMS: Final = 50
 
 
 class StoreAlarms:
-    """Call `start` first. `on_failure` gets the error if the tasks of an alarm end unexpectedly."""
+    """The running alarms of a store. Call `start` first. `on_failure` is called if an alarm's tasks fail."""
 
     def __init__(
-        self, store: LocalStore, boards: Boards, clock: Clock, on_failure: Callable[[BaseException], None]
+        self, store: LocalStore, members: Members, clock: Clock, on_failure: Callable[[BaseException], None]
     ) -> None:
         self._store = store
         self._collection = PrivateCollection(store.private_document, "alarms", SEPARATE_ALARMS)
         self._fields = FieldCache()
-        self._boards = boards
+        self._members = members
         self._clock = clock
         self._on_failure = on_failure
         self._alarms: dict[str, RunningAlarm] = {}
@@ -46,17 +46,17 @@ class StoreAlarms:
 
     @property
     def current(self) -> bool:
-        """Whether the term lasts and the store exists."""
+        """Whether this node still leads in the same term and the store exists."""
         return self._collection.writable
 
     async def start(self) -> None:
-        """Load the alarms, and begin to judge them. Raises Unavailable."""
+        """Load the alarms, and start to evaluate them. Raises Unavailable."""
         states = {name: decode(*item) for name, item in (await self._collection.load()).items()}
         for name, state in states.items():
             self._start(name, state)
 
     async def close(self) -> None:
-        """Stop judging and delivering."""
+        """Stop evaluating and delivering."""
         self._closed = True
         for task in self._tasks.values():
             task.cancel()
@@ -71,7 +71,7 @@ class StoreAlarms:
         return AlarmList(views)
 
     def get(self, name: str) -> RunningAlarm:
-        """Raises NotFound."""
+        """The alarm with this name. Raises NotFound."""
         if name not in self._alarms:
             raise NotFound(f"there is no alarm {name!r}", alarm=name)
         return self._alarms[name]
@@ -112,17 +112,17 @@ class StoreAlarms:
             self._start(name, state)
 
     def _start(self, name: str, state: AlarmState) -> None:
-        # These are not loaded on a board without alarms.
+        # These are not loaded on a node without alarms.
         from shoal.alarms.probes import Sources
         from shoal.alarms.running_alarm import AlarmContext, RunningAlarm
 
-        surroundings = AlarmContext(
-            Sources(self._store, self._boards, self._clock, self._fields),
+        context = AlarmContext(
+            Sources(self._store, self._members, self._clock, self._fields),
             partial(self._unsaved.setdefault, name),
             self._save_changes,
             lambda: self._collection.separate,
         )
-        alarm = self._alarms[name] = RunningAlarm(name, state, surroundings)
+        alarm = self._alarms[name] = RunningAlarm(name, state, context)
         conditions = (each.state.rule.condition for each in self._alarms.values())
         self._fields.watch(each.field for each in conditions if isinstance(each, ValueCondition))
         if not self._closed:
@@ -130,7 +130,7 @@ class StoreAlarms:
             self._tasks[name].add_done_callback(self._ended)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        # The tasks of a store that was dropped end with NotFound, which is no failure.
+        # The tasks of a store that was dropped end with NotFound, which is not a failure.
         if not task.cancelled() and (error := task.exception()) is not None and self.current:
             self._on_failure(error)
 

@@ -27,7 +27,7 @@ class Reading(NamedTuple):
 
 
 def time_of(event: Event, now: WallReading) -> int:
-    """When an event happened. A time after its arrival counts as the arrival, unless the sender may know better."""
+    """When an event happened. A time after its arrival counts as the arrival, if the node trusts its clock."""
     if 0 <= event.epoch_us - event.clock_us < PROMPT_US:
         return event.epoch_us
     trusted = now.quality != "unknown" or event.clock_us > LAST_US
@@ -35,7 +35,7 @@ def time_of(event: Event, now: WallReading) -> int:
 
 
 def age_ms(event: Event, now: WallReading, *, just_arrived: bool) -> int:
-    """How long ago an event happened. A clock that has jumped since it `just_arrived` adds nothing to that."""
+    """How long ago an event happened. If the event `just_arrived`, clock jumps since its arrival are ignored."""
     arrived_us = min(event.epoch_us, now.epoch_us)
     delay_us = arrived_us - time_of(event, now)
     since_arrival_us = 0 if just_arrived else now.epoch_us - arrived_us
@@ -63,7 +63,7 @@ class Timeline:
         return 0 if self.since_us is None else max(0, until_us - self.since_us) // 1_000
 
     def add(self, reading: Reading) -> bool:
-        """Take a reading, and return whether it is the latest. An earlier one can only move `since_us`."""
+        """Add a reading, and return whether it is the latest. An earlier one can only move `since_us`."""
         is_latest = self.latest is None or reading > self.latest
         if is_latest:
             self.latest = reading
@@ -72,14 +72,13 @@ class Timeline:
             self._holding_us = [] if is_latest else [t for t in self._holding_us if t >= reading.time_us]
         elif is_latest or reading.time_us > self.cleared_us:
             insort(self._holding_us, reading.time_us)
-            if (
-                len(self._holding_us) > KEPT_TIMES
-            ):  # after a late break, the wait may then begin somewhat too late
+            # Thinning the times limits memory. After a late break, the wait may then begin somewhat too late.
+            if len(self._holding_us) > KEPT_TIMES:
                 del self._holding_us[1:-1:2]
         return is_latest
 
     def follow_clock(self, time_us: int, now_us: int) -> None:
-        """Move all times back if the clock was set back, or current readings would count as late until it caught up."""
+        """Move all times back if the clock was set back. Otherwise current readings would count as late."""
         if self.latest is None or self.latest.time_us <= max(time_us, now_us + PROMPT_US):
             return
         if abs(now_us - time_us) <= APART_US:

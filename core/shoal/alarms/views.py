@@ -1,4 +1,4 @@
-"""What clients and targets are told about alarms. None of it contains a secret."""
+"""The data about alarms that clients and targets receive. It contains no secrets."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from shoal.alarms.state import Notice
 
 
 class Firing(msgspec.Struct, frozen=True):
-    """A stream, board or subscription for which an alarm fires, since when (RFC 3339), and what made it fire."""
+    """A stream, node or subscription for which an alarm fires, since when (RFC 3339), and what made it fire."""
 
     subject: str
     since: str
@@ -50,20 +50,20 @@ class AlarmList(msgspec.Struct, frozen=True):
 
 
 class TargetResult(msgspec.Struct, frozen=True):
-    """A target with its secrets hidden, and why it did not get the notification; null if it did."""
+    """A target with its secrets hidden, and why it did not receive the notification; null if it did."""
 
     target: str
     error: str | None
 
 
 class AlarmTest(msgspec.Struct, frozen=True):
-    """What became of a test notification."""
+    """The results of a test notification."""
 
     results: list[TargetResult]
 
 
 class Notification(Notice, frozen=True):
-    """What a target gets. `text` says it all in one line."""
+    """What a target receives. `text` is a summary in one line."""
 
     store: str
     alarm: str

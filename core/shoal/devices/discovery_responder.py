@@ -1,4 +1,4 @@
-"""Answers the UDP probes with which devices look for a node. A probe without a valid MAC gets no answer."""
+"""Responds to the UDP probes with which devices discover a node. A probe without a valid MAC is ignored."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from shoal.devices.registry import Device, Registry, signing_key
 from shoal.errors import InvalidRequest, NotFound, ShuttingDown, Unavailable
 
 POLL_S: Final = 1.0
-"""How often a member of a cluster looks for devices that were registered through another one."""
+"""How often a member of a cluster checks for devices that were registered through another member."""
 JOIN_S: Final = 15.0
 """How often the group is joined on network interfaces that have come up."""
 
@@ -46,7 +46,7 @@ class Responder:
         self._woken.set()
 
     async def run(self) -> None:
-        """Listen while devices are registered, until cancelled. A single board without devices has no timer."""
+        """Listen while devices are registered, until cancelled. A standalone node without devices has no timer."""
         try:
             while True:
                 self._woken.clear()
@@ -75,7 +75,7 @@ class Responder:
             except OSError as error:
                 self._close()
                 _log.warning(
-                    "microcontrollers cannot discover this board, see discovery.device_port: %s", error
+                    "microcontrollers cannot discover this node, see discovery.device_port: %s", error
                 )
             self._join_at = now + JOIN_S
 
@@ -91,15 +91,17 @@ class Responder:
                 self._sockets[0].setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, membership)
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:  # the group was already joined
-                    _log.warning("microcontrollers are not heard by multicast at %s: %s", address, error)
+                    _log.warning(
+                        "multicast probes of microcontrollers cannot be received at %s: %s", address, error
+                    )
 
     def _open(self, address: str) -> None:
         opened = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self._sockets.append(opened)
-        opened.setblocking(False)  # noqa: FBT003 - passed by position only
+        opened.setblocking(False)  # noqa: FBT003 - the argument is positional-only
         opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # for several nodes on one machine
         opened.bind((address, self._config.discovery.device_port))
-        asyncio.get_running_loop().add_reader(opened, self._answer, opened)
+        asyncio.get_running_loop().add_reader(opened, self._respond, opened)
 
     def _close(self) -> None:
         for opened in self._sockets:
@@ -107,8 +109,8 @@ class Responder:
             opened.close()
         self._sockets, self._join_at = [], 0.0
 
-    def _answer(self, readable: socket.socket) -> None:
-        # Anybody can send anything to this port, and a device repeats a probe whose answer is lost.
+    def _respond(self, readable: socket.socket) -> None:
+        # Anybody can send anything to this port, and a device repeats a probe whose response is lost.
         with suppress(InvalidRequest, OSError):
             datagram, sender = readable.recvfrom(_PROBE_BYTES)
             signed = wire.split_mac(datagram)

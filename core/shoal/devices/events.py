@@ -1,4 +1,4 @@
-"""Turns the records of a device into events. Every record gives one, so that none is lost and none blocks its log."""
+"""Turns the records of a device into events. Each record yields an event, so none is lost or blocks its log."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Source(NamedTuple):
     log: str
     request: wire.Request
     node_ms: int
-    """The time of the node when the request came, or 0 if it does not know the time."""
+    """The time of the node when the request arrived, or 0 if it does not know the time."""
 
     @property
     def own_stream(self) -> str:
@@ -58,7 +58,7 @@ class Draft(NamedTuple):
 
 
 class Drafter:
-    """Makes the events of one request. `tombstoned` has the streams that are known to be deleted for ever."""
+    """Makes the events of one request. `tombstoned` has the streams that are known to be deleted permanently."""
 
     def __init__(self, source: Source, limits: Limits, tombstoned: Collection[str] = ()) -> None:
         self._source = source
@@ -96,7 +96,7 @@ class Drafter:
         if not any(allows(stream) for allows in self._allowed):
             raise InvalidRequest(f"the device may not write to {stream!r}: register it with this stream")
         if stream in self._tombstoned:
-            raise InvalidRequest(f"stream {stream!r} was deleted for ever")
+            raise InvalidRequest(f"stream {stream!r} was deleted permanently")
         checks.check_event_type(sent.type, self._limits)
         check_data = checks.decode_cbor if sent.format == wire.CBOR_FORMAT else checks.check_json
         check_data(sent.data, self._limits)
@@ -118,7 +118,8 @@ def writes_of(
 ) -> list[TimedWrite]:
     """The writes, in the order of the log.
 
-    In the streams `taken_in`, derived ids are in use. Events get new ids there, and keep theirs in the metadata.
+    In the streams `taken_in`, the derived ids are already in use. Events there get new ids, and keep the derived id in
+    their metadata.
     """
 
     def event_of(draft: Draft) -> TimedEvent:

@@ -1,4 +1,4 @@
-"""Authenticates and answers the requests of devices, and remembers in memory when each was last seen."""
+"""Authenticates and handles the requests of devices, and remembers in memory when each was last seen."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ Action = Literal["hello", "events", "file"]
 
 
 class FleetNode(Protocol):
-    """What devices need of a node."""
+    """What devices need from a node."""
 
     @property
     def clock(self) -> Clock: ...
@@ -65,7 +65,7 @@ class Fleet:
     async def respond(
         self, name: str, log: str, action: Action, body: bytes, address: str | None
     ) -> tuple[bytes, bool]:
-        """The signed answer to a request, and whether its batch contradicts the mark.
+        """The signed response to a request, and whether its batch contradicts the mark.
 
         Raises Unauthorized, InvalidRequest, NotFound, Unavailable.
         """
@@ -78,14 +78,14 @@ class Fleet:
         try:
             source = Source(name, device.streams, log, wire.decode_request(body), self._known_time_ms())
             contact.version = source.request.version
-            mark, extra, contradicted = await self._carry_out(action, source, device, key)
+            mark, extra, contradicted = await self._execute(action, source, device, key)
         except ShoalError as error:
             contact.error = error.detail
             raise
         finally:
             contact.in_flight = False
         contact.error = None
-        return wire.encode_answer(
+        return wire.encode_response(
             key, signed.mac, mark.hwm, mark.crc, self._known_time_ms(), extra
         ), contradicted
 
@@ -97,25 +97,25 @@ class Fleet:
         if device is not None:
             if key is not None:
                 return device, key
-            why = "the board has no key for it" if device.keys is None else "wrong MAC, so the keys differ"
+            why = "the node has no key for it" if device.keys is None else "wrong MAC, so the keys differ"
             self._contacts[name].error = f"a request from {address} was refused: {why}"
         raise Unauthorized("the device is not registered with this key (`shoal mp provision` registers one)")
 
-    async def _carry_out(self, action: Action, source: Source, device: Device, key: bytes) -> _Outcome:
+    async def _execute(self, action: Action, source: Source, device: Device, key: bytes) -> _Outcome:
         if device.keys is not None and key != device.keys.key:
             await self.registry.end_rotation(source.device, device.keys)
         if action == "file":
             version, offset, name = wire.decode_file_request(source.request.rest)
             content = await self.releases.file(device.target, version, name)
             return _Outcome(Mark(source.log), content[offset : offset + wire.FILE_PART_BYTES])
-        news = await self._news(device, key, source.request.version)
+        news = await self._pending_changes(device, key, source.request.version)
         if action == "hello":
             return _Outcome((await load_marks(self._store(), source.device)).value.of(source.log), news)
         batch = wire.decode_batch(source.request.rest)
         mark = await receive(self._store(), source, batch, self._ids, self._clock.wall().epoch_us // 1000)
         return _Outcome(mark, news, contradicts(batch, mark))
 
-    async def _news(self, device: Device, key: bytes, running: int) -> bytes:
+    async def _pending_changes(self, device: Device, key: bytes, running: int) -> bytes:
         """What a device that uses this key and runs this version should change."""
         news: dict[str, int | str] = {}
         if (offered := await self.releases.version(device.target)) > running:

@@ -22,7 +22,7 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Marks(msgspec.Struct, frozen=True, array_like=True):
-    """The marks of a device, the one that moved last first, and when a conflict was last reported."""
+    """The marks of a device, most recently moved first, and when a conflict was last reported."""
 
     logs: tuple[Mark, ...] = ()
     conflict_ms: int | None = None
@@ -57,7 +57,7 @@ def _crcs(batch: Batch) -> dict[int, int]:
 
 
 def _continued(marks: Marks, batch: Batch) -> int:
-    """The highest mark that lies on the chain of the batch. It finds the parent of a log that has lost its id."""
+    """The highest mark whose CRC occurs in the batch. This identifies the parent of a log that has lost its id."""
     crcs = _crcs(batch)
     return max((mark.hwm for mark in marks.logs if crcs.get(mark.hwm) == mark.crc), default=0)
 

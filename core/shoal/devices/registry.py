@@ -68,7 +68,7 @@ _decode_keys: Final[Callable[[bytes], Keys | None]] = msgspec.json.Decoder(Keys 
 
 
 class Registered(NamedTuple):
-    """The stored registry. Devices whose entry is `damaged` have no key. Unless it is `whole`, some may be missing."""
+    """The stored registry. Devices whose entry is `damaged` have no key. Devices may be missing unless `whole`."""
 
     devices: Mapping[str, Device]
     damaged: frozenset[str]
@@ -127,7 +127,7 @@ class Registry:
                     raise AlreadyExists(
                         f"device {name!r} has another key: choose another name, or revoke it first"
                     )
-                keys = known  # only the node knows how far a rotation has come
+                keys = known  # only the node knows the progress of a rotation
             devices[name] = Device(wanted.target, wanted.streams, keys)
 
     async def revoke(self, name: str) -> None:
@@ -137,12 +137,12 @@ class Registry:
             del devices[name]
 
     async def begin_rotation(self, name: str) -> Keys:
-        """Ask a device to change its key, unless it is being asked already. Raises NotFound."""
+        """Ask a device to change its key, unless a rotation is in progress. Raises NotFound."""
         async with self._changing() as devices:
             device = _named(devices, name)
             if device.keys is None:
                 raise NotFound(
-                    f"the board has no key for this device: put it back with `shoal mp provision {name}`"
+                    f"the node has no key for this device: restore it with `shoal mp provision {name}`"
                 )
             keys = Keys(device.keys.key, device.keys.salt or secrets.token_bytes(SALT_BYTES))
             devices[name] = replace(device, keys=keys)

@@ -1,4 +1,4 @@
-"""What administrators are told about devices and releases."""
+"""The data about devices and releases that administrators receive."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class DeviceLog(msgspec.Struct, frozen=True):
 class RegisteredDevice(msgspec.Struct, frozen=True):
     """A microcontroller, with its latest log first. `has_key` is false after a restore, until it is registered again.
 
-    `version`, `last_seen`, `address` and `last_error` are what the answering board has seen since it started.
+    `version`, `last_seen`, `address` and `last_error` are what the responding node has seen since it started.
     """
 
     name: str
@@ -38,7 +38,7 @@ class RegisteredDevices(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class KeyRotation(msgspec.Struct, frozen=True):
-    """The present key of a microcontroller, and the salt from which its next key is derived, both in hex."""
+    """The current key of a microcontroller, and the salt from which its next key is derived, both in hex."""
 
     key: str
     salt: str

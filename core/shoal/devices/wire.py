@@ -21,14 +21,14 @@ GROUP: Final = "239.255.77.77"
 JSON_FORMAT: Final = 0
 CBOR_FORMAT: Final = 1
 QUALITIES: Final = ("unknown", "node", "ntp")
-"""Where a device has its time from, by the number in a payload."""
+"""The source of a device's time, indexed by the number in a payload."""
 
 _REQUEST: Final = Struct("<8x8sIqI")
 _BATCH: Final = Struct("<IHI")
 _RECORD: Final = Struct("<HI")
 _PAYLOAD: Final = Struct("<BBIqBB")
 _FILE: Final = Struct("<II")
-_ANSWER: Final = Struct("<IIQ")
+_RESPONSE: Final = Struct("<IIQ")
 _PROBE: Final = Struct("4s8x")
 
 
@@ -44,7 +44,7 @@ class Signed(NamedTuple):
 
 
 class Request(NamedTuple):
-    """What all requests have. `parent` is the id that the log had before it diverged; `now_ms` is by `clock`."""
+    """The fields of every request. `parent` is the id of the log before it diverged, and `clock` gave `now_ms`."""
 
     parent: str | None
     clock: int
@@ -145,10 +145,10 @@ def decode_file_request(rest: bytes) -> tuple[int, int, str]:
     return version, offset, _text(rest[_FILE.size :], "the file name")
 
 
-def encode_answer(key: bytes, request_mac: bytes, hwm: int, crc: int, time_ms: int, extra: bytes) -> bytes:
-    """A signed answer, which is valid for this one request only."""
-    answer = _ANSWER.pack(hwm, crc, time_ms) + extra
-    return answer + mac(key, b"ack", request_mac, answer)
+def encode_response(key: bytes, request_mac: bytes, hwm: int, crc: int, time_ms: int, extra: bytes) -> bytes:
+    """A signed response, which is valid for this one request only."""
+    response = _RESPONSE.pack(hwm, crc, time_ms) + extra
+    return response + mac(key, b"ack", request_mac, response)
 
 
 def decode_probe(message: bytes) -> str:
@@ -159,9 +159,9 @@ def decode_probe(message: bytes) -> str:
 
 
 def encode_location(key: bytes, probe_mac: bytes, url: str) -> bytes:
-    """The signed answer to a probe."""
-    answer = b"EVR1" + url.encode()
-    return answer + mac(key, probe_mac, answer)
+    """The signed response to a probe."""
+    response = b"EVR1" + url.encode()
+    return response + mac(key, probe_mac, response)
 
 
 def _unpack(layout: Struct, raw: bytes, what: str, offset: int = 0) -> tuple[Any, ...]:

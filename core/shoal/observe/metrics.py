@@ -41,64 +41,69 @@ _SUBSCRIPTION: Final = ("store", "subscription")
 
 METRICS: Final[Mapping[str, Metric]] = {
     "events_appended_total": Metric("counter", "Events appended.", _STORE),
-    "appends_total": Metric("counter", "Appends that stored their events, or found them stored.", _STORE),
+    "appends_total": Metric("counter", "Successful appends, including repeated ones.", _STORE),
     "append_errors_total": Metric("counter", "Appends refused or failed, by error code.", ("code",)),
-    "conflicts_total": Metric("counter", "Appends that met another version or condition.", _STORE),
-    "append_duration_seconds": Metric("histogram", "From the call of an append to its answer."),
-    "reads_total": Metric("counter", "Reads of a stream or of all.", _STORE),
-    "events_read_total": Metric("counter", "Events given to readers.", _STORE),
-    "read_duration_seconds": Metric("histogram", "From the call of a read to its answer."),
+    "conflicts_total": Metric(
+        "counter", "Appends refused because of a wrong expected version or a failed condition.", _STORE
+    ),
+    "append_duration_seconds": Metric("histogram", "Latency of appends."),
+    "reads_total": Metric("counter", "Reads of one stream or of the whole store.", _STORE),
+    "events_read_total": Metric("counter", "Events returned to readers.", _STORE),
+    "read_duration_seconds": Metric("histogram", "Latency of reads."),
     "snapshots_saved_total": Metric("counter", "Snapshots saved.", _STORE),
     "snapshots_read_total": Metric("counter", "Snapshots read.", _STORE),
-    "journal_sync_duration_seconds": Metric("histogram", "Write and fdatasync of a batch of the journal."),
+    "journal_sync_duration_seconds": Metric("histogram", "Time to write and sync a batch of the journal."),
     "journal_bytes_total": Metric("counter", "Bytes written to the journal."),
-    "database_commit_duration_seconds": Metric("histogram", "Commits of SQLite."),
-    "database_rows_total": Metric("counter", "Rows in these commits.", _STORE),
+    "database_commit_duration_seconds": Metric("histogram", "Latency of SQLite commits."),
+    "database_rows_total": Metric("counter", "Rows committed to SQLite.", _STORE),
     "task_restarts_total": Metric("counter", "Restarts of a task inside shoald.", ("task",)),
-    "telemetry_handlers_failed_total": Metric("counter", "Telemetry handlers detached since they raised."),
-    "bytes_written_total": Metric("counter", "Bytes this process caused to be written to disks (kernel)."),
+    "telemetry_handlers_failed_total": Metric("counter", "Telemetry handlers detached after an exception."),
+    "bytes_written_total": Metric(
+        "counter", "Bytes that this process wrote to disks, as the kernel counts them."
+    ),
     "event_bytes_total": Metric("counter", "Payload bytes of the events appended.", _STORE),
-    "entries_total": Metric("counter", "Entries proposed; appends that come together share one."),
-    "commands_total": Metric("counter", "Commands in these entries."),
+    "entries_total": Metric("counter", "Log entries proposed. Concurrent appends share an entry."),
+    "commands_total": Metric("counter", "Commands in the proposed log entries."),
     "refused_total": Metric("counter", "Writes that were refused because the queue or the disk was full."),
     "journal_syncs_total": Metric("counter", "fdatasync calls of the journal."),
-    "journal_sync_seconds_total": Metric("counter", "Time spent in them."),
+    "journal_sync_seconds_total": Metric("counter", "Time spent in fdatasync calls of the journal."),
     "journal_segments": Metric("gauge", "Segments of the journal."),
-    "database_commits_total": Metric("counter", "Commits of SQLite."),
-    "database_bytes": Metric("gauge", "Size of a store's database, without SQLite's log.", _STORE),
-    "database_free_bytes": Metric(
-        "gauge", "Free in it after deletes: later events take it, or it is given back to the disk.", _STORE
+    "database_commits_total": Metric("counter", "SQLite commits."),
+    "database_bytes": Metric(
+        "gauge", "Size of a store's database, without SQLite's write-ahead log.", _STORE
     ),
-    "http_answers_total": Metric("counter", "Answers given over HTTP.", ("status",)),
-    "appends_waiting": Metric("gauge", "Appends that wait for their turn."),
-    "writer_backlog_rows": Metric("gauge", "Rows that wait for SQLite's writer."),
+    "database_free_bytes": Metric(
+        "gauge", "Unused space in a store's database, which new events reuse or a vacuum releases.", _STORE
+    ),
+    "http_answers_total": Metric("counter", "HTTP responses sent, by status.", ("status",)),
+    "appends_waiting": Metric("gauge", "Appends waiting in the queue."),
+    "writer_backlog_rows": Metric("gauge", "Rows waiting to be written to SQLite."),
     "head_position": Metric("gauge", "Position of the last event.", _STORE),
-    "stores": Metric("gauge", "Stores of the node."),
-    "is_leader": Metric("gauge", "1 on the node that leads, else 0."),
-    "term": Metric("gauge", "The election term."),
-    "commit_index": Metric("gauge", "The last entry known to be committed."),
-    "applied_index": Metric("gauge", "The last entry that was applied."),
-    "lag_seconds": Metric("gauge", "For how long this node has lacked what others have committed."),
-    "follower_lag_entries": Metric("gauge", "Committed entries a member lacks, on the leader.", ("node",)),
+    "stores": Metric("gauge", "Number of stores on the node."),
+    "is_leader": Metric("gauge", "1 if this node is the leader, otherwise 0."),
+    "term": Metric("gauge", "The current Raft term."),
+    "commit_index": Metric("gauge", "Index of the last log entry known to be committed."),
+    "applied_index": Metric("gauge", "Index of the last log entry that was applied."),
+    "lag_seconds": Metric("gauge", "How long this node has been behind the committed log."),
+    "follower_lag_entries": Metric(
+        "gauge", "Committed entries that a member lacks. Only the leader reports it.", ("node",)
+    ),
     "peers_connected": Metric("gauge", "Other members that can be reached."),
-    "quorum_margin": Metric("gauge", "How many voters may fail; below 0 nothing can be written."),
+    "quorum_margin": Metric(
+        "gauge", "Voters that may fail without losing the quorum. Negative without a quorum."
+    ),
     "subscription_lag": Metric("gauge", "Matching events that are not yet settled.", _SUBSCRIPTION),
     "subscription_in_flight": Metric("gauge", "Events delivered and not settled.", _SUBSCRIPTION),
-    "subscription_parked": Metric("gauge", "Events put aside.", _SUBSCRIPTION),
+    "subscription_parked": Metric("gauge", "Events parked after too many failed deliveries.", _SUBSCRIPTION),
     "subscription_delivered_total": Metric("counter", "Deliveries of events.", _SUBSCRIPTION),
-    "subscription_redeliveries_total": Metric("counter", "Those that were not the first.", _SUBSCRIPTION),
+    "subscription_redeliveries_total": Metric("counter", "Repeated deliveries of events.", _SUBSCRIPTION),
 }
-_OF_THE_NODE: Final = frozenset(
+_NODE_METRICS: Final = frozenset(
     {
         *("is_leader", "term", "commit_index", "applied_index", "lag_seconds", "follower_lag_entries"),
-        *(
-            "peers_connected",
-            "quorum_margin",
-            "stores",
-            "task_restarts_total",
-            "telemetry_handlers_failed_total",
-        ),
+        *("peers_connected", "quorum_margin", "stores", "task_restarts_total"),
         *("http_answers_total", "append_duration_seconds", "read_duration_seconds"),
+        "telemetry_handlers_failed_total",
     }
 )
 """The metrics for a token that is limited to some streams. The others reveal names, or what other streams store."""
@@ -113,7 +118,7 @@ _BOUNDS_NS: Final = tuple(round(bound * 1e9) for bound in _BOUNDS_S)
 
 
 def bytes_written() -> int | None:
-    """Bytes that this process caused to be sent to block devices (`write_bytes`, proc(5)); None if hidden."""
+    """Bytes that this process caused to be sent to block devices (`write_bytes`, proc(5)); None if unavailable."""
     try:
         text = Path("/proc/self/io").read_text(encoding="ascii")
     except OSError:
@@ -135,7 +140,7 @@ class Histogram:
         self._sum_ns += duration_ns
 
     def buckets(self) -> list[tuple[str, float]]:
-        """Cumulative counts with their bounds, as Prometheus wants them."""
+        """Cumulative counts with their bounds, in Prometheus's format."""
         total, buckets = 0, []
         for bound, count in zip((*map(str, _BOUNDS_S), "+Inf"), self._counts, strict=True):
             total += count
@@ -144,11 +149,11 @@ class Histogram:
 
     @property
     def sum_s(self) -> float:
-        """Seconds of all durations together."""
+        """The sum of all durations in seconds."""
         return self._sum_ns / 1e9
 
 
-class _OfStore:
+class _StoreCounters:
     """One store's append and read counters. They are plain attributes, because every operation updates them."""
 
     __slots__ = ("appends_total", "events_appended_total", "events_read_total", "reads_total")
@@ -171,13 +176,13 @@ class Metrics:
         self._written = written
         self._handler_id = handler_id
         self._counts: Counter[tuple[str, str]] = Counter()
-        self._stores: defaultdict[str, _OfStore] = defaultdict(_OfStore)
+        self._stores: defaultdict[str, _StoreCounters] = defaultdict(_StoreCounters)
         self._histograms = {
             name: Histogram() for name, metric in METRICS.items() if metric.kind == "histogram"
         }
         self._append_durations = self._histograms["append_duration_seconds"]
         self._read_durations = self._histograms["read_duration_seconds"]
-        self._heard: dict[EventName, Callable[[Values, Values], None]] = {
+        self._handlers: dict[EventName, Callable[[Values, Values], None]] = {
             telemetry.STREAM_WRITE_STOP: self._write_stop,
             telemetry.STREAM_WRITE_ERROR: self._write_error,
             telemetry.STREAM_READ_STOP: self._read_stop,
@@ -190,11 +195,11 @@ class Metrics:
         }
 
     def attach(self) -> None:
-        """Begin to listen. Raises AlreadyExists."""
-        telemetry.attach(self._handler_id, self._heard, self._handle)
+        """Start counting telemetry events. Raises AlreadyExists."""
+        telemetry.attach(self._handler_id, self._handlers, self._handle)
 
     def detach(self) -> None:
-        """Listen no more; what was counted stays. Raises NotFound."""
+        """Stop counting, and keep the counts. Raises NotFound."""
         telemetry.detach(self._handler_id)
 
     def render(
@@ -203,9 +208,9 @@ class Metrics:
         """The metrics as text, and its content type. Any thread may call it.
 
         `stats` holds the counters of the node and its HTTP server, read where they are updated. Without
-        `names`, only the process's metrics and `_OF_THE_NODE` are included.
+        `names`, only the process's metrics and `_NODE_METRICS` are included.
         """
-        # Imported at the first scrape: it takes 1.2 MB, and a board that nobody scrapes does not need it.
+        # Imported at the first scrape: it takes 1.2 MB, and a node that nobody scrapes does not need it.
         from prometheus_client import (
             CONTENT_TYPE_LATEST,
             CollectorRegistry,
@@ -224,7 +229,7 @@ class Metrics:
         return generate_latest(registry), CONTENT_TYPE_LATEST
 
     def _handle(self, event: EventName, measurements: Values, metadata: Values, _config: Any) -> None:
-        self._heard[event](measurements, metadata)
+        self._handlers[event](measurements, metadata)
 
     def _write_stop(self, measurements: Values, metadata: Values) -> None:
         store = self._stores[metadata["store_id"]]
@@ -264,18 +269,18 @@ class Metrics:
     def _handler_failed(self, measurements: Values, _metadata: Values) -> None:
         self._counts["telemetry_handlers_failed_total", ""] += measurements["count"]
 
-    def _heard_numbers(self) -> dict[str, dict[str, float]]:
+    def _values_from_events(self) -> dict[str, dict[str, float]]:
         """The values counted from events, except histograms: metric -> colon-separated label values -> number."""
         numbers: dict[str, dict[str, float]] = {}
         for (name, label), count in dict(self._counts).items():  # other threads keep counting
             numbers.setdefault(name, {})[label] = count
-        for label, of_store in dict(self._stores).items():
-            for name in _OfStore.__slots__:
-                numbers.setdefault(name, {})[label] = getattr(of_store, name)
+        for label, counters in dict(self._stores).items():
+            for name in _StoreCounters.__slots__:
+                numbers.setdefault(name, {})[label] = getattr(counters, name)
         return numbers
 
-    def _own_numbers(self, stats: Mapping[str, float]) -> dict[str, dict[str, float]]:
-        """What the node and the kernel count, in the same form."""
+    def _values_from_stats(self, stats: Mapping[str, float]) -> dict[str, dict[str, float]]:
+        """The values that the node and the kernel count, in the form of `_values_from_events`."""
         numbers: dict[str, dict[str, float]] = {}
         for key, value in stats.items():
             name, _, label = key.removeprefix("shoal_").partition(":")
@@ -288,23 +293,23 @@ class Metrics:
     def _families(self, stats: Mapping[str, float], *, names: bool) -> Iterator[Any]:
         from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
-        for name, values in sorted((self._heard_numbers() | self._own_numbers(stats)).items()):
+        for name, values in sorted((self._values_from_events() | self._values_from_stats(stats)).items()):
             kind: Kind = "counter" if name.endswith("_total") else "gauge"
             metric = METRICS.get(name, Metric(kind, "Counted by the node.", _STORE))
             family = CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily
             labels = (metric.labels or _STORE) if any(values) else ()
-            if not names and name not in _OF_THE_NODE:
+            if not names and name not in _NODE_METRICS:
                 continue
             shown = family(f"shoal_{name}", metric.doc, labels=labels)
             for label, value in sorted(values.items()):
                 shown.add_metric(label.split(":", len(labels) - 1) if labels else [], value)
             yield shown
         for name, histogram in self._histograms.items():
-            if not names and name not in _OF_THE_NODE:
+            if not names and name not in _NODE_METRICS:
                 continue
-            family_of = HistogramMetricFamily(f"shoal_{name}", METRICS[name].doc)
-            family_of.add_metric([], histogram.buckets(), histogram.sum_s)
-            yield family_of
+            durations = HistogramMetricFamily(f"shoal_{name}", METRICS[name].doc)
+            durations.add_metric([], histogram.buckets(), histogram.sum_s)
+            yield durations
 
 
 class _Collector:

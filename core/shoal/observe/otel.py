@@ -26,7 +26,7 @@ _COUNTED: Final = ("event_count", "row_count", "size_bytes", "count")
 
 
 class OtelHandler:
-    """A telemetry handler that speaks to a tracer and a meter."""
+    """A telemetry handler that records events with a tracer and a meter."""
 
     def __init__(self, tracer: Tracer, meter: Meter, now_ns: Callable[[], int] = time.time_ns) -> None:
         self._tracer = tracer
@@ -66,7 +66,7 @@ class OtelHandler:
 
 
 class Export:
-    """A running export; `close` sends what is left, which may take as long as the collector does."""
+    """A running export; `close` flushes the remaining data, and waits for the collector."""
 
     def __init__(self, providers: tuple[Any, ...]) -> None:
         self._providers = providers
@@ -80,7 +80,7 @@ class Export:
 
 
 def attach_opentelemetry(node_id: str) -> Export:
-    """Export all telemetry from now on. Raises ConfigError if the extra is missing, AlreadyExists if it runs."""
+    """Export all telemetry from now on. Raises ConfigError if the extra is missing, AlreadyExists if attached."""
     try:
         from opentelemetry.exporter.otlp.proto.http.metric_exporter import OTLPMetricExporter
         from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
@@ -90,7 +90,7 @@ def attach_opentelemetry(node_id: str) -> Export:
         from opentelemetry.sdk.trace import TracerProvider
         from opentelemetry.sdk.trace.export import BatchSpanProcessor
     except ImportError as error:
-        advice = f"opentelemetry needs `pip install 'shoal[otel]'` ({error}), or take it off the list"
+        advice = f"opentelemetry needs `pip install 'shoal[otel]'` ({error}), or remove it from the list"
         raise ConfigError("telemetry_handlers", advice) from error
     defaults = Resource.create({"service.name": "shoald", "service.instance.id": node_id})
     resource = defaults.merge(OTELResourceDetector().detect())  # the variables take precedence

@@ -45,13 +45,13 @@ class RecentLog:
             self._lines.append(LogLine(self._count, timestamp(epoch_us), level, shown))
 
     def add_record(self, record: logging.LogRecord) -> None:
-        """Keep a log record. Of an exception only the type is kept, because its text can quote any value."""
+        """Keep a log record. Only the type of an exception is kept, because its text can quote any value."""
         error = record.exc_info[0] if record.exc_info else None
         cause = "" if error is None else f" ({error.__name__})"
         self.add(int(record.created * 1e6), record.levelname.lower(), record.getMessage() + cause)
 
     def after(self, number: int) -> list[LogLine]:
-        """The lines after that number. A number that was not reached yet is of an earlier process, and gives all."""
+        """The lines after `number`. A number beyond the last line comes from an earlier process, and returns all."""
         with self._lock:
             return [line for line in self._lines if line.number > number or number > self._count]
 

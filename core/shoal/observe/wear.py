@@ -1,4 +1,4 @@
-"""Measures how much a node writes to its disk, from which the life of a memory card can be estimated."""
+"""Measures how much a node writes to its disk, from which the lifetime of a memory card can be estimated."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import msgspec
 from shoal.observe.metrics import bytes_written
 
 WARM_UP_S: Final = 10
-"""For so long after a node is ready, it may still allocate files and create its first store."""
+"""For this long after a node is ready, it may still allocate files and create its first store."""
 SAMPLE_S: Final = 60
 """The shortest time from which a day is extrapolated."""
 _DAY_S: Final = 86_400
@@ -21,7 +21,7 @@ class Wear(msgspec.Struct, frozen=True):
     """In the `seconds` since its start, the node wrote `written_bytes` to disks for `payload_bytes` of events.
 
     `amplification` is their ratio. `bytes_per_day` leaves out the writes of the start, and is null for a little more
-    than the first minute. What needs `written_bytes` is null if the kernel does not count them.
+    than the first minute. All three are null if the kernel does not count written bytes.
     """
 
     seconds: int

@@ -3,7 +3,7 @@
 const ROLES = ["read", "append", "admin"];
 const TIMEOUT_MS = 60_000;
 
-/** `access` and `info` are the answers of /v1/access and /v1/info. `view` is aborted when the view changes. */
+/** `access` and `info` are the responses of /v1/access and /v1/info. `view` is aborted when the view changes. */
 export const session = {
   token: sessionStorage.getItem("token"),
   store: null,
@@ -34,7 +34,7 @@ export function queryString(parameters = {}) {
   return given.map(([name, value], index) => `${index ? "&" : "?"}${name}=${encodeURIComponent(value)}`).join("");
 }
 
-/** The decoded answer. `body` is an object, or JSON text. Throws Problem. */
+/** The decoded response. `body` is an object, or JSON text. Throws Problem. */
 export async function request(method, path, { query, body, reviver, signal, timeoutMs = TIMEOUT_MS } = {}) {
   const call = new AbortController();
   const abort = () => call.abort();
@@ -51,22 +51,22 @@ export async function request(method, path, { query, body, reviver, signal, time
     });
     text = await response.text();
   } catch {
-    const doubt = method === "GET" ? "" : " It may have made the change nevertheless.";
-    throw new Problem({ code: "unreachable", detail: `The board does not answer.${doubt}` });
+    const caveat = method === "GET" ? "" : " It may have made the change nevertheless.";
+    throw new Problem({ code: "unreachable", detail: `The node does not respond.${caveat}` });
   } finally {
     clearTimeout(timer);
     signal?.removeEventListener("abort", abort);
   }
   if (response.ok) return text ? JSON.parse(text, reviver) : null;
-  if (response.status === 401 && session.access) signOut("The board no longer lets this tab in. Enter a valid token.");
+  if (response.status === 401 && session.access) signOut("The node no longer accepts this session. Enter a valid token.");
   if (response.headers.get("Content-Type") === "application/problem+json") throw new Problem(JSON.parse(text));
-  throw new Problem({ code: "unreachable", detail: `A proxy answered with the status ${response.status}.` });
+  throw new Problem({ code: "unreachable", detail: `A proxy responded with the status ${response.status}.` });
 }
 
 /** A request of the current view. Leaving the view cancels it, which frees one of the browser's few connections. */
 export const get = (path, query, reviver) => request("GET", path, { query, reviver, signal: session.view.signal });
 
-/** Read stored data from this board's own copy, which also works while its cluster has no quorum. */
+/** Read stored data from this node's own copy, which also works while its cluster has no quorum. */
 export const read = (path, query) => get(path, { ...query, consistency: "local" }, keepDigits);
 
 /** Keeps numbers that a double would round as raw JSON, in browsers that can. */

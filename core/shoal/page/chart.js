@@ -74,7 +74,7 @@ export class Chart {
   }
 
   draw() {
-    // The leader's clock gives events their time, and may be a little ahead of this board's.
+    // The leader's clock gives events their time, and may be a little ahead of this node's.
     const now = boardNowMs();
     const until = Math.max(now, ...this.series.map((series) => series.points.at(-1)?.ms ?? now));
     this.#untilMs = until;

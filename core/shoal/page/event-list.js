@@ -24,7 +24,7 @@ export const EVENT_COLUMNS = {
   Data: (event) => h("code", { class: "excerpt" }, text(JSON.stringify(event.data) ?? event.data_content_type, 200)),
 };
 
-/** The newest events after the position `known`. The board ends a search early, so this may take several requests. */
+/** The newest events after the position `known`. The node ends a search early, so this may take several requests. */
 async function readBackward(path, query, known) {
   const found = { events: [], next: query.after };
   for (let requests = 0; requests < MOST_REQUESTS; requests++) {
@@ -50,8 +50,8 @@ async function readSince(path, query, known) {
 }
 
 /**
- * The events that `path` gives for `query`. Without `query.after`, the table follows new events.
- * `olderLink` makes the link to the events before a position, and `empty` says what to do if there are none.
+ * The events that `path` returns for `query`. Without `query.after`, the table follows new events.
+ * `olderLink` makes the link to the events before a position, and `empty` explains what to do if there are none.
  */
 export function eventList({ path, query, olderLink, empty }, signal) {
   const element = table(EVENT_COLUMNS, []);

@@ -1,6 +1,6 @@
 // Reads the time of events, and numbers in their data. A field is named by a JSON pointer, or by keys joined with dots.
 
-/** When an event happened. The board leaves `clock_time` out if it equals `timestamp`. */
+/** When an event happened. The node leaves `clock_time` out if it equals `timestamp`. */
 export const happenedMs = (event) => Date.parse(event.clock_time ?? event.timestamp);
 
 export const pointer = (keys) => keys.map((key) => `/${key.replaceAll("~", "~0").replaceAll("/", "~1")}`).join("");

@@ -1,4 +1,4 @@
-// Forms, and dialogs that say what will happen before it does.
+// Forms, and dialogs that explain an action before it runs.
 
 import { h } from "./dom.js";
 import { visible } from "./format.js";
@@ -51,7 +51,7 @@ export function form(content, action, submit, ...otherButtons) {
   return h("form", { onsubmit }, content, errors, row(otherButtons, submitButton));
 }
 
-/** A form whose fields stand side by side. */
+/** A form whose fields are side by side. */
 export function searchForm(content, submit) {
   const element = form(content, "Search", submit);
   element.className = "card filters";

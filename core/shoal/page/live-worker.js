@@ -5,7 +5,7 @@ const BATCH_MS = 200;
 const BATCH_EVENTS = 200;
 const BATCH_CHARACTERS = 250_000;
 const RETRY_MS = 1000;
-const SILENCE_MS = 45_000; // three of the board's heartbeats
+const SILENCE_MS = 45_000; // three of the node's heartbeats
 
 const feeds = new Map();
 
@@ -20,7 +20,7 @@ class Feed {
     const batches = setInterval(() => this.#events.length && this.#send(false), BATCH_MS);
     while (this.ports.size) {
       this.#connection = new AbortController();
-      // The tabs report a board that does not answer, or a token that it refuses, by their own requests.
+      // The tabs detect an unresponsive node or a refused token through their own requests.
       await this.#follow(source).catch((error) => console.debug("The live connection ended:", error));
       this.#connection.abort();
       await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
@@ -42,7 +42,7 @@ class Feed {
     this.#send(true);
     const reader = live.body.pipeThrough(new TextDecoderStream()).getReader();
     let rest = "";
-    // Nobody can read a flood of events, and sending it would slow the board down: skip ahead instead.
+    // Nobody can read a flood of events, and sending it would slow the node down: skip ahead instead.
     while (this.#events.length < BATCH_EVENTS && this.#characters < BATCH_CHARACTERS) {
       const { value, done } = await this.#inTime(reader.read());
       if (done) return;

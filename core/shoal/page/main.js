@@ -26,12 +26,12 @@ const SECTIONS = {
 
 const loadSection = (section) =>
   import(`./views/${section}.js`).catch((cause) => {
-    throw new Error("A part of the page could not be loaded. Reload it when the board answers.", { cause });
+    throw new Error("A part of the page could not be loaded. Reload it when the node responds.", { cause });
   });
 
 const main = document.querySelector("main");
 
-/** The result of `attempt`. Errors are shown, and those that may pass lead to another attempt. Otherwise undefined. */
+/** The result of `attempt`. Errors are shown, and temporary ones are retried. After any other error, it is undefined. */
 async function persistently(attempt, signal) {
   while (!signal.aborted) {
     try {
@@ -50,7 +50,7 @@ async function showView(event) {
   const { signal } = session.view;
   const [, name, query] = location.hash.match(/^#\/(\w+)(.*)/) ?? [];
   const named = Object.keys(SECTIONS).find((each) => SECTIONS[each].includes(name));
-  // A witness, or a board that has not joined its cluster yet, has no readings to show.
+  // A witness, or a node that has not joined its cluster yet, has no readings to show.
   const section = named ?? (mayEverywhere("read") && !session.info.stores.length ? "cluster" : "now");
   async function render() {
     const view = (await loadSection(section))[`${named ? name : section}View`];
@@ -103,6 +103,6 @@ if (await persistently(openSession, session.view.signal)) {
   addEventListener("hashchange", showView);
   showView();
   watchStatus(document.querySelector("#status"));
-  // The other views do not delay the first, but are loaded before the board may be away. showView reports failures.
+  // The other views do not delay the first, but are loaded early in case the node goes down. showView reports failures.
   setTimeout(() => Promise.allSettled(Object.keys(SECTIONS).map(loadSection)), PRELOAD_MS);
 }

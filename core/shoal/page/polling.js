@@ -1,4 +1,4 @@
-// Keeps parts of the page up to date, without ever having two requests for the same part under way.
+// Keeps parts of the page up to date, without ever having two requests for the same part in flight.
 
 import { patch } from "./dom.js";
 import { hint, problem, stack } from "./widgets.js";
@@ -10,7 +10,7 @@ export async function untilVisible() {
   await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
 }
 
-/** Call `step` again and again while the tab is visible, until `signal` is aborted. */
+/** Call `step` repeatedly while the tab is visible, until `signal` is aborted. */
 export async function repeat(signal, pauseMs, step) {
   while (!signal?.aborted) {
     await step();

@@ -1,4 +1,4 @@
-// The points of one line in a chart: read from the board once, and then continued with live events.
+// The points of one line in a chart: read from the node once, and then continued with live events.
 
 import { get, inStore } from "./api.js";
 import { happenedMs, numberAt, numericFields } from "./fields.js";
@@ -21,7 +21,7 @@ export class Series {
   }
 
   async load(fromMs, untilMs) {
-    const pending = []; // live events that the answer may lack
+    const pending = []; // live events that the response may lack
     this.#pending = pending;
     this.stale = false;
     const range = { from: new Date(fromMs).toISOString(), until: new Date(untilMs).toISOString() };
@@ -43,7 +43,7 @@ export class Series {
     const { stream_id, event_type, data } = event;
     const { stream, type, field, min_field = field, max_field = field } = this.query;
     if (type !== event_type || (stream && stream !== stream_id)) return;
-    this.stale ||= "data_base64" in event; // only the board decodes CBOR
+    this.stale ||= "data_base64" in event; // only the node decodes CBOR
     const last = numberAt(data, field);
     this.otherFields = last === null ? numericFields(data, SUGGESTED_FIELDS) : null;
     if (last === null) return;

@@ -1,4 +1,4 @@
-// Watches the board, its cluster, its clock and its alarms, and shows what is wrong above every view.
+// Watches the node, its cluster, its clock and its alarms, and shows what is wrong above every view.
 
 import { inStore, mayEverywhere, request } from "./api.js";
 import { patch } from "./dom.js";
@@ -6,14 +6,14 @@ import { count, duration, offset } from "./format.js";
 import { repeat } from "./polling.js";
 import { link, stack, text, warning } from "./widgets.js";
 
-const SILENT = "The board does not answer, so this page may be out of date. It keeps trying.";
+const SILENT = "The node does not respond, so this page may be out of date. It keeps trying.";
 const LATE_MS = 1400;
 const SHOWN_ALARMS = 3;
 
-/** The latest answer of /v1/cluster, and how far the board's clock is ahead. Dispatches `cluster` and `clock`. */
+/** The latest response of /v1/cluster, and how far the node's clock is ahead. Dispatches `cluster` and `clock`. */
 export const status = Object.assign(new EventTarget(), { cluster: null, aheadMs: 0 });
 
-/** Events carry the board's time, which may differ from the viewer's. */
+/** Events carry the node's time, which may differ from the viewer's. */
 export const boardNowMs = () => Date.now() + status.aheadMs;
 
 export function watchStatus(parent) {
@@ -28,7 +28,7 @@ function watch(parent, pauseMs, look) {
     try {
       patch(element, await look(element));
     } catch (error) {
-      // Earlier warnings stay while the board or its leader is away, which clusterWarnings reports.
+      // Earlier warnings stay while the node or its leader is unreachable, which clusterWarnings reports.
       if (!error.temporary) patch(element, warning(text(error.message, 300)));
     }
   });
@@ -52,7 +52,7 @@ async function clusterWarnings(element) {
   const { members, quorum, disk_full, conflict, status: trouble } = status.cluster;
   const sentences = [
     ...members.filter((member) => !member.alive).map((member) => `${member.id} is away.`),
-    quorum.margin < 0 && "Too few boards answer, so no events can be stored.",
+    quorum.margin < 0 && "Too few nodes respond, so no events can be stored.",
     disk_full && "The disk is full, so appends are refused.",
     conflict || trouble,
   ].filter(Boolean);
@@ -63,7 +63,7 @@ async function clockWarning() {
   patch(document.querySelector("#zone"), `Times are in this device's zone, UTC${offset(new Date())}.`);
   const askedMs = Date.now();
   const timeMs = Date.parse((await request("GET", "v1/cluster/time")).time);
-  // The board read its clock at some moment of the request.
+  // The node read its clock at some point during the request.
   if (timeMs < askedMs + status.aheadMs - 1000 || timeMs > boardNowMs() + 1000) {
     status.aheadMs = timeMs - Date.now();
     status.dispatchEvent(new Event("clock"));

@@ -18,7 +18,7 @@ export const notice = (...content) => h("p", { class: "notice" }, content);
 export const warning = (...content) => h("p", { class: "notice warning" }, content);
 export const problem = (error) => h("p", { class: "notice warning", role: "alert" }, text(error.message, 600));
 
-/** An explanation by the page itself. What stands between backticks in its strings is shown as code. */
+/** An explanation by the page itself. Text between backticks is shown as code. */
 export function hint(...content) {
   const withCode = (sentence) => sentence.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
   return h(
@@ -55,7 +55,7 @@ export function tableRows(columns, items) {
   return items.map((item) => h("tr", {}, cells(item)));
 }
 
-/** Preformatted text. Of a long one, only the beginning is shown, and the whole can be downloaded. */
+/** Preformatted text. A long text is truncated, and can be downloaded in full. */
 export function block(content) {
   return [
     h("pre", { tabindex: 0 }, visible(content, SHOWN_CHARACTERS)),

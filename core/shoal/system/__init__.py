@@ -1,1 +1,4 @@
-"""Access to the operating system and the hardware."""
+"""Helpers for the operating system and the hardware: files, sockets, memory, threads and standard output.
+
+Nothing here depends on events or stores.
+"""

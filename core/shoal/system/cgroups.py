@@ -31,7 +31,7 @@ def limit_memory(machine: Memory, root: Path = Path("/")) -> Memory:
 
 
 def limit_processors(count: int, root: Path = Path("/")) -> int:
-    """How many of `count` processors' time this process may take, rounded up."""
+    """Reduce the number of processors to the CPU quota of this process, rounded up."""
     for group in _groups(root, "cpu"):
         quota, period = _number(group / "cpu.cfs_quota_us"), _number(group / "cpu.cfs_period_us")
         words = _read(group / "cpu.max").split()
@@ -52,7 +52,7 @@ def _groups(root: Path, controller: str) -> Iterator[Path]:
                 continue
             top /= controller
         group = top / path.lstrip("/")
-        if not group.is_dir():  # a container may be told its path outside, and see its own group at the top
+        if not group.is_dir():  # a container may see the host's path, with its own group at the top
             group = top
         yield group
         while group != top:
@@ -61,13 +61,13 @@ def _groups(root: Path, controller: str) -> Iterator[Path]:
 
 
 def _cache_bytes(group: Path) -> int:
-    """Bytes that cache files which nobody has read lately: the kernel takes them back first."""
+    """The size of the inactive file cache, which the kernel reclaims first."""
     stats = dict(line.split(" ", 1) for line in _read(group / "memory.stat").splitlines() if " " in line)
     return int(stats.get("total_inactive_file") or stats.get("inactive_file") or 0)
 
 
 def _number(file: Path) -> int | None:
-    """What a file says; None where there is none, or where it says that there is no limit."""
+    """The number in a file; None if the file is missing or sets no limit."""
     text = _read(file).strip()
     return int(text) if text.isdecimal() else None
 

@@ -37,12 +37,14 @@ def locked(directory: Path) -> Iterator[None]:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield
     finally:
-        fcntl.flock(descriptor, fcntl.LOCK_UN)  # a process that was forked meanwhile has it open too
+        fcntl.flock(
+            descriptor, fcntl.LOCK_UN
+        )  # closing is not enough if a forked process shares the descriptor
         os.close(descriptor)
 
 
 def write_durably(path: Path, content: bytes, *, mode: int = 0o600) -> None:
-    """Replace `path` in one step; it and its directory are on the disk when this returns. Raises OSError."""
+    """Replace `path` atomically, and sync the file and its directory. Raises OSError."""
     make_directories(path.parent)
     partial = path.with_name(f"{path.name}.new")
     partial.unlink(missing_ok=True)  # left over from an interrupted attempt
@@ -57,7 +59,7 @@ def write_durably(path: Path, content: bytes, *, mode: int = 0o600) -> None:
 
 
 def move_durably(source: Path, target: Path) -> None:
-    """Rename a file over another of the same directory; so it is on the disk when this returns. Raises OSError."""
+    """Rename a file over another one in the same directory, and sync the directory. Raises OSError."""
     source.replace(target)
     sync_directory(target.parent)
 

@@ -1,4 +1,4 @@
-"""Serial numbers of a machine, by which a board notices that its card was put into another one.
+"""Serial numbers of a machine, by which a board notices that its card was moved to another board.
 
 In a container there are none, because its volume may move to any machine. Some machines have none either. Every call
 blocks for a short time.
@@ -14,9 +14,9 @@ from typing import Final
 SERIALS_MAX: Final = 8
 DIGEST_BYTES: Final = 16
 _FIRST_PID_NAMESPACE: Final = "pid:[4026531836]"
-"""What Linux calls the namespace that is not of a container."""
-_OF_MANY_BOARDS: Final = "03000200-0400-0500-0006-000700080009"
-"""The UUID that makers forget to replace."""
+"""The name of the initial PID namespace, which is outside all containers."""
+_PLACEHOLDER_UUID: Final = "03000200-0400-0500-0006-000700080009"
+"""A default UUID that manufacturers often forget to replace."""
 _LOCAL_BIT: Final = 0x02
 
 
@@ -28,7 +28,7 @@ def read_serials(root: Path = Path("/")) -> tuple[str, ...]:
     if _is_container(root):
         return ()
     found = [_read(root / "proc/device-tree/serial-number"), _read(root / "sys/class/dmi/id/product_uuid")]
-    known = [text for text in found if len(set(text) - {"-"}) > 1 and text != _OF_MANY_BOARDS]
+    known = [text for text in found if len(set(text) - {"-"}) > 1 and text != _PLACEHOLDER_UUID]
     return (*known, *_permanent_addresses(root))[:SERIALS_MAX]
 
 
@@ -61,16 +61,16 @@ def _permanent_addresses(root: Path) -> list[str]:
     built_in = [each for each, device in devices if device.exists() and "/usb" not in str(device.resolve())]
     if any(_read(interface / "addr_assign_type") != "0" for interface in built_in):
         return []
-    return sorted(filter(_is_of_maker, (_read(interface / "address") for interface in built_in)))
+    return sorted(filter(_is_factory_address, (_read(interface / "address") for interface in built_in)))
 
 
-def _is_of_maker(address: str) -> bool:
+def _is_factory_address(address: str) -> bool:
     first, _, rest = address.partition(":")
     return bool(rest.strip("0:")) and not int(first, 16) & _LOCAL_BIT
 
 
 def _read(path: Path) -> str:
-    """The text of a file of the kernel; empty where it is missing, or only for root."""
+    """The text of a kernel file; empty if the file is missing or only root may read it."""
     try:
         return path.read_bytes()[:100].decode("ascii", "replace").strip("\0\n ").lower()
     except OSError:

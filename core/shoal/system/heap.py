@@ -23,12 +23,12 @@ _ARENAS: Final = 2
 _M_ARENA_MAX: Final = -8
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
-"""Of malloc.h, for mallopt(3)."""
+"""The parameters of mallopt(3), from malloc.h."""
 
 
 def limit_heap() -> None:
-    """Map large blocks one by one from now on, and let threads share heaps. For a process that is shoal's alone."""
-    set_option = _of_glibc("mallopt")
+    """Map large blocks individually, and let threads share heaps. Call this only in a process that shoal owns."""
+    set_option = _glibc_function("mallopt")
     if set_option is not None:
         set_option(_M_MMAP_THRESHOLD, _MAP_BYTES)
         set_option(_M_TRIM_THRESHOLD, _TRIM_BYTES)
@@ -36,20 +36,20 @@ def limit_heap() -> None:
 
 
 class HeapTrimmer:
-    """Gives unused pages back once nothing large was served for `QUIET_S`. Belongs to an event loop."""
+    """Releases unused pages `QUIET_S` after the last large request or response. Use it from one event loop."""
 
     def __init__(self, trim: Callable[[], None] | None = None) -> None:
         self._trim = trim or trim_heap
         self._timer: asyncio.TimerHandle | None = None
 
     def served(self, size: int) -> None:
-        """A request or an answer had so many bytes."""
+        """Record the size of a request or a response in bytes."""
         if size >= LARGE_BYTES:
             self.close()
             self._timer = asyncio.get_running_loop().call_later(QUIET_S, self._begin)
 
     def close(self) -> None:
-        """Trim no more."""
+        """Cancel the pending trim."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -60,12 +60,12 @@ class HeapTrimmer:
 
 
 def trim_heap() -> None:
-    """Give the pages that are not used back to the system. Takes milliseconds."""
-    trim = _of_glibc("malloc_trim")
+    """Return unused pages to the system. This takes milliseconds."""
+    trim = _glibc_function("malloc_trim")
     if trim is not None:
         trim(0)
 
 
-def _of_glibc(name: str) -> Callable[..., int] | None:
+def _glibc_function(name: str) -> Callable[..., int] | None:
     found: Callable[..., int] | None = getattr(ctypes.CDLL(None), name, None)
     return found

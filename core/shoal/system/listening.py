@@ -15,48 +15,50 @@ from shoal.base.address import split_address
 _FREE_BIND: Final = {socket.AF_INET: (socket.IPPROTO_IP, 15), socket.AF_INET6: (socket.IPPROTO_IPV6, 78)}
 """Linux's IP_FREEBIND and IPV6_FREEBIND, with which a socket may have an address that no interface has."""
 
-_Place = tuple[socket.AddressFamily, Any]
+_Endpoint = tuple[socket.AddressFamily, Any]
 
 _log: Final = logging.getLogger(__name__)
 
 
 async def take_address(address: str) -> list[socket.socket]:
-    """Sockets bound to `HOST:PORT`: one, or one for each address of a name. `[::]` is for IPv4 as well.
+    """Sockets bound to `HOST:PORT`: one, or one for each address of a name. `[::]` also accepts IPv4.
 
-    Where the machine has none of the addresses yet, a warning says so, and whoever listens on the sockets is reached as
-    soon as it has. Raises OSError, as for a port that is taken, and ValueError.
+    If the machine has none of the addresses yet, this logs a warning, and the sockets become reachable once an address
+    is assigned. Raises OSError, for example if the port is in use, and ValueError.
     """
     host, port = split_address(address)
     found = await asyncio.get_running_loop().getaddrinfo(
         host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
     )
-    places = list(dict.fromkeys((each[0], each[4]) for each in found))
-    taken = _take(places, missing=False)
-    if not taken:
-        taken = _take(places, missing=True)
-        _log.warning("this machine has no address %s yet: port %d is answered as soon as it has", host, port)
-    return taken
+    endpoints = list(dict.fromkeys((each[0], each[4]) for each in found))
+    bound = _bind(endpoints, missing=False)
+    if not bound:
+        bound = _bind(endpoints, missing=True)
+        _log.warning(
+            "this machine has no address %s yet: port %d becomes reachable once it is assigned", host, port
+        )
+    return bound
 
 
-def _take(places: Sequence[_Place], *, missing: bool) -> list[socket.socket]:
+def _bind(endpoints: Sequence[_Endpoint], *, missing: bool) -> list[socket.socket]:
     """Bind the addresses that the machine has or, with `missing`, all of them."""
-    taken: list[socket.socket] = []
+    bound: list[socket.socket] = []
     try:
-        for family, place in places:
-            taken.append(socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK))
-            taken[-1].setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        for family, endpoint in endpoints:
+            bound.append(socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK))
+            bound[-1].setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if family == socket.AF_INET6:
-                taken[-1].setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, place[0] != "::")
+                bound[-1].setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, endpoint[0] != "::")
             if missing:
-                taken[-1].setsockopt(*_FREE_BIND[family], 1)
+                bound[-1].setsockopt(*_FREE_BIND[family], 1)
             try:
-                taken[-1].bind(place)
+                bound[-1].bind(endpoint)
             except OSError as error:
                 if error.errno != errno.EADDRNOTAVAIL or missing or sys.platform != "linux":
                     raise
-                taken.pop().close()
+                bound.pop().close()
     except BaseException:
-        for each in taken:
+        for each in bound:
             each.close()
         raise
-    return taken
+    return bound

@@ -25,9 +25,9 @@ _NUMBERS: Final = re.compile(r"(?<![\w-])[0-9]+(?![\w-])")
 
 
 @dataclass(slots=True)
-class _Said(Generic[T]):
+class _Repeats(Generic[T]):
     times: int = 0
-    left_out: int = 0
+    suppressed: int = 0
     last: T | None = None
     last_s: float = 0.0
     until_s: float = 0.0
@@ -41,41 +41,41 @@ class LogRateLimiter(Generic[T]):
 
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
-        self._said: OrderedDict[str, _Said[T]] = OrderedDict()
+        self._repeats: OrderedDict[str, _Repeats[T]] = OrderedDict()
 
-    def count(self, line: str, what: T) -> int | None:
+    def count(self, line: str, record: T) -> int | None:
         """How many similar messages were suppressed since one was logged, or None if this one is suppressed too.
 
-        `calm` returns `what` if this turns out to be the last suppressed message.
+        `calm` returns `record` if this turns out to be the last suppressed message.
         """
         now_s, kind = self._now_s(), _NUMBERS.sub("0", line)
-        said = self._said.pop(kind, None)
-        if said is None or now_s - said.last_s > QUIET_S:
-            said = _Said()
-        self._said[kind] = said
-        if len(self._said) > REMEMBERED_MAX:
-            self._said.popitem(last=False)
-        said.last_s = now_s
-        if now_s < said.until_s:
-            said.left_out += 1
-            said.last = what
+        repeats = self._repeats.pop(kind, None)
+        if repeats is None or now_s - repeats.last_s > QUIET_S:
+            repeats = _Repeats()
+        self._repeats[kind] = repeats
+        if len(self._repeats) > REMEMBERED_MAX:
+            self._repeats.popitem(last=False)
+        repeats.last_s = now_s
+        if now_s < repeats.until_s:
+            repeats.suppressed += 1
+            repeats.last = record
             return None
-        said.times += 1
-        if said.times >= FREE:
-            said.until_s = now_s + min(PAUSE_S_MIN * 2 ** (said.times - FREE), PAUSE_S_MAX)
-        left_out, said.left_out, said.last = said.left_out, 0, None
-        return left_out
+        repeats.times += 1
+        if repeats.times >= FREE:
+            repeats.until_s = now_s + min(PAUSE_S_MIN * 2 ** (repeats.times - FREE), PAUSE_S_MAX)
+        suppressed, repeats.suppressed, repeats.last = repeats.suppressed, 0, None
+        return suppressed
 
     @property
     def leaves_out(self) -> bool:
         """Whether a message has been suppressed since a similar one was logged."""
-        return any(said.last is not None for said in self._said.values())
+        return any(repeats.last is not None for repeats in self._repeats.values())
 
     def calm(self) -> list[tuple[T, int]]:
         """For each kind of message that has stopped: the last suppressed one, and how many others were suppressed."""
         found = []
-        for said in self._said.values():
-            if said.last is not None and self._now_s() - said.last_s >= CALM_S:
-                found.append((said.last, said.left_out - 1))
-                said.left_out, said.last = 0, None
+        for repeats in self._repeats.values():
+            if repeats.last is not None and self._now_s() - repeats.last_s >= CALM_S:
+                found.append((repeats.last, repeats.suppressed - 1))
+                repeats.suppressed, repeats.last = 0, None
         return found

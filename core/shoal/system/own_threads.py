@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import threading
 
-_here = threading.local()
+_thread = threading.local()
 
 
 def work_for(loop: asyncio.AbstractEventLoop) -> None:
-    """This thread runs `loop`, or what the loop hands over to other threads."""
-    _here.loop = loop
+    """Record that this thread runs `loop`, or runs work that the loop waits for."""
+    _thread.loop = loop
 
 
 def works_for(loop: asyncio.AbstractEventLoop) -> bool:
     """Whether this thread works for the given loop."""
-    return getattr(_here, "loop", None) is loop
+    return getattr(_thread, "loop", None) is loop

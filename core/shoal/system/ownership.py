@@ -1,7 +1,7 @@
 """Gives files that root creates in another user's directory to that user.
 
-`sudo shoal tokens create` writes into the directory of a board that runs as its own user. That user must be
-able to read and replace the files.
+`sudo shoal tokens create` writes into the directory of a node that runs as its own user. That user must be
+able to read and reparent the files.
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ def give_to_owner(descriptor: int, directory: Path) -> None:
     """
     if os.geteuid() != 0:
         return
-    place = directory.stat()
-    if place.st_uid == place.st_gid == 0:
+    parent = directory.stat()
+    if parent.st_uid == parent.st_gid == 0:
         return
     with if_supported():
-        os.fchown(descriptor, place.st_uid, place.st_gid)
-        if place.st_uid == 0:
+        os.fchown(descriptor, parent.st_uid, parent.st_gid)
+        if parent.st_uid == 0:
             made = os.fstat(descriptor).st_mode
             shared = stat.S_IRWXG if stat.S_ISDIR(made) else stat.S_IRGRP | stat.S_IWGRP
-            os.fchmod(descriptor, stat.S_IMODE(made) | place.st_mode & shared)
+            os.fchmod(descriptor, stat.S_IMODE(made) | parent.st_mode & shared)
 
 
 def make_directories(path: Path, mode: int = 0o700) -> None:
-    """Make a directory, and the parents that it lacks with the usual mode, each as `give_to_owner` says."""
+    """Create a directory and its missing parents, and apply `give_to_owner` to each. Parents get the default mode."""
     if path.is_dir():
         return
     make_directories(path.parent, 0o777)
@@ -73,7 +73,7 @@ def prepare_file(path: Path) -> None:
 
 
 def remedy(error: Exception) -> str:
-    """How to make a file readable that another user has made, if that is what is wrong; else nothing."""
+    """Advice for a permission error on another user's file; empty for any other error."""
     if not isinstance(error, PermissionError) or error.filename is None:
         return ""
     file = Path(os.fsdecode(error.filename))

@@ -21,9 +21,9 @@ PATIENCE_MS: Final = 500
 
 
 def open_standard_files() -> None:
-    """Put /dev/null where stdin, stdout or stderr was closed; call it first of all.
+    """Open /dev/null in place of a closed stdin, stdout or stderr. Call this before anything else.
 
-    Otherwise the next file that is opened takes that number, and what is printed goes into it.
+    Otherwise the next file that is opened gets that descriptor, and printed text goes into that file.
     """
     while (descriptor := os.open(os.devnull, os.O_RDWR)) <= STDERR:
         pass
@@ -31,18 +31,18 @@ def open_standard_files() -> None:
 
 
 def print_line(line: str, stream: TextIO | None = None) -> None:
-    """Print a line to `stream`, else to stderr; one that cannot be printed, or not within `PATIENCE_MS`, is lost."""
+    """Print a line to `stream` (default: stderr). The line is dropped on an error, or after `PATIENCE_MS`."""
     target = sys.stderr if stream is None else stream
     if target is None:  # the file was closed before Python started
         return
     with suppress(OSError, ValueError):
-        if _takes_more(target):
+        if _is_writable(target):
             target.write(f"{line}\n")
             target.flush()
 
 
-def _takes_more(stream: TextIO) -> bool:
-    """Whether a write would not wait for a reader that has stopped to read."""
+def _is_writable(stream: TextIO) -> bool:
+    """Whether the stream can be written without blocking, after waiting up to `PATIENCE_MS`."""
     try:
         descriptor = stream.fileno()
     except OSError:
@@ -70,7 +70,7 @@ def forget_unprinted() -> None:
 
 
 class LogFiles:
-    """The files to which stdout and stderr are redirected, under the paths that they have at construction.
+    """The files to which stdout and stderr are redirected, under the paths that they have when this is created.
 
     From then on, lines are always appended at the end, even after a file has been truncated.
     """
@@ -87,17 +87,17 @@ class LogFiles:
                     fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_APPEND)
 
     def reopen(self) -> str:
-        """Open each by its name again, and make it if it was moved away; what went wrong, or nothing. Blocks."""
-        complaint = ""
+        """Reopen each file by its path, and create it if it was moved. Returns an error message or "". Blocks."""
+        problem = ""
         for descriptor, path in self._paths.items():
             try:
                 mode = stat.S_IMODE(os.fstat(descriptor).st_mode)
                 opened = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, mode)
             except OSError as error:
-                complaint = (
-                    f"{path} cannot be opened again ({error.strerror}), lines go where they went before"
+                problem = (
+                    f"{path} cannot be opened again ({error.strerror}), so the previous file stays in use"
                 )
             else:
                 os.dup2(opened, descriptor)
                 os.close(opened)
-        return complaint
+        return problem

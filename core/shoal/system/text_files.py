@@ -18,7 +18,7 @@ _NO_TEXT: Final = {
 
 
 def read_text(raw: bytes) -> str:
-    """The text of a whole file, with the line ends of Unix. Raises ValueError, which names the line and the remedy."""
+    """The text of a whole file, with Unix line endings. Raises ValueError, which names the line and the remedy."""
     content = beginning_of_text(raw).replace(b"\r\n", b"\n").replace(b"\r", b"\n")
     try:
         return content.decode()
@@ -33,7 +33,7 @@ def beginning_of_text(beginning: bytes) -> bytes:
         if beginning.startswith(signature):
             raise ValueError(f"line 1 {advice}")
     if b"\0" in beginning[:2]:
-        raise ValueError("line 1 is UTF-16 or no text at all: save the file as UTF-8")
+        raise ValueError("line 1 is UTF-16 or is not text: save the file as UTF-8")
     return without_mark(beginning)
 
 
@@ -46,7 +46,7 @@ def without_mark(beginning: bytes) -> bytes:
 
 
 def not_utf8(error: UnicodeDecodeError) -> str:
-    """The byte at which a text does not decode, what it may be, and the remedy."""
+    """A message with the byte that is not valid UTF-8, its likely meaning, and the remedy."""
     byte = error.object[error.start : error.start + 1]
     letter = byte.decode("cp1252", "replace")
     perhaps = f" ({letter!r} in Windows-1252)" if letter.isprintable() and letter != "\ufffd" else ""
@@ -58,4 +58,4 @@ def foreign_character(character: str) -> str:
     if character.isascii():
         return ""
     name = unicodedata.name(character, "a character without a name").lower().replace("_", " ")
-    return f"here stands U+{ord(character):04X}, {name}: type it anew"
+    return f"found U+{ord(character):04X}, {name}: type it again"

@@ -1,4 +1,4 @@
-"""Text is UTF-8 for shoal, whatever the locale says."""
+"""Makes the process use UTF-8, regardless of the locale."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ _VARIABLE = "PYTHONUTF8"
 
 
 def use_utf8() -> None:
-    """Start this process again in Python's UTF-8 mode if the locale has another encoding; call it first of all.
+    """Restart this process in Python's UTF-8 mode if the locale has another encoding. Call this before anything else.
 
-    File names, arguments, environment variables, the console and logs follow the locale otherwise: under an ASCII one
-    `/srv/küche` cannot be opened, and under Latin-1 it is another directory. The process keeps its id and its files.
+    Otherwise file names, arguments, environment variables, the console and logs follow the locale. With ASCII,
+    `/srv/küche` cannot be opened, and with Latin-1 it is another directory. The process keeps its id and its files.
     """
     if sys.getfilesystemencoding() == "utf-8" or os.environ.get(_VARIABLE) == "1":
         return

@@ -11,7 +11,7 @@ from typing import Final, Literal, NamedTuple
 
 TIMEOUT_S: Final = 10.0
 RESPONSE_BYTES: Final = 64 * 1024
-TOO_LATE: Final = "the server did not answer in time"
+TOO_LATE: Final = "the server did not respond in time"
 
 
 class Outcome(NamedTuple):
@@ -22,7 +22,7 @@ class Outcome(NamedTuple):
     - `refused`: the target rejects this notification, but may accept another.
     - `failed`: the target accepts nothing at present. It may have asked for a pause of `retry_after_s`.
 
-    Readers and the log see `error`. So it quotes neither the URL nor the server, which may repeat a secret.
+    `error` is logged and shown to users, so it quotes neither the URL nor the server, which may repeat a secret.
     """
 
     status: Literal["delivered", "partial", "refused", "failed"]
@@ -42,7 +42,7 @@ class TooLate(NotDelivered):
 class Attempt:
     """Limits the time of a conversation with a server, and the bytes of all its responses.
 
-    No step gets time beyond `at_most_s` from the start.
+    The whole conversation ends after `at_most_s`.
     """
 
     def __init__(self, at_most_s: float = float("inf")) -> None:
@@ -68,7 +68,7 @@ class Attempt:
     def receive(self, connection: socket.socket, size: int) -> bytes:
         """Wait for at most `size` bytes. Raises NotDelivered, OSError."""
         if not self._left_bytes:
-            raise NotDelivered("the server's answer is too long")
+            raise NotDelivered("the server's response is too long")
         try:
             connection.settimeout(self.left_s())
             received = connection.recv(min(size, self._left_bytes))

@@ -52,7 +52,7 @@ class _Responses(io.RawIOBase):
 
 
 class _LimitedSmtp(smtplib.SMTP):
-    """Reads within the limits of an attempt. By itself, smtplib collects the lines of a response without end."""
+    """Reads within the limits of an attempt. By itself, smtplib collects the lines of a response without a limit."""
 
     def __init__(self, server: Server, attempt: Attempt, **options: Any) -> None:
         self._attempt = attempt
@@ -69,7 +69,7 @@ class _LimitedSmtp(smtplib.SMTP):
         try:
             return super().getreply()
         except NotDelivered:
-            self.close()  # the greeting is read by the constructor, so the caller could not
+            self.close()  # the greeting is read by the constructor, so the caller cannot close it
             raise
 
 
@@ -93,9 +93,8 @@ def send_mail(
             _log_in(smtp, target.server)
             outcome = _transfer(smtp, target, _compose(target, notification).as_bytes(), reached)
             smtp.response_s = QUIT_S
-            with suppress(
-                OSError, NotDelivered
-            ):  # the outcome is settled, and the mail must not be sent again
+            # An error here must not cause the mail to be sent again.
+            with suppress(OSError, NotDelivered):
                 smtp.quit()
             return outcome
     except smtplib.SMTPServerDisconnected:

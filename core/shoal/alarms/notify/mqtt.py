@@ -19,7 +19,6 @@ from shoal.alarms.notify.targets import Server, Topic
 from shoal.alarms.views import Notification
 
 _UNSUPPORTED_VERSION: Final = 0x84
-
 _ABOUT_THE_MESSAGE: Final = ("Packet too large", "Payload format invalid")
 _CLOSED_ON_PUBLISH: Final = "check that this user may publish to the topic, and the broker's size limit"
 
@@ -40,20 +39,22 @@ class Connection(Client):
         client_id = f"shoal{secrets.token_hex(9)}"
         super().__init__(CallbackAPIVersion.VERSION2, client_id, protocol=version, reconnect_on_failure=False)
         self._attempt = attempt
-        self._farewells: list[ReasonCode] = []
-        self.on_disconnect = lambda _client, _data, flags, reason, _properties: self._farewells.extend(
-            [reason] if flags.is_disconnect_packet_from_server and reason.is_failure else []
+        self._disconnect_reasons: list[ReasonCode] = []
+        self.on_disconnect = lambda _client, _data, flags, reason, _properties: (
+            self._disconnect_reasons.extend(
+                [reason] if flags.is_disconnect_packet_from_server and reason.is_failure else []
+            )
         )
 
     def read_until(self, done: Callable[[], bool], hint: str) -> None:
-        """Raises NotDelivered, whose text has `hint` if the connection ends without a reason code."""
+        """Read packets until `done`. Raises NotDelivered, with `hint` if the connection ends without a reason code."""
         while not done():
             try:
                 connected = self.loop_read() == MQTTErrorCode.MQTT_ERR_SUCCESS
             except (LookupError, ValueError):  # how paho 2.1 reports a packet that it cannot decode
                 connected = False
-            if self._farewells and not done():
-                raise ConnectionEnded("the broker closed the connection", self._farewells[0])
+            if self._disconnect_reasons and not done():
+                raise ConnectionEnded("the broker closed the connection", self._disconnect_reasons[0])
             if not connected and not done():
                 raise ConnectionEnded(f"the connection to the broker was lost: {hint}")
 

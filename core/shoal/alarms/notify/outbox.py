@@ -44,7 +44,7 @@ class Outbox:
 
     @property
     def error(self) -> str | None:
-        """Why targets did not get their notifications. It contains no secret."""
+        """Why targets did not receive their notifications. It contains no secret."""
         return "; ".join(f"{queue.shown}: {queue.error}" for queue in self._queues if queue.error) or None
 
     def wake(self) -> None:
@@ -117,7 +117,9 @@ class _TargetQueue:
         notices = self._waiting()
         self._outcomes = {each.id: self._outcomes[each.id] for each in notices if each.id in self._outcomes}
         try:
-            await self._source.save()  # or the next leader could report the same change under another id
+            await (
+                self._source.save()
+            )  # otherwise the next leader could report the same change under another id
         except Unavailable as error:
             return Outcome("failed", f"the notification cannot be stored: {error}")
         loss = None
@@ -149,7 +151,7 @@ class _TargetQueue:
             timer.cancel()
 
     def _remove_finished(self) -> str | None:
-        """Remove the oldest notices as far as they need no further attempt. Returns what was lost, if anything."""
+        """Remove the oldest notices that need no further attempt. Returns what was lost, if anything."""
         loss = None
         for notice in self._waiting():
             outcome = self._outcomes.get(notice.id)

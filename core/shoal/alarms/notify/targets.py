@@ -38,7 +38,7 @@ class Topic(NamedTuple):
 
 
 class Mailbox(NamedTuple):
-    """Recipients of e-mail, and the server that takes it."""
+    """Recipients of e-mail, and the server that accepts it."""
 
     server: Server
     sender: str
@@ -76,7 +76,9 @@ def _topic(server: Server, parts: SplitResult) -> Topic:
 
 
 def _mailbox(server: Server, parts: SplitResult) -> Mailbox:
-    query = parse_qs(parts.query.replace("+", "%2B"), keep_blank_values=True)  # in an address, + is no space
+    query = parse_qs(
+        parts.query.replace("+", "%2B"), keep_blank_values=True
+    )  # in an address, + is not a space
     if parts.path not in {"", "/"} or query.keys() != {"from", "to"} or len(query["from"]) > 1:
         raise ValueError("write smtp://HOST:PORT?from=ADDRESS&to=ADDRESS,ADDRESS")
     sender, recipients = query["from"][0], ",".join(query["to"]).split(",")

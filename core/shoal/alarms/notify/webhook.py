@@ -68,7 +68,7 @@ async def post(
 def _outcome(request: Post, status: int, headers: Mapping[str, str]) -> Outcome:
     if status // 100 == 2:
         return Outcome("delivered")
-    error = f"the server answered {status}"
+    error = f"the server responded with {status}"
     if status // 100 == 3:  # a 301 or 302 would turn the POST into a GET, whose success means nothing
         error += (
             f", and redirects are not followed: {_redirect_hint(request.url, headers.get('Location', ''))}"

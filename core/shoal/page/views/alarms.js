@@ -54,7 +54,7 @@ const KINDS = {
       limit("Lag above (events)", "above", { required: true, value: 1000, step: 1 }),
     ],
   },
-  away: { label: "A board of the cluster is away", minutes: 10, fields: () => [] },
+  away: { label: "A member of the cluster does not respond", minutes: 10, fields: () => [] },
 };
 
 export function alarmsView(_parameters, signal) {
@@ -70,7 +70,7 @@ export function alarmsView(_parameters, signal) {
     return card(
       "No alarms yet",
       hint(
-        "An alarm tells you by webhook, MQTT or e-mail when something is wrong, and again when it is over. Admins make one here or with `shoal alarm set`.",
+        "An alarm notifies you by webhook, MQTT or e-mail when something is wrong, and again when it is over. Admins make one here or with `shoal alarm set`.",
       ),
     );
   });

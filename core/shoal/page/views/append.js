@@ -1,4 +1,4 @@
-// The dialog that appends an event by hand.
+// The dialog that appends an event manually.
 
 import { get, inStore, may, request } from "../api.js";
 import { h } from "../dom.js";
@@ -11,7 +11,7 @@ const NO_STREAM = -1;
 export const appendButton = (stream) => may("append") && button("Append an event", () => askForEvent(stream));
 
 function askForEvent(stream = "") {
-  // The id stays the same for each attempt, so an append whose answer was lost is not stored twice.
+  // The id stays the same for each attempt, so an append whose response was lost is not stored twice.
   const id = [...crypto.getRandomValues(new Uint8Array(16))].map((byte) => byte.toString(16).padStart(2, "0")).join("");
   let seen = {};
   const check = region(async () => {

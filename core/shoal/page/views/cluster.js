@@ -1,4 +1,4 @@
-// The boards of the cluster, and changes of its members.
+// The members of the cluster, and membership changes.
 
 import { get, mayEverywhere, request } from "../api.js";
 import { h, patch } from "../dom.js";
@@ -39,10 +39,10 @@ export async function clusterView(_parameters, signal) {
       content,
       status.cluster
         ? describe(status.cluster, leadersView, clustered)
-        : hint("The state is unknown until this board answers. Every other board has this page too."),
+        : hint("The state is unknown until this node responds. Every other node has this page too."),
     );
   status.addEventListener("cluster", draw, { signal });
-  // Only the leader knows how far each board is. While it does not answer, that is shown as unknown.
+  // Only the leader knows the progress of each member. While the leader does not respond, progress is shown as unknown.
   repeat(signal, 1000, async () => {
     leadersView = status.cluster?.leader
       ? await request("GET", "v1/cluster/progress", { timeoutMs: 2000 }).catch(() => null)
@@ -65,21 +65,21 @@ function describe(cluster, leadersView, clustered) {
     clustered
       ? tolerance(cluster.quorum)
       : notice(
-          "This board runs alone. Three boards go on when one fails: the page Cluster of the manual shows how to add two.",
+          "This node runs alone. Three nodes continue when one fails: the page Cluster of the manual shows how to add two.",
         ),
     cards(cluster.members.map((member) => memberCard(cluster, member, lagOf(member)))),
-    cluster.met.length > 0 && card("Other boards on the network", table(strangers, cluster.met)),
+    cluster.met.length > 0 && card("Other nodes on the network", table(strangers, cluster.met)),
   ];
 }
 
 function tolerance({ size, alive, margin }) {
   if (!size)
     return warning(
-      "This board is not a member of a cluster yet. Start the other boards, or add it on the page of a member.",
+      "This node is not a member of a cluster yet. Start the other nodes, or add it on the page of a member.",
     );
   const needs = `Storing events needs ${count(size, "voting board")}, and ${alive} ${alive === 1 ? "answers" : "answer"}.`;
-  if (margin > 0) return notice(`${count(margin, "board")} may fail. ${needs}`);
-  return warning(margin === 0 ? "No further board may fail. " : `Bring ${count(-margin, "board")} back. `, needs);
+  if (margin > 0) return notice(`${count(margin, "node")} may fail. ${needs}`);
+  return warning(margin === 0 ? "No further node may fail. " : `Bring ${count(-margin, "node")} back. `, needs);
 }
 
 function memberCard(cluster, member, lag) {
@@ -101,7 +101,7 @@ function memberActions(cluster, { id, alive, role }) {
   const act = (action) => () => change(action, { node_id: id });
   const voters = cluster.members.filter((other) => other.id !== id && other.role !== "learner");
   const margin = voters.filter((other) => other.alive).length - Math.floor(voters.length / 2) - 1;
-  const afterwards = margin < 0 ? "too few boards would answer to store events" : `${count(margin, "board")} may fail`;
+  const afterwards = margin < 0 ? "too few nodes would remain to store events" : `${count(margin, "node")} may fail`;
   return [
     confirmed(
       "Remove",
@@ -119,7 +119,7 @@ function memberActions(cluster, { id, alive, role }) {
       !["learner", "witness"].includes(role) &&
       confirmed(
         "Make leader",
-        [text(id), " takes over as the leader. Appends wait for a moment, and none is lost."],
+        [text(id), " takes over as the leader. Appends wait briefly, and none is lost."],
         act("transfer-leader"),
       ),
   ];
@@ -128,7 +128,7 @@ function memberActions(cluster, { id, alive, role }) {
 function askToAdd(id) {
   const content = [
     hint(
-      "The board must be empty, and have a certificate of this cluster. It gets a copy of all events before it votes.",
+      "The node must be empty, and have a certificate of this cluster. It gets a copy of all events before it votes.",
     ),
     field("Name or peer address", "board", { required: true, value: id, placeholder: "192.168.1.23:4590" }),
     labelled("Role", select({ name: "role" }, ROLES)),

@@ -31,7 +31,7 @@ export async function nowView(parameters, signal) {
   const [grid, notes] = [cards(), stack()];
   let charts = [];
 
-  // One chart after the other, so that the board has time for its real work.
+  // Charts load one at a time, so that the node has time for appends and reads.
   const load = coalesced(async () => {
     for (const chart of charts) if (chart.stale && !signal.aborted) await chart.load();
   });
@@ -58,7 +58,7 @@ export async function nowView(parameters, signal) {
     for (const chart of charts) chart.add({ events, gap });
   });
 
-  // Long ranges cost the board more, so they are read again less often.
+  // Long ranges cost the node more, so they are read again less often.
   repeat(signal, Math.min(minutes, 30) * 1000, load);
   repeat(signal, 1000, () => {
     for (const chart of charts) chart.draw();

@@ -1,11 +1,11 @@
-// Asks for a token if the board needs one.
+// Asks for a token if the node needs one.
 
 import { get, session } from "../api.js";
 import { h } from "../dom.js";
 import { field, form } from "../forms.js";
 import { heading, hint, warning } from "../widgets.js";
 
-/** What this tab may do, as /v1/access tells it, once it has a token that the board accepts. */
+/** What this tab may do, according to /v1/access, once it has a token that the node accepts. */
 export async function signIn(parent) {
   if (session.token || !("needsToken" in document.body.dataset)) {
     try {

@@ -79,7 +79,7 @@ function snapshots(id) {
     const path = inStore("streams", id, "snapshots");
     const { snapshots: all, total = all.length } = await read(path).catch(async (error) => {
       if (!error.fields?.versions) throw error;
-      return { snapshots: [await read(`${path}/latest`)], total: error.fields.count }; // too large for one answer
+      return { snapshots: [await read(`${path}/latest`)], total: error.fields.count }; // too large for one response
     });
     if (!all.length) return hint("This stream has no snapshots. `shoal snapshot save` makes one.");
     all.sort((a, b) => b.version - a.version).splice(SHOWN_SNAPSHOTS);

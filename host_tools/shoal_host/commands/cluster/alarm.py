@@ -80,8 +80,8 @@ def set_(
     """Create or replace the alarm NAME.
 
     KIND says when it fires. `silent`: a --stream gets no event, or none of a --type. `value`: a --field of events is
-    --above or --below a number, or --equals a text. `disk`: a board's disk is --above so many percent full. `lag`: a
-    --subscription is --above so many events behind. `away`: a board of the cluster does not answer.
+    --above or --below a number, or --equals a text. `disk`: a board's disk is fuller than --above percent. `lag`: a
+    --subscription is more than --above events behind. `away`: a member of the cluster does not respond.
 
     A URL to notify is `http(s)://HOST/PATH`, `mqtt(s)://USER:PASSWORD@HOST/TOPIC`, or
     `smtp(s)://USER:PASSWORD@HOST:PORT?from=ADDRESS&to=ADDRESS`.
@@ -96,7 +96,7 @@ def set_(
     if made.warning is not None:
         note(one_line(f"warning: {name}: {made.warning}"))
     if not notify:
-        note("nobody is notified: add --notify URL, or look at `shoal alarm list`")
+        note("nobody is notified: add --notify URL, or check `shoal alarm list`")
 
 
 def _rule(kind: str, given: dict[str, Any], notify: tuple[str, ...]) -> AlarmRule:
@@ -171,7 +171,7 @@ Example:
 def send_test(target: Target, name: str, *, as_json: bool) -> None:
     """Send a test notification to each target of the alarm NAME.
 
-    The exit code is 1 if a target did not get it.
+    The exit code is 1 if a target did not receive it.
     """
     tested = _with_alarms(target, lambda alarms: alarms.test(name))
     if as_json:

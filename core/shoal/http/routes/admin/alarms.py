@@ -1,4 +1,4 @@
-"""Routes of alarms. The leader answers all of them, because it judges the alarms and sends their notifications."""
+"""Routes of alarms. The leader handles all of them, because it evaluates the alarms and sends their notifications."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ async def put(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def show(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Answer with an alarm, and what it fires for."""
+    """Return an alarm, and what it fires for."""
     alarms = await _alarms(call)
     return call.respond_with_data(alarms.get(call.ids["name"]).view())
 
 
 async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Answer with all alarms."""
+    """Return all alarms."""
     alarms = await _alarms(call)
     return call.respond_with_data(alarms.list())
 
@@ -52,8 +52,8 @@ async def send_test(call: Call, query: NoQuery) -> web.StreamResponse:
 
 async def _alarms(call: Call) -> StoreAlarms:
     if call.context.alarms is None:
-        raise NotFound("this server has no alarms: only shoald judges them")
-    await call.store.read_barrier(None)  # a leader that is cut off must not say that all is well
+        raise NotFound("this server has no alarms: only shoald evaluates them")
+    await call.store.read_barrier(None)  # a leader that is cut off must not report that nothing fires
     return await call.context.alarms.of(call.store_name)
 
 
