@@ -179,5 +179,5 @@ def test_nothing_is_appended_while_the_version_cannot_be_read(page, visit, store
     press(page, "Append an event")
     fill(page, {"Stream": "door", "Event type": "opened"})
     press(page, "Append")
-    expect(page.get_by_role("alert")).to_have_text(["The board does not answer."] * 2)
+    expect(page.get_by_role("alert")).to_have_text(["The node does not respond."] * 2)
     assert store.streams.get_version("door") == -1

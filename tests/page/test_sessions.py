@@ -39,7 +39,7 @@ def test_a_token_stays_in_its_tab_until_it_is_revoked(own_board, page, expected_
     expect(page.get_by_role("button", name="Append an event")).to_be_visible()
     assert token not in str((urls, page.url, page.context.storage_state()))
     tokens.remove(find(tokens.tokens(), token).id)
-    expect(page.get_by_text("no longer lets this tab in")).to_be_visible()
+    expect(page.get_by_text("no longer accepts this session")).to_be_visible()
 
 
 def test_a_tab_gets_only_the_events_and_controls_that_its_token_allows(own_board, page) -> None:
@@ -92,7 +92,7 @@ def test_the_page_says_when_its_board_is_away_and_goes_on_when_it_returns(
     page.goto(f"{own_board.url}/#/events")
     expect(page.get_by_text("There are no events yet")).to_be_visible()
     own_board.process.send_signal(signal.SIGSTOP)
-    expect(page.locator("#status")).to_contain_text("The board does not answer", timeout=4000)
+    expect(page.locator("#status")).to_contain_text("The node does not respond", timeout=4000)
     own_board.kill()
     own_board.start()
     for kind in ("missed", "live"):

@@ -2,7 +2,7 @@
 
 import { h, patch } from "./dom.js";
 import { happenedMs } from "./fields.js";
-import { day, duration, moment, timeOfDay, visible } from "./format.js";
+import { day, duration, dateTime, timeOfDay, visible } from "./format.js";
 import { bounds, paths, percent } from "./plot.js";
 import { Series } from "./series.js";
 import { boardNowMs } from "./status.js";
@@ -141,7 +141,7 @@ export class Chart {
     const point = this.#chosenMs !== null && this.#shownPoint(this.series[0]);
     if (point)
       return hint(
-        `${moment(new Date(point.ms))}: `,
+        `${dateTime(new Date(point.ms))}: `,
         [...new Set([point.min, point.max].map(this.format))].join(" to "),
       );
     return hint(

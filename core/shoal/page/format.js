@@ -33,7 +33,7 @@ export function offset(date) {
   return `${date.getTimezoneOffset() > 0 ? "-" : "+"}${two(Math.floor(minutes / 60))}:${two(minutes % 60)}`;
 }
 
-export const moment = (date) => `${day(date)} ${timeOfDay(date)} ${offset(date)}`;
+export const dateTime = (date) => `${day(date)} ${timeOfDay(date)} ${offset(date)}`;
 
 /** At most `limit` characters. Controls that would reorder or hide text are shown as escapes. */
 export function visible(text, limit) {

@@ -25,16 +25,16 @@ export class Series {
     this.#pending = pending;
     this.stale = false;
     const range = { from: new Date(fromMs).toISOString(), until: new Date(untilMs).toISOString() };
-    const answer = await get(inStore("series"), {
+    const response = await get(inStore("series"), {
       ...this.query,
       ...range,
       points: POINTS,
       consistency: "local",
     }).finally(() => (this.#pending = null));
-    this.sampled = answer.sampled;
-    this.otherFields = answer.numeric_fields ?? null;
-    this.#intervalMs = answer.interval_us / 1000;
-    this.points = answer.points.map(({ epoch_us, min, max, last }) => this.#point(epoch_us / 1000, min, max, last));
+    this.sampled = response.sampled;
+    this.otherFields = response.numeric_fields ?? null;
+    this.#intervalMs = response.interval_us / 1000;
+    this.points = response.points.map(({ epoch_us, min, max, last }) => this.#point(epoch_us / 1000, min, max, last));
     for (const point of pending) this.#merge(point);
   }
 

@@ -2,7 +2,7 @@
 
 import { queryString } from "./api.js";
 import { h } from "./dom.js";
-import { count, moment, visible } from "./format.js";
+import { count, dateTime, visible } from "./format.js";
 
 const SHOWN_CHARACTERS = 20_000;
 
@@ -12,7 +12,7 @@ export const button = (label, onclick) => h("button", { type: "button", onclick 
 
 /** Users' text, shortened, and isolated so that its direction does not affect its neighbours. */
 export const text = (value, limit = 80) => h("bdi", {}, visible(String(value), limit));
-export const time = (value) => h("time", {}, moment(new Date(value)));
+export const time = (value) => h("time", {}, dateTime(new Date(value)));
 export const badge = (good, label) => h("span", { class: good ? "badge" : "badge warning" }, label);
 export const notice = (...content) => h("p", { class: "notice" }, content);
 export const warning = (...content) => h("p", { class: "notice warning" }, content);

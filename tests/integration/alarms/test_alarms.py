@@ -135,7 +135,7 @@ async def test_restarts_neither_lose_nor_repeat_notifications(tmp_path, hook):
         silent = await shown(board, "quiet", "firing")
         await measure(board, "kiln", 900)
         await measure(board, "oven", 31, 20)
-        assert (await shown(board, "hot", "delivery_error")).endswith("/***: the server answered 500")
+        assert (await shown(board, "hot", "delivery_error")).endswith("/***: the server responded with 500")
     async with running_board(tmp_path) as board:
         await accept_from_now_on(board, "hot", hook)
         assert [await hook.next() for _ in range(3)] == [
@@ -291,7 +291,10 @@ async def test_the_command_line_sets_lists_tests_and_removes(board, hook):
     assert "/***\tsent" in await alarm("test slow")
     assert await hook.next() == "[test] slow: this is a test"
     hook.status = 404
-    assert json.loads(await alarm("test slow --json", 1))["results"][0]["error"] == "the server answered 404"
+    assert (
+        json.loads(await alarm("test slow --json", 1))["results"][0]["error"]
+        == "the server responded with 404"
+    )
     assert "needs --for and --stream" in await alarm("set x silent", 2)
     assert "takes no --type" in await alarm("set x away --type a", 2)
     assert "takes no --below" in await alarm("set x disk --above 5 --below 3", 2)

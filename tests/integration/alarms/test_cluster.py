@@ -32,13 +32,13 @@ async def test_a_new_leader_neither_loses_nor_repeats_notifications(tmp_path, mo
         await measure(board, "oven", 20)
         assert await hook.next() == "[over] hot: celsius in oven is 20"
         await cluster.stop("n1")
-        assert await hook.next() == "[firing] down: n1 does not answer"
+        assert await hook.next() == "[firing] down: n1 does not respond"
         late.status = 200
         assert await late.next() == "[firing] late: celsius in oven is 31, above 30"
         assert await late.next() == "[over] late: celsius in oven is 20"
         assert len({attempt["id"] for attempt in late.attempts}) == 2
         await cluster.start("n1")
-        assert await hook.next() == "[over] down: n1 answers again"
+        assert await hook.next() == "[over] down: n1 responds again"
 
 
 @pytest.mark.soak

@@ -209,15 +209,15 @@ async def test_a_server_that_is_down_or_silent_is_reported(url, monkeypatch):
         assert await send(url.format(not_listening.getsockname()[1]), NOTE) == "connection refused"
     monkeypatch.setattr(attempt, "TIMEOUT_S", 0.05)
     async with tcp_server(lambda reader, _: reader.read()) as port:
-        assert await send(url.format(port), NOTE) == "the server did not answer in time"
+        assert await send(url.format(port), NOTE) == "the server did not respond in time"
 
 
 @pytest.mark.parametrize(
     ("url", "start", "result"),
     [
         (URLS[0], b"HTTP/1.1 200 OK\r\n\r\n", None),
-        (URLS[1], b"\x20\xff\xff\xff\x7f", "the server's answer is too long"),
-        (URLS[2], b"", "the server's answer is too long"),
+        (URLS[1], b"\x20\xff\xff\xff\x7f", "the server's response is too long"),
+        (URLS[2], b"", "the server's response is too long"),
     ],
 )
 async def test_an_answer_without_end_is_not_collected(url, start, result):

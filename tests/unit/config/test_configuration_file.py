@@ -34,10 +34,10 @@ def test_a_mark_and_any_line_ends_are_taken(tmp_path: Path, raw: bytes) -> None:
         (TOML.encode("cp1252"), "line 1 is not UTF-8; it has the byte 0xFC ('ü' in Windows-1252): save"),
         (
             b"listen\xc2\xa0= 1",
-            "line 1, column 7: Expected '=' after a key in a key/value pair; here stands U+00A0",
+            "line 1, column 7: Expected '=' after a key in a key/value pair; found U+00A0",
         ),
         (b"\ndata_dir = /srv", "line 2, column 12: Invalid value; a text needs quotes around it"),
-        ("data_dir = “/srv”".encode(), "line 1, column 12: Invalid value; here stands U+201C, left double"),
+        ("data_dir = “/srv”".encode(), "line 1, column 12: Invalid value; found U+201C, left double"),
     ],
 )
 def test_a_mistake_is_named_by_line_and_cause(tmp_path: Path, raw: bytes, said: str) -> None:

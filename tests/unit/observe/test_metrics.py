@@ -100,7 +100,7 @@ def test_failures_are_counted_by_code_and_conflicts_by_store(metrics: Metrics) -
 
 def test_every_event_listened_to_shows_up(metrics: Metrics) -> None:
     before = scrape(metrics)
-    for event in metrics._heard:
+    for event in metrics._handlers:
         declared = telemetry.EVENTS[event]
         telemetry.emit(event, dict.fromkeys(declared.measurements, 1), dict.fromkeys(declared.metadata, "x"))
     changed = {

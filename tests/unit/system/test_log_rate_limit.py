@@ -78,7 +78,7 @@ def test_what_is_remembered_is_bounded() -> None:
     log = Log()
     for number in range(REMEMBERED_MAX + 50):
         log.say("x" * number)
-    assert len(log.repeats._said) == REMEMBERED_MAX
+    assert len(log.repeats._repeats) == REMEMBERED_MAX
 
 
 def test_the_log_leaves_out_repeated_lines_but_for_debugging(capfd) -> None:

@@ -31,7 +31,7 @@ def test_marks_and_line_ends_are_no_content(raw: bytes) -> None:
     [
         (TEXT.encode("utf-16"), "line 1 is UTF-16: save the file as UTF-8"),
         (codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be"), "line 1 is UTF-16: save the file as UTF-8"),
-        (TEXT.encode("utf-16-le"), "line 1 is UTF-16 or no text at all: save the file as UTF-8"),
+        (TEXT.encode("utf-16-le"), "line 1 is UTF-16 or is not text: save the file as UTF-8"),
         (TEXT.encode("utf-32"), "line 1 is UTF-32: save the file as UTF-8"),
         (
             b"a\r\nb\r" + TEXT.encode("cp1252"),

@@ -117,9 +117,8 @@ class _TargetQueue:
         notices = self._waiting()
         self._outcomes = {each.id: self._outcomes[each.id] for each in notices if each.id in self._outcomes}
         try:
-            await (
-                self._source.save()
-            )  # otherwise the next leader could report the same change under another id
+            # Save first, or the next leader could report the same change under another id.
+            await self._source.save()
         except Unavailable as error:
             return Outcome("failed", f"the notification cannot be stored: {error}")
         loss = None

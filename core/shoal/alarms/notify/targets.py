@@ -76,9 +76,8 @@ def _topic(server: Server, parts: SplitResult) -> Topic:
 
 
 def _mailbox(server: Server, parts: SplitResult) -> Mailbox:
-    query = parse_qs(
-        parts.query.replace("+", "%2B"), keep_blank_values=True
-    )  # in an address, + is not a space
+    # In an address, + is not a space.
+    query = parse_qs(parts.query.replace("+", "%2B"), keep_blank_values=True)
     if parts.path not in {"", "/"} or query.keys() != {"from", "to"} or len(query["from"]) > 1:
         raise ValueError("write smtp://HOST:PORT?from=ADDRESS&to=ADDRESS,ADDRESS")
     sender, recipients = query["from"][0], ",".join(query["to"]).split(",")

@@ -107,10 +107,10 @@ function alarmCard(alarm, controls) {
 function actions(alarm, results, refresh) {
   const { name, notify } = alarm;
   async function test() {
-    const answer = await request("POST", inStore("alarms", name, "test"));
+    const response = await request("POST", inStore("alarms", name, "test"));
     patch(
       results,
-      answer.results.map(({ target, error }) =>
+      response.results.map(({ target, error }) =>
         error
           ? warning("The test did not reach ", text(target), ": ", text(error, 300))
           : notice("The test was delivered to ", text(target)),

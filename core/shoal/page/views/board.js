@@ -2,7 +2,7 @@
 
 import { get, mayEverywhere, request } from "../api.js";
 import { h } from "../dom.js";
-import { bytes, duration, moment, number } from "../format.js";
+import { bytes, duration, dateTime, number } from "../format.js";
 import { confirmed } from "../forms.js";
 import { polled } from "../polling.js";
 import {
@@ -181,6 +181,6 @@ function firmwareCard({ system, update }) {
 
 async function logLines() {
   const { lines } = await get("v1/log");
-  const shown = lines.map((line) => `${moment(new Date(line.time))}  ${line.level}  ${line.message}`);
+  const shown = lines.map((line) => `${dateTime(new Date(line.time))}  ${line.level}  ${line.message}`);
   return lines.length ? block(shown.reverse().join("\n")) : hint("Nothing was logged since the start.");
 }

@@ -77,7 +77,7 @@ function tolerance({ size, alive, margin }) {
     return warning(
       "This node is not a member of a cluster yet. Start the other nodes, or add it on the page of a member.",
     );
-  const needs = `Storing events needs ${count(size, "voting board")}, and ${alive} ${alive === 1 ? "answers" : "answer"}.`;
+  const needs = `Storing events needs ${count(size, "voting node")}, and ${alive} ${alive === 1 ? "responds" : "respond"}.`;
   if (margin > 0) return notice(`${count(margin, "node")} may fail. ${needs}`);
   return warning(margin === 0 ? "No further node may fail. " : `Bring ${count(-margin, "node")} back. `, needs);
 }
@@ -86,7 +86,7 @@ function memberCard(cluster, member, lag) {
   const { id, url, alive, role } = member;
   return card(
     null,
-    row(h("h2", {}, text(id), id === cluster.node_id && " (this board)"), badge(alive, alive ? "answers" : "away")),
+    row(h("h2", {}, text(id), id === cluster.node_id && " (this node)"), badge(alive, alive ? "responds" : "unreachable")),
     facts({
       Role: id === cluster.leader ? h("strong", {}, "leader") : role,
       Progress:
