@@ -168,7 +168,7 @@ class DeliveryMachine(ConsumersMachine):
             others = [each for each in live if each.stream_id == event.stream_id]
             if self.strategy == "by_stream" or self.ordered:
                 assert {each.consumer for each in others} == {event.consumer}
-        room = self.delivery.room()
+        room = self.delivery.capacity()
         assert 0 <= room <= self.delivery.options.max_in_flight + AHEAD_ITEMS
 
     @invariant()

@@ -35,7 +35,7 @@ def test_the_state_machine_decides_every_command_as_the_release_did(commit: str,
 
 async def test_the_storage_engine_replays_the_log_to_the_same_state(commit: str, data_dir: Path) -> None:
     async with opened(small(data_dir)) as node:
-        digest = digest_of(node.sequencer.stores)
+        digest = digest_of(node.sequencer.decider.stores)
         assert (await node.verify()).problems == []
     assert f"{digest:016x}" == kept.read(commit, "log.json")["state"]["digest"]
 

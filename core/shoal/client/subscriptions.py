@@ -17,7 +17,7 @@ from shoal.errors import AlreadyExists, Forbidden, InvalidRequest, NotFound, Sho
 from shoal.model.delivery.definitions import join_options, make_definition, make_options, round_numbers
 from shoal.model.encoding.names import check_stream_id
 from shoal.model.machine.commands import Definition
-from shoal.store.api import Consumer
+from shoal.store.api import Consumer, Subscriptions
 from shoal.store.common.checks import check_events
 from shoal.store.common.pages import follow
 from shoal.store.consumer.consumer import PullingConsumer, own_name
@@ -62,7 +62,7 @@ class _Endurance:
         await self._options.sleep(self._options.retry.pause_ms(self._failures, self._options.random) / 1000)
 
 
-class RemoteSubscriptions:
+class RemoteSubscriptions(Subscriptions):
     """`shoal.store.api.Subscriptions` over HTTP."""
 
     def __init__(self, transport: HttpTransport, store_id: str) -> None:

@@ -99,7 +99,7 @@ async def _require_no_member(node: Node, target: Target) -> None:
 
 def _tell_unconfirmed(node: Node) -> None:
     """Warn about log entries that this board does not know to be committed."""
-    unconfirmed = node.driver.core.log.last_index - node.sequencer.applied_index
+    unconfirmed = node.driver.core.log.last_index - node.sequencer.decider.applied_index
     if unconfirmed > 0 and not node.driver.core.is_alone:
         note(
             f"its journal ends with {unconfirmed} entries that no leader has confirmed to it: they are not given"

@@ -33,8 +33,12 @@ async def quarantined(cluster: Reef) -> Member:
     first = await cluster.grow()
     await append(first, 6)
     odd = cluster.up["n3"]
-    await until(lambda: odd.node.node.sequencer.applied_index == first.node.node.sequencer.applied_index)
-    odd.node.node.sequencer.stores["main"].state.position += 1
+    await until(
+        lambda: (
+            odd.node.node.sequencer.decider.applied_index == first.node.node.sequencer.decider.applied_index
+        )
+    )
+    odd.node.node.sequencer.decider.stores["main"].state.position += 1
     await append(first, 6, 6)
     await until(odd.node.node.failed.done)
     error = odd.node.node.failed.exception()
@@ -56,7 +60,11 @@ async def test_a_board_that_differs_ends_and_comes_back_with_a_copy(cluster: Ree
     await cluster.stop("n3")
     back = await cluster.start("n3")
     await append(first, 6, 12)
-    await until(lambda: back.node.node.sequencer.applied_index == first.node.node.sequencer.applied_index)
+    await until(
+        lambda: (
+            back.node.node.sequencer.decider.applied_index == first.node.node.sequencer.decider.applied_index
+        )
+    )
     events = (await back.board.call("GET", LOCAL)).json["events"]
     assert [event["data"] for event in events] == list(range(18))
     assert not (cluster.directory / "n3" / "db" / "HOLLOW").exists()
@@ -106,6 +114,10 @@ async def test_a_board_whose_databases_are_damaged_comes_back_with_a_copy(cluste
     await until(back.node.must_reopen.is_set)
     await cluster.stop("n3")
     back = await cluster.start("n3", **{"storage.segment_bytes": 64 * 1024})
-    await until(lambda: back.node.node.sequencer.applied_index == first.node.node.sequencer.applied_index)
+    await until(
+        lambda: (
+            back.node.node.sequencer.decider.applied_index == first.node.node.sequencer.decider.applied_index
+        )
+    )
     page = (await back.board.call("GET", f"{LOCAL}&limit=1000")).json
     assert [event["version"] for event in page["events"]] == list(range(150))

@@ -30,7 +30,7 @@ async def test_the_last_of_three_recovers_and_others_are_added(cluster: Reef) ->
     for number in range(5):
         assert (await leader.board.append("s", number)).status == 201
     last = cluster.up["n2"]
-    await until(lambda: last.node.node.sequencer.applied_index == leader.node._driver.commit_index)
+    await until(lambda: last.node.node.sequencer.decider.applied_index == leader.node._driver.commit_index)
     await destroy(cluster, "n1", "n3")
     await until(lambda: last.node.members.margin < 0 and last.node._driver.leader is None)
     ready = await last.board.call("GET", "/readyz")

@@ -81,7 +81,9 @@ async def test_the_witness_says_what_it_is_and_serves_no_store(cluster: Reef) ->
     assert (view["role"], view["status"]) == ("witness", "")
     assert {m["id"]: m["role"] for m in view["members"]}["w"] == "witness"
     await until(
-        lambda: witness.node.node.journal_only.applied_index == first.node.node.sequencer.applied_index
+        lambda: (
+            witness.node.node.journal_only.applied_index == first.node.node.sequencer.decider.applied_index
+        )
     )
     assert (await witness.board.call("GET", "/v1/stores")).json["stores"] == []
 
@@ -167,7 +169,7 @@ async def test_a_witness_that_is_far_behind_takes_no_databases(cluster: Reef) ->
     for member in (first, second):
         node = member.node.node
         await node.hold(node._engine.make_durable)
-        await until(lambda node=node: node.driver.commit_index == node.sequencer.applied_index)  # type: ignore[misc] # bound now
+        await until(lambda node=node: node.driver.commit_index == node.sequencer.decider.applied_index)  # type: ignore[misc] # bound now
         drop(member)
     await until(lambda: first.node._driver.core.log.first_index > held + 1)
     witness = await cluster.start("w", **WITNESS)

@@ -164,7 +164,7 @@ async def test_a_member_that_catches_up_by_copy_has_keys_and_marks(tmp_path, mon
         pump = await Sender(first.board).register()
         await pump.send(1)
         node = first.node.node
-        index = node.sequencer.applied_index
+        index = node.sequencer.decider.applied_index
         while node._journal.first_index <= index:
             await first.board.append("filler", "x" * 100_000)
         second = await cluster.start("n2")

@@ -109,7 +109,7 @@ async def test_a_lazy_ack_is_answered_at_once_and_stored_in_time_and_at_the_end(
         await subscriptions.update("sub", checkpoint_interval_ms=10)
         await append(node, 1)
         await subscriptions.ack_leases("sub", leases(await subscriptions.pull("sub")))
-        await until(lambda: node.sequencer.stores["main"].subscriptions["sub"].checkpoint == 4)
+        await until(lambda: node.sequencer.decider.stores["main"].subscriptions["sub"].checkpoint == 4)
 
 
 async def test_acks_of_one_turn_share_an_entry(node, subscriptions):
@@ -149,10 +149,10 @@ async def test_catching_up_and_live_there_is_no_gap_and_no_duplicate(node, subsc
 
 
 async def test_who_hears_more_than_it_may_keep_reads_the_rest(node, subscriptions, monkeypatch):
-    monkeypatch.setattr(source_module, "HEARD_ROWS", 5)
+    monkeypatch.setattr(source_module, "RECEIVED_ROWS", 5)
     await subscriptions.create("all", None, "sub")
     waiting = asyncio.create_task(subscriptions.pull("sub", 100, LONG_MS))
-    await until(lambda: subscriptions._exchange._count)
+    await until(lambda: subscriptions._wakeups._count)
     await append(node, 40)
     found = await waiting
     found += await subscriptions.pull("sub", 100)
@@ -201,7 +201,7 @@ async def test_who_waits_is_told_when_the_subscription_or_the_store_ends(tmp_pat
         await subscriptions.create("all", None, "one")
         await subscriptions.create("all", None, "two")
         waiting = [asyncio.create_task(subscriptions.pull(name, 1, LONG_MS)) for name in ("one", "two")]
-        await until(lambda: len(subscriptions._pumps) == 2)
+        await until(lambda: len(subscriptions._dispatchers) == 2)
         await subscriptions.unsubscribe("one")
         with pytest.raises(NotFound):
             await waiting[0]
@@ -217,7 +217,7 @@ async def test_a_reset_while_a_consumer_waits_delivers_to_it_anew(node, subscrip
     found = await subscriptions.pull("sub")
     await subscriptions.ack_leases("sub", leases(found))
     waiting = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS))
-    await until(lambda: subscriptions._exchange._count)
+    await until(lambda: subscriptions._wakeups._count)
     await subscriptions.reset("sub", "beginning")
     again = await waiting
     assert places(again) == [1, 2]
@@ -230,17 +230,17 @@ async def test_a_pull_that_is_cancelled_holds_no_event(node, subscriptions, monk
     """While it waits for events, and while it reads the rows of what it has leased."""
     await subscriptions.create("all", None, "sub", strategy="round_robin")
     waiting = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS))
-    await until(lambda: subscriptions._exchange._count)
+    await until(lambda: subscriptions._wakeups._count)
     waiting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await waiting
-    assert not subscriptions._exchange._count
+    assert not subscriptions._wakeups._count
     await append(node, 1)
     await subscriptions.nack("sub", leases(await subscriptions.pull("sub")), delay_ms=0)
     with monkeypatch.context() as patch:
         patch.setattr(subscriptions._context, "read_applied", lambda *_: asyncio.Event().wait())
         reading = asyncio.create_task(subscriptions.pull("sub"))
-        await until(lambda: subscriptions._pumps["sub"].delivery.in_flight)
+        await until(lambda: subscriptions._dispatchers["sub"].delivery.in_flight)
         reading.cancel()
         with pytest.raises(asyncio.CancelledError):
             await reading
@@ -271,9 +271,9 @@ async def test_subscriptions_come_and_go_and_nothing_stays(node, subscriptions):
     tasks = len(asyncio.all_tasks())
     await come_and_go(subscriptions, range(1_000, 1_100))
     assert len(asyncio.all_tasks()) == tasks
-    assert not subscriptions._pumps
+    assert not subscriptions._dispatchers
     assert not subscriptions._counts
-    assert not subscriptions._exchange._count
+    assert not subscriptions._wakeups._count
     assert not subscriptions._context.memory.subscriptions
     for table in ("subscription", "parked"):
         assert await subscriptions._context.read_applied(rows_of, table) == 0
@@ -306,9 +306,9 @@ async def test_what_nobody_consumes_any_more_costs_no_pump(tmp_path):
             (event,) = await subscriptions.pull(f"sub-{number}")
             await subscriptions.ack_leases(f"sub-{number}", [event.lease])
             clock.advance(31_000)
-            for pump in subscriptions._pumps.values():
+            for pump in subscriptions._dispatchers.values():
                 pump._tick()
-        assert len(subscriptions._pumps) <= 40
+        assert len(subscriptions._dispatchers) <= 40
         stats = await subscriptions.stats("sub-0")
         assert (stats.delivered, stats.lag, stats.consumers) == (1, 0, [])
 

@@ -12,8 +12,7 @@ from shoal.errors import AlreadyExists, DiskFull, LeaseExpired, NoLeader, NotFou
 from shoal.model.machine.commands import Settle
 from shoal.node.leadership import RaftLeadership
 from shoal.node.node import Dependencies
-from shoal.store.subscriptions import batches
-from shoal.store.subscriptions import dispatcher as pump_module
+from shoal.store.subscriptions import dispatcher as dispatcher_module
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION
 from tests.support.fixtures.nodes import events, opened, small
@@ -47,7 +46,7 @@ def subscriptions(node):
 async def test_leaving_ends_the_pull_that_waits_and_the_next_one_stands_for_itself(node, subscriptions):
     await subscriptions.create("all", None, "sub")
     left = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "me"))
-    await until(lambda: subscriptions._exchange._count)
+    await until(lambda: subscriptions._wakeups._count)
     await subscriptions.leave("sub", "me")
     back = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "me"))
     assert await left == []
@@ -61,7 +60,7 @@ async def test_leaving_ends_the_push_and_its_end_does_not_touch_the_one_that_cam
     await subscriptions.create("all", None, "sub")
     async with aclosing(subscriptions.push("sub", "me")) as old:
         left = asyncio.create_task(anext(old, None))
-        await until(lambda: subscriptions._exchange._count)
+        await until(lambda: subscriptions._wakeups._count)
         await subscriptions.leave("sub", "me")
         new = subscriptions.push("sub", "me")
         waiting = asyncio.create_task(anext(new))
@@ -85,7 +84,7 @@ async def test_what_a_consumer_was_about_to_get_when_it_left_goes_to_others(node
 
     monkeypatch.setattr(subscriptions._context, "read_applied", slow)
     reading = asyncio.create_task(subscriptions.pull("sub"))
-    await until(lambda: subscriptions._pumps["sub"].delivery.in_flight)
+    await until(lambda: subscriptions._dispatchers["sub"].delivery.in_flight)
     await subscriptions.leave("sub", "default")
     go_on.set()
     assert await reading == []
@@ -112,7 +111,7 @@ async def all_of(subscriptions: Any) -> list[int]:
 
 
 async def test_a_skip_takes_all_pages_of_parked_events(node, subscriptions, monkeypatch):
-    monkeypatch.setattr(pump_module, "REPLAY_ROWS", 5)
+    monkeypatch.setattr(dispatcher_module, "REPLAY_ROWS", 5)
     await parked_events(node, subscriptions, 12)
     assert await subscriptions.skip_parked("sub") == 12
     assert await subscriptions.parked("sub") == []
@@ -142,7 +141,7 @@ async def test_a_skip_that_timed_out_frees_its_stream_only_if_it_is_decided(
 
 
 async def test_a_reset_in_the_middle_of_a_replay_loses_none_of_it(node, subscriptions, monkeypatch):
-    monkeypatch.setattr(batches, "REPLAY_ROWS", 5)
+    monkeypatch.setattr(dispatcher_module, "REPLAY_ROWS", 5)
     await parked_events(node, subscriptions, 20)
     await subscriptions.replay_parked("sub")
     await subscriptions.pull("sub", 5)
@@ -152,7 +151,7 @@ async def test_a_reset_in_the_middle_of_a_replay_loses_none_of_it(node, subscrip
 
 
 async def test_what_is_replayed_while_a_page_of_replays_is_read_comes_too(node, subscriptions, monkeypatch):
-    monkeypatch.setattr(batches, "REPLAY_ROWS", 5)
+    monkeypatch.setattr(dispatcher_module, "REPLAY_ROWS", 5)
     await parked_events(node, subscriptions, 20)
     await subscriptions.replay_parked("sub", 15)
     first = await subscriptions.pull("sub", 5)
@@ -193,7 +192,7 @@ async def test_a_pull_that_is_cancelled_while_it_reads_replays_loses_none(node, 
 
 
 async def test_what_comes_again_comes_in_batches_that_fit_memory(node, subscriptions, monkeypatch):
-    monkeypatch.setattr(batches, "AHEAD_BYTES", 10_000)
+    monkeypatch.setattr(dispatcher_module, "AHEAD_BYTES", 10_000)
     await append(node, 8, size=3_000)
     await subscriptions.create("all", None, "sub", ordered=True)
     while await subscriptions.pull("sub", 8):
@@ -214,7 +213,7 @@ async def test_what_comes_again_comes_in_batches_that_fit_memory(node, subscript
 async def test_what_comes_again_and_was_deleted_meanwhile_is_settled_though_it_is_cut(
     node, subscriptions, monkeypatch
 ):
-    monkeypatch.setattr(batches, "AHEAD_BYTES", 10_000)
+    monkeypatch.setattr(dispatcher_module, "AHEAD_BYTES", 10_000)
     await append(node, 2, stream="gone")
     await append(node, 8, size=6_000)
     await append(node, 2, stream="gone")
@@ -234,8 +233,8 @@ async def test_a_pull_that_fails_leaves_those_that_wait_awake(node, subscription
     """One is cancelled while it reads what was appended; the other waited for just that."""
     await subscriptions.create("all", None, "sub", strategy="round_robin")
     standing = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "standing"))
-    await until(lambda: subscriptions._exchange._count)
-    pump = subscriptions._pumps["sub"]
+    await until(lambda: subscriptions._wakeups._count)
+    pump = subscriptions._dispatchers["sub"]
     read, reading = pump._source.next, asyncio.Event()
 
     async def slow(count: int) -> Any:
@@ -281,7 +280,7 @@ async def test_an_ack_by_event_settles_nothing_of_the_next_life(
     monkeypatch.setattr(subscriptions._streams, "read_event", slow)
     with pytest.raises(error):
         await subscriptions.ack_events("sub", [("s", 0), ("s", 1)])
-    assert subscriptions._pumps["sub"].delivery.in_flight == 0
+    assert subscriptions._dispatchers["sub"].delivery.in_flight == 0
     assert places(await subscriptions.pull("sub")) == comes
 
 
@@ -300,14 +299,14 @@ async def test_while_nothing_can_be_stored_a_consumer_that_waits_does_not_try_wi
         tries += 1
         raise DiskFull("no room")
 
-    monkeypatch.setattr(pump_module, "PAUSE_S", 0.05)
+    monkeypatch.setattr(dispatcher_module, "PAUSE_S", 0.05)
     with monkeypatch.context() as patch:
         patch.setattr(subscriptions._context, "submit", refused)
         clock.advance(1_000)
         found = await subscriptions.pull("sub")  # its failure is to be stored
         waiting = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS))
-        pump = subscriptions._pumps["sub"]
-        await until(lambda: pump._visits.waiting)
+        pump = subscriptions._dispatchers["sub"]
+        await until(lambda: pump._calls.waiting)
         pump._replicate()
         for _ in range(1_000):
             await asyncio.sleep(0)
@@ -326,7 +325,7 @@ async def test_a_stream_deleted_while_the_first_consumer_is_let_in_is_not_blocke
     await subscriptions.nack("sub", leases(await subscriptions.pull("sub", 1)), "park")
     await subscriptions.leave("sub", "default")
     subscriptions._drop_idle()
-    assert not subscriptions._pumps
+    assert not subscriptions._dispatchers
     read = subscriptions._context.read_applied
 
     async def slow(*arguments: Any) -> Any:
@@ -352,7 +351,7 @@ async def test_a_consumer_that_comes_while_the_store_closes_is_told_so(node, sub
     monkeypatch.setattr(subscriptions._context, "read_applied", slow)
     with pytest.raises(ShuttingDown):
         await subscriptions.pull("sub")
-    assert not subscriptions._pumps
+    assert not subscriptions._dispatchers
 
 
 @pytest.mark.parametrize("made_again", [False, True])
@@ -366,7 +365,7 @@ async def test_who_waits_is_told_that_the_store_was_dropped(node, subscriptions,
         node.store("main").wait_for(1, LONG_MS),
     )
     waiting = [asyncio.ensure_future(call) for call in calls]
-    await until(lambda: subscriptions._exchange._count == 2)
+    await until(lambda: subscriptions._wakeups._count == 2)
     await node.drop_store("main")
     if made_again:
         await node.create_store("main")
@@ -381,7 +380,7 @@ async def test_a_push_that_is_closed_has_lost_its_consumer_at_once(node, subscri
     await subscriptions.create("all", None, "sub")
     async with aclosing(subscriptions.push("sub", "me")) as pushed:
         await anext(pushed)
-    assert subscriptions._pumps["sub"].delivery.consumers.names == []
+    assert subscriptions._dispatchers["sub"].delivery.consumers.names == []
 
 
 async def test_one_that_led_in_another_term_when_it_was_asked_delivers_nothing(
@@ -402,8 +401,8 @@ async def test_one_that_led_in_another_term_when_it_was_asked_delivers_nothing(
     monkeypatch.setattr(context, "read_applied", read_slowly)
     with pytest.raises(NoLeader):
         await subscriptions.pull("sub")
-    assert not subscriptions._pumps
+    assert not subscriptions._dispatchers
     monkeypatch.setattr(context, "read_applied", read_applied)
     assert len(await subscriptions.pull("sub")) == 1
     subscriptions.lead(leading=True)
-    assert not subscriptions._pumps, "what was leased when this node led before counts no more"
+    assert not subscriptions._dispatchers, "what was leased when this node led before counts no more"

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from shoal.errors import ShuttingDown
-from shoal.model.delivery import event_states
+from shoal.model.delivery import delivery as delivery_module
 from shoal.store.subscriptions import subscriptions as subscriptions_module
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.nodes import commit, opened, small
@@ -51,15 +51,15 @@ async def test_a_standby_that_asks_does_not_have_lazy_acks_stored(node, subscrip
     await subscriptions.nack(
         "sub", leases(await subscriptions.pull("sub", 1, 0, "active")), delay_ms=NEVER_MS
     )
-    settling = subscriptions._pumps["sub"]._settling
+    settling = subscriptions._dispatchers["sub"]._writer
     assert await subscriptions.pull("sub", 1, 0, "standby") == []
-    assert settling._due is None
+    assert settling.requested is None
     assert await subscriptions.pull("sub", 1, 0, "active") == []
-    assert settling._due is not None
+    assert settling.requested is not None
 
 
 async def test_a_lazy_ack_is_stored_when_there_is_no_room_for_more(node, subscriptions, monkeypatch):
-    monkeypatch.setattr(event_states, "AHEAD_ITEMS", 2)
+    monkeypatch.setattr(delivery_module, "AHEAD_ITEMS", 2)
     await append(node, 10)
     await subscriptions.create("all", None, "sub", **LAZY, max_in_flight=1)
     seen: list[int] = []
@@ -111,7 +111,7 @@ async def test_what_is_read_for_a_consumer_while_the_store_closes_is_not_handed_
 
     async def closing(*arguments: Any) -> Any:
         found = await read(*arguments)
-        await subscriptions._pumps["sub"].close()
+        await subscriptions._dispatchers["sub"].close()
         return found
 
     monkeypatch.setattr(subscriptions._context, "read_applied", closing)
@@ -143,7 +143,7 @@ async def test_where_nobody_consumes_stats_look_at_so_many_positions_a_call(
     await subscriptions.leave("sub", "default")
     assert await lags() == (0, 0)
     subscriptions._drop_idle()
-    assert not subscriptions._pumps
+    assert not subscriptions._dispatchers
     assert node.stats()["subscription_lag:main:sub"] == 0
     await subscriptions.reset("sub", "beginning")
     assert await lags() == (161, 161)

@@ -34,19 +34,19 @@ def subscriptions(node):
 
 def later(subscriptions: Any, clock: Any, more_ms: int) -> None:
     clock.advance(more_ms)
-    subscriptions._pumps["sub"]._tick()
+    subscriptions._dispatchers["sub"]._tick()
 
 
 async def test_the_turn_of_a_frozen_push_passes_to_the_standby(node, subscriptions, clock, caplog):
     """Its connection takes bytes, but it settles nothing."""
-    caplog.set_level(logging.INFO, "shoal.store.subscriptions.delivery_log")
+    caplog.set_level(logging.INFO, "shoal.store.subscriptions.dispatcher")
     await append(node)
     await subscriptions.create("all", None, "sub", ack_timeout_ms=20_000, consumer_timeout_ms=10_000)
     async with aclosing(subscriptions.push("sub", "frozen")) as frozen:
         batch = await anext(frozen)
         more = asyncio.create_task(anext(frozen))
         standby = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "standby"))
-        await until(lambda: len(subscriptions._pumps["sub"]._visits.waiting) == 2)
+        await until(lambda: len(subscriptions._dispatchers["sub"]._calls.waiting) == 2)
         with pytest.raises(AlreadyExists):  # it is connected all the same
             await anext(subscriptions.push("sub", "frozen"))
         later(subscriptions, clock, 20_000)
@@ -63,7 +63,7 @@ async def test_the_turn_of_a_frozen_push_passes_to_the_standby(node, subscriptio
     told = [
         record.getMessage()
         for record in caplog.records
-        if record.name == "shoal.store.subscriptions.delivery_log"
+        if record.name == "shoal.store.subscriptions.dispatcher"
     ]
     assert (
         len(
@@ -80,7 +80,7 @@ async def test_a_consumer_whose_last_connection_ended_is_gone_at_once(node, subs
     attending = [asyncio.create_task(subscriptions.keep_alive("sub", "me", LONG_MS)) for _ in range(2)]
     assert places(await subscriptions.pull("sub", 1, 0, "me")) == [1]
     standby = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "next"))
-    await until(lambda: subscriptions._pumps["sub"]._visits.waiting)
+    await until(lambda: subscriptions._dispatchers["sub"]._calls.waiting)
     assert await subscriptions.keep_alive("sub", "next", 0) == "me"
     for task in attending:
         assert not standby.done()
@@ -92,7 +92,7 @@ async def test_a_consumer_whose_last_connection_ended_is_gone_at_once(node, subs
 async def test_who_stops_waiting_and_has_nothing_is_gone_at_once(node, subscriptions):
     await subscriptions.create("all", None, "sub")
     stopped = asyncio.create_task(subscriptions.pull("sub", 1, LONG_MS, "me"))
-    await until(lambda: subscriptions._exchange._count)
+    await until(lambda: subscriptions._wakeups._count)
     stopped.cancel()
     await asyncio.wait([stopped])
     await append(node)

@@ -51,8 +51,8 @@ class Board:
             forwarding=Forwarding(name, 0, send),
             failed=self.failures.append,
         )
-        self.memory = self.sequencer.stores["main"] = StoreMemory(StoreState())
-        self.sequencer.listeners["main"] = lambda: None
+        self.memory = self.sequencer.decider.stores["main"] = StoreMemory(StoreState())
+        self.sequencer.decider.listeners["main"] = lambda: None
 
     async def read_index(self, *, confirmed):
         assert confirmed

@@ -103,7 +103,7 @@ class ConsumersMachine(RuleBasedStateMachine):
 
     def _offer(self, count: int) -> None:
         first = self.delivery.scanned
-        found = [each for each in self.log if each[0] > first][: min(count, self.delivery.room())]
+        found = [each for each in self.log if each[0] > first][: min(count, self.delivery.capacity())]
         scanned = found[-1][0] if found else self.replica.position
         self.delivery.offer([row_of(*each) for each in found], scanned)
         for position, stream_id in found:

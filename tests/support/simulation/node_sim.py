@@ -263,7 +263,7 @@ class Simulation:
         assert not missing, f"never delivered: {missing}"
 
     async def _all_have_all(self) -> bool:
-        indexes = {node.node.sequencer.applied_index if node.node else -1 for node in self.nodes}
+        indexes = {node.node.sequencer.decider.applied_index if node.node else -1 for node in self.nodes}
         commits = {node.node.driver.commit_index if node.node else -2 for node in self.nodes}
         return indexes == commits and len(indexes) == 1
 
@@ -284,7 +284,7 @@ class Simulation:
         async def dump(node: Node) -> dict[str, Any]:
             context: Any = node.store(STORE)._context
             result: dict[str, Any] = await context.read_applied(
-                partial(_rows, state=node.sequencer.stores[STORE].state)
+                partial(_rows, state=node.sequencer.decider.stores[STORE].state)
             )
             return result
 

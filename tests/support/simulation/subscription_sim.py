@@ -231,11 +231,11 @@ class Simulation:
         delivery = self._pump_delivery()
         if delivery is not None:
             assert 0 <= delivery.in_flight <= 50
-            assert delivery.room() >= 0
+            assert delivery.capacity() >= 0
             assert delivery.waiting >= 0
 
     def _pump_delivery(self) -> Any:
-        pump = self._subscriptions._pumps.get(NAME)
+        pump = self._subscriptions._dispatchers.get(NAME)
         return None if pump is None else pump.delivery
 
     async def _drain(self) -> None:
@@ -252,7 +252,7 @@ class Simulation:
                 await self._subscriptions.ack_leases(NAME, [event.lease for event in got])
                 continue
             # Lazy acks wait for a timer of the real clock, which this loop may outrun.
-            await self._subscriptions._pumps[NAME]._settling.flush()
+            await self._subscriptions._dispatchers[NAME].flush()
             if await self._is_done():
                 break
         else:

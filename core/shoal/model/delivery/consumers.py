@@ -10,18 +10,18 @@ MAX_CONSUMERS = 1_000
 
 
 class _Consumer:
-    __slots__ = ("busy", "grant", "heard", "leased", "seen_ms", "waited_for")
+    __slots__ = ("busy", "grant", "last_activity", "leased", "seen_ms", "waited_for")
 
     def __init__(self) -> None:
         self.busy = False
         self.seen_ms = 0
         self.grant = NOBODY
-        self.heard = (0, 0)
+        self.last_activity = (0, 0)
         self.leased: set[int] = set()
         self.waited_for = ""
 
     @property
-    def is_silent(self) -> bool:
+    def can_time_out(self) -> bool:
         """Whether the consumer must show a sign of life to stay registered.
 
         An open call is a sign of life until one of its events is overdue. After that it proves nothing: a kernel or a
@@ -82,12 +82,12 @@ class Consumers:
         consumer = self._known.get(grant.consumer)
         if consumer is not None:
             consumer.seen_ms = now_ms
-            consumer.heard = (grant.number, now_ms)
+            consumer.last_activity = (grant.number, now_ms)
 
     def last_seen_ms(self, grant: Grant) -> int:
         """When the consumer last settled or extended an event of that call or of an earlier one."""
         consumer = self._known.get(grant.consumer)
-        number, last_seen_ms = (0, 0) if consumer is None else consumer.heard
+        number, last_seen_ms = (0, 0) if consumer is None else consumer.last_activity
         return max(grant.last_seen_ms, last_seen_ms) if number <= grant.number else grant.last_seen_ms
 
     def mark_late(self, grant: Grant, now_ms: int) -> None:
@@ -163,10 +163,10 @@ class Consumers:
         return [
             name
             for name, consumer in self._known.items()
-            if consumer.is_silent and now_ms - consumer.seen_ms >= timeout_ms
+            if consumer.can_time_out and now_ms - consumer.seen_ms >= timeout_ms
         ]
 
     def next_timeout_ms(self, timeout_ms: int) -> int | None:
         """The time at which the next consumer times out, unless it shows a sign of life before."""
-        silent = [consumer.seen_ms for consumer in self._known.values() if consumer.is_silent]
+        silent = [consumer.seen_ms for consumer in self._known.values() if consumer.can_time_out]
         return min(silent) + timeout_ms if silent else None

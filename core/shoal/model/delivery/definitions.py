@@ -65,7 +65,7 @@ def make_definition(type: Any, selector: Any, start_from: Any, limits: Limits) -
     single event type equals a list with it, and for a single tag it does not matter whether any or all are asked for.
     """
     if type not in _TYPES:
-        raise InvalidRequest(f"type is one of {', '.join(_TYPES)}, not {_shown(type)}", pointer="/type")
+        raise InvalidRequest(f"type is one of {', '.join(_TYPES)}, not {_describe(type)}", pointer="/type")
     encoded = _encode(_CHECKS[type](selector, limits))
     if len(encoded) > limits.selector_bytes:
         raise _too_large(limits)
@@ -83,7 +83,7 @@ def round_numbers(definition: Definition) -> Definition:
 def make_options(fields: Mapping[str, Any], base: SubscriptionOptions = _DEFAULTS) -> SubscriptionOptions:
     """Replace options of `base` with `fields`. Raises InvalidRequest with the option as the pointer."""
     if not isinstance(fields, Mapping):
-        raise InvalidRequest(f"options must be a mapping, not {_shown(fields)}", pointer="")
+        raise InvalidRequest(f"options must be a mapping, not {_describe(fields)}", pointer="")
     return msgspec.structs.replace(
         base, **{name: _check_option(name, value) for name, value in fields.items()}
     )
@@ -92,7 +92,7 @@ def make_options(fields: Mapping[str, Any], base: SubscriptionOptions = _DEFAULT
 def join_options(options: Any, **named: Any) -> dict[str, Any]:
     """Combine options from a mapping with those given by name (None: not given). Raises InvalidRequest."""
     if not isinstance(options, Mapping):
-        raise InvalidRequest(f"options must be a mapping, not {_shown(options)}", pointer="/options")
+        raise InvalidRequest(f"options must be a mapping, not {_describe(options)}", pointer="/options")
     for name in options:
         if named.get(name) is not None:
             raise InvalidRequest(f"{name} is given twice, by name and in the options", pointer=f"/{name}")
@@ -101,27 +101,27 @@ def join_options(options: Any, **named: Any) -> dict[str, Any]:
 
 def _check_option(name: Any, value: Any) -> Any:
     if name not in SubscriptionOptions.__struct_fields__:
-        where = escape_key(name) if isinstance(name, str) else _shown(name)
-        raise InvalidRequest(f"there is no option {_shown(name)}", pointer=f"/{where}")
+        where = escape_key(name) if isinstance(name, str) else _describe(name)
+        raise InvalidRequest(f"there is no option {_describe(name)}", pointer=f"/{where}")
     if name in _WHOLE:
         return _check_whole(value, *_WHOLE[name], name)
     if name in _CHOICES:
         if value not in _CHOICES[name]:
             known = ", ".join(_CHOICES[name])
-            raise InvalidRequest(f"{name} is one of {known}, not {_shown(value)}", pointer=f"/{name}")
+            raise InvalidRequest(f"{name} is one of {known}, not {_describe(value)}", pointer=f"/{name}")
         return value
     return _CHECKED_OPTIONS[name](value)
 
 
 def _check_ordered(value: Any) -> bool:
     if type(value) is not bool:
-        raise InvalidRequest(f"ordered is true or false, not {_shown(value)}", pointer="/ordered")
+        raise InvalidRequest(f"ordered is true or false, not {_describe(value)}", pointer="/ordered")
     return value
 
 
 def _check_backoff(value: Any) -> tuple[int, ...]:
     if not isinstance(value, (list, tuple)):
-        raise InvalidRequest(f"backoff_ms must be a list, not {_shown(value)}", pointer="/backoff_ms")
+        raise InvalidRequest(f"backoff_ms must be a list, not {_describe(value)}", pointer="/backoff_ms")
     if len(value) > _BACKOFFS:
         raise InvalidRequest(
             f"backoff_ms has {len(value)} pauses, {_BACKOFFS} are allowed", pointer="/backoff_ms"
@@ -143,7 +143,8 @@ _CHECKED_OPTIONS: dict[str, Callable[[Any], Any]] = {
 def _check_whole(value: Any, least: int, most: int, name: str) -> int:
     if type(value) is not int or not least <= value <= most:
         raise InvalidRequest(
-            f"{name} must be a whole number from {least} to {most}, not {_shown(value)}", pointer=f"/{name}"
+            f"{name} must be a whole number from {least} to {most}, not {_describe(value)}",
+            pointer=f"/{name}",
         )
     return value
 
@@ -155,7 +156,7 @@ def _check_start(value: Any) -> Beginning | int:
         return cast("Beginning", value)
     if type(value) is not int or not 0 <= value <= MAX_VERSION:
         raise InvalidRequest(
-            f"start_from is beginning, end or a position from 0 to {MAX_VERSION}, not {_shown(value)}",
+            f"start_from is beginning, end or a position from 0 to {MAX_VERSION}, not {_describe(value)}",
             pointer="/start_from",
         )
     return value
@@ -163,7 +164,7 @@ def _check_start(value: Any) -> Beginning | int:
 
 def _check_all(selector: Any, _limits: Limits) -> None:
     if selector is not None:
-        raise InvalidRequest(f"type all takes no selector, not {_shown(selector)}", pointer=_SELECTOR)
+        raise InvalidRequest(f"type all takes no selector, not {_describe(selector)}", pointer=_SELECTOR)
 
 
 def _check_stream(selector: Any, limits: Limits) -> Any:
@@ -208,7 +209,7 @@ def _check_payload(selector: Any, limits: Limits) -> Any:
     """Check a selector for payloads. `encode_value` refuses what is no JSON value, and names its place."""
     if not isinstance(selector, Mapping) or not selector:
         raise InvalidRequest(
-            f"selector must be an object with keys of the data, not {_shown(selector)}", pointer=_SELECTOR
+            f"selector must be an object with keys of the data, not {_describe(selector)}", pointer=_SELECTOR
         )
     _check_count(selector, limits)
     limits = msgspec.structs.replace(limits, depth=min(limits.depth, MOST_DEPTH))
@@ -272,7 +273,9 @@ def _exact(value: Any, pointer: str) -> Any:
 def _operand(operator: str, value: Any, pointer: str) -> Any:
     if operator in ORDERING:
         if type(value) not in (int, float, Decimal, str):
-            raise InvalidRequest(f"{operator} takes a number or a text, not {_shown(value)}", pointer=pointer)
+            raise InvalidRequest(
+                f"{operator} takes a number or a text, not {_describe(value)}", pointer=pointer
+            )
         return _scalar(value, pointer)
     if operator == "$ne":
         return _scalar(value, pointer)
@@ -280,7 +283,7 @@ def _operand(operator: str, value: Any, pointer: str) -> Any:
         return _check_in(value, pointer)
     if operator == "$exists":
         if type(value) is not bool:
-            raise InvalidRequest(f"$exists takes true or false, not {_shown(value)}", pointer=pointer)
+            raise InvalidRequest(f"$exists takes true or false, not {_describe(value)}", pointer=pointer)
         return value
     raise InvalidRequest(
         f"there is no operator {operator[:80]!r}, only {', '.join(_OPERATORS)}", pointer=pointer
@@ -289,7 +292,7 @@ def _operand(operator: str, value: Any, pointer: str) -> Any:
 
 def _check_in(value: Any, pointer: str) -> list[Any]:
     if type(value) is not list or not value:
-        raise InvalidRequest(f"$in takes a list that is not empty, not {_shown(value)}", pointer=pointer)
+        raise InvalidRequest(f"$in takes a list that is not empty, not {_describe(value)}", pointer=pointer)
     scalars = [_scalar(each, f"{pointer}/{index}") for index, each in enumerate(value)]
     # Sorted by kind first, because true is not 1 here. Duplicates are removed before, so no two None are compared.
     return [each for _, each in sorted({(_RANKS[type(each)], each) for each in scalars})]
@@ -302,7 +305,7 @@ def _scalar(value: Any, pointer: str) -> Any:
     """A text, number, boolean or null. Equal numbers get the same form."""
     if type(value) not in _RANKS:
         raise InvalidRequest(
-            f"it takes a text, number, true, false or null, not {_shown(value)}", pointer=pointer
+            f"it takes a text, number, true, false or null, not {_describe(value)}", pointer=pointer
         )
     if type(value) is Decimal:
         value = plain_number(value)
@@ -323,7 +326,7 @@ def _too_large(limits: Limits) -> InvalidRequest:
     return InvalidRequest(f"selector has more than {limits.selector_bytes} bytes", pointer=_SELECTOR)
 
 
-def _shown(value: Any) -> str:
+def _describe(value: Any) -> str:
     """A short text for a value in an error message. It calls no `repr` that could be long or fail."""
     if value is None or type(value) in (bool, float):
         return repr(value)

@@ -16,20 +16,32 @@ from the consumer; when it is parked, they are parked too.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Final
 
 from shoal.errors import InvalidRequest, LeaseExpired, NoLeader
 from shoal.model.delivery.consumers import Consumers
-from shoal.model.delivery.event_states import AHEAD_ITEMS, ENDED_THE_NODE, EventStates
 from shoal.model.delivery.lease_tokens import Lease
-from shoal.model.delivery.settlement import expired
-from shoal.model.delivery.window import LEASED, NOBODY, READY, SETTLING, WAITING, Grant, Item
+from shoal.model.delivery.parked_streams import ParkedStreams
+from shoal.model.delivery.ready_queues import ReadyQueues
+from shoal.model.delivery.settlement import (
+    ENDED_THE_NODE,
+    PASSED,
+    Settlement,
+    UnreplicatedChanges,
+    expired,
+    parked,
+)
+from shoal.model.delivery.window import LEASED, NOBODY, READY, SETTLING, WAITING, Grant, Item, Window
 from shoal.model.machine.subscriptions import SubscriptionState
-from shoal.model.rows import Row
-from shoal.types import NackAction
+from shoal.model.rows import POSITION, STREAM_ID, VERSION, Row
+from shoal.types import NackAction, SubscriptionOptions
+
+AHEAD_ITEMS: Final = 8_192
+"""How many events may be held beyond those in flight: settled beyond the checkpoint, or ready for other consumers."""
 
 
-class Delivery(EventStates):
+class Delivery:
     """The delivery of a subscription on the leader, from its creation or last reset to the next reset.
 
     `blocked` has the number of parked events for each stream of an ordered subscription. Events up to the position
@@ -48,7 +60,20 @@ class Delivery(EventStates):
         extended: Mapping[int, int] | None = None,
         consumers: Consumers | None = None,
     ) -> None:
-        super().__init__(state, blocked, consumers)
+        self.options: SubscriptionOptions = state.options
+        self.scanned = state.checkpoint
+        """Every matching event up to this position is in the window, is settled, or was deleted."""
+        self.consumers = consumers or Consumers()
+        self.in_flight = 0
+        self.replays_wanted = True
+        """Whether there are parked events to deliver again that were not loaded yet."""
+        self._missed_replays = False
+        self._now_ms = 0
+        self._passed: dict[int, Item] = {}
+        self._window = Window()
+        self._ready_queues = ReadyQueues(self.options)
+        self._changes = UnreplicatedChanges(state.checkpoint, state.settled)
+        self._parked = ParkedStreams(blocked or {})
         self.life = state.life
         self.delivered = 0
         self.redeliveries = 0
@@ -71,6 +96,83 @@ class Delivery(EventStates):
         new.delivered, new.redeliveries = self.delivered, self.redeliveries
         return new
 
+    def change(self, options: SubscriptionOptions) -> None:
+        """Use new options. Leases and retry pauses that exist keep their times.
+
+        If `ordered` was switched on, events parked before do not block their streams until the node starts again.
+        """
+        before, self.options = self.options, options
+        if before.ordered != options.ordered:
+            self._parked = ParkedStreams({})
+            self._window.chain_all(chained=options.ordered)
+        if (before.ordered, before.strategy) != (options.ordered, options.strategy):
+            self._ready_queues = ReadyQueues.of(options, self._window, self._changes.held())
+
+    # -- the state as a whole --------------------------------------------------------------------
+
+    def capacity(self) -> int:
+        """How many more events can be added."""
+        known = len(self._window) + len(self._changes.settled) + len(self._changes.early)
+        return max(0, self.options.max_in_flight + AHEAD_ITEMS - known)
+
+    def ready(self, consumer: str) -> int:
+        """How many events this consumer could get.
+
+        In an ordered stream, events behind one that waits for a retry count too.
+        """
+        return sum(self._ready_queues.ready(consumer))
+
+    @property
+    def waits_for_settlement(self) -> bool:
+        """Whether consumers may have to wait until settled events are decided.
+
+        That is so if the window is full, or if events of one stream go to one consumer at a time.
+        """
+        return not self.capacity() or (self._ready_queues.keeps_streams and self.waiting > 0)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether no event can be added unless the checkpoint moves past some that are not settled."""
+        return not self.capacity() and self._window.first_unsettled() is not None
+
+    @property
+    def waiting(self) -> int:
+        """How many events in the window are neither leased nor settled."""
+        return len(self._window) - self.in_flight - self._changes.settling
+
+    @property
+    def checkpoint(self) -> int:
+        """Every matching event up to this position is durably settled."""
+        return self._changes.checkpoint
+
+    @property
+    def reached(self) -> int:
+        """The position up to which every matching event is settled for good, as far as this node knows."""
+        first = self._window.first()
+        return max(self.checkpoint, self.scanned if first is None else first - 1)
+
+    @property
+    def unreplicated(self) -> int:
+        """Changes that wait to be replicated."""
+        return len(self._changes)
+
+    def advance(self, head: int) -> None:
+        """Note that no event up to `head` matches, except those that were offered."""
+        self.scanned = max(self.scanned, head)
+
+    def find(self, events: Collection[tuple[str, int]]) -> dict[tuple[str, int], Item]:
+        """The items of those events, by stream and version, that are in the window."""
+        return self._window.find(events)
+
+    def positions(self) -> set[int]:
+        """The positions of the events in the window."""
+        return {item.position for item in self._window}
+
+    def is_settled(self, position: int) -> bool:
+        """Whether the event at a position is settled, or about to be."""
+        item = self._window.get(position)
+        return self._changes.is_settled(position) if item is None else item.state == SETTLING
+
     @property
     def is_idle(self) -> bool:
         """Whether it can be dropped without loss: it has no consumers, unsaved changes, retries or suspect events."""
@@ -91,7 +193,7 @@ class Delivery(EventStates):
         All matching events up to position `scanned` have been offered then.
         """
         for row in rows:
-            position = row[2]
+            position = row[POSITION]
             if position in self._changes.early:
                 self._changes.early.discard(position)
                 self._settle(self._admit(row))
@@ -120,7 +222,12 @@ class Delivery(EventStates):
             self._pause(item, due_ms)
 
     def _admit(self, row: Row) -> Item:
-        item = Item(row[2], row[0], row[1], self._failures.pop(row[2], 0) if self._failures else 0)
+        item = Item(
+            row[POSITION],
+            row[STREAM_ID],
+            row[VERSION],
+            self._failures.pop(row[POSITION], 0) if self._failures else 0,
+        )
         if self._suspects and item.position <= self._suspects_through:
             self._suspects -= 1
             item.suspect = True
@@ -171,9 +278,9 @@ class Delivery(EventStates):
             item = self._ready_queues.first(consumer)
             if item is None:
                 break
-            if item.pending_failure and self._has_failed_for_good(item):
+            if item.pending_failure and self._count_failure(item):
                 continue
-            if item.suspect and not self._may_deliver_suspect(item):
+            if item.suspect and self.in_flight and self._needs_isolation(item):
                 self.blocked_by_suspect = not taken
                 break  # later events must not overtake it
             self._take(item, grant)
@@ -194,17 +301,11 @@ class Delivery(EventStates):
         own, shared = self._ready_queues.ready(consumer)
         return own - (-shared // self.consumers.count)
 
-    def _may_deliver_suspect(self, suspect: Item) -> bool:
-        """Whether the event can be sent now.
-
-        One that has failed before is sent alone, so that no other event is blamed.
-        """
-        return not (self._needs_isolation(suspect) and self.in_flight)
-
     def _needs_isolation(self, item: Item) -> bool:
+        """Whether the event must be sent alone, so that no other event is blamed if the node crashes again."""
         return item.suspect and (item.failures > 0 or not self.options.max_retries)
 
-    def _has_failed_for_good(self, item: Item) -> bool:
+    def _count_failure(self, item: Item) -> bool:
         """Count the failure noted in `pending_failure`. Returns whether the event was parked for it."""
         reason, item.pending_failure = item.pending_failure, ""
         item.failures += 1
@@ -370,7 +471,7 @@ class Delivery(EventStates):
         for item in items:
             if item.state == LEASED:
                 self._start_timeout(item)
-            elif not item.answered:
+            elif not item.nacked:
                 self._pause(item, due_ms)
 
     def nack(
@@ -395,18 +496,15 @@ class Delivery(EventStates):
         for item, state in sorted([(item, item.state) for item in items]):
             if action == "skip":
                 self._settle(item)
-            elif item.state != state or (item.answered and action == "retry"):
+            elif item.state != state or (item.nacked and action == "retry"):
                 continue  # it failed with an earlier event of its stream, or this call is a repetition
             elif action == "park":
                 item.failures += 1
                 self._park_stream_from(item, reason or "parked by its consumer")
             else:
-                pause_ms = self._backoff_ms(item) if delay_ms is None else delay_ms
+                steps = self.options.backoff_ms or (0,)
+                pause_ms = steps[min(item.failures, len(steps) - 1)] if delay_ms is None else delay_ms
                 self._fail(item, reason or "nacked by its consumer", pause_ms)
-
-    def _backoff_ms(self, item: Item) -> int:
-        steps = self.options.backoff_ms
-        return steps[min(item.failures, len(steps) - 1)] if steps else 0
 
     def ack_through(self, position: int) -> None:
         """Settle all delivered events up to a position.
@@ -423,11 +521,11 @@ class Delivery(EventStates):
 
     def ack_items(self, items: Sequence[Item]) -> None:
         """Settle delivered events, whichever consumer has them, all or none. Raises LeaseExpired."""
-        if not all(item.taken and self._is_here(item) for item in items):
+        if not all(item.taken and self._contains(item) for item in items):
             raise LeaseExpired("an event of the call is not delivered now; nothing was settled")
         self._settle_all(items)
 
-    def _is_here(self, item: Item) -> bool:
+    def _contains(self, item: Item) -> bool:
         """Whether the item belongs to this delivery: it is in the window, or was settled since."""
         return self._window.get(item.position) is item or item.state == SETTLING
 
@@ -446,9 +544,9 @@ class Delivery(EventStates):
             if lease.position > head:
                 raise InvalidRequest(f"lease {lease.token} was never given", pointer="leases")
             item = self._window.get(lease.position)
-            if item is not None and item.state != SETTLING and self._is_of(lease, item):
+            if item is not None and item.state != SETTLING and self._is_valid(lease, item):
                 held[lease.position] = item
-            elif item is None and self._is_early(lease) and len(early) < self.room():
+            elif item is None and self._is_early(lease) and len(early) < self.capacity():
                 early.add(lease.position)
             elif lease.life != self.life or not self.is_settled(lease.position):
                 late.append(lease)
@@ -456,7 +554,7 @@ class Delivery(EventStates):
             raise expired(late)
         return list(held.values()), early
 
-    def _is_of(self, lease: Lease, item: Item) -> bool:
+    def _is_valid(self, lease: Lease, item: Item) -> bool:
         """Whether the lease is valid: no other consumer was given the event after it.
 
         A lease of an earlier leader is valid as long as this leader has not delivered the event.
@@ -480,11 +578,227 @@ class Delivery(EventStates):
         if item.failures > self.options.max_retries:
             self._park_stream_from(item, reason)
             return
-        item.answered = True
+        item.nacked = True
         self._record(item, item.failures, reason, replaying=True)
         if pause_ms:
             self._pause(item, self._now_ms + pause_ms)
         else:
             self._withdraw(item)
             self._ready_queues.again(item)
+        self._take_back_behind(item)
+
+    # -- transitions of one event ----------------------------------------------------------------
+
+    def _add(self, item: Item) -> None:
+        self._window.add(item, chained=self.options.ordered)
+        self._ready_queues.add(item)
+        if not item.replay:
+            self._ready_queues.fresh(item)
+            return
+        self._ready_queues.again(item)
+        if self.options.ordered:
+            self._parked.replayed(item)
+            if self._parked.stops(item.stream_id):
+                self._park(item, "behind a parked event of its stream")
+
+    def _lease(self, item: Item, grant: Grant) -> None:
+        """Lease a ready event to the consumer of the grant, which processes it after those that it was sent before."""
+        item.grant, item.state = grant, LEASED
+        item.reached = item.nacked = False
+        self._ready_queues.lease(item)
+        self.consumers.add_lease(grant.consumer, item.position)
+        self.in_flight += 1
+        grant.ahead.append(item)
+        if grant.current is None:
+            self._start_next(grant)
+
+    def _start_next(self, grant: Grant) -> None:
+        """Start the timeout of the grant's next event, because its consumer is done with the current one."""
+        if (item := grant.advance()) is not None:
+            self._start_timeout(item)
+
+    def _start_timeout(self, item: Item) -> None:
+        """Start the timeout of an event that the consumer has reached, or restart it."""
+        item.reached = True
+        self._window.at(item, LEASED, self._now_ms + self.options.ack_timeout_ms)
+
+    def _unlease(self, item: Item) -> None:
+        """Remove the event from the leases of its consumer."""
+        self.consumers.remove_lease(item.consumer, item.position)
+        self.in_flight -= 1
+        if item.grant.current is item:
+            self._start_next(item.grant)
+
+    def _withdraw(self, item: Item) -> None:
+        """End the event's lease or take it from the ready events. The caller decides what happens to it next."""
+        state, item.state, item.row = item.state, WAITING, None
+        if state == LEASED:
+            self._unlease(item)
+            self._ready_queues.free(item)
+        elif state == READY:
+            self._ready_queues.drop(item, ready=True)
+
+    def _pause(self, item: Item, until_ms: int) -> None:
+        """Do not deliver the event before `until_ms`."""
+        self._withdraw(item)
+        self._window.at(item, WAITING, until_ms)
+
+    def give_back(self, items: Iterable[Item]) -> None:
+        """Make leased events ready again without counting a failure. They may not have reached their consumer."""
+        for item in items:
+            if item.state == LEASED:
+                self._withdraw(item)
+                self._ready_queues.again(item)
+                if item.suspect:
+                    self._record(item, item.failures, "is delivered again", replaying=True)
+
+    def _take_back_behind(self, item: Item) -> None:
+        """End the leases of later events in the same stream, so that they are delivered after this one."""
+        if item.after is not None:  # items are linked only in an ordered subscription
+            self.give_back(item.later())
+
+    def _settle(self, item: Item) -> None:
+        """Settle the event, whatever its state is. Its consumer keeps the stream until the settlement is decided."""
+        state = item.state
+        if state == SETTLING:
+            return
+        item.state, item.row = SETTLING, None
+        if state == LEASED:
+            self._unlease(item)
+            self._changes.settle(item, LEASED, item.due_ms)
+            self._ready_queues.let_pass(item)
+        else:
+            self._ready_queues.drop(item, ready=state == READY)
+            self._changes.settle(item, READY, 0)
+        if item.replay and self.options.ordered:
+            self._parked.settled(item)
+
+    def _park_stream_from(self, item: Item, reason: str) -> None:
+        """Park the event, and in an ordered subscription the later events of its stream in the window."""
+        self._park(item, reason)
+        for behind in item.later():
+            if behind.state != SETTLING:
+                self._park(behind, f"behind the parked event at position {item.position}")
+
+    def _park(self, item: Item, reason: str, *, joins: bool = False) -> None:
+        """Park one event. With `joins`, it is delivered again together with the other parked events of its stream."""
+        self._withdraw(item)
+        item.state = SETTLING
+        self._ready_queues.drop(item, ready=False)
+        self._changes.settle(item, READY, 0)
+        # The number of deliveries, if that is higher than that of failures: a later delivery must not repeat an old
+        # lease.
+        attempts = max(item.failures, item.attempt)
+        self._changes.park[item.position] = parked(item, reason, failures=attempts, replaying=joins)
+        if self.options.ordered:
+            self._parked.parked(item, joins=joins)
+
+    def _record(self, item: Item, failures: int, reason: str, *, replaying: bool) -> None:
+        """Replicate the number of failures. A parked event with `replaying` false stays parked if the node ends."""
+        if item.replay:
+            self._changes.park[item.position] = parked(item, reason, failures=failures, replaying=replaying)
+        else:
+            self._changes.attempts[item.position] = failures
+
+    def _pass_unsettled(self, through: int) -> None:
+        """Let the checkpoint move past the unsettled events up to a position.
+
+        The first unsettled event holds the checkpoint back, and every settled event after it has to be remembered. So
+        the unsettled events are recorded as parked ones that are being delivered again. They keep their leases and
+        retry pauses. Those that were never delivered are removed from the window, and read again when there is room.
+        """
+        for item in list(self._window.through(through)):
+            if item.state == READY and item.attempt == item.failures:
+                self._park(item, PASSED, joins=True)
+            elif item.state != SETTLING:
+                if self.options.ordered:
+                    self._parked.parked(item, joins=True)
+                    self._parked.replayed(item)
+                item.replay = True
+                self._passed[item.position] = item
+                self._record(item, item.failures, PASSED, replaying=True)
+
+    def expect_skipped(self, streams: Mapping[int, str]) -> None:
+        """Note the streams, by position, of parked events that a command is about to remove.
+
+        They block their streams until `unparked`, because the command may fail, or be decided after its caller gave up.
+        """
+        if self.options.ordered:
+            self._parked.skipping.update(streams)
+
+    def unparked(self, positions: Iterable[int]) -> None:
+        """Note that a command has removed parked events. Those in the window are counted when they are settled."""
+        for position in positions:
+            stream_id = self._parked.skipping.pop(position, None)
+            if stream_id is not None and self._window.get(position) is None:
+                self._parked.skipped(stream_id)
+
+    def unblock(self, stream_id: str) -> None:
+        """Forget the parked events of a stream, because the stream was deleted."""
+        if self._parked.blocks(stream_id):
+            for item in self._window:
+                if item.replay and item.stream_id == stream_id:
+                    self._settle(item)
+            self._parked.forget(stream_id)
+
+    # -- replication -----------------------------------------------------------------------------
+
+    def take_settlement(self) -> Settlement:
+        """All changes since the last settlement, to be proposed as one command. The last one must have ended."""
+        through = self.scanned if self.is_full else self._changes.overflow_position()
+        if through is not None:
+            self._pass_unsettled(through)
+        first = self._window.first_unsettled()
+        return self._changes.begin(max(self.checkpoint, self.scanned if first is None else first - 1))
+
+    def confirm(self) -> None:
+        """Note that the current settlement was decided."""
+        settlement = self._end_settlement(decided=True)
+        for position, (state, _) in settlement.before.items():
+            item = self._window.get(position)
+            if item is not None:
+                if state == LEASED:
+                    self._ready_queues.free(item)
+                self._ready_queues.remove(item)
+                self._window.remove(item)
+                self._passed.pop(position, None)
+        if any(each.replaying and each.position in settlement.before for each in settlement.park):
+            self.replays_wanted = True
+
+    def revert(self, now_ms: int) -> None:
+        """Note that the current settlement was not decided, or that its outcome is unknown.
+
+        Leases continue, and all other events become ready again. For a while, more than `max_in_flight` events may be
+        leased.
+        """
+        settlement = self._end_settlement(decided=False)
+        park = {each.position: each for each in settlement.park}
+        for position, (state, due_ms) in sorted(settlement.before.items()):
+            item = self._window.get(position)
+            if item is not None:
+                was_parked = park.pop(position, None) is not None
+                if self.options.ordered:
+                    self._parked.revert(item, was_parked=was_parked)
+                item.stored |= (
+                    was_parked  # the event may be stored as parked, so settling it must also unpark it
+                )
+                self._restore(item, was_leased=state == LEASED, lease_valid=due_ms > now_ms)
+        self._changes.requeue(settlement.attempts, park.values(), self.is_settled)
+
+    def _end_settlement(self, *, decided: bool) -> Settlement:
+        if self._missed_replays:
+            self._missed_replays, self.replays_wanted = False, True
+        return self._changes.end(decided=decided)
+
+    def _restore(self, item: Item, *, was_leased: bool, lease_valid: bool) -> None:
+        if was_leased and lease_valid and self.consumers.is_known(item.consumer):
+            item.reached = True
+            self._window.at(item, LEASED, item.due_ms)
+            self.consumers.add_lease(item.consumer, item.position)
+            self.in_flight += 1
+            return
+        item.state = WAITING
+        if was_leased:
+            self._ready_queues.free(item)
+        self._ready_queues.again(item)
         self._take_back_behind(item)

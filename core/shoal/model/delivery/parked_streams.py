@@ -48,9 +48,12 @@ class ParkedStreams:
             if joins:
                 self._joined.add(item.position)
 
-    def not_parked(self, item: Item) -> None:
-        """Undo `parked`, because that was not decided."""
-        if item.replay:
+    def revert(self, item: Item, *, was_parked: bool) -> None:
+        """Undo `parked` or `settled`, because the command was not decided."""
+        if not was_parked:
+            if item.replay:
+                self._count(item.stream_id, 1, 1)
+        elif item.replay:
             self._stopped.discard(item.stream_id)
             self._count(item.stream_id, 0, 1)
         else:
@@ -66,10 +69,6 @@ class ParkedStreams:
     def settled(self, item: Item) -> None:
         """Remove a replayed event that was settled."""
         self._count(item.stream_id, -1, -1)
-
-    def not_settled(self, item: Item) -> None:
-        """Undo `settled`, because that was not decided."""
-        self._count(item.stream_id, 1, 1)
 
     def skipped(self, stream_id: str) -> None:
         """Remove a parked event that was not being replayed."""

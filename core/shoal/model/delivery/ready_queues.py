@@ -89,17 +89,17 @@ class ReadyQueues:
 
         `held` has the positions of settling items whose consumers keep their streams.
         """
-        turns = cls(options)
+        queues = cls(options)
         for item in window:
             again, item.queued = item.queued or item.replay, False
-            turns.add(item)
+            queues.add(item)
             if item.state == READY and again:
-                turns.again(item)
+                queues.again(item)
             elif item.state == READY:
-                turns.fresh(item)
+                queues.fresh(item)
             elif item.state == LEASED or item.position in held:
-                turns.hold(item)
-        return turns
+                queues.hold(item)
+        return queues
 
     @property
     def keeps_streams(self) -> bool:

@@ -27,7 +27,7 @@ from shoal.model.encoding.values import exact_value, plain_number
 from shoal.model.machine.commands import Definition
 from shoal.model.machine.stored_ids import decode_tags
 from shoal.model.reads.query import compile_filter
-from shoal.model.rows import Row
+from shoal.model.rows import CONTENT_TYPE, DATA, EVENT_TYPE, STREAM_ID, TAGS, Row
 from shoal.types import EventFilter, decode_payload
 
 RowTest = Callable[[Row], bool]
@@ -39,11 +39,6 @@ _NUMBERS = frozenset({int, float, Decimal})
 _COMPARISONS: dict[str, Callable[[Any, Any], bool]] = dict(
     zip(ORDERING, (operator.gt, operator.ge, operator.lt, operator.le), strict=True)
 )
-_STREAM: Final = 0
-_TYPE: Final = 4
-_DATA: Final = 6
-_CONTENT_TYPE: Final = 7
-_TAGS: Final = 10
 
 
 class _Missing:
@@ -93,7 +88,7 @@ def compile_selector(definition: Definition) -> Selector:
 
 def _stream(stream_id: str) -> Selector:
     def matches(row: Row) -> bool:
-        return row[_STREAM] == stream_id
+        return row[STREAM_ID] == stream_id
 
     return Selector(matches, stream_id, EventFilter(system=True), None, (("stream", stream_id),))
 
@@ -111,12 +106,12 @@ def _filtered(selection: EventFilter, routes: tuple[tuple[str, str], ...]) -> Se
     if selection.tags:
 
         def matches(row: Row) -> bool:
-            raw = row[_TAGS]
-            return raw is not None and selected(row[_STREAM], row[_TYPE], decode_tags(raw))
+            raw = row[TAGS]
+            return raw is not None and selected(row[STREAM_ID], row[EVENT_TYPE], decode_tags(raw))
     else:
 
         def matches(row: Row) -> bool:
-            return selected(row[_STREAM], row[_TYPE], ())
+            return selected(row[STREAM_ID], row[EVENT_TYPE], ())
 
     return Selector(matches, None, selection, None, routes)
 
@@ -127,7 +122,7 @@ def _payload(test: _Test, decode: Callable[[bytes, str | None], Any]) -> Selecto
 
     def residual(row: Row) -> bool:
         try:
-            data = decode(row[_DATA], row[_CONTENT_TYPE])
+            data = decode(row[DATA], row[CONTENT_TYPE])
         except MemoryError:  # says nothing about the event, which must not be skipped because of it
             raise
         except Exception:  # noqa: BLE001 - a payload that cannot be decoded is not an object that matches
@@ -135,7 +130,7 @@ def _payload(test: _Test, decode: Callable[[bytes, str | None], Any]) -> Selecto
         return test(data)
 
     def matches(row: Row) -> bool:
-        return selected(row[_STREAM], row[_TYPE], ()) and residual(row)
+        return selected(row[STREAM_ID], row[EVENT_TYPE], ()) and residual(row)
 
     return Selector(matches, None, selection, residual, _EVERY)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from heapq import heappop, heappush
 from typing import Final
 
@@ -16,6 +16,10 @@ from shoal.model.machine.commands import Parked
 REASON_CHARS: Final = 1_000
 SETTLED_AHEAD: Final = 2_048
 """How many events may be settled beyond the checkpoint before the checkpoint moves past unsettled ones."""
+
+# These reasons are stored with parked events.
+ENDED_THE_NODE: Final = "the node ended while it was being delivered"
+PASSED: Final = "not settled yet, while much was that comes after it"
 
 
 class Settlement(msgspec.Struct, frozen=True):
@@ -44,7 +48,7 @@ class UnreplicatedChanges:
         self._settled_order = sorted(self.settled)
         self._pending: dict[int, tuple[int, int]] = {}
         self._unpark: set[int] = set()
-        self._under_way: Settlement | None = None
+        self._in_flight: Settlement | None = None
 
     def __len__(self) -> int:
         """How many changes wait for the next settlement. Of the one being decided, only the `early` positions count."""
@@ -53,17 +57,17 @@ class UnreplicatedChanges:
     @property
     def settling(self) -> int:
         """How many items are settled on this node by commands that are not decided yet."""
-        return len(self._pending) + (len(self._under_way.before) if self._under_way else 0)
+        return len(self._pending) + (len(self._in_flight.before) if self._in_flight else 0)
 
     def held(self) -> set[int]:
         """Positions of settling items that were leased.
 
         Their consumers keep the streams until the command is decided.
         """
-        under_way = self._under_way.before if self._under_way else {}
+        in_flight = self._in_flight.before if self._in_flight else {}
         return {
             position
-            for before in (self._pending, under_way)
+            for before in (self._pending, in_flight)
             for position, (state, _) in before.items()
             if state == LEASED
         }
@@ -88,9 +92,9 @@ class UnreplicatedChanges:
 
     def begin(self, checkpoint: int) -> Settlement:
         """Start a settlement of all changes since the last one, which must have ended."""
-        if self._under_way is not None:
+        if self._in_flight is not None:
             raise RuntimeError("the settlement before is not decided yet")
-        self._under_way = Settlement(
+        self._in_flight = Settlement(
             checkpoint,
             sorted(at for at in {*self._pending, *self.early} if at > checkpoint),
             list(self.park.values()),
@@ -99,17 +103,28 @@ class UnreplicatedChanges:
             self._pending,
         )
         self._pending, self._unpark, self.park, self.attempts = {}, set(), {}, {}
-        return self._under_way
+        return self._in_flight
 
     def end(self, *, decided: bool) -> Settlement:
         """End the current settlement, and apply it to the checkpoint if it was decided."""
-        settlement, self._under_way = self._under_way, None
+        settlement, self._in_flight = self._in_flight, None
         if settlement is None:
             raise RuntimeError("no settlement is under way")
         if decided:
             self.checkpoint = max(self.checkpoint, settlement.checkpoint)
             self._remember(settlement.settled)
         return settlement
+
+    def requeue(
+        self, attempts: Iterable[tuple[int, int]], park: Iterable[Parked], is_settled: Callable[[int], bool]
+    ) -> None:
+        """Add undecided changes to the next settlement, unless their events were settled or changed meanwhile."""
+        for position, failures in attempts:
+            if not is_settled(position):
+                self.attempts.setdefault(position, failures)
+        for each in park:
+            if not is_settled(each.position):
+                self.park.setdefault(each.position, each)
 
     def _remember(self, settled: list[int]) -> None:
         new = [position for position in settled if position not in self.settled]

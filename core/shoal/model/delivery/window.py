@@ -48,6 +48,15 @@ class Grant:
         self.late = False
         self.lapsed: list[Item] = []
 
+    def advance(self) -> Item | None:
+        """Make the next event that is still leased the current one, and return it."""
+        self.current = None
+        while self.ahead and self.current is None:
+            item = self.ahead.popleft()
+            if item.state == LEASED and item.grant is self and not item.reached:
+                self.current = item
+        return self.current
+
 
 NOBODY: Final = Grant("")
 """The grant of an event that this node has never leased."""
@@ -60,7 +69,7 @@ class Item:
     is delivered again and not if its consumer settles it before. `attempt` is the number of the last delivery, `grant`
     the call that received it, and `since` the first attempt of that consumer without another one in between.
 
-    `reached`: the consumer has come as far as this event. `answered`: it has nacked it. `taken`: the event was leased
+    `reached`: the consumer has come as far as this event. `nacked`: it has nacked it. `taken`: the event was leased
     from this window. `sent`: it was sent to a consumer at least once. `replay`: it is a parked event that is delivered
     again, and does not hold back the checkpoint. `stored`: it may be stored as parked although it is no replay.
     `suspect`: it may have been in flight when a node ended. `queued`: it is in the queue of events to be delivered
@@ -70,13 +79,13 @@ class Item:
 
     __slots__ = (
         "after",
-        "answered",
         "attempt",
         "before",
         "call",
         "due_ms",
         "failures",
         "grant",
+        "nacked",
         "pending_failure",
         "position",
         "queued",
@@ -105,7 +114,7 @@ class Item:
         self.since = failures + 1
         self.due_ms = 0
         self.reached = False
-        self.answered = False
+        self.nacked = False
         self.pending_failure = ""
         self.taken = False
         self.sent = False
@@ -124,6 +133,13 @@ class Item:
     def consumer(self) -> str:
         """The consumer that has leased the event, or was the last to lease it."""
         return self.grant.consumer
+
+    def later(self) -> Iterator[Item]:
+        """The items after this one in its stream, if the subscription is ordered."""
+        item = self.after
+        while item is not None:
+            yield item
+            item = item.after
 
 
 class Window:

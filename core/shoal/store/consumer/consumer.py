@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Literal, Self, TypeVar
 
 from shoal.errors import LeaseExpired, NotFound, ShoalError, ShuttingDown
-from shoal.store.api import MAX_WORK_MS, Subscriptions
+from shoal.store.api import MAX_WORK_MS, Consumer, Subscriptions
 from shoal.store.consumer.worker_pool import Handler, Pool, reason_of
 from shoal.types import Delivered, NackAction, Subscription, SubscriptionOptions
 
@@ -130,7 +130,7 @@ class Acks:
             self._waiting.pop(lease, None)
 
 
-class PullingConsumer:
+class PullingConsumer(Consumer):
     """Implements `shoal.store.api.Consumer`. One task may iterate, and any task may ack.
 
     Errors of the store are raised unchanged, and iterating can continue after them: events that were leased and not
@@ -307,10 +307,7 @@ class PullingConsumer:
     # -- settling --------------------------------------------------------------------------------
 
     async def ack(self, event: Delivered) -> None:
-        """See shoal.store.api.Consumer.
-
-        LeaseExpired may also name earlier events. All named ones are delivered again.
-        """
+        # Acks are sent in batches, so LeaseExpired may also name earlier events.
         self._check_not_left()
         self._handed = None
         self._acks.add(event.lease)
@@ -327,7 +324,7 @@ class PullingConsumer:
     async def nack(
         self, event: Delivered, action: NackAction = "retry", delay_ms: int | None = None, reason: str = ""
     ) -> None:
-        """See shoal.store.api.Consumer. Earlier acks are sent first, so LeaseExpired may name these."""
+        # Earlier acks are sent first, so LeaseExpired may name their events.
         self._check_not_left()
         self._handed = None
         expired: LeaseExpired | None = None
@@ -342,7 +339,6 @@ class PullingConsumer:
             raise expired
 
     async def extend(self, event: Delivered) -> None:
-        """See shoal.store.api.Consumer."""
         self._check_not_left()
         if await self.keep([event.lease]):
             raise LeaseExpired(
@@ -369,7 +365,7 @@ class PullingConsumer:
         return lost
 
     async def flush(self) -> None:
-        """See shoal.store.api.Consumer. Acks stay queued if they fail for another reason than LeaseExpired."""
+        # Acks stay queued if they fail with any error other than LeaseExpired.
         await self._acks.flush()
 
     def _check_not_left(self) -> None:
@@ -379,12 +375,9 @@ class PullingConsumer:
     # -- a pool of workers -----------------------------------------------------------------------
 
     async def run(self, handler: Handler, *, max_work_ms: int = MAX_WORK_MS) -> None:
-        """See shoal.store.api.Consumer. Each batch is fetched when the previous one is done.
-
-        So no more events are leased than are being processed, and a slow handler gets smaller batches. `run` ends only
-        when it is cancelled or the store raises an error. Events that are not acked are then delivered again once the
-        consumer is left.
-        """
+        # Each batch is fetched when the previous batch is done. So no more events are leased than are being
+        # processed, and a slow handler gets smaller batches. The loop ends only on cancellation or an error of the
+        # store. Events that are not acked by then are delivered again after the consumer has closed.
         self._begin_iterating()
         try:
             pool = Pool(self, handler, self._options, max_work_ms, self._now_ms, self._store_id)

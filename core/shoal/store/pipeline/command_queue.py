@@ -29,7 +29,7 @@ from shoal.store.pipeline.lanes import Lanes, Pending
 SWEEP_MS = 50
 """How often deadlines are checked, and commands that could not be passed on are tried again."""
 
-_LEADERS = (Settle,)
+_LEADER_ONLY = (Settle,)
 """Commands about the leader's own deliveries. They mean nothing to another leader."""
 
 
@@ -76,20 +76,20 @@ class CommandQueue:
             # Commands that a follower passed on in an earlier term are dropped, because it will repeat them if needed.
             return [pending for pending in taken if pending.origin is None or pending.origin.term == term]
         leader = consensus.leader if consensus.role != "leader" else None  # a new leader waits
-        if leader is not None and self._forwarding.may_pass_on(consensus.term):
+        if leader is not None and self._forwarding.may_forward(consensus.term):
             batch = self._own_only(self.lanes.take(None))
             if batch:
-                self._pass_on(batch, leader)
+                self._forward(batch, leader)
         return []
 
     def _own_only(self, batch: list[Pending]) -> list[Pending]:
         """The commands that were given to this node and may be passed on to another."""
         for pending in batch:
-            if isinstance(pending.command, _LEADERS):
+            if isinstance(pending.command, _LEADER_ONLY):
                 pending.fail(NoLeader("this node no longer leads"))
-        return [p for p in batch if p.origin is None and not isinstance(p.command, _LEADERS)]
+        return [p for p in batch if p.origin is None and not isinstance(p.command, _LEADER_ONLY)]
 
-    def _pass_on(self, batch: list[Pending], leader: str) -> None:
+    def _forward(self, batch: list[Pending], leader: str) -> None:
         now_ms = self._clock.monotonic_ms()
         if not self._forwarding.forward(batch, leader, self._consensus.term, now_ms):
             self.lanes.put_back(batch)
@@ -98,7 +98,7 @@ class CommandQueue:
             self._wake()  # there were more than fit in one entry
 
     def receive_refusal(self, refused: Refused) -> None:
-        """Answer a command that the leader has refused, or queue it again for the next leader."""
+        """Response a command that the leader has refused, or queue it again for the next leader."""
         pending = self._forwarding.refused(refused)
         if pending is not None:
             self.lanes.put_back([pending])
@@ -112,7 +112,7 @@ class CommandQueue:
             self._wake()  # commands that blocked the others may have expired
 
     def expire(self, now: float) -> None:
-        """Answer commands whose deadline was before `now`. Those that were passed on may still be applied."""
+        """Response commands whose deadline was before `now`. Those that were passed on may still be applied."""
         self._forwarding.expire(now, unknown_outcome)
         self.lanes.expire(now, self._late)
 
@@ -122,7 +122,7 @@ class CommandQueue:
         return NoLeader("no leader was elected in time: too few boards of the cluster can reach each other")
 
     def fail_all(self, error: BaseException) -> None:
-        """Answer all commands with an error, because the storage has failed."""
+        """Response all commands with an error, because the storage has failed."""
         self._forwarding.fail_all(lambda: Timeout(f"the storage failed: {error}", outcome="unknown"))
         self.lanes.fail_all(ShuttingDown(f"the storage failed: {error}"))
 

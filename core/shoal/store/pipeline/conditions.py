@@ -23,7 +23,7 @@ from shoal.store.pipeline.lanes import Checked, Lanes, Pending
 from shoal.store.state.memory import StoreMemory
 from shoal.types import Condition
 
-AGAIN_S = 0.01
+RETRY_S = 0.01
 DECIDE_MS = 5_000
 """How long a condition with a position that is unknown here waits until committed entries have been decided."""
 _NO_STORE = -1
@@ -119,7 +119,7 @@ class Conditions:
         command, condition = pending.command, _condition(pending)
         memory = self._stores.get(command.store)
         if memory is not None and condition.after > memory.state.position:
-            # A follower may have decided an entry, and told clients its position, before this leader has decided it.
+            # A follower may have decided an entry, and leaders clients its position, before this leader has decided it.
             index = await self._consensus.read_index(confirmed=True)
             await self._until_applied(index, DECIDE_MS)
             memory = self._stores.get(command.store)
@@ -159,7 +159,7 @@ async def look_up(stores: Mapping[str, StoreMemory], fetcher: Fetcher, command: 
             hit = await fetcher.first_match(search)
             return Checked(hit, memory.deletes, condition.after, memory.since)
         except (Timeout, NotFound):  # the disk is slow, or the readers of a new store are not ready yet
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_S)
     return None
 
 

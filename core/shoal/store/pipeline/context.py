@@ -225,8 +225,8 @@ class StoreContext:
             )
         if consistency == "local":
             return True
-        believed = consistency == "leader" or not self.leadership.has_others
-        return believed and self.leadership.has_decided_all
+        trusted = consistency == "leader" or not self.leadership.has_others
+        return trusted and self.leadership.has_decided_all
 
     async def _read_index(self, consistency: Consistency | None, deadline_ms: int) -> int:
         """Ask for the read index, and repeat that while there is no leader.

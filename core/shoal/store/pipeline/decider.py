@@ -48,7 +48,7 @@ HELD_BYTES = 256 * 1024
 
 _CATALOGUE = (CreateStore, DropStore, ChangeTokens)
 
-Answer = tuple[asyncio.Future[Any], Any]
+Response = tuple[asyncio.Future[Any], Any]
 
 
 class Counters(msgspec.Struct):
@@ -71,11 +71,11 @@ class Decidable(msgspec.Struct, gc=False, eq=False):
 
 
 def committed_entry(
-    entry: Entry, answered: Callable[[Sequence[Origin]], Mapping[int, Pending]]
+    entry: Entry, take_applied: Callable[[Sequence[Origin]], Mapping[int, Pending]]
 ) -> tuple[Decidable, Sequence[Pending]]:
     """An entry that was committed by a leader, and the local callers that wait for it. Raises CodecError."""
     proposal = decode(entry.data) if entry.kind == Kind.NORMAL else Proposal(0, 0, [])
-    waiting = answered(proposal.origins) if proposal.origins else {}
+    waiting = take_applied(proposal.origins) if proposal.origins else {}
     places = range(len(proposal.commands))
     futures = [waiting[place].future if place in waiting else None for place in places]
     configuration = entry.data if entry.kind == Kind.CONFIGURATION else None
@@ -206,7 +206,7 @@ class Decider:
         changes: dict[str, list[Change]] = {}
         catalog: list[CatalogCommand] = []
         views: dict[str, _View] = {}
-        answers: list[Answer] = []
+        responses: list[Response] = []
         for command, future, checked in zip(proposal.commands, entry.futures, entry.checked, strict=True):
             if isinstance(command, _CATALOGUE):
                 self._decide_catalog(command, proposed.index)
@@ -217,7 +217,7 @@ class Decider:
                     command, checked, proposal, views, fetched, proposed.index, changes
                 )
             if future is not None:
-                answers.append((future, result))
+                responses.append((future, result))
         if entry.configuration is not None:
             self.level = understood(feature_level_of(entry.configuration))
         self.applied_index, self.applied_term = proposed.index, proposed.term
@@ -231,7 +231,7 @@ class Decider:
                 self.stores[name].report_rows()
         for command in catalog:
             self.catalog_changed(command)
-        _answer(answers)
+        _respond(responses)
         for name in changes:
             self.listeners[name]()
 
@@ -306,7 +306,7 @@ class Decider:
         """Give the decided entries to the writer thread.
 
         This happens after the next proposal, so that the writer works while the disk syncs, and not while callers
-        process their answers. Many small entries are given together: waking the writer for each of them cost a single
+        process their responses. Many small entries are given together: waking the writer for each of them cost a single
         caller a fifth of its latency, and inserting rows by the hundred takes a quarter of the time for each. It must
         be called before reading on the writer's connection.
         """
@@ -316,12 +316,12 @@ class Decider:
             self._held_commands = self._held_bytes = 0
 
 
-def _answer(answers: Sequence[Answer]) -> None:
-    for future, answer in answers:
-        if isinstance(answer, ShoalError):
-            fail(future, answer)
+def _respond(responses: Sequence[Response]) -> None:
+    for future, response in responses:
+        if isinstance(response, ShoalError):
+            fail(future, response)
         else:
-            resolve(future, answer)
+            resolve(future, response)
 
 
 def _need_of_append(need: Need, memory: StoreMemory, command: Append) -> None:

@@ -1,6 +1,6 @@
-"""Passes commands from a follower to the leader. The follower answers its callers when it applies the entries itself.
+"""Passes commands from a follower to the leader. The follower responses its callers when it applies the entries itself.
 
-The leader puts each command into an entry together with its origin. The follower that finds its own id there answers
+The leader puts each command into an entry together with its origin. The follower that finds its own id there responses
 the caller. So no message is needed for the answer, and a client can read its own write where it wrote. No command is
 applied twice, for two reasons:
 
@@ -11,12 +11,15 @@ in an earlier term and are not answered were *not* applied, and can be passed on
 
 from __future__ import annotations
 
+import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
 
+from shoal.base.clock import Clock
 from shoal.errors import (
     InternalError,
     InvalidRequest,
@@ -28,7 +31,8 @@ from shoal.errors import (
     rebuild,
 )
 from shoal.model.machine.commands import Command, Origin
-from shoal.store.pipeline.lanes import Pending
+from shoal.store.common.ports import Consensus
+from shoal.store.pipeline.lanes import ForwardedFrom, Pending
 
 RESEND_MS = 500
 SLICE_BYTES = 1024 * 1024
@@ -36,7 +40,7 @@ SLICE_BYTES = 1024 * 1024
 WAITING_MAX = 8_192
 WAITING_BYTES = 16 * 1024 * 1024
 """The limits for commands that wait for the leader. A single larger command is allowed. Others stay in their lanes."""
-LIVES_MAX = 64
+INSTANCES_MAX = 64
 TAKEN_MAX = 100_000
 """How many command numbers a leader remembers for one run of a follower. More cannot be waiting at once."""
 
@@ -55,7 +59,7 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False, fo
     """Commands for the leader of `term`; `items` is msgpack of a list of ForwardedCommand."""
 
     term: int
-    life: int
+    instance: int
     """Identifies one run of the follower's process. Its command numbers do not overlap with those of earlier runs."""
     items: bytes
 
@@ -91,7 +95,7 @@ class Forwarding:
 
     def __init__(self, node_id: str, first_number: int, send: Callable[[str, Any], bool]) -> None:
         self._node_id = node_id
-        self._life = self._next = first_number
+        self._instance = self._next = first_number
         self._send = send
         self._sent: dict[int, _Sent] = {}
         self._bytes = 0
@@ -107,7 +111,7 @@ class Forwarding:
         """Whether the limit of waiting commands is reached."""
         return len(self._sent) >= WAITING_MAX or self._bytes >= WAITING_BYTES
 
-    def may_pass_on(self, term: int) -> bool:
+    def may_forward(self, term: int) -> bool:
         """Whether new commands can be sent.
 
         Commands from an earlier term may have to be repeated, and must go first.
@@ -128,12 +132,12 @@ class Forwarding:
         if not self._send(leader, self._forward(term, sent, now_ms)):
             return False
         self._sent |= sent
-        self._bytes += sum(_size(pending) for pending in batch)
+        self._bytes += sum(pending.size for pending in batch)
         return True
 
     def _pop(self, number: int) -> Pending:
         pending = self._sent.pop(number).pending
-        self._bytes -= _size(pending)
+        self._bytes -= pending.size
         return pending
 
     def resend(self, leader: str, term: int, now_ms: int) -> bool:
@@ -157,12 +161,12 @@ class Forwarding:
 
     def _forward(self, term: int, sent: Mapping[int, _Sent], now_ms: int) -> Forward:
         items = [
-            ForwardedCommand(n, p.command, p.lane, _size(p), max(1, p.deadline_ms - now_ms))
+            ForwardedCommand(n, p.command, p.lane, p.size, max(1, p.deadline_ms - now_ms))
             for n, p in ((number, each.pending) for number, each in sent.items())
         ]
-        return Forward(term, self._life, _encode(items))
+        return Forward(term, self._instance, _encode(items))
 
-    def answered(self, origins: Sequence[Origin]) -> dict[int, Pending]:
+    def take_applied(self, origins: Sequence[Origin]) -> dict[int, Pending]:
         """The waiting commands that are in an applied entry, by their index in it."""
         found: dict[int, Pending] = {}
         for origin in origins:
@@ -188,36 +192,32 @@ class Forwarding:
         return None
 
     def expire(self, now_ms: float, error: Callable[[], ShoalError]) -> None:
-        """Answer commands that have waited too long. They may still be applied."""
+        """Response commands that have waited too long. They may still be applied."""
         for number in [n for n, sent in self._sent.items() if sent.pending.deadline_ms <= now_ms]:
             self._pop(number).fail(error())
 
     def fail_all(self, error: Callable[[], ShoalError]) -> None:
-        """Answer all waiting commands with an error."""
+        """Response all waiting commands with an error."""
         for sent in self._sent.values():
             sent.pending.fail(error())
         self._sent.clear()
         self._bytes = 0
 
 
-def _size(pending: Pending) -> int:
-    return max(pending.size, 0)  # negative if it was refused before because there was no room
-
-
 def _sliced(due: Sequence[tuple[int, _Sent]]) -> Iterator[dict[int, _Sent]]:
     part: dict[int, _Sent] = {}
     size = 0
     for number, sent in due:
-        if part and size + _size(sent.pending) > SLICE_BYTES:
+        if part and size + sent.pending.size > SLICE_BYTES:
             yield part
             part, size = {}, 0
         part[number] = sent
-        size += _size(sent.pending)
+        size += sent.pending.size
     if part:
         yield part
 
 
-class _Life:
+class _AcceptedNumbers:
     """The numbers accepted from one run of a follower. Those up to `forgotten` are not remembered individually."""
 
     def __init__(self) -> None:
@@ -238,7 +238,7 @@ class Taken:
 
     def __init__(self) -> None:
         self._term = 0
-        self._lives: OrderedDict[tuple[str, int], _Life] = OrderedDict()
+        self._instances: OrderedDict[tuple[str, int], _AcceptedNumbers] = OrderedDict()
 
     def fresh(self, sender: str, forward: Forward) -> list[ForwardedCommand]:
         """The commands that were not accepted before.
@@ -251,17 +251,55 @@ class Taken:
             raise ValueError(f"{sender} passed on what is no command: {error}") from error
         if forward.term != self._term:
             self._term = forward.term
-            self._lives.clear()
-        life = self._lives.setdefault((sender, forward.life), _Life())
+            self._instances.clear()
+        accepted = self._instances.setdefault((sender, forward.instance), _AcceptedNumbers())
         # So that the least recently used one is forgotten first.
-        self._lives.move_to_end((sender, forward.life))
-        while len(self._lives) > LIVES_MAX:
-            self._lives.popitem(last=False)
-        found = [item for item in items if life.is_fresh(item.number)]
-        life.note(item.number for item in found)
+        self._instances.move_to_end((sender, forward.instance))
+        while len(self._instances) > INSTANCES_MAX:
+            self._instances.popitem(last=False)
+        found = [item for item in items if accepted.is_fresh(item.number)]
+        accepted.note(item.number for item in found)
         return found
 
 
 def refusal(term: int, number: int, error: ShoalError) -> Refused:
-    """The message that tells a follower that its command was refused."""
+    """The message that reports a refused command to its follower."""
     return Refused(term, number, error.code, error.detail, error.facts)
+
+
+class FromFollowers:
+    """Accepts commands from followers. `queue` takes a command or raises ShoalError; `refuse` informs the follower."""
+
+    def __init__(self, consensus: Consensus, clock: Clock, queue: Callable[[Pending], None]) -> None:
+        self._consensus = consensus
+        self._clock = clock
+        self._queue = queue
+        self._taken = Taken()
+        self._loop = asyncio.get_running_loop()
+        self.refuse: Callable[[str, Refused], object] = _ignore
+
+    def take(self, sender: str, forward: Forward) -> None:
+        """Accept commands from a follower. Raises ValueError if the message is not valid."""
+        if self._consensus.role != "leader" or forward.term != self._consensus.term:
+            return  # the follower will learn of the new term, and pass the commands on again
+        now_ms = self._clock.monotonic_ms()
+        for item in self._taken.fresh(sender, forward):
+            future: asyncio.Future[Any] = self._loop.create_future()
+            origin = ForwardedFrom(sender, item.number, forward.term)
+            future.add_done_callback(partial(self._respond, origin))
+            pending = Pending(
+                item.command, item.size, now_ms + item.timeout_ms, future, item.lane, None, origin
+            )
+            try:
+                self._queue(pending)
+            except ShoalError as error:
+                pending.fail(error)
+
+    def _respond(self, origin: ForwardedFrom, future: asyncio.Future[Any]) -> None:
+        error = None if future.cancelled() else future.exception()
+        if isinstance(error, REFUSALS) and error.outcome == "not-applied":
+            self.refuse(origin.node_id, refusal(origin.term, origin.number, error))
+
+
+def _ignore(_node_id: str, _refused: Refused) -> None:
+    """The default for `refuse`, for a node without followers."""

@@ -36,7 +36,7 @@ class Checked(msgspec.Struct, frozen=True, gc=False):
     since: int
 
 
-class PassedOn(msgspec.Struct, frozen=True, gc=False):
+class ForwardedFrom(msgspec.Struct, frozen=True, gc=False):
     """The follower that a command came from, its number there, and the term in which it was accepted."""
 
     node_id: str
@@ -47,7 +47,8 @@ class PassedOn(msgspec.Struct, frozen=True, gc=False):
 class Pending(msgspec.Struct, gc=False, eq=False):
     """A command that waits for its decision. `deadline_ms` is monotonic; `checked` is set for conditions only.
 
-    `place` is the order in which commands were queued on this node.
+    `place` is the order in which commands were queued on this node. `second_attempt` marks a command that frees space
+    and is proposed again after the disk was full. Such a command has size 0, so the byte limits do not delay it.
     """
 
     command: Command
@@ -56,11 +57,12 @@ class Pending(msgspec.Struct, gc=False, eq=False):
     future: asyncio.Future[Any]
     lane: int = 0
     checked: Checked | None = None
-    origin: PassedOn | None = None
+    origin: ForwardedFrom | None = None
     place: int = 0
+    second_attempt: bool = False
 
     def fail(self, error: ShoalError) -> None:
-        """Answer with an error, unless the caller has stopped waiting."""
+        """Response with an error, unless the caller has stopped waiting."""
         fail(self.future, error)
 
     @property
@@ -186,7 +188,7 @@ class Lanes:
             self._queues[key] = deque(sorted(self._queues[key], key=lambda pending: pending.place))
 
     def expire(self, now_ms: float, late: Callable[[], ShoalError]) -> None:
-        """Answer the commands that have waited too long with the error from `late`. They were not applied."""
+        """Response the commands that have waited too long with the error from `late`. They were not applied."""
         for key, queue in self._queues.items():
             overdue = [pending for pending in queue if pending.deadline_ms <= now_ms]
             if overdue:
@@ -200,7 +202,7 @@ class Lanes:
                 pending.fail(Timeout("looking up the condition took too long; name rarer types or tags"))
 
     def drop_store(self, store: str) -> None:
-        """Answer the commands for a dropped store, so that none of them reaches a new store with its name."""
+        """Response the commands for a dropped store, so that none of them reaches a new store with its name."""
         gone = NotFound(f"store {store!r} does not exist", store=store)
         for key in [key for key in self._queues if key[0] == store]:
             queue = self._queues.pop(key)
@@ -216,7 +218,7 @@ class Lanes:
             pending.fail(gone)
 
     def fail_all(self, error: ShoalError) -> None:
-        """Answer all waiting commands with an error."""
+        """Response all waiting commands with an error."""
         for queue in self._queues.values():
             for pending in queue:
                 pending.fail(error)

@@ -37,7 +37,7 @@ DIGEST_ENTRIES = 1_000
 """After this many entries, one carries the digest of the state before it."""
 
 
-class UnderWay(msgspec.Struct, eq=False):
+class InFlight(msgspec.Struct, eq=False):
     """The entry being processed.
 
     `waiting` has the local callers. If this node proposed it (`own`), these are its commands.
@@ -104,8 +104,8 @@ _DISAGREEMENTS: Final[Mapping[Disagreement, str]] = {
         "the latest event has the timestamp {latest}, and it is {now}: a clock was wrong. Timestamps go on from there, "
         "since they keep the order of events; clock_time says when an event happened"
     ),
-    "clock-not-believed": (
-        "this board's clock says {clock}, which is not believed: events get {now} as their time. Have the clock "
+    "clock-not-trusted": (
+        "this board's clock says {clock}, which is not trusted: events get {now} as their time. Have the clock "
         "synchronised (chrony, systemd-timesyncd), or tell the board the time: shoal cluster time --now"
     ),
 }

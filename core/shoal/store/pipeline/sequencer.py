@@ -8,6 +8,7 @@ arrive committed and are decided in the same way. On a follower, commands are pa
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -33,21 +34,56 @@ from shoal.model.time.event_time import EventTime
 from shoal.raft.messages import Entry
 from shoal.store.common.ports import Applier, Consensus, Fetcher, Proposed, ReadSet, Superseded
 from shoal.store.pipeline.command_queue import SWEEP_MS, CommandQueue, unknown_outcome
-from shoal.store.pipeline.committed import Committed
 from shoal.store.pipeline.conditions import Conditions, look_up
 from shoal.store.pipeline.decider import Counters, Decidable, Decider, committed_entry
-from shoal.store.pipeline.forwarding import Forwarding, Refused
-from shoal.store.pipeline.from_followers import FromFollowers
+from shoal.store.pipeline.forwarding import Forwarding, FromFollowers, Refused
 from shoal.store.pipeline.lanes import Lanes, Pending
-from shoal.store.pipeline.proposal import UnderWay, make_proposal, needs_space, storable
+from shoal.store.pipeline.proposal import InFlight, make_proposal, needs_space, storable
 from shoal.store.state.memory import StoreMemory
 
 BACKLOG_HIGH = 4_000
 LANE_LIMIT = 1_000_000
+COMMITTED_BYTES = 16 * 1024 * 1024
+
+
+class Committed:
+    """Entries in the order of the log.
+
+    If the databases are slower than the journal, its size is limited to `COMMITTED_BYTES`.
+    """
+
+    def __init__(self) -> None:
+        self._entries: deque[Entry] = deque()
+        self._bytes = 0
+
+    def __bool__(self) -> bool:
+        """Whether there are entries in the queue."""
+        return bool(self._entries)
+
+    @property
+    def next_index(self) -> int:
+        """The index of the first entry. Raises IndexError if there is none."""
+        return self._entries[0].index
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the queue has reached its limit of memory."""
+        return self._bytes >= COMMITTED_BYTES
+
+    def add(self, entries: Sequence[Entry]) -> None:
+        """Add entries at the end of the queue."""
+        self._entries.extend(entries)
+        self._bytes += sum(len(entry.data) for entry in entries)
+
+    def take(self) -> Entry:
+        """Remove and return the first entry."""
+        entry = self._entries.popleft()
+        self._bytes -= len(entry.data)
+        return entry
 
 
 class Sequencer:
-    """Accepts commands on the event loop, and answers them in the order of the log."""
+    """Accepts commands on the event loop, and responses them in the order of the log."""
 
     def __init__(
         self,
@@ -71,7 +107,7 @@ class Sequencer:
         self.decider = Decider(applier)
         self._turn_set = self._sweeping = False
         self.committed_entries = Committed()
-        self._under_way: UnderWay | None = None
+        self._in_flight: InFlight | None = None
         self._closing = self._broken = False
         self._idle = asyncio.Event()
         self._idle.set()
@@ -82,7 +118,7 @@ class Sequencer:
         self._queue = CommandQueue(
             consensus, clock, lanes, conditions, forwarding, self.decider.counters, self._wake
         )
-        self.followers = FromFollowers(consensus, clock, self._queue_passed_on)
+        self.followers = FromFollowers(consensus, clock, self._queue_forwarded)
         """Accepts the commands that followers pass on."""
         self.decider.catalog_changed = self._on_catalog
         self.catalog_changed: Callable[[CatalogCommand], None] = _ignore
@@ -144,7 +180,7 @@ class Sequencer:
         if store not in self.decider.stores and not isinstance(command, CatalogCommand):
             raise NotFound(f"store {store!r} does not exist", store=store)
         if self.disk_full is not None and self._consensus.serves:
-            self._require_room(command)
+            self._require_space(command)
         future: asyncio.Future[Any] = self._loop.create_future()
         self._queue.put(
             Pending(command, size, self._clock.monotonic_ms() + timeout_ms, future, lane), lane_limit
@@ -152,7 +188,7 @@ class Sequencer:
         self._keep_sweeping()
         return future
 
-    def _require_room(self, command: Command) -> None:
+    def _require_space(self, command: Command) -> None:
         if self.disk_full is not None and needs_space(command):
             self.decider.counters.refused += 1
             raise DiskFull(self.disk_full.detail)
@@ -165,14 +201,14 @@ class Sequencer:
     @property
     def _busy(self) -> bool:
         """Whether an entry is being decided, or any caller is waiting for an answer."""
-        under_way = self._under_way
-        deciding = under_way is not None and not (
-            under_way.own and all(pending.future.done() for pending in under_way.waiting)
+        in_flight = self._in_flight
+        deciding = in_flight is not None and not (
+            in_flight.own and all(pending.future.done() for pending in in_flight.waiting)
         )
         return deciding or self.waiting > 0 or self._forwarding.waiting > 0
 
     def _wake(self) -> None:
-        if not self._turn_set and self._under_way is None:
+        if not self._turn_set and self._in_flight is None:
             self._turn_set = True
             self._loop.call_soon(self._turn)
 
@@ -186,8 +222,8 @@ class Sequencer:
             self._loop.call_later(SWEEP_MS / 1_000, self._sweep)
 
     def expire(self, now: float) -> None:
-        """Answer commands whose deadline was before `now`. Queued ones were not applied, proposed ones may still be."""
-        for pending in () if self._under_way is None else self._under_way.waiting:
+        """Response commands whose deadline was before `now`. Queued ones were not applied, proposed ones may still be."""
+        for pending in () if self._in_flight is None else self._in_flight.waiting:
             if pending.deadline_ms <= now:
                 pending.fail(unknown_outcome())
         self._queue.expire(now)
@@ -205,7 +241,7 @@ class Sequencer:
 
     def _turn(self) -> None:
         self._turn_set = False
-        if self._under_way is not None or self._broken:
+        if self._in_flight is not None or self._broken:
             return
         if self._applier.backlog > BACKLOG_HIGH:
             self.decider.flush()
@@ -231,16 +267,16 @@ class Sequencer:
             self._propose_storable(batch, use_reserve=use_reserve)
             return
         entry = Decidable(proposal, len(payload), [p.future for p in batch], [p.checked for p in batch])
-        under_way = self._under_way = UnderWay(entry, batch, own=True, fetched=None if needs else {})
-        self._consensus.propose(payload, partial(self._on_proposed, under_way), use_reserve=use_reserve)
+        in_flight = self._in_flight = InFlight(entry, batch, own=True, fetched=None if needs else {})
+        self._consensus.propose(payload, partial(self._on_proposed, in_flight), use_reserve=use_reserve)
         if needs:
-            self._fetcher.fetch(needs, partial(self._on_fetched, under_way))
+            self._fetcher.fetch(needs, partial(self._on_fetched, in_flight))
 
     def _propose_storable(self, batch: list[Pending], *, use_reserve: bool) -> None:
         """Propose the batch without the commands that cannot be stored, so that the others are not affected."""
         good = storable(batch, self.decider)
         if len(good) == len(batch):  # the error is not in a single command, so the node cannot continue
-            self._under_way = UnderWay(Decidable(Proposal(0, 0, []), 0, [], []), batch, own=True)
+            self._in_flight = InFlight(Decidable(Proposal(0, 0, []), 0, [], []), batch, own=True)
             self._break(RuntimeError("an entry cannot be proposed, though each of its commands can"))
         elif good:
             self._propose(good, use_reserve=use_reserve)
@@ -258,45 +294,45 @@ class Sequencer:
     def _begin(self, entry: Entry) -> None:
         """Start to decide a committed entry. It is decided when its read set has arrived."""
         try:
-            decidable, waiting = committed_entry(entry, self._forwarding.answered)
+            decidable, waiting = committed_entry(entry, self._forwarding.take_applied)
         except CodecError as error:
             self._break(RuntimeError(f"entry {entry.index}: {error}. Install the release that wrote it"))
             return
         needs = self.decider.needs(decidable.proposal.commands)
-        under_way = self._under_way = UnderWay(decidable, waiting, own=False, fetched=None if needs else {})
-        under_way.proposed = Proposed(entry.index, entry.term)
+        in_flight = self._in_flight = InFlight(decidable, waiting, own=False, fetched=None if needs else {})
+        in_flight.proposed = Proposed(entry.index, entry.term)
         if any(
             isinstance(command, Append) and command.condition is not None
             for command in decidable.proposal.commands
         ):
-            under_way.searching = True
-            task = self._loop.create_task(self._search(under_way))
+            in_flight.searching = True
+            task = self._loop.create_task(self._search(in_flight))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         if needs:
-            self._fetcher.fetch(needs, partial(self._on_fetched, under_way))
-        self._decide_when_ready(under_way)
+            self._fetcher.fetch(needs, partial(self._on_fetched, in_flight))
+        self._decide_when_ready(in_flight)
 
-    async def _search(self, under_way: UnderWay) -> None:
+    async def _search(self, in_flight: InFlight) -> None:
         """Search matches for the conditions of an entry, in the state before it."""
         try:
-            for place, command in enumerate(under_way.entry.proposal.commands):
+            for place, command in enumerate(in_flight.entry.proposal.commands):
                 if isinstance(command, Append) and command.condition is not None:
-                    under_way.entry.checked[place] = await look_up(
+                    in_flight.entry.checked[place] = await look_up(
                         self.decider.stores, self._fetcher, command
                     )
         except Exception as error:  # noqa: BLE001 - a member that cannot decide a committed entry must end
             self._break(error)
             return
-        under_way.searching = False
-        self._decide_when_ready(under_way)
+        in_flight.searching = False
+        self._decide_when_ready(in_flight)
 
     # -- between nodes ---------------------------------------------------------------------------
 
-    def _queue_passed_on(self, pending: Pending) -> None:
+    def _queue_forwarded(self, pending: Pending) -> None:
         if self._closing:
             raise ShuttingDown("the leader is closing")
-        self._require_room(pending.command)
+        self._require_space(pending.command)
         self._queue.put(pending, LANE_LIMIT)
         self._keep_sweeping()
 
@@ -310,21 +346,21 @@ class Sequencer:
 
     # -- deciding --------------------------------------------------------------------------------
 
-    def _on_proposed(self, under_way: UnderWay, outcome: Proposed | BaseException) -> None:
-        under_way.proposed = outcome
-        self._decide_when_ready(under_way)
+    def _on_proposed(self, in_flight: InFlight, outcome: Proposed | BaseException) -> None:
+        in_flight.proposed = outcome
+        self._decide_when_ready(in_flight)
 
-    def _on_fetched(self, under_way: UnderWay, outcome: dict[str, ReadSet] | BaseException) -> None:
-        under_way.fetched = outcome
-        self._decide_when_ready(under_way)
+    def _on_fetched(self, in_flight: InFlight, outcome: dict[str, ReadSet] | BaseException) -> None:
+        in_flight.fetched = outcome
+        self._decide_when_ready(in_flight)
 
-    def _decide_when_ready(self, under_way: UnderWay) -> None:
-        proposed, fetched = under_way.proposed, under_way.fetched
-        if proposed is None or fetched is None or under_way.searching or self._broken:
+    def _decide_when_ready(self, in_flight: InFlight) -> None:
+        proposed, fetched = in_flight.proposed, in_flight.fetched
+        if proposed is None or fetched is None or in_flight.searching or self._broken:
             return
         if isinstance(proposed, DiskFull | Superseded):
-            self._under_way = None
-            self._take_back(list(under_way.waiting), proposed)
+            self._in_flight = None
+            self._take_back(list(in_flight.waiting), proposed)
             return
         broken = next((x for x in (proposed, fetched) if isinstance(x, BaseException)), None)
         if broken is not None or isinstance(proposed, BaseException) or isinstance(fetched, BaseException):
@@ -333,13 +369,13 @@ class Sequencer:
         later_term = proposed.term > self.decider.applied_term
         try:
             self._decide_those_before(proposed.index)
-            self.decider.decide(proposed, under_way.entry, fetched, own=under_way.own)
+            self.decider.decide(proposed, in_flight.entry, fetched, own=in_flight.own)
         except Exception as error:  # a defect; nothing may continue from a state that is only partly changed
             self._break(error)
             if isinstance(error, StateDiverged):
                 return
             raise
-        self._under_way = None
+        self._in_flight = None
         if later_term:
             self._queue.lanes.put_back(self._forwarding.take_unapplied(proposed.term))
             self.term_began()
@@ -351,7 +387,7 @@ class Sequencer:
         """Decide committed entries before `index`, such as a membership change that overtook the current entry."""
         while self.committed_entries and self.committed_entries.next_index < index:
             entry = self.committed_entries.take()
-            decidable, _ = committed_entry(entry, self._forwarding.answered)
+            decidable, _ = committed_entry(entry, self._forwarding.take_applied)
             self.decider.decide(Proposed(entry.index, entry.term), decidable, {})
 
     def _take_back(self, batch: list[Pending], why: DiskFull | Superseded) -> None:
@@ -372,7 +408,7 @@ class Sequencer:
     def give_up(self, error: BaseException) -> None:
         """Stop and answer all callers with an error, because the log or the database has failed."""
         self._closing = self._broken = True
-        for pending in () if self._under_way is None else self._under_way.waiting:
+        for pending in () if self._in_flight is None else self._in_flight.waiting:
             pending.fail(Timeout(f"the storage failed: {error}", outcome="unknown"))
         self._queue.fail_all(error)
         self._idle.set()
@@ -382,11 +418,11 @@ class Sequencer:
         """Refuse appends. Commands that free space are proposed once more, and may use the reserve."""
         again: list[Pending] = []
         for pending in batch:
-            if needs_space(pending.command) or pending.size < 0:
+            if needs_space(pending.command) or pending.second_attempt:
                 pending.fail(DiskFull(error.detail))
                 self.decider.counters.refused += 1
             else:
-                pending.size = -1
+                pending.second_attempt, pending.size = True, 0
                 again.append(pending)
         if again and self._may_propose_again(again):
             self._propose(again, use_reserve=True)
@@ -419,7 +455,7 @@ class Sequencer:
     def committed(self, index: int, positions: dict[str, int]) -> None:
         """Note that SQLite has committed entries up to `index`. Memory for them is freed when no entry is undecided."""
         self.decider.committed = (index, positions)
-        if self._under_way is None:
+        if self._in_flight is None:
             self.decider.forget()
 
     async def close(self) -> None:

@@ -30,7 +30,7 @@ from shoal.model.machine.subscriptions import (
     SubscriptionState,
 )
 from shoal.model.reads.query import compile_filter
-from shoal.model.rows import Row
+from shoal.model.rows import DATA, EVENT_TYPE, METADATA, POSITION, STREAM_ID, TAGS, VERSION, Row
 from shoal.model.time.timestamps import happened, span_of
 from shoal.store.state.tail import MemoryTail
 from shoal.types import EventFilter, Query
@@ -168,7 +168,7 @@ class StoreMemory:
         self._heads.update(change.heads)
         self.tail.extend(change.rows)
         self.events_appended += len(change.rows)
-        self.bytes_appended += sum(len(row[6]) + len(row[8] or b"") for row in change.rows)
+        self.bytes_appended += sum(len(row[DATA]) + len(row[METADATA] or b"") for row in change.rows)
         if self.feed is not None:
             self._unreported.extend(change.rows)
 
@@ -202,12 +202,16 @@ class StoreMemory:
 
     def hides(self, row: Row) -> bool:
         """Whether the row is hidden by a delete that SQLite has not committed."""
-        return row[1] < self._hidden.get(row[0], 0)
+        return row[VERSION] < self._hidden.get(row[STREAM_ID], 0)
 
     def readable_now(self) -> Callable[[list[Row]], list[Row]]:
         """A function that removes rows hidden by the deletes known now, even if SQLite commits these meanwhile."""
         hidden = self._hidden
-        return (lambda rows: [row for row in rows if row[1] >= hidden.get(row[0], 0)]) if hidden else _all_of
+        return (
+            (lambda rows: [row for row in rows if row[VERSION] >= hidden.get(row[STREAM_ID], 0)])
+            if hidden
+            else _all_of
+        )
 
     def changed_heads(self) -> dict[str, Head]:
         """The heads of streams that SQLite has not committed in their latest state."""
@@ -236,9 +240,9 @@ class StoreMemory:
         span = span_of(selection)
         found: list[Row] = []
         for row in self.tail.candidates(selection, low, high, backward=backward):
-            tags = () if row[10] is None else decode_tags(row[10])
+            tags = () if row[TAGS] is None else decode_tags(row[TAGS])
             timely = span is None or span.has(happened(row))
-            if timely and matches(row[0], row[4], tags) and not self.hides(row):
+            if timely and matches(row[STREAM_ID], row[EVENT_TYPE], tags) and not self.hides(row):
                 found.append(row)
                 if len(found) == count:
                     break
@@ -248,7 +252,7 @@ class StoreMemory:
         """The lowest position after `after` in the tail that the query matches."""
         selection = EventFilter(query=query, system=True)
         found = self.matching(selection, after + 1, self.state.position, 1, backward=False)
-        return found[0][2] if found else None
+        return found[0][POSITION] if found else None
 
     def removed_match(self, query: Query, after: int) -> int | None:
         """See shoal.model.machine.machine.View. Considers only what SQLite has not committed."""

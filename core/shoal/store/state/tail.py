@@ -15,11 +15,11 @@ from typing import NamedTuple
 
 from shoal.model.machine.stored_ids import decode_tags
 from shoal.model.reads.query import items_of
-from shoal.model.rows import Row
+from shoal.model.rows import EVENT_ID, EVENT_TYPE, POSITION, STREAM_ID, TAGS, VERSION, Row
 from shoal.model.time.corrections import Corrections, corrected_rows
 from shoal.types import EventFilter, QueryItem
 
-_stream_of, _position_of = itemgetter(0), itemgetter(2)
+_stream_of, _position_of = itemgetter(STREAM_ID), itemgetter(POSITION)
 
 
 class _Stream:
@@ -64,12 +64,12 @@ class MemoryTail:
         streams = self._streams
         self._rows += rows
         for row in rows:
-            stream = streams.get(row[0])
+            stream = streams.get(row[STREAM_ID])
             if stream is None:
-                stream = streams[row[0]] = _Stream()
+                stream = streams[row[STREAM_ID]] = _Stream()
             stream.rows.append(row)
             if stream.ids is not None:
-                stream.ids[row[3]] = row
+                stream.ids[row[EVENT_ID]] = row
 
     def correct(self, before: Corrections, after: Corrections) -> None:
         """Change the times of the rows from the corrections `before` to those `after`."""
@@ -87,8 +87,8 @@ class MemoryTail:
                 continue
             if stream.ids is not None:
                 for row in islice(stream.rows, gone):
-                    if stream.ids.get(row[3]) is row:  # otherwise a later event has the same id
-                        del stream.ids[row[3]]
+                    if stream.ids.get(row[EVENT_ID]) is row:  # otherwise a later event has the same id
+                        del stream.ids[row[EVENT_ID]]
             del stream.rows[:gone]
         del self._rows[:count]
         self._outdate(min(count, self._indexed))
@@ -119,7 +119,7 @@ class MemoryTail:
     def first_version(self, stream_id: str) -> int | None:
         """The version of the stream's first row, or None if it has none."""
         stream = self._streams.get(stream_id)
-        return None if stream is None else stream.rows[0][1]
+        return None if stream is None else stream.rows[0][VERSION]
 
     def of_id(self, stream_id: str, event_id: bytes | str) -> Row | None:
         """The row of the stream that has this event id."""
@@ -127,7 +127,7 @@ class MemoryTail:
         if stream is None:
             return None
         if stream.ids is None:
-            stream.ids = {row[3]: row for row in stream.rows}
+            stream.ids = {row[EVENT_ID]: row for row in stream.rows}
         return stream.ids.get(event_id)
 
     def of_stream(self, stream_id: str, low: int, high: int, count: int, *, backward: bool) -> list[Row]:
@@ -135,7 +135,7 @@ class MemoryTail:
         stream = self._streams.get(stream_id)
         if stream is None:
             return []
-        first = stream.rows[0][1]
+        first = stream.rows[0][VERSION]
         start, stop = max(0, low - first), min(len(stream.rows), high - first + 1)
         if stop <= start:
             return []
@@ -155,7 +155,7 @@ class MemoryTail:
         """Rows with positions from `low` to `high`. Must be consumed before the tail changes."""
         if not self._rows:
             return iter(())
-        first = self._rows[0][2]
+        first = self._rows[0][POSITION]
         places = range(max(0, low - first), min(len(self._rows), high - first + 1))
         return map(self._rows.__getitem__, reversed(places) if backward else places)
 
@@ -169,11 +169,11 @@ class MemoryTail:
         if items is None or not self._rows:
             return self.between(low, high, backward=backward)
         self._index()
-        runs = [run for item in items for run in self._runs(item, max(low, self._rows[0][2]), high)]
+        runs = [run for item in items for run in self._runs(item, max(low, self._rows[0][POSITION]), high)]
         return self._at(merge(*(run.in_order(backward=backward) for run in runs), reverse=backward))
 
     def _at(self, positions: Iterable[int]) -> Iterator[Row]:
-        first, before = self._rows[0][2], 0
+        first, before = self._rows[0][POSITION], 0
         for position in positions:
             if position != before:
                 yield self._rows[position - first]
@@ -190,10 +190,10 @@ class MemoryTail:
     def _index(self) -> None:
         """Add new rows to the indexes of types and tags. This is done only when a read needs them."""
         for row in self._rows[self._indexed :]:
-            self._of_type.setdefault(row[4], []).append(row[2])
-            if row[10] is not None:
-                for tag in set(decode_tags(row[10])):
-                    self._of_tag.setdefault(tag, []).append(row[2])
+            self._of_type.setdefault(row[EVENT_TYPE], []).append(row[POSITION])
+            if row[TAGS] is not None:
+                for tag in set(decode_tags(row[TAGS])):
+                    self._of_tag.setdefault(tag, []).append(row[POSITION])
         self._indexed = len(self._rows)
 
 

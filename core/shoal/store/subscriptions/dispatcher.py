@@ -1,29 +1,41 @@
-"""The pump of one subscription: it serves consumers, waits and keeps time for the subscription's pure `Delivery`."""
+"""Serves the consumers of one subscription, and supplies time and I/O to its pure `Delivery`.
+
+Only the dispatcher changes the `Delivery`. It reads events from a `Source`, writes acknowledgements through an
+`AckWriter`, and keeps waiting consumers in `OpenCalls`.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, Sequence
+from typing import Any
 
+from shoal import telemetry
+from shoal.base.text import escape_controls
 from shoal.errors import LeaseExpired, NotFound, ShoalError
 from shoal.model.delivery.delivery import Delivery
 from shoal.model.delivery.lease_tokens import Lease
 from shoal.model.delivery.selectors import Selector
-from shoal.model.delivery.window import Item
+from shoal.model.delivery.window import LEASED, Item
 from shoal.model.machine.commands import Settle
 from shoal.model.machine.subscriptions import SubscriptionChanged, SubscriptionState, subscription_not_found
+from shoal.model.rows import POSITION, VERSION, Row
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.subscriptions.ack_writer import COMMAND_BYTES, POSITION_BYTES, AckWriter
-from shoal.store.subscriptions.batches import REPLAY_ROWS, Batcher
-from shoal.store.subscriptions.delivery_log import DeliveryLog
 from shoal.store.subscriptions.open_calls import OpenCall, OpenCalls
-from shoal.store.subscriptions.source import Source
-from shoal.store.subscriptions.wakeup_index import Exchange
+from shoal.store.subscriptions.source import AHEAD_BYTES, Source
+from shoal.store.subscriptions.wakeup_index import WakeupIndex
 from shoal.types import Delivered, NackAction
 
 PAUSE_S = 1
 """How long to wait before consumers try again after a settlement could not be stored."""
+REPLAY_ROWS = 1_000
+ADVANCE = 100_000
+"""The checkpoint is stored after this many positions without a match, so that a restart need not search them again."""
+
+_log = logging.getLogger(__name__)
 
 
 class Dispatcher:
@@ -32,7 +44,7 @@ class Dispatcher:
     def __init__(
         self,
         context: StoreContext,
-        exchange: Exchange,
+        wakeups: WakeupIndex,
         state: SubscriptionState,
         selector: Selector,
         *,
@@ -41,20 +53,18 @@ class Dispatcher:
         extended: dict[int, int],
     ) -> None:
         self._context = context
-        self._exchange = exchange
+        self._wakeups = wakeups
         self._selector = selector
         self._name = state.name
         self._lock = asyncio.Lock()
         self._loop = asyncio.get_running_loop()
-        self._visits = OpenCalls()
-        self._attending: Counter[str] = Counter()
+        self._calls = OpenCalls()
+        self._keep_alives: Counter[str] = Counter()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ms: int | None = None
-        self._over: ShoalError | None = None
-        self._notices = DeliveryLog(context.name, state.name)
-        self._leasing = Batcher(
-            context, state.name, self._notices, wake=self._wake, replicate=self._replicate
-        )
+        self._end_error: ShoalError | None = None
+        self._lazy_timer: asyncio.TimerHandle | None = None
+        self._logged_overdue = False
         suspects = context.memory.state.position if resumed else 0
         term = context.leadership.term
         self._begin(
@@ -62,10 +72,11 @@ class Dispatcher:
         )
 
     def _begin(self, state: SubscriptionState, delivery: Delivery) -> None:
+        """Begin a generation. A batch that is being made for the previous generation will be empty."""
         self.delivery = delivery
-        self._settling = AckWriter(self._context, self._name, delivery, self._on_settled)
-        self._source = Source(self._context, self._exchange, self._selector, state.checkpoint)
-        self._leasing.begin(delivery, self._source, self._settling)
+        self._writer = AckWriter(self._context, self._name, delivery.life)
+        self._source = Source(self._context, self._wakeups, self._selector, state.checkpoint)
+        self._replayed_through = 0
 
     # -- delivering ------------------------------------------------------------------------------
 
@@ -74,16 +85,16 @@ class Dispatcher:
 
         Waits for the first one up to `wait_ms`. Returns none if the consumer has left.
         """
-        visit = self._enter(consumer)
+        call = self._enter(consumer)
         try:
-            return await self._take(visit, count, wait_ms)
+            return await self._take(call, count, wait_ms)
         except asyncio.CancelledError:
-            if not visit.left and not self.delivery.consumers.leased(consumer):
+            if not call.left and not self.delivery.consumers.leased(consumer):
                 self.leave(consumer)  # it has stopped waiting and holds no events
             raise
         finally:
-            if not visit.left:
-                self._visits.end(consumer)
+            if not call.left:
+                self._calls.end(consumer)
                 self.delivery.consumers.end_call(consumer, self._context.now_ms())
                 self._set_timer()
 
@@ -93,18 +104,18 @@ class Dispatcher:
         If this is cancelled, the consumer's process has ended, and the consumer is removed at once, unless another call
         attends it too.
         """
-        self._check()
-        self._attending[consumer] += 1
+        self._require_running()
+        self._keep_alives[consumer] += 1
         try:
             await asyncio.sleep(wait_ms / 1_000)
         except asyncio.CancelledError:
-            if self._attending[consumer] == 1 and self._over is None:
+            if self._keep_alives[consumer] == 1 and self._end_error is None:
                 self.leave(consumer, lost=True)
             raise
         finally:
-            self._attending[consumer] -= 1
-            if not self._attending[consumer]:
-                del self._attending[consumer]
+            self._keep_alives[consumer] -= 1
+            if not self._keep_alives[consumer]:
+                del self._keep_alives[consumer]
         return self.delivery.consumers.active() if self.delivery.options.strategy == "single" else None
 
     async def push(self, consumer: str, prefetch: int) -> AsyncGenerator[list[Delivered], None]:
@@ -112,20 +123,20 @@ class Dispatcher:
 
         Raises LeaseExpired if the consumer has settled nothing for too long. Others get its events then.
         """
-        visit = self._enter(consumer, pushed=True)
+        call = self._enter(consumer, pushed=True)
         try:
-            while not visit.left:
+            while not call.left:
                 credit = prefetch - self.delivery.consumers.leased(consumer)
                 if credit > 0 and not self.delivery.is_late(consumer):
-                    batch = await self._take(visit, credit, None)
+                    batch = await self._take(call, credit, None)
                     if batch:
                         yield batch
                 else:
-                    await self._wait(visit, None, listen=False)
+                    await self._wait(call, None, listen=False)
         finally:
-            if not visit.left:
+            if not call.left:
                 self.leave(consumer, lost=True)
-        if visit.silent:
+        if call.silent:
             options = self.delivery.options
             raise LeaseExpired(
                 f"consumer {consumer!r} has neither settled nor extended anything for {options.consumer_timeout_ms} ms "
@@ -133,90 +144,230 @@ class Dispatcher:
             )
 
     def _enter(self, consumer: str, *, pushed: bool = False) -> OpenCall:
-        self._check()
+        self._require_running()
         self._expire()
         self.delivery.consumers.begin_call(consumer, self._context.now_ms(), pushed=pushed)
-        return self._visits.begin(consumer)
+        return self._calls.begin(consumer)
 
     def _expire(self) -> None:
         """End expired leases, pauses and consumers."""
         for consumer in self.delivery.expire(self._context.now_ms()):
-            self._visits.end(consumer, silent=True)
-        if self.delivery.last_expired is not None:
-            self._notices.overdue(self.delivery.last_expired, self.delivery.options.ack_timeout_ms)
+            self._calls.end(consumer, silent=True)
+        item, timeout_ms = self.delivery.last_expired, self.delivery.options.ack_timeout_ms
+        if item is not None and not self._logged_overdue:
+            self._logged_overdue = (
+                True  # one warning is enough, because an option or the consumer has to change
+            )
+            _log.warning(
+                "subscription %r: consumer %r has not acked %s@%d within ack_timeout_ms, %d ms, so others may take it. "
+                "If the work takes longer, extend the event meanwhile (subscription.run does), or raise ack_timeout_ms",
+                *(self._name, item.consumer, escape_controls(item.stream_id), item.version, timeout_ms),
+            )
 
     def leave(self, consumer: str, *, lost: bool = False) -> None:
         """Remove a consumer. Others get its events at once, and its open call ends."""
-        self._visits.end(consumer)
+        self._calls.end(consumer)
         self.delivery.leave(consumer, self._context.now_ms(), lost=lost)
         self._replicate()
         self._wake()
         self._set_timer()
 
-    async def _take(self, visit: OpenCall, count: int, wait_ms: int | None) -> list[Delivered]:
+    async def _take(self, call: OpenCall, count: int, wait_ms: int | None) -> list[Delivered]:
         deadline_ms = None if wait_ms is None else self._context.now_ms() + wait_ms
         while True:
-            self._check()
-            batch = await self._lease(visit.consumer, count)
-            self._check()  # after the end of the pump, its leases were returned already
-            if visit.left:
+            self._require_running()
+            batch = await self._lease(call.consumer, count)
+            self._require_running()  # after the end of the dispatcher, its leases were returned already
+            if call.left:
                 return []
             if batch or (deadline_ms is not None and self._context.now_ms() >= deadline_ms):
                 return batch
-            if not await self._wait(visit, deadline_ms, listen=True):
+            if not await self._wait(call, deadline_ms, listen=True):
                 return []
 
     async def _lease(self, consumer: str, count: int) -> list[Delivered]:
         async with self._lock:
             try:
                 self._expire()
-                batch = await self._leasing.next_batch(consumer, count)
+                batch = await self._next_batch(consumer, count)
             finally:  # other consumers are still waiting, even if this call has failed or was cancelled
                 self._replicate()  # failures were counted for events that were leased again
-                self._call_waiting()
+                self._wake_or_listen()
                 self._set_timer()
-        self._notices.delivered(len(batch))
+        if batch and telemetry.enabled(telemetry.SUBSCRIPTION_EVENT_DELIVERED):
+            store = self._context.name
+            about = {"store_id": store, "subscription_id": self._name, "topic": f"{store}:{self._name}"}
+            telemetry.emit(telemetry.SUBSCRIPTION_EVENT_DELIVERED, {"count": len(batch)}, about)
         return batch
 
-    def _call_waiting(self) -> None:
+    def _wake_or_listen(self) -> None:
         """Wake the waiting consumers, or let them wait for new events again. Reading has stopped the listening."""
-        if self._visits.waiting:
-            if self._leasing.reads_on(self.delivery):
+        if self._calls.waiting:
+            if self._can_read_more(self.delivery):
                 self._wake()
             else:
                 self._source.listen_if_free(self._wake)
 
+    # -- making batches -----------------------------------------------------------------------------
+
+    async def _next_batch(self, consumer: str, count: int) -> list[Delivered]:
+        """Lease up to `count` events to a consumer, without waiting for new ones."""
+        delivery = self.delivery
+        batch: list[Delivered] = []
+        while not batch and delivery is self.delivery:
+            if not delivery.consumers.is_active(consumer, delivery.options):
+                active = delivery.consumers.newly_waits_for(consumer)
+                if active is not None:
+                    _log.info(
+                        "subscription %r: consumer %r waits until the active consumer %r leaves, disconnects, or is "
+                        "inactive for consumer_timeout_ms, %d ms",
+                        *(self._name, consumer, active, delivery.options.consumer_timeout_ms),
+                    )
+                break
+            if delivery.replays_wanted:
+                await self._load_replays(delivery)
+            items = await self._lease_next(delivery, consumer, count)
+            if not items:
+                if delivery.is_full or (delivery.unreplicated and delivery.waits_for_settlement):
+                    self._replicate_soon()  # a lazy ack would wait longer, but a consumer needs the events now
+                break
+            batch = await self._load_batch(delivery, items)
+        return batch
+
+    async def _lease_next(self, delivery: Delivery, consumer: str, count: int) -> list[Item]:
+        """Read until an event can be leased, the window is full, or there is nothing more to read.
+
+        All ready events may be reserved for other consumers. Then it reads further.
+        """
+        wanted = count - delivery.ready(consumer)
+        while True:
+            if wanted > 0 and self._can_read(delivery):
+                source = self._source
+                rows = await source.next(min(wanted, delivery.capacity()))
+                if delivery is not self.delivery:
+                    return []
+                delivery.offer(rows, source.scanned)
+                self._advance(delivery)
+            items = delivery.lease(consumer, count, self._context.now_ms())
+            delivery.forget_rows()
+            if items or not self._can_read_more(delivery):
+                return items
+            wanted = count
+
+    async def _load_batch(self, delivery: Delivery, items: Sequence[Item]) -> list[Delivered]:
+        """The leased events with their data, as many as fit in memory. The other leases are returned.
+
+        After an error or a reset, all leases are returned.
+        """
+        batch: list[Delivered] = []
+        try:
+            rows = await self._rows_of(delivery, items)
+            if len(rows) < len(items):
+                delivery.give_back([item for item in items if item.position not in rows])
+                self._wake()
+            if delivery.must_record(items):
+                await asyncio.shield(self._replicate_soon())
+            if delivery is self.delivery:
+                batch = [
+                    Delivered.of_row(
+                        rows[item.position], lease=delivery.lease_of(item).token, attempt=item.attempt
+                    )
+                    for item in items
+                    if item.position in rows
+                ]
+                delivery.handed_out(item for item in items if item.position in rows and item.state == LEASED)
+        finally:
+            if not batch:
+                delivery.give_back(items)
+                self._wake()
+        return batch
+
+    def _advance(self, delivery: Delivery) -> None:
+        if delivery.unreplicated:
+            self._replicate()  # events behind a parked one were parked too
+        if delivery.reached - delivery.checkpoint >= ADVANCE:
+            self._replicate_soon()
+
+    async def _rows_of(self, delivery: Delivery, items: Sequence[Item]) -> dict[int, Row]:
+        """Rows by position, as many as fit in memory. Events that were deleted since they were offered are settled."""
+        rows = {item.position: item.row for item in items if item.row is not None}
+        missing = [item for item in items if item.row is None]
+        for item in items:
+            item.row = None
+        if missing:
+            positions = [item.position for item in missing]
+            found, through = await self._context.read_applied(
+                self._context.queries.events_at, positions, max(AHEAD_BYTES, 1024 * len(positions))
+            )
+            # Rows in memory have later positions, and must not overtake the missing ones.
+            if through is not None:
+                rows.clear()
+                missing = [item for item in missing if item.position <= through]
+            rows.update((row[POSITION], row) for row in found)
+            for item in missing:  # for parked events, only the position was known
+                item.version = rows[item.position][VERSION] if item.position in rows else item.version
+            lost = [item for item in missing if item.position not in rows]
+            if lost:
+                delivery.drop_deleted(lost)
+                self._replicate_soon()
+        return rows
+
+    async def _load_replays(self, delivery: Delivery) -> None:
+        """Load the next parked events to be delivered again, when those loaded before are nearly done."""
+        if delivery.waiting > REPLAY_ROWS:
+            return
+        delivery.replays_wanted = False
+        after, self._replayed_through = self._replayed_through, 0
+        try:
+            found = await self._context.read_applied(
+                self._context.queries.replaying, self._name, after, REPLAY_ROWS
+            )
+        except BaseException:  # also if the call was cancelled, because the next one needs them too
+            delivery.replays_wanted = True
+            raise
+        delivery.offer_parked(found)
+        if len(found) == REPLAY_ROWS and not delivery.replays_wanted and delivery is self.delivery:
+            self._replayed_through = found[-1][0]  # a new replay would have to begin at the first position
+            delivery.replays_wanted = True
+
+    def _can_read(self, delivery: Delivery) -> bool:
+        return delivery.capacity() > 0 and delivery.in_flight < delivery.options.max_in_flight
+
+    def _can_read_more(self, delivery: Delivery) -> bool:
+        """Whether reading further may find events for a consumer that got none."""
+        return not delivery.blocked_by_suspect and not self._source.at_head and self._can_read(delivery)
+
     # -- waiting ---------------------------------------------------------------------------------
 
-    async def _wait(self, visit: OpenCall, deadline_ms: int | None, *, listen: bool) -> bool:
+    async def _wait(self, call: OpenCall, deadline_ms: int | None, *, listen: bool) -> bool:
         """Wait until there may be events for the consumer. Returns false when the time is over."""
-        self._check()
+        self._require_running()
         delivery, source = self.delivery, self._source
-        active = delivery.consumers.is_active(visit.consumer, delivery.options)
-        if listen and active and self._leasing.reads_on(delivery):
+        active = delivery.consumers.is_active(call.consumer, delivery.options)
+        if listen and active and self._can_read_more(delivery):
             return True
         if listen and active:
             source.listen_if_free(self._wake)
         self._set_timer()
         delay_s = None if deadline_ms is None else max(0, deadline_ms - self._context.now_ms()) / 1_000
         try:
-            return await self._visits.wait(visit, delay_s)
+            return await self._calls.wait(call, delay_s)
         finally:
-            if not self._visits.waiting:
+            if not self._calls.waiting:
                 source.stop_listening()
 
     def _wake(self) -> None:
         delivery = self.delivery
-        self._visits.wake(
+        self._calls.wake(
             lambda consumer: (
-                self._over is not None or delivery.consumers.is_active(consumer, delivery.options)
+                self._end_error is not None or delivery.consumers.is_active(consumer, delivery.options)
             )
         )
 
     def _set_timer(self) -> None:
         """Set the timer for the next deadline of the delivery."""
         now_ms = self._context.now_ms()
-        due_ms = None if self._over is not None else self.delivery.next_deadline_ms()
+        due_ms = None if self._end_error is not None else self.delivery.next_deadline_ms()
         if due_ms == self._timer_ms:
             return
         if self._timer is not None:
@@ -233,14 +384,6 @@ class Dispatcher:
         self._wake()
         self._set_timer()
 
-    def _replicate(self) -> None:
-        """Store changes for which no caller is waiting."""
-        if self.delivery.unreplicated and self._over is None:
-            if self._is_lazy:
-                self._settling.later(self.delivery.options.checkpoint_interval_ms)
-            else:
-                self._settling.soon()
-
     @property
     def reached(self) -> int:
         """The position up to which every match is settled. While the source listens, it has seen all new matches."""
@@ -250,8 +393,8 @@ class Dispatcher:
 
     @property
     def idle(self) -> bool:
-        """Whether the pump can be dropped: it has no consumers, and all its changes are stored."""
-        return self.delivery.is_idle and self._settling.idle and not self._lock.locked()
+        """Whether the dispatcher can be dropped: it has no consumers, and all its changes are stored."""
+        return self.delivery.is_idle and not self._is_replicating and not self._lock.locked()
 
     # -- settling --------------------------------------------------------------------------------
 
@@ -261,7 +404,7 @@ class Dispatcher:
 
     async def ack(self, leases: Sequence[Lease]) -> int:
         """Settle leased events. Raises the errors of Delivery.ack, and any error that prevents the decision."""
-        self._check()
+        self._require_running()
         self._expire()
         self.delivery.ack(leases, self._context.now_ms(), self._context.memory.state.position)
         return await self._settle()
@@ -270,7 +413,7 @@ class Dispatcher:
         self, leases: Sequence[Lease], action: NackAction, delay_ms: int | None, reason: str
     ) -> int:
         """Retry leased events, park or skip them."""
-        self._check()
+        self._require_running()
         self._expire()
         now_ms, head = self._context.now_ms(), self._context.memory.state.position
         self.delivery.nack(leases, action, now_ms, head, delay_ms=delay_ms, reason=reason)
@@ -278,7 +421,7 @@ class Dispatcher:
 
     def extend(self, leases: Sequence[Lease]) -> int:
         """Extend leases. Raises the errors of Delivery.extend."""
-        self._check()
+        self._require_running()
         self._expire()
         self.delivery.extend(leases, self._context.now_ms(), self._context.memory.state.position)
         self._wake()  # a consumer that was late can get events again
@@ -293,14 +436,14 @@ class Dispatcher:
 
     async def ack_through(self, position: int) -> int:
         """Settle all delivered events up to a position."""
-        self._check()
+        self._require_running()
         self._expire()
         self.delivery.ack_through(position)
         return await self._settle()
 
     async def ack_items(self, items: Sequence[Item]) -> int:
         """Settle delivered events."""
-        self._check()
+        self._require_running()
         self._expire()
         self.delivery.ack_items(items)
         return await self._settle()
@@ -314,7 +457,7 @@ class Dispatcher:
             while found := await context.read_applied(
                 context.queries.parked_in_range, self._name, after, through, REPLAY_ROWS
             ):
-                self._check()
+                self._require_running()
                 streams = {
                     position: stream_id for position, stream_id in found.items() if position not in busy
                 }
@@ -328,21 +471,81 @@ class Dispatcher:
 
     async def _settle(self) -> int:
         delivery = self.delivery
-        self._wake()  # there may be room, or a stream that is free now
+        self._wake()  # the window may have capacity again, or a stream may be free
         self._set_timer()
-        if not delivery.unreplicated and self._settling.idle:
+        if not delivery.unreplicated and not self._is_replicating:
             return delivery.checkpoint
         if self._is_lazy:
-            self._settling.later(delivery.options.checkpoint_interval_ms)
+            self._replicate_later()
             return delivery.checkpoint
-        return await asyncio.shield(self._settling.soon())
+        return await asyncio.shield(self._replicate_soon())
 
-    def _on_settled(self, decided: bool) -> None:  # noqa: FBT001 - a callback
-        if decided:
+    # -- replicating --------------------------------------------------------------------------------
+
+    @property
+    def _is_replicating(self) -> bool:
+        return not self._writer.idle or self._lazy_timer is not None
+
+    def _replicate(self) -> None:
+        """Replicate changes for which no caller is waiting."""
+        if self.delivery.unreplicated and self._end_error is None:
+            if self._is_lazy:
+                self._replicate_later()
+            else:
+                self._replicate_soon()
+
+    def _replicate_later(self) -> None:
+        if self._lazy_timer is None and self._writer.requested is None:
+            delay_s = self.delivery.options.checkpoint_interval_ms / 1_000
+            self._lazy_timer = self._loop.call_later(delay_s, self._replicate_soon)
+
+    def _replicate_soon(self) -> asyncio.Future[int]:
+        """Replicate all changes of this turn of the event loop in one command. The result is the new checkpoint."""
+        self._cancel_lazy_timer()
+        if self._writer.idle:
+            self._loop.call_soon(self._submit, self.delivery, self._writer)
+        return self._writer.request()
+
+    def _cancel_lazy_timer(self) -> None:
+        if self._lazy_timer is not None:
+            self._lazy_timer.cancel()
+            self._lazy_timer = None
+
+    def _submit(self, delivery: Delivery, writer: AckWriter) -> None:
+        """Submit the requested command. A reset may replace `self.delivery` and `self._writer` before it is decided."""
+        if writer.requested is None:  # the writer was stopped
+            return
+
+        def on_decided(decided: asyncio.Future[Any]) -> None:
+            error = asyncio.CancelledError() if decided.cancelled() else decided.exception()
+            self._finish(delivery, writer, error)
+
+        settlement = delivery.take_settlement()
+        try:
+            writer.submit(settlement).add_done_callback(on_decided)
+        except ShoalError as error:
+            self._finish(delivery, writer, error)
+
+    def _finish(self, delivery: Delivery, writer: AckWriter, error: BaseException | None) -> None:
+        if error is None:
+            delivery.confirm()
+        else:
+            delivery.revert(self._context.now_ms())
+        writer.finish(delivery.checkpoint, error)
+        if writer.requested is not None:
+            self._loop.call_soon(self._submit, delivery, writer)
+        if error is None:
             self._wake()
-        else:  # consumers would retry at once, and go on doing so as long as the disk is full
+        else:  # without a pause, consumers would retry in a tight loop for as long as the disk is full
             self._loop.call_later(PAUSE_S, self._wake)
         self._set_timer()
+
+    async def flush(self) -> None:
+        """Wait until all changes are replicated. Raises the error of the command."""
+        if self._lazy_timer is not None or self._writer.requested is not None or self.delivery.unreplicated:
+            await asyncio.shield(self._replicate_soon())
+        elif self._writer.in_flight is not None:
+            await asyncio.shield(self._writer.in_flight)
 
     # -- changes by commands ---------------------------------------------------------------------
 
@@ -356,14 +559,19 @@ class Dispatcher:
             self._wake()
         self.delivery.unparked(change.unpark)
         if change.replay:
-            self._leasing.replay()
+            self._replayed_through = 0
+            self.delivery.replay()
             self._wake()
 
     def _restart(self, state: SubscriptionState) -> None:
-        self._settling.stop(NotFound("the subscription was reset meanwhile", subscription=self._name))
-        self._source.close()
+        self._end_generation(NotFound("the subscription was reset meanwhile", subscription=self._name))
         self._begin(state, self.delivery.next_generation(state))
         self._wake()
+
+    def _end_generation(self, error: ShoalError) -> None:
+        self._cancel_lazy_timer()
+        self._writer.stop(error)
+        self._source.close()
 
     def unblock(self, stream_id: str) -> None:
         """Forget the parked events of a deleted stream."""
@@ -374,25 +582,24 @@ class Dispatcher:
 
         Leased events are returned first, because neither the consumers nor the node have failed.
         """
-        if self._over is not None:
+        if self._end_error is not None:
             return
-        self._over = self._context.closed_error()
+        self._end_error = self._context.closed_error()
         for consumer in self.delivery.consumers.names:
             self.delivery.leave(consumer, self._context.now_ms(), lost=False)
         self._wake()
         try:
-            await self._settling.flush()
+            await self.flush()
         finally:
-            self.end(self._over)
+            self.end(self._end_error)
 
     def end(self, error: ShoalError | None = None) -> None:
         """End all calls, because the subscription was deleted or the store is closing."""
-        self._over = error or subscription_not_found(self._name)
-        self._settling.stop(self._over)
-        self._source.close()
+        self._end_error = error or subscription_not_found(self._name)
+        self._end_generation(self._end_error)
         self._wake()
         self._set_timer()
 
-    def _check(self) -> None:
-        if self._over is not None:
-            raise self._over
+    def _require_running(self) -> None:
+        if self._end_error is not None:
+            raise self._end_error

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from shoal.model.delivery.selectors import Selector
+from shoal.model.rows import POSITION, STREAM_ID, VERSION
 from shoal.store.common.ports import Bounds, Queries
 from shoal.store.pipeline.context import StoreContext
 
@@ -174,7 +175,9 @@ class Lag:
             rows = memory.tail.candidates(selector.selection, low, high, backward=False)
         else:
             rows = memory.tail.of_stream_within(selector.stream_id, low, high)
-        return _block(low, high, [row[2] for row in rows if selector.matches(row) and not memory.hides(row)])
+        return _block(
+            low, high, [row[POSITION] for row in rows if selector.matches(row) and not memory.hides(row)]
+        )
 
 
 def _step(selector: Selector, low: int, high: int) -> Bounds:
@@ -193,7 +196,11 @@ def _search_stored(
         high = found[-1] if len(found) == bounds.limit else bounds.high
     else:
         rows, high = queries.event_rows(connection, selector.selection, bounds)
-        found = [row[2] for row in rows if row[1] >= hidden.get(row[0], 0) and selector.residual(row)]
+        found = [
+            row[POSITION]
+            for row in rows
+            if row[VERSION] >= hidden.get(row[STREAM_ID], 0) and selector.residual(row)
+        ]
     return _block(bounds.low, high, found)
 
 

@@ -20,7 +20,7 @@ class Extensions:
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
-        self._heard: dict[str, tuple[int, dict[int, int]]] = {}
+        self._extended: dict[str, tuple[int, dict[int, int]]] = {}
 
     def changed(self, change: SubscriptionChanged) -> None:
         """Remember extended events as long as a consumer may still be working on them when another board leads."""
@@ -31,11 +31,11 @@ class Extensions:
                 known.pop(position, None)
                 known[position] = now_ms
             lasting = [each for each in known.items() if now_ms - each[1] < 2 * state.options.ack_timeout_ms]
-            self._heard[state.name] = (state.life, dict(lasting[-MOST:]))
+            self._extended[state.name] = (state.life, dict(lasting[-MOST:]))
 
     def forget(self, name: str) -> None:
         """Forget a subscription that was deleted."""
-        self._heard.pop(name, None)
+        self._extended.pop(name, None)
 
     def kept(self, state: SubscriptionState) -> dict[int, int]:
         """The positions of events that consumers still have, and until when a new leader must keep them."""
@@ -47,5 +47,5 @@ class Extensions:
         }
 
     def _of(self, state: SubscriptionState) -> dict[int, int]:
-        life, known = self._heard.get(state.name, (state.life, {}))
+        life, known = self._extended.get(state.name, (state.life, {}))
         return known if life == state.life else {}

@@ -35,34 +35,34 @@ class OpenCalls:
     @property
     def waiting(self) -> list[OpenCall]:
         """The calls that are waiting."""
-        return [visit for visit in self._open.values() if visit.woken is not None]
+        return [call for call in self._open.values() if call.woken is not None]
 
     def begin(self, consumer: str) -> OpenCall:
         """Start a call of a consumer."""
-        visit = self._open[consumer] = OpenCall(consumer)
-        return visit
+        call = self._open[consumer] = OpenCall(consumer)
+        return call
 
     def end(self, consumer: str, *, silent: bool = False) -> None:
         """End the consumer's call, also if the consumer is gone and the call is still waiting."""
-        visit = self._open.pop(consumer, None)
-        if visit is not None:
-            visit.left, visit.silent = True, silent
-            visit.wake()
+        call = self._open.pop(consumer, None)
+        if call is not None:
+            call.left, call.silent = True, silent
+            call.wake()
 
-    async def wait(self, visit: OpenCall, delay_s: float | None) -> bool:
+    async def wait(self, call: OpenCall, delay_s: float | None) -> bool:
         """Wait until the call is woken. Returns false when the time is over."""
-        visit.woken = asyncio.get_running_loop().create_future()
+        call.woken = asyncio.get_running_loop().create_future()
         try:
             async with asyncio.timeout(delay_s):
-                await visit.woken
+                await call.woken
         except TimeoutError:
             return False
         finally:
-            visit.woken = None
+            call.woken = None
         return True
 
     def wake(self, may: Callable[[str], bool]) -> None:
         """Wake the waiting calls of those consumers for which `may` is true."""
-        for visit in self.waiting:
-            if may(visit.consumer):
-                visit.wake()
+        for call in self.waiting:
+            if may(call.consumer):
+                call.wake()

@@ -13,16 +13,16 @@ from typing import Any
 
 from shoal.model.delivery.selectors import Selector
 from shoal.model.machine.sizes import row_bytes
-from shoal.model.rows import Row
+from shoal.model.rows import POSITION, VERSION, Row
 from shoal.store.common.ports import Bounds, Queries
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.subscriptions.wakeup_index import Exchange
+from shoal.store.subscriptions.wakeup_index import WakeupIndex
 from shoal.types import MAX_VERSION
 
 AHEAD_ROWS = 64
 """How many rows are read ahead at least. Otherwise a consumer that takes single events would cause a read for each."""
 AHEAD_BYTES = 256 * 1024
-HEARD_ROWS = 256
+RECEIVED_ROWS = 256
 TAIL_ROWS = 1_000
 RESIDUAL_ROWS = 1_000
 """How many rows are read at once if an index cannot decide which of them match."""
@@ -31,22 +31,22 @@ RESIDUAL_ROWS = 1_000
 class Source:
     """The matching events after a position, in order."""
 
-    def __init__(self, context: StoreContext, exchange: Exchange, selector: Selector, after: int) -> None:
+    def __init__(self, context: StoreContext, wakeups: WakeupIndex, selector: Selector, after: int) -> None:
         self._context = context
-        self._exchange = exchange
+        self._wakeups = wakeups
         self._selector = selector
         self._reached = after
         self._ahead: deque[Row] = deque()
         self._deletes = context.memory.deletes
-        self._heard: list[Row] | None = None
-        self._heard_bytes = 0
+        self._received: list[Row] | None = None
+        self._received_bytes = 0
         self._missed_after: int | None = None
         self._wake: Callable[[], None] = _ignore
 
     @property
     def scanned(self) -> int:
         """Every matching event up to this position has been returned."""
-        return self._ahead[0][2] - 1 if self._ahead else self._reached
+        return self._ahead[0][POSITION] - 1 if self._ahead else self._reached
 
     @property
     def at_head(self) -> bool:
@@ -56,14 +56,14 @@ class Source:
     @property
     def listening(self) -> bool:
         """Whether it is waiting for new events and none has matched yet."""
-        return self._heard is not None and not self._heard
+        return self._received is not None and not self._received
 
     async def next(self, count: int) -> list[Row]:
         """The next matching rows, at most `count`, or none at the head of the store. Raises Timeout, ShuttingDown."""
-        await self._look(count)
+        await self._fill(count)
         return [self._ahead.popleft() for _ in range(min(count, len(self._ahead)))]
 
-    async def _look(self, count: int) -> None:
+    async def _fill(self, count: int) -> None:
         """Read the next matching rows into `_ahead`, if there are any."""
         memory = self._context.memory
         self.stop_listening()
@@ -75,11 +75,11 @@ class Source:
             if self._reached < memory.base:
                 await self._read(count)
             else:
-                self._look_at_tail(count)
+                self._read_tail(count)
                 if not self._ahead:
                     await asyncio.sleep(0)
 
-    def _look_at_tail(self, count: int) -> None:
+    def _read_tail(self, count: int) -> None:
         memory, selector = self._context.memory, self._selector
         high = min(memory.state.position, self._reached + max(count, TAIL_ROWS))
         if selector.stream_id is None:
@@ -92,7 +92,7 @@ class Source:
                 self._ahead.append(row)
                 size += row_bytes(row)
                 if len(self._ahead) >= max(count, AHEAD_ROWS) or size > AHEAD_BYTES:
-                    high = row[2]
+                    high = row[POSITION]
                     break
         self._reached = high
 
@@ -110,44 +110,44 @@ class Source:
 
     def listen_if_free(self, wake: Callable[[], None]) -> None:
         """Wait for new events if all earlier ones were returned. `wake` is called for the first match."""
-        if self._heard is not None or not self.at_head:
+        if self._received is not None or not self.at_head:
             return
-        self._heard, self._heard_bytes, self._missed_after = [], 0, None
+        self._received, self._received_bytes, self._missed_after = [], 0, None
         self._deletes = self._context.memory.deletes
         self._wake = wake
-        self._exchange.join(self._selector.routes, self)
+        self._wakeups.join(self._selector.routes, self)
 
     def receive(self, row: Row) -> None:
         """See shoal.store.subscriptions.wakeup_index.Listener."""
-        heard = self._heard
-        if heard is None or self._missed_after is not None:
+        received = self._received
+        if received is None or self._missed_after is not None:
             return
-        if (heard and heard[-1][2] == row[2]) or not self._selector.matches(row):
+        if (received and received[-1][POSITION] == row[POSITION]) or not self._selector.matches(row):
             return
-        if len(heard) >= HEARD_ROWS or self._heard_bytes > AHEAD_BYTES:
-            self._missed_after = heard[-1][2]  # later rows will be read from the store
+        if len(received) >= RECEIVED_ROWS or self._received_bytes > AHEAD_BYTES:
+            self._missed_after = received[-1][POSITION]  # later rows will be read from the store
             return
-        heard.append(row)
-        self._heard_bytes += row_bytes(row)
-        if len(heard) == 1:
+        received.append(row)
+        self._received_bytes += row_bytes(row)
+        if len(received) == 1:
             self._wake()
 
     def stop_listening(self) -> None:
         """Continue by reading. New rows that were received while listening are returned first."""
-        if self._heard is None:
+        if self._received is None:
             return
-        self._exchange.leave(self._selector.routes, self)
-        self._ahead.extend(self._heard)
+        self._wakeups.leave(self._selector.routes, self)
+        self._ahead.extend(self._received)
         self._reached = (
             self._context.memory.state.position if self._missed_after is None else self._missed_after
         )
-        self._heard, self._wake = None, _ignore
+        self._received, self._wake = None, _ignore
 
     def close(self) -> None:
         """Stop listening for new events."""
-        if self._heard is not None:
-            self._exchange.leave(self._selector.routes, self)
-            self._heard = None
+        if self._received is not None:
+            self._wakeups.leave(self._selector.routes, self)
+            self._received = None
 
 
 def _ignore() -> None:
@@ -173,6 +173,6 @@ def _matching_of_stream(
     version = queries.version_after(connection, stream_id, bounds.low - 1)
     low = max(version or 0, head.visible_from)
     rows = queries.stream_rows(connection, stream_id, low, MAX_VERSION, bounds)
-    within = [row for row in rows if row[2] <= bounds.high]
-    full = len(within) == len(rows) and rows and rows[-1][1] < head.version
-    return within, rows[-1][2] if full else bounds.high
+    within = [row for row in rows if row[POSITION] <= bounds.high]
+    full = len(within) == len(rows) and rows and rows[-1][VERSION] < head.version
+    return within, rows[-1][POSITION] if full else bounds.high

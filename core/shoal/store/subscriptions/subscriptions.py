@@ -1,4 +1,4 @@
-"""The subscriptions of a local store and their consumers. Each subscription with consumers has a pump."""
+"""The subscriptions of a local store and their consumers. Each subscription with consumers has a dispatcher."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any
 
+from shoal import telemetry
 from shoal.errors import (
     InvalidRequest,
     LeaseExpired,
@@ -18,40 +19,56 @@ from shoal.errors import (
     StreamNotFound,
     StreamTombstoned,
 )
-from shoal.model.delivery.definitions import join_options
+from shoal.model.delivery.definitions import join_options, make_definition, make_options, round_numbers
 from shoal.model.delivery.lease_tokens import read_lease
 from shoal.model.delivery.selectors import compile_selector
-from shoal.model.encoding.names import check_text
-from shoal.model.machine.commands import ExtendLeases
-from shoal.model.machine.feature_levels import EXTENSIONS_SHARED
+from shoal.model.encoding.names import check_subscription_name, check_text
+from shoal.model.machine.commands import (
+    ChangeSubscription,
+    CreateSubscription,
+    Definition,
+    DeleteSubscription,
+    ExtendLeases,
+    ReplayParked,
+    ResetSubscription,
+    SubscriptionCommand,
+)
+from shoal.model.machine.feature_levels import EXTENSIONS_SHARED, SELECTORS_EXACT
 from shoal.model.machine.subscriptions import (
     SubscriptionChange,
     SubscriptionDeleted,
+    SubscriptionResult,
     SubscriptionState,
+    subscription_not_found,
 )
 from shoal.model.rows import Row
 from shoal.store.api import SubscriptionCheck as Check
+from shoal.store.api import Subscriptions
 from shoal.store.common.checks import check_events, check_range, page_size
+from shoal.store.common.pages import follow
 from shoal.store.consumer.consumer import PullingConsumer, own_name
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams.retention_holds import hold_expired_us, selects_stream
 from shoal.store.streams.streams import LocalStreams
 from shoal.store.subscriptions.ack_writer import POSITION_BYTES
-from shoal.store.subscriptions.definitions import COMMAND_BYTES
-from shoal.store.subscriptions.dispatcher import Dispatcher
+from shoal.store.subscriptions.dispatcher import REPLAY_ROWS, Dispatcher
 from shoal.store.subscriptions.lag import Lag
 from shoal.store.subscriptions.lease_extensions import Extensions
-from shoal.store.subscriptions.parking import ParkingSubscriptions
-from shoal.store.subscriptions.wakeup_index import Exchange
+from shoal.store.subscriptions.wakeup_index import WakeupIndex
 from shoal.types import (
+    DEFAULT_COUNT,
     MAX_VERSION,
     Beginning,
     Delivered,
     NackAction,
+    ParkedEvent,
+    ParkedPage,
+    Subscription,
     SubscriptionStats,
     SubscriptionType,
 )
 
+COMMAND_BYTES = 256
 MAX_WAIT_MS = 600_000
 MAX_DELAY_MS = 86_400_000
 MAX_LEASES = 10_000
@@ -63,23 +80,24 @@ COUNTING_STEPS = 200
 """How many steps of a few milliseconds one call takes at most to count lags."""
 COUNTING_SECONDS = 3
 """How long metrics wait for lags."""
-IDLE_PUMPS = 16
-"""How many pumps may exist without consumers. Idle ones are dropped again whenever the number of pumps has doubled."""
+IDLE_DISPATCHERS = 16
+"""How many idle dispatchers may exist. They are dropped each time the number of dispatchers has doubled."""
+_FIXED_FIELDS = ("type", "selector", "start_from")
 
 
-class LocalSubscriptions(ParkingSubscriptions):
-    """See shoal.store.api.Subscriptions."""
+class LocalSubscriptions(Subscriptions):
+    """The subscriptions of a store on this node."""
 
     def __init__(self, context: StoreContext, streams: LocalStreams) -> None:
         self._context = context
         self._streams = streams
-        self._exchange = Exchange()
+        self._wakeups = WakeupIndex()
         self._extensions = Extensions(context.now_ms)
-        self._pumps: dict[str, Dispatcher] = {}
+        self._dispatchers: dict[str, Dispatcher] = {}
         self._counts: dict[str, tuple[int, int]] = {}
         self._lags: dict[str, Lag] = {}
         self._closed = False
-        self._drop_at = IDLE_PUMPS
+        self._drop_at = IDLE_DISPATCHERS
         memory = context.memory
         self._resumed = set(memory.subscriptions)
         memory.feed = self
@@ -88,12 +106,12 @@ class LocalSubscriptions(ParkingSubscriptions):
 
     def appended(self, rows: builtins.list[Row]) -> None:
         """Rows were appended."""
-        self._exchange.appended(rows)
+        self._wakeups.appended(rows)
 
     def deleted(self, stream_id: str) -> None:
         """A stream was deleted."""
-        for pump in self._pumps.values():
-            pump.unblock(stream_id)
+        for dispatcher in self._dispatchers.values():
+            dispatcher.unblock(stream_id)
         for lag in self._lags.values():
             if selects_stream(lag.selector, stream_id):
                 lag.outdate()
@@ -105,13 +123,180 @@ class LocalSubscriptions(ParkingSubscriptions):
             self._lags.pop(change.name, None)
             self._resumed.discard(change.name)
             self._extensions.forget(change.name)
-            pump = self._pumps.pop(change.name, None)
-            if pump is not None:
-                pump.end()
+            dispatcher = self._dispatchers.pop(change.name, None)
+            if dispatcher is not None:
+                dispatcher.end()
             return
         self._extensions.changed(change)
-        if change.state.name in self._pumps:
-            self._pumps[change.state.name].changed(change)
+        if change.state.name in self._dispatchers:
+            self._dispatchers[change.state.name].changed(change)
+
+    # -- definitions --------------------------------------------------------------------------------
+
+    async def create(
+        self,
+        type: SubscriptionType,  # noqa: A002 - its name in the contract
+        selector: Any,
+        name: str,
+        options: Mapping[str, Any] | None = None,
+        *,
+        start_from: Beginning | int | None = None,
+        **named: Any,
+    ) -> Subscription:
+        if options is not None:
+            joined = join_options(options, start_from=start_from, **named)
+            return await self.create(type, selector, name, **joined)
+        fields = {"type": type, "selector": selector, **named}
+        if start_from is not None:
+            fields["start_from"] = start_from
+        return (await self.create_or_find(name, fields))[0]
+
+    async def create_or_find(self, name: str, fields: Mapping[str, Any]) -> tuple[Subscription, bool]:
+        """Do what `create` does with fields in a mapping. Also returns whether the subscription is new."""
+        context = self._context
+        check_subscription_name(name, context.limits)
+        if "type" not in fields:
+            raise InvalidRequest("type is missing: say what the subscription selects by", pointer="/type")
+        definition = make_definition(
+            fields["type"], fields.get("selector"), fields.get("start_from"), context.limits
+        )
+        definition = self._as_stored(name, definition)
+        given = {field: value for field, value in fields.items() if field not in _FIXED_FIELDS}
+        options = make_options(given)
+        names = [*given, *(["start_from"] if fields.get("start_from") is not None else [])]
+        subscriptions = context.memory.subscriptions
+        if name not in subscriptions and len(subscriptions) >= context.limits.subscriptions:
+            raise InvalidRequest(
+                f"the store has {len(subscriptions)} subscriptions, {context.limits.subscriptions} are allowed; "
+                "delete some first",
+                pointer="/name",
+            )
+        size = COMMAND_BYTES + len(definition.selector)
+        command = CreateSubscription(context.name, name, definition, options, names)
+        result = await self._submit(command, size)
+        if result.created and telemetry.enabled(telemetry.SUBSCRIPTION_CREATED):
+            made = result.state.subscription
+            self._emit(
+                telemetry.SUBSCRIPTION_CREATED,
+                name,
+                type=made.type,
+                selector=made.selector,
+                subscription_name=name,
+            )
+        return result.state.subscription, result.created
+
+    def _as_stored(self, name: str, definition: Definition) -> Definition:
+        """The definition with all digits of its numbers, or rounded if feature level 1 is or was in force for it."""
+        rounded = round_numbers(definition)
+        known = self._context.memory.subscriptions.get(name)
+        if self._context.leadership.feature_level < SELECTORS_EXACT:
+            return rounded
+        return rounded if known is not None and known.definition.selector == rounded.selector else definition
+
+    async def update(self, name: str, **options: Any) -> Subscription:
+        return await self.change(name, options)
+
+    async def change(self, name: str, fields: Mapping[str, Any], check: Check | None = None) -> Subscription:
+        """Do what `update` does with fields in a mapping."""
+        fixed = [field for field in fields if field in _FIXED_FIELDS]
+        if fixed:
+            raise InvalidRequest(
+                f"{fixed[0]} cannot be changed; make another subscription", pointer=f"/{fixed[0]}"
+            )
+        options = make_options(fields)
+        created_us = (await self._require_current(name, check)).created_us
+        result = await self._submit(
+            ChangeSubscription(self._context.name, name, options, list(fields), created_us)
+        )
+        return result.state.subscription
+
+    async def unsubscribe(self, *key: str, check: Check | None = None) -> None:
+        self._check_key(key)
+        await self._require_current(key[-1], check)
+        state = self._find(key)
+        of_type = state.definition.type if len(key) == 2 else None
+        await self._submit(DeleteSubscription(self._context.name, state.name, of_type, state.created_us))
+        self._emit(telemetry.SUBSCRIPTION_DELETED, state.name)
+
+    async def get(self, *key: str) -> Subscription:
+        return self._find(key).subscription
+
+    async def exists(self, *key: str) -> bool:
+        try:
+            self._find(key)
+        except NotFound:
+            return False
+        return True
+
+    async def list(self) -> builtins.list[Subscription]:
+        found = self._context.memory.subscriptions
+        return [found[name].subscription for name in sorted(found)]
+
+    async def reset(self, name: str, to: Beginning | int, check: Check | None = None) -> Subscription:
+        if to not in ("beginning", "end"):
+            if type(to) is not int:
+                raise InvalidRequest("to is beginning, end or a position", pointer="/to")
+            check_range("to", to, 0, MAX_VERSION)
+        created_us = (await self._require_current(name, check)).created_us
+        result = await self._submit(ResetSubscription(self._context.name, name, to, created_us))
+        return result.state.subscription
+
+    def _check_key(self, key: tuple[str, ...]) -> None:
+        if len(key) not in {1, 2} or not all(isinstance(part, str) for part in key):
+            raise InvalidRequest(
+                "name a subscription by its name, or by its type and its name", pointer="name"
+            )
+
+    def _find(self, key: tuple[str, ...]) -> SubscriptionState:
+        self._check_key(key)
+        state = self._state(key[-1])
+        if len(key) == 2 and state.definition.type != key[0]:
+            raise subscription_not_found(key[-1])
+        return state
+
+    async def _await_state(self, name: str) -> SubscriptionState:
+        """Do what `_state` does.
+
+        A subscription that is missing here may be committed already, so wait for that first.
+        """
+        if name not in self._context.memory.subscriptions:
+            await self._context.read_barrier(None)
+        return self._state(name)
+
+    async def _require_current(self, name: str, check: Check | None) -> SubscriptionState:
+        """The current subscription of that name. Commands then name its creation time, so they affect no later one.
+
+        `check` raises an error if the caller may not use the subscription. Also raises the errors of `read_barrier`.
+        """
+        check_subscription_name(name, self._context.limits)
+        await self._context.read_barrier("linearizable")
+        state = self._state(name)
+        if check is not None:
+            check(state.subscription)
+        return state
+
+    def _require_same(self, name: str, created_us: int) -> SubscriptionState:
+        """Raise NotFound if the subscription was created anew, because the caller may have no access to the new one."""
+        state = self._state(name)
+        if state.created_us != created_us:
+            raise subscription_not_found(name)
+        return state
+
+    def _state(self, name: str) -> SubscriptionState:
+        check_subscription_name(name, self._context.limits)
+        state = self._context.memory.subscriptions.get(name)
+        if state is None:
+            raise subscription_not_found(name)
+        return state
+
+    async def _submit(self, command: SubscriptionCommand, size: int = COMMAND_BYTES) -> SubscriptionResult:
+        result: SubscriptionResult = await self._context.submit(command, command.name, size)
+        return result
+
+    def _emit(self, event: telemetry.EventName, name: str, **metadata: Any) -> None:
+        if telemetry.enabled(event):
+            ids = {"store_id": self._context.name, "subscription_id": name}
+            telemetry.emit(event, {"system_time": telemetry.system_time()}, ids | metadata)
 
     # -- delivery --------------------------------------------------------------------------------
 
@@ -126,7 +311,6 @@ class LocalSubscriptions(ParkingSubscriptions):
         start_from: Beginning | int | None = None,
         **named: Any,
     ) -> PullingConsumer:
-        """See shoal.store.api.Subscriptions."""
         if options is not None:
             joined = join_options(options, consumer=consumer, start_from=start_from, **named)
             return self.subscribe(type, selector, name, **joined)
@@ -143,11 +327,10 @@ class LocalSubscriptions(ParkingSubscriptions):
     async def pull(
         self, name: str, count: int = 100, wait_ms: int = 0, consumer: str = "default"
     ) -> builtins.list[Delivered]:
-        """See shoal.store.api.Subscriptions."""
         count = page_size("count", count, self._context.limits)
         check_range("wait_ms", wait_ms, 0, MAX_WAIT_MS)
         check_text(consumer, CONSUMER_BYTES, "consumer")
-        return await (await self._pump(name)).pull(consumer, count, wait_ms)
+        return await (await self._dispatcher(name)).pull(consumer, count, wait_ms)
 
     async def push(
         self, name: str, consumer: str, prefetch: int | None = None, check: Check | None = None
@@ -161,42 +344,38 @@ class LocalSubscriptions(ParkingSubscriptions):
         check_text(consumer, CONSUMER_BYTES, "consumer")
         if prefetch is not None:
             prefetch = page_size("prefetch", prefetch, self._context.limits)
-        pump = await self._pump(name)
+        dispatcher = await self._dispatcher(name)
         if check is not None:
             check(self._state(name).subscription)
-        limit = prefetch or min(pump.delivery.options.max_in_flight, self._context.limits.page_events)
-        async with aclosing(pump.push(consumer, limit)) as batches:
+        limit = prefetch or min(dispatcher.delivery.options.max_in_flight, self._context.limits.page_events)
+        async with aclosing(dispatcher.push(consumer, limit)) as batches:
             async for batch in batches:
                 yield batch
 
     async def ack(self, stream_id: str, name: str, event_number: int) -> int:
-        """See shoal.store.api.Subscriptions."""
         return await self.ack_events(name, [(stream_id, event_number)])
 
     async def ack_leases(self, name: str, leases: Sequence[str]) -> int:
-        """See shoal.store.api.Subscriptions."""
         _check_count(leases, "leases")
-        return await (await self._pump(name)).ack([read_lease(token) for token in leases])
+        return await (await self._dispatcher(name)).ack([read_lease(token) for token in leases])
 
     async def ack_through(self, name: str, position: int) -> int:
-        """See shoal.store.api.Subscriptions."""
         check_range("position", position, 0, MAX_VERSION)
-        pump = await self._pump(name)
+        dispatcher = await self._dispatcher(name)
         await self._context.require_reached(position, "position")
-        return await pump.ack_through(position)
+        return await dispatcher.ack_through(position)
 
     async def ack_events(self, name: str, events: Sequence[tuple[str, int]]) -> int:
-        """See shoal.store.api.Subscriptions."""
         _check_count(events, "events")
         check_events(events, self._context.limits)
         wanted = {(stream_id, version) for stream_id, version in events}
         places: dict[tuple[str, int], int] = {}
-        created_us = (await self._state_here(name)).created_us
+        created_us = (await self._await_state(name)).created_us
         while True:
             # Nothing else runs between finding the items in the window and settling them.
-            pump = await self._pump(name)
+            dispatcher = await self._dispatcher(name)
             self._require_same(name, created_us)
-            items = pump.delivery.find(wanted)
+            items = dispatcher.delivery.find(wanted)
             unknown = wanted - items.keys() - places.keys()
             if not unknown:
                 break
@@ -204,9 +383,9 @@ class LocalSubscriptions(ParkingSubscriptions):
                 places[stream_id, version] = await self._position_of(stream_id, version)
         for stream_id, version in wanted - items.keys():
             # An event that is not in the window may be settled already. Then there is nothing to do.
-            if not pump.delivery.is_settled(places[stream_id, version]):
+            if not dispatcher.delivery.is_settled(places[stream_id, version]):
                 raise LeaseExpired(f"event {version} of {stream_id!r} is not delivered; nothing was settled")
-        return await pump.ack_items(list(items.values()))
+        return await dispatcher.ack_items(list(items.values()))
 
     async def _position_of(self, stream_id: str, version: int) -> int:
         """The position of an event, or 0 if it was deleted.
@@ -228,7 +407,6 @@ class LocalSubscriptions(ParkingSubscriptions):
         delay_ms: int | None = None,
         reason: str = "",
     ) -> int:
-        """See shoal.store.api.Subscriptions."""
         _check_count(leases, "leases")
         if action not in ("retry", "park", "skip"):
             raise InvalidRequest("action is retry, park or skip", pointer="action")
@@ -236,17 +414,16 @@ class LocalSubscriptions(ParkingSubscriptions):
             check_range("delay_ms", delay_ms, 0, MAX_DELAY_MS)
         if reason:
             check_text(reason, REASON_BYTES, "reason")
-        return await (await self._pump(name)).nack(
+        return await (await self._dispatcher(name)).nack(
             [read_lease(token) for token in leases], action, delay_ms, reason
         )
 
     async def extend(self, name: str, leases: Sequence[str]) -> int:
-        """See shoal.store.api.Subscriptions."""
         _check_count(leases, "leases")
         given = [read_lease(token) for token in leases]
-        pump = await self._pump(name)
-        checkpoint = pump.extend(given)
-        leadership, delivery = self._context.leadership, pump.delivery
+        dispatcher = await self._dispatcher(name)
+        checkpoint = dispatcher.extend(given)
+        leadership, delivery = self._context.leadership, dispatcher.delivery
         open_ = [lease.position for lease in given if not delivery.is_settled(lease.position)]
         if open_ and leadership.has_others and leadership.feature_level >= EXTENSIONS_SHARED:
             command = ExtendLeases(self._context.name, name, delivery.life, open_)
@@ -255,41 +432,40 @@ class LocalSubscriptions(ParkingSubscriptions):
 
     async def give_back(self, name: str, leases: Sequence[str]) -> None:
         """Make leased events ready again that could not be sent to their consumer. This does not count as a failure."""
-        (await self._pump(name)).give_back([read_lease(token) for token in leases])
+        (await self._dispatcher(name)).give_back([read_lease(token) for token in leases])
 
     async def keep_alive(self, name: str, consumer: str, wait_ms: int) -> str | None:
         """Keep a consumer registered while it lives. If this is cancelled, its process has ended.
 
-        See Pump.keep_alive.
+        See Dispatcher.keep_alive.
         """
         check_text(consumer, CONSUMER_BYTES, "consumer")
         check_range("wait_ms", wait_ms, 0, MAX_WAIT_MS)
-        return await (await self._pump(name)).keep_alive(consumer, wait_ms)
+        return await (await self._dispatcher(name)).keep_alive(consumer, wait_ms)
 
     async def leave(self, name: str, consumer: str) -> None:
-        """See shoal.store.api.Subscriptions."""
         check_text(consumer, CONSUMER_BYTES, "consumer")
-        await self._state_here(name)
-        pump = self._pumps.get(name)
-        if pump is not None:
-            pump.leave(consumer)
+        await self._await_state(name)
+        dispatcher = self._dispatchers.get(name)
+        if dispatcher is not None:
+            dispatcher.leave(consumer)
 
     def lead(self, *, leading: bool) -> None:
         """Start or stop leading. All leases end, because they are in the memory of the leader only."""
-        for pump in self._pumps.values():
-            pump.end(_not_leading(self._context))
-        self._pumps.clear()
+        for dispatcher in self._dispatchers.values():
+            dispatcher.end(_not_leading(self._context))
+        self._dispatchers.clear()
         if leading:
             self._resumed = set(self._context.memory.subscriptions)
 
-    async def _pump(self, name: str) -> Dispatcher:
-        """The subscription's pump, which is created if necessary. Raises NoLeader on a node that does not lead."""
+    async def _dispatcher(self, name: str) -> Dispatcher:
+        """The subscription's dispatcher, which is created if necessary. Raises NoLeader on a follower."""
         term = self._led_term()
-        state = await self._state_here(name)
-        pump = self._pumps.get(name)
-        if pump is not None:
-            return pump
-        if len(self._pumps) >= self._drop_at:
+        state = await self._await_state(name)
+        dispatcher = self._dispatchers.get(name)
+        if dispatcher is not None:
+            return dispatcher
+        if len(self._dispatchers) >= self._drop_at:
             self._drop_idle()
         blocked: dict[str, int] = {}
         deletes = -1
@@ -302,20 +478,20 @@ class LocalSubscriptions(ParkingSubscriptions):
             raise self._context.closed_error()
         if self._led_term() != term:  # another leader may have delivered events with the same leases
             raise _not_leading(self._context)
-        if name not in self._pumps:
+        if name not in self._dispatchers:
             selector = compile_selector(state.definition)
             resumed = name in self._resumed
             self._resumed.discard(name)
-            self._pumps[name] = Dispatcher(
+            self._dispatchers[name] = Dispatcher(
                 self._context,
-                self._exchange,
+                self._wakeups,
                 state,
                 selector,
                 resumed=resumed,
                 blocked=blocked,
                 extended=self._extensions.kept(state),
             )
-        return self._pumps[name]
+        return self._dispatchers[name]
 
     def _led_term(self) -> int:
         """The term in which this node leads. Raises NoLeader."""
@@ -325,17 +501,82 @@ class LocalSubscriptions(ParkingSubscriptions):
         return leadership.term
 
     def _drop_idle(self) -> None:
-        """Drop pumps without consumers whose changes are all stored."""
-        for name in [name for name, pump in self._pumps.items() if pump.idle]:
+        """Drop dispatchers without consumers whose changes are all stored."""
+        for name in [name for name, dispatcher in self._dispatchers.items() if dispatcher.idle]:
             self._counts[name] = self._delivered(name)
-            self._lag(self._state(name))  # keeps how far the pump has come
-            self._pumps.pop(name).end()
-        self._drop_at = 2 * len(self._pumps) + IDLE_PUMPS
+            self._lag(self._state(name))  # keeps how far the dispatcher has come
+            self._dispatchers.pop(name).end()
+        self._drop_at = 2 * len(self._dispatchers) + IDLE_DISPATCHERS
+
+    # -- parked events ------------------------------------------------------------------------------
+
+    async def parked(
+        self, name: str, after: int = 0, count: int | None = DEFAULT_COUNT
+    ) -> builtins.list[ParkedEvent]:
+        async def read(after: int, left: int) -> tuple[builtins.list[ParkedEvent], int | None]:
+            page = await self.parked_page(name, after, left)
+            return page.events, page.next
+
+        return await follow(read, after, count)
+
+    async def parked_page(self, name: str, after: int = 0, count: int = 100) -> ParkedPage:
+        context = self._context
+        created_us = self._state(name).created_us
+        check_range("after", after, 0, MAX_VERSION)
+        count = page_size("limit", count, context.limits)
+        await context.require_reached(after, "after")
+        found, more = await context.read_applied(
+            context.queries.parked_rows, name, after, count, context.limits.page_bytes
+        )
+        self._require_same(name, created_us)
+        events = [
+            ParkedEvent.of_row(row, reason=reason, attempts=attempts, replaying=replaying)
+            for row, reason, attempts, replaying in found
+        ]
+        return ParkedPage(events, events[-1].position if events and more else None)
+
+    async def replay_parked(
+        self, name: str, limit: int | None = None, check: Check | None = None, *, position: int | None = None
+    ) -> int:
+        context = self._context
+        if limit is not None:
+            check_range("limit", limit, 1, MAX_VERSION)
+        after, through = _span(position)
+        state = await self._require_current(name, check)
+        if position is not None and state.options.ordered:
+            await self._require_first_of_stream(name, position)
+        replayed = 0
+        while limit is None or replayed < limit:
+            count = REPLAY_ROWS if limit is None else min(REPLAY_ROWS, limit - replayed)
+            positions = await context.read_applied(
+                context.queries.parked_positions, name, after, count, through
+            )
+            if not positions:
+                break
+            size = COMMAND_BYTES + POSITION_BYTES * len(positions)
+            await self._submit(ReplayParked(context.name, name, state.life, positions), size)
+            replayed, after = replayed + len(positions), positions[-1]
+        return replayed
+
+    async def _require_first_of_stream(self, name: str, position: int) -> None:
+        first = await self._context.read_applied(self._context.queries.parked_before, name, position)
+        if first is not None:
+            raise InvalidRequest(
+                f"the subscription is ordered, and the event at position {first} of the same stream is parked too: "
+                "replay or skip that one first",
+                pointer="position",
+            )
+
+    async def skip_parked(self, name: str, *, position: int | None = None, check: Check | None = None) -> int:
+        after, through = _span(position)
+        created_us = (await self._require_current(name, check)).created_us
+        dispatcher = await self._dispatcher(name)
+        self._require_same(name, created_us)
+        return await dispatcher.skip_parked(after, through)
 
     # -- progress --------------------------------------------------------------------------------
 
     async def stats(self, name: str) -> SubscriptionStats:
-        """See shoal.store.api.Subscriptions."""
         return await self._stats(name, 1)
 
     async def _stats(self, name: str, sharing: int) -> SubscriptionStats:
@@ -347,7 +588,7 @@ class LocalSubscriptions(ParkingSubscriptions):
         lag = self._lag(state)
         reached = lag.reached
         delivered, redeliveries = self._delivered(name)
-        delivery = self._pumps[name].delivery if name in self._pumps else None
+        delivery = self._dispatchers[name].delivery if name in self._dispatchers else None
         kept = hold_expired_us(context, state) is None and reached < head
         return SubscriptionStats(
             name=name,
@@ -365,7 +606,6 @@ class LocalSubscriptions(ParkingSubscriptions):
         )
 
     async def all_stats(self) -> builtins.list[SubscriptionStats]:
-        """See shoal.store.api.Subscriptions."""
         found = []
         names = sorted(self._context.memory.subscriptions)
         for name in names:
@@ -391,29 +631,32 @@ class LocalSubscriptions(ParkingSubscriptions):
         lag = self._lags.get(state.name)
         if lag is None or lag.life != state.life:
             lag = self._lags[state.name] = Lag(self._context, compile_selector(state.definition), state.life)
-        pump = self._pumps.get(state.name)
-        lag.advance(max(state.checkpoint, 0 if pump is None else pump.reached), state.settled)
+        dispatcher = self._dispatchers.get(state.name)
+        lag.advance(max(state.checkpoint, 0 if dispatcher is None else dispatcher.reached), state.settled)
         return lag
 
     def _delivered(self, name: str) -> tuple[int, int]:
         delivered, redeliveries = self._counts.get(name, (0, 0))
-        pump = self._pumps.get(name)
-        if pump is not None:
-            delivered += pump.delivery.delivered
-            redeliveries += pump.delivery.redeliveries
+        dispatcher = self._dispatchers.get(name)
+        if dispatcher is not None:
+            delivered += dispatcher.delivery.delivered
+            redeliveries += dispatcher.delivery.redeliveries
         return delivered, redeliveries
 
     def metrics(self) -> Iterator[tuple[str, float]]:
         """Numbers for shoal.observe.metrics, named `metric:store:subscription`."""
         parked = self._context.parked()
         for name, state in self._context.memory.subscriptions.items():
-            pump = self._pumps.get(name)
+            dispatcher = self._dispatchers.get(name)
             delivered, redeliveries = self._delivered(name)
             label = f"{self._context.name}:{name}"
             lag = self._lag(state)
             lag.count_newest()
             yield f"subscription_lag:{label}", lag.events
-            yield f"subscription_in_flight:{label}", 0 if pump is None else pump.delivery.in_flight
+            yield (
+                f"subscription_in_flight:{label}",
+                0 if dispatcher is None else dispatcher.delivery.in_flight,
+            )
             yield f"subscription_parked:{label}", parked.get(name, 0)
             yield f"subscription_delivered_total:{label}", delivered
             yield f"subscription_redeliveries_total:{label}", redeliveries
@@ -421,12 +664,14 @@ class LocalSubscriptions(ParkingSubscriptions):
     async def close(self) -> None:
         """Store what is settled. Waiting consumers get the error that the store is closed or was dropped."""
         self._closed = True
-        pumps = list(self._pumps.values())
-        for outcome in await asyncio.gather(*(pump.close() for pump in pumps), return_exceptions=True):
+        dispatchers = list(self._dispatchers.values())
+        for outcome in await asyncio.gather(
+            *(dispatcher.close() for dispatcher in dispatchers), return_exceptions=True
+        ):
             if isinstance(outcome, BaseException) and not isinstance(outcome, ShoalError):
                 # A ShoalError only means that acks were not stored, and their events are delivered again.
                 raise outcome
-        self._pumps.clear()
+        self._dispatchers.clear()
 
 
 def _not_leading(context: StoreContext) -> NoLeader:
@@ -438,3 +683,11 @@ def _not_leading(context: StoreContext) -> NoLeader:
 def _check_count(values: Any, pointer: str) -> None:
     if not isinstance(values, (list, tuple)) or not 1 <= len(values) <= MAX_LEASES:
         raise InvalidRequest(f"{pointer} is a list of 1 to {MAX_LEASES}", pointer=pointer)
+
+
+def _span(position: int | None) -> tuple[int, int]:
+    """(after, through) for one position, or for all. Raises InvalidRequest."""
+    if position is None:
+        return 0, MAX_VERSION
+    check_range("position", position, 1, MAX_VERSION)
+    return position - 1, position

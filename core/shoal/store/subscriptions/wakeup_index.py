@@ -5,12 +5,12 @@ An append is looked up by its stream, type and tags, so its cost does not depend
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Protocol
+from collections.abc import Callable, Collection, Sequence
+from typing import Final, Protocol
 
+from shoal.base.wildcard import compile_wildcard
 from shoal.model.machine.stored_ids import decode_tags
-from shoal.model.rows import Row
-from shoal.store.state.pattern_cache import Patterns
+from shoal.model.rows import EVENT_TYPE, STREAM_ID, TAGS, Row
 
 Routes = Sequence[tuple[str, str]]
 """Pairs of kind and key.
@@ -27,7 +27,47 @@ class Listener(Protocol):
         """Called for a row that may match, possibly more than once."""
 
 
-class Exchange:
+REMEMBERED: Final = 8_192
+"""How many stream ids and matches are cached before the cache is cleared."""
+SPARE: Final = 64
+"""How many patterns without a listener are kept in addition, because consumers often come back soon."""
+
+
+class Patterns:
+    """The known patterns. `wanted` is a live collection of those that have a listener."""
+
+    def __init__(self, wanted: Collection[str]) -> None:
+        self._wanted = wanted
+        self._known: dict[str, Callable[[str], bool]] = {}
+        self._found: dict[str, Sequence[str]] = {}
+        self._size = 0
+
+    def want(self, pattern: str) -> None:
+        """Add a pattern. It is kept as long as it is in `wanted`."""
+        if pattern in self._known:
+            return
+        if len(self._known) >= 2 * len(self._wanted) + SPARE:
+            self._known = {each: self._known[each] for each in self._wanted if each in self._known}
+        self._known[pattern] = compile_wildcard(pattern)
+        self._forget()
+
+    def of(self, stream_id: str) -> Sequence[str]:
+        """The known patterns that match. Some of them may not be wanted any more."""
+        found = self._found.get(stream_id)
+        if found is None:
+            found = [pattern for pattern, matches in self._known.items() if matches(stream_id)]
+            if self._size > REMEMBERED:
+                self._forget()
+            self._found[stream_id] = found
+            self._size += 1 + len(found)
+        return found
+
+    def _forget(self) -> None:
+        self._found.clear()
+        self._size = 0
+
+
+class WakeupIndex:
     """The listeners by route. `join` and `leave` must not be called while a listener is being called."""
 
     def __init__(self) -> None:
@@ -71,25 +111,25 @@ class Exchange:
         of_prefix, of_pattern = self._listeners["prefix"], self._listeners["pattern"]
         everything = self._listeners["any"].get("", ())
         for row in rows:
-            stream_id = row[0]
+            stream_id = row[STREAM_ID]
             if stream_id in of_stream:
-                _tell(of_stream[stream_id], row)
-            if row[4] in of_type:
-                _tell(of_type[row[4]], row)
-            if of_tag and row[10] is not None:
-                for tag in decode_tags(row[10]):
+                _notify(of_stream[stream_id], row)
+            if row[EVENT_TYPE] in of_type:
+                _notify(of_type[row[EVENT_TYPE]], row)
+            if of_tag and row[TAGS] is not None:
+                for tag in decode_tags(row[TAGS]):
                     if tag in of_tag:
-                        _tell(of_tag[tag], row)
+                        _notify(of_tag[tag], row)
             for length in self._lengths:
                 if stream_id[:length] in of_prefix:
-                    _tell(of_prefix[stream_id[:length]], row)
+                    _notify(of_prefix[stream_id[:length]], row)
             for pattern in self._patterns.of(stream_id) if of_pattern else ():
                 if pattern in of_pattern:
-                    _tell(of_pattern[pattern], row)
+                    _notify(of_pattern[pattern], row)
             for listener in everything:
                 listener.receive(row)
 
 
-def _tell(listeners: dict[Listener, None], row: Row) -> None:
+def _notify(listeners: dict[Listener, None], row: Row) -> None:
     for listener in listeners:
         listener.receive(row)

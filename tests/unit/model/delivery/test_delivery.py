@@ -6,8 +6,7 @@ import pytest
 
 from shoal.errors import AlreadyExists, InvalidRequest, LeaseExpired, NoLeader, TooBusy
 from shoal.model.delivery.consumers import MAX_CONSUMERS, Consumers
-from shoal.model.delivery.delivery import Delivery
-from shoal.model.delivery.event_states import AHEAD_ITEMS
+from shoal.model.delivery.delivery import AHEAD_ITEMS, Delivery
 from shoal.model.delivery.lease_tokens import Lease
 from tests.support.fixtures.delivery import Bench
 
@@ -412,16 +411,16 @@ def test_items_of_an_earlier_life_settle_nothing() -> None:
 def test_room_counts_all_that_is_known() -> None:
     bench = Bench("aaaa", max_in_flight=3)
     most = 3 + AHEAD_ITEMS
-    assert bench.delivery.room() == most - 4
+    assert bench.delivery.capacity() == most - 4
     bench.lease()
     bench.ack(2, 3)
     bench.settle()
-    assert bench.delivery.room() == most - 4
+    assert bench.delivery.capacity() == most - 4
     bench.ack(1)
     bench.settle()
-    assert bench.delivery.room() == most - 1
+    assert bench.delivery.capacity() == most - 1
     bench.append("a" * most)
-    assert bench.delivery.room() == 0
+    assert bench.delivery.capacity() == 0
 
 
 def test_dates_of_settled_events_do_not_pile_up() -> None:

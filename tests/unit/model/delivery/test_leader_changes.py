@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from shoal.errors import LeaseExpired
-from shoal.model.delivery.event_states import ENDED_THE_NODE
 from shoal.model.delivery.lease_tokens import Lease
+from shoal.model.delivery.settlement import ENDED_THE_NODE
 from tests.support.fixtures.delivery import Bench
 
 HEAD = 1_000

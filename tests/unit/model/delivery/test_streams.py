@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from shoal.model.delivery.event_states import AHEAD_ITEMS
+from shoal.model.delivery.delivery import AHEAD_ITEMS
 from shoal.types import SubscriptionOptions
 from tests.support.fixtures.delivery import Bench
 
@@ -417,7 +417,7 @@ def test_a_stream_goes_on_when_all_that_was_parked_is_settled() -> None:
 def test_room_counts_replays() -> None:
     bench = parked("a", 1, max_in_flight=1)
     bench.replay()
-    assert bench.delivery.room() == AHEAD_ITEMS
+    assert bench.delivery.capacity() == AHEAD_ITEMS
 
 
 def test_a_replay_behind_the_checkpoint_to_be_does_not_hold_it() -> None:

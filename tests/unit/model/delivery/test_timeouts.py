@@ -310,7 +310,7 @@ def test_one_event_that_waits_does_not_stop_the_others(strategy: str, ordered: b
     assert done == 25_001
     assert bench.replica.state.checkpoint > 20_000
     assert len(bench.replica.state.settled) < 5_000
-    assert bench.delivery.room() > 4_000
+    assert bench.delivery.capacity() > 4_000
     bench.later(3_600_000)
     assert bench.lease() == [1]
     bench.ack(1)
@@ -343,7 +343,7 @@ def test_a_stream_that_waits_does_not_stop_the_others(ordered: bool) -> None:
     assert bench.lease("slow", 1) == [1]
     quick, slow = 0, [1]
     for _ in range(15):
-        room = min(1_000, bench.delivery.room())
+        room = min(1_000, bench.delivery.capacity())
         bench.append("a" * (room - 1) + "b")
         taken = bench.lease("quick", 1_000)
         quick += len(taken)

@@ -49,7 +49,7 @@ async def appended(board, stream_id="s", count=1):
 
 def commit(board):
     """The database has committed all that was decided."""
-    board.sequencer.flush()
+    board.sequencer.decider.flush()
     board.sequencer.committed(board.index, {"main": board.memory.state.position})
 
 
@@ -277,7 +277,7 @@ async def test_what_was_found_in_a_store_says_nothing_of_the_next_one_of_its_nam
     await board.turn()
     anew = StoreMemory(StoreState(position=4), since=9)
     anew.base = 4
-    board.sequencer.stores["main"] = anew
+    board.sequencer.decider.stores["main"] = anew
     board.serves, board.role = True, "leader"
     board.sequencer.resume()
     await board.turn()
@@ -289,11 +289,11 @@ async def test_what_was_found_in_a_store_says_nothing_of_the_next_one_of_its_nam
 
 async def test_a_condition_about_a_store_that_came_since_is_looked_up_in_it(board):
     """A follower may have applied the entry that makes a store before its leader has."""
-    memory = board.sequencer.stores.pop("main")
+    memory = board.sequencer.decider.stores.pop("main")
     pending = Pending(Append("main", [], CONDITION), 10, 10_000, asyncio.get_running_loop().create_future())
     board.serves = False
     board.sequencer._queue_passed_on(pending)
-    board.sequencer.stores["main"] = memory
+    board.sequencer.decider.stores["main"] = memory
     board.found = [None]
     board.serves = True
     await board.through()

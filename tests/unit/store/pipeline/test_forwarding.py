@@ -334,7 +334,7 @@ async def test_what_waits_for_the_leader_is_bounded_in_bytes_and_what_comes_then
 
 
 async def test_a_condition_about_a_store_that_the_leader_lacks_is_decided_and_its_neighbours_too(pair):
-    pair.follower.sequencer.stores["gone"] = StoreMemory(StoreState())
+    pair.follower.sequencer.decider.stores["gone"] = StoreMemory(StoreState())
     write = Write("s", ANY_VERSION, [])
     condition = Condition(Query((QueryItem(types=("e",)),)), after=0)
     command = Append("gone", [write], condition)
@@ -416,7 +416,7 @@ def test_what_is_remembered_is_bounded_and_what_is_forgotten_is_not_taken_again(
     assert fresh(6) == [6]
     assert fresh(1, life=7) == [1]  # a process that began anew, with numbers of its own
     assert fresh(1, life=7) == []
-    monkeypatch.setattr(forwarding, "LIVES_MAX", 3)
+    monkeypatch.setattr(forwarding, "INSTANCES_MAX", 3)
     for life in range(100, 110):  # of one that is started again and again
         assert fresh(1, life=life) == [1]
         assert fresh(1, life=7) == []

@@ -91,7 +91,7 @@ async def test_only_an_entry_of_a_later_term_gives_commands_back() -> None:
     pending = board.forward()
     assert board.forwarding.take_unapplied(TERM) == []
     assert board.forwarding.take_unapplied(TERM + 1) == [pending]
-    assert board.forwarding.answered([Origin(0, "n2", 100)]) == {}
+    assert board.forwarding.take_applied([Origin(0, "n2", 100)]) == {}
 
 
 async def test_what_did_not_leave_does_not_wait() -> None:

@@ -6,8 +6,7 @@ import asyncio
 
 from shoal.errors import Timeout, TooBusy, WrongExpectedVersion
 from shoal.model.machine.commands import Append, ProposedEvent, Write
-from shoal.store.pipeline.forwarding import Forward, Forwarding, Refused, refusal
-from shoal.store.pipeline.from_followers import FromFollowers
+from shoal.store.pipeline.forwarding import Forward, Forwarding, FromFollowers, Refused, refusal
 from shoal.store.pipeline.lanes import Pending
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION

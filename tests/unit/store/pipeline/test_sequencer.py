@@ -83,14 +83,14 @@ async def test_a_conflict_takes_part_in_the_entry_and_the_others_go_on(board):
     await board.through()
     assert isinstance(bad.exception(), WrongExpectedVersion)
     assert (good.result().position, after.result().position) == (1, 2)
-    assert board.sequencer.counters.conflicts == 1
+    assert board.sequencer.decider.counters.conflicts == 1
 
 
 async def test_what_was_decided_goes_to_the_writer_once_and_in_order(board):
     for _ in range(3):
         board.append()
         await board.through()
-    board.sequencer.flush()
+    board.sequencer.decider.flush()
     assert [entry.index for entry in board.applied] == [1, 2, 3]
     assert [entry.stores[0].state.position for entry in board.applied] == [1, 2, 3]
     assert all(entry.size > 0 for entry in board.applied)
@@ -121,7 +121,7 @@ async def test_a_full_lane_is_too_busy_and_others_are_not(board):
     assert other.done()
     assert board.append(lane=0, lane_limit=3)
     await board.through()
-    assert board.sequencer.counters.refused == 1
+    assert board.sequencer.decider.counters.refused == 1
 
 
 async def test_a_writer_that_cannot_follow_holds_entries_back(board):
@@ -276,7 +276,7 @@ async def test_heads_forgotten_for_space_are_fetched_again_and_right(board, monk
         board.append(f"s{n}", NO_STREAM)
         await board.through()
     assert all(board.memory.knows(f"s{n}") for n in range(6))
-    board.sequencer.flush()
+    board.sequencer.decider.flush()
     board.sequencer.committed(3, {"main": 3})
     board.append("other", NO_STREAM)
     await board.through()
@@ -308,7 +308,7 @@ async def test_a_report_of_a_dropped_store_does_not_touch_its_namesake(board):
     fresh = board.append("b")
     await board.through()
     board.sequencer.committed(1, {"main": 1})
-    memory = board.sequencer.stores["main"]
+    memory = board.sequencer.decider.stores["main"]
     assert fresh.result().position == 1
     assert memory.base == 0
     assert memory.tail.first_version("b") == 0
@@ -327,7 +327,7 @@ async def test_commands_for_a_dropped_store_never_reach_its_namesake(board):
     await board.through()
     assert isinstance(late.exception(), NotFound)
     assert create.exception() is None
-    assert board.sequencer.stores["main"].state.position == 0
+    assert board.sequencer.decider.stores["main"].state.position == 0
     assert board.sequencer.waiting == 0
 
 
@@ -345,7 +345,7 @@ async def test_what_met_a_full_disk_waits_behind_what_another_leader_committed_m
     assert len(board.proposed) == 1
     board.answer_fetch()
     await board.turn()
-    assert board.sequencer.applied_index == 1
+    assert board.sequencer.decider.applied_index == 1
     board.index = 1
     await board.through()
     assert (delete.exception(), board.failures) == (None, [])

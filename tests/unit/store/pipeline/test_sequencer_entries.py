@@ -9,7 +9,7 @@ from shoal.errors import InternalError, Timeout
 from shoal.model.machine.commands import Append, SaveSnapshot, Write
 from shoal.raft.log import Configuration, Kind
 from shoal.raft.messages import Entry
-from shoal.store.pipeline import committed, decider, sequencer
+from shoal.store.pipeline import decider, sequencer
 from shoal.store.state import memory
 from shoal.types import ANY_VERSION
 from tests.support.fakes.sequencer_harness import Board
@@ -36,7 +36,7 @@ async def test_small_entries_go_to_the_writer_together_while_more_come(board, mo
     monkeypatch.setattr(decider, "HELD_COMMANDS", 3)
     await busily(board, 7)
     assert board.hand_overs == [3, 3]
-    board.sequencer.flush()
+    board.sequencer.decider.flush()
     assert board.hand_overs == [3, 3, 1]
     assert [entry.index for entry in board.applied] == list(range(1, 9))
 
@@ -93,9 +93,9 @@ async def test_what_has_no_commands_and_was_proposed_beside_is_decided_in_its_pl
     board.index = 1
     await board.through()
     assert done.result().position == 1
-    board.sequencer.flush()
+    board.sequencer.decider.flush()
     assert [entry.index for entry in board.applied] == [1, 2]
-    assert board.sequencer.applied_index == 2
+    assert board.sequencer.decider.applied_index == 2
 
 
 async def test_what_an_entry_was_not_fetched_for_stays_in_memory_until_it_is_decided(board, monkeypatch):
@@ -104,7 +104,7 @@ async def test_what_an_entry_was_not_fetched_for_stays_in_memory_until_it_is_dec
     for number in range(12):
         board.append(f"s{number}")
     await board.through()
-    board.sequencer.flush()
+    board.sequencer.decider.flush()
     board.sequencer.committed(board.index, {"main": board.memory.state.position})
     future = board.append("s1")
     await board.turn()
@@ -119,8 +119,8 @@ async def test_what_an_entry_was_not_fetched_for_stays_in_memory_until_it_is_dec
 
 
 async def test_entries_that_wait_to_be_decided_are_limited_in_bytes(monkeypatch):
-    monkeypatch.setattr(committed, "ENOUGH_BYTES", 100)
-    waiting = committed.Committed()
+    monkeypatch.setattr(sequencer, "COMMITTED_BYTES", 100)
+    waiting = sequencer.Committed()
     waiting.add([Entry(index, 1, int(Kind.NORMAL), bytes(30)) for index in range(1, 5)])
     assert waiting.is_full
     assert waiting.take().index == 1

@@ -34,7 +34,7 @@ async def follower(board: Board, **state: int) -> Board:
     """Another member, which gets what `board` has proposed, from a state of its own."""
     other = Board("other")
     other.serves, other.role = False, "follower"
-    other.sequencer.stores["main"].state = StoreState(**state)
+    other.sequencer.decider.stores["main"].state = StoreState(**state)
     for index, (proposal, _) in enumerate(board.proposed, 1):
         other.sequencer.take([Entry(index, 1, NORMAL, encode(proposal))])
         for _ in range(3):
@@ -54,14 +54,14 @@ async def test_a_member_with_the_same_state_goes_on(board: Board) -> None:
     await digests(board, 12)
     other = await follower(board)
     assert other.failures == []
-    assert other.sequencer.applied_index == 12
+    assert other.sequencer.decider.applied_index == 12
 
 
 async def test_a_member_that_differs_ends_before_it_answers_with_it(board: Board) -> None:
     await digests(board, 6)
     other = await follower(board, position=7)
     assert [type(error) for error in other.failures] == [StateDiverged]
-    assert other.sequencer.applied_index == 4
+    assert other.sequencer.decider.applied_index == 4
     said = str(other.failures[0])
     assert "after entry 4" in said
     assert "main at position 11" in said
@@ -79,7 +79,7 @@ async def test_a_digest_of_another_entry_says_nothing(board: Board) -> None:
     board.index = 5
     board.sync()
     await board.turn()
-    assert board.sequencer.applied_index == 6
+    assert board.sequencer.decider.applied_index == 6
     assert [entry.index for entry in board.applied] == [1, 2, 3, 4, 5, 6], "each in its place"
     found = await digests(board, 1)
     assert [digest and digest.index for digest in found] == [None] * 4 + [4, 6]
@@ -116,6 +116,6 @@ async def test_who_proposes_a_digest_does_not_work_it_out_again(
 
 async def test_digests_of_another_form_are_not_compared(board: Board) -> None:
     """A release that digests something else runs beside this one while boards are updated."""
-    check(StateDigest(0, 1, form=99), board.sequencer.stores)
+    check(StateDigest(0, 1, form=99), board.sequencer.decider.stores)
     with pytest.raises(StateDiverged):
-        check(StateDigest(0, 1), board.sequencer.stores)
+        check(StateDigest(0, 1), board.sequencer.decider.stores)

@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import gc
 import random
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from shoal.errors import NoLeader
-from shoal.model.delivery.delivery import Delivery
+from shoal.model.delivery.selectors import compile_selector
 from shoal.model.machine.commands import Definition
 from shoal.model.machine.subscriptions import SubscriptionState
-from shoal.store.subscriptions.ack_writer import AckWriter
+from shoal.store.subscriptions.dispatcher import Dispatcher
+from shoal.store.subscriptions.wakeup_index import WakeupIndex
 from shoal.testing.sim_loop import Life, SimLoop
 from shoal.types import SubscriptionOptions
 
@@ -22,6 +24,8 @@ class Leaderless:
     """A store's means where nobody leads."""
 
     name = "main"
+    memory = SimpleNamespace(deletes=0)
+    leadership = SimpleNamespace(term=1)
 
     def now_ms(self) -> int:
         return 0
@@ -30,15 +34,16 @@ class Leaderless:
         raise NoLeader("nobody leads")
 
 
-def settling() -> AckWriter:
+def dispatcher() -> Dispatcher:
     state = SubscriptionState("s", 1, Definition("all", b"null", "beginning"), SubscriptionOptions(), 0, 0, 0)
     context: Any = Leaderless()
-    return AckWriter(context, "s", Delivery(state, 1), lambda _decided: None)
+    selector = compile_selector(state.definition)
+    return Dispatcher(context, WakeupIndex(), state, selector, resumed=False, blocked={}, extended={})
 
 
 async def test_who_waits_is_told_why_it_is_not_settled() -> None:
     with pytest.raises(NoLeader, match="nobody leads"):
-        await settling().soon()
+        await dispatcher()._replicate_soon()
 
 
 @pytest.mark.parametrize("stopped", [True, False])
@@ -48,12 +53,12 @@ def test_an_error_that_nobody_waits_for_is_not_complained_of_where_a_node_ends_i
     loop, life = SimLoop(random.Random(0)), Life("board")
 
     async def fail() -> None:
-        made = settling()
-        made.soon()
+        made = dispatcher()
+        made._replicate_soon()
         if stopped:
-            made.stop(NoLeader("nobody leads"))
+            made.end(NoLeader("nobody leads"))
         else:
-            made._propose()
+            made._submit(made.delivery, made._writer)
         loop.kill(life)
 
     loop.spawn(life, fail())

@@ -47,7 +47,7 @@ def test_what_is_over_is_forgotten(heard: Heard, monkeypatch: pytest.MonkeyPatch
     assert [*heard.extensions.kept(heard.state())] == [95, 96, 97, 98, 99]
     heard.now_ms += 200
     heard.extend(5)
-    assert heard.extensions._heard["sub"][1] == {5: heard.now_ms}
+    assert heard.extensions._extended["sub"][1] == {5: heard.now_ms}
 
 
 def test_it_is_of_one_life_of_the_subscription(heard: Heard) -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from shoal.base.wildcard import compile_wildcard
-from shoal.store.state import pattern_cache as patterns_module
-from shoal.store.subscriptions.wakeup_index import Exchange
+from shoal.store.subscriptions import wakeup_index as patterns_module
+from shoal.store.subscriptions.wakeup_index import WakeupIndex
 
 
 class Ear:
@@ -48,7 +48,7 @@ ROWS = [
     ],
 )
 def test_a_row_reaches_who_waits_for_it_and_nobody_else(routes, heard):
-    exchange, ear, other = Exchange(), Ear(), Ear()
+    exchange, ear, other = WakeupIndex(), Ear(), Ear()
     exchange.join(routes, ear)
     exchange.join([("stream", "elsewhere")], other)
     exchange.appended(ROWS)
@@ -57,7 +57,7 @@ def test_a_row_reaches_who_waits_for_it_and_nobody_else(routes, heard):
 
 
 def test_who_has_left_hears_nothing_and_nothing_is_kept_of_it():
-    exchange, ears = Exchange(), [Ear() for _ in range(3)]
+    exchange, ears = WakeupIndex(), [Ear() for _ in range(3)]
     routes = [
         [("prefix", "a-"), ("type", "t")],
         [("prefix", "b-"), ("tag", "x")],
@@ -83,7 +83,7 @@ def test_patterns_are_looked_at_once_for_each_stream_whoever_comes_and_goes(monk
         return lambda stream_id: looked.append((pattern, stream_id)) or matches(stream_id)
 
     monkeypatch.setattr(patterns_module, "compile_wildcard", compiled)
-    exchange, one, two = Exchange(), Ear(), Ear()
+    exchange, one, two = WakeupIndex(), Ear(), Ear()
     exchange.join([("pattern", "*-1")], one)
     for position in range(1, 4):
         exchange.appended([row(position, "a-1"), row(position + 10, "a-2")])
@@ -98,7 +98,7 @@ def test_patterns_are_looked_at_once_for_each_stream_whoever_comes_and_goes(monk
 
 def test_what_is_remembered_of_patterns_is_bounded(monkeypatch):
     monkeypatch.setattr(patterns_module, "REMEMBERED", 20)
-    exchange = Exchange()
+    exchange = WakeupIndex()
     always = Ear()
     exchange.join([("pattern", "?-*")], always)
     for number in range(500):
@@ -114,7 +114,7 @@ def test_what_is_remembered_of_patterns_is_bounded(monkeypatch):
 
 
 def test_two_prefixes_of_one_length_are_told_apart():
-    exchange, left, right = Exchange(), Ear(), Ear()
+    exchange, left, right = WakeupIndex(), Ear(), Ear()
     exchange.join([("prefix", "a-")], left)
     exchange.join([("prefix", "b-")], right)
     exchange.leave([("prefix", "a-")], left)
