@@ -34,23 +34,23 @@ from shoal.types import (
 )
 
 PULL_SLICE_MS = 1_000
-"""How long one request of a pull waits if there are several boards. A board that takes longer has probably failed."""
+"""How long one request of a pull waits if there are several nodes. A node that takes longer has probably failed."""
 
-FIRST_ATTENDANCE_MS = 1_000
-ATTENDANCE_MS = 30_000
+FIRST_KEEP_ALIVE_MS = 1_000
+KEEP_ALIVE_MS = 30_000
 
 _log = logging.getLogger(__name__)
 
 
-class _Endurance:
-    """Makes a consumer pause after each failure, longer each time, and calls `on_tail` as a tail does."""
+class _RetryDelay:
+    """Delays a consumer's retries with backoff, and reports the first failure and the recovery to `on_tail`."""
 
     def __init__(self, options: Options) -> None:
         self._options = options
         self._failures = 0
 
-    async def endure(self, error: ShoalError | None) -> None:
-        """See shoal.store.consumer.consumer.Endure."""
+    async def on_attempt(self, error: ShoalError | None) -> None:
+        """Wait after a failed attempt, or reset the backoff after a successful one (`error` is None)."""
         if error is None:
             if self._failures:
                 self._failures = 0
@@ -71,7 +71,7 @@ class RemoteSubscriptions(Subscriptions):
 
     def subscribe(
         self,
-        type: SubscriptionType,  # noqa: A002 - its name in the contract
+        type: SubscriptionType,  # noqa: A002 - the public name of this parameter
         selector: Any,
         name: str,
         options: Mapping[str, Any] | None = None,
@@ -90,41 +90,40 @@ class RemoteSubscriptions(Subscriptions):
             own_name() if consumer is None else consumer,
             store_id=self._store_id,
             now_ms=self._transport.options.clock.monotonic_ms,
-            endure=_Endurance(self._transport.options).endure,
-            attend=self._attend,
+            on_attempt=_RetryDelay(self._transport.options).on_attempt,
+            keep_alive=self._keep_alive,
         )
 
-    async def _attend(self, name: str, consumer: str) -> None:
-        """Keep a request open while the consumer runs, so that the board notices at once when this process ends.
+    async def _keep_alive(self, name: str, consumer: str) -> None:
+        """Keep a request open while the consumer runs, so that the node notices at once when this process ends.
 
-        The first request is short. Its answer says whether another consumer is active, for which this one has to wait.
+        The first request is short. Its response shows whether this consumer has to wait for another, active consumer.
         """
-        told, wait_ms = consumer, FIRST_ATTENDANCE_MS
+        logged, wait_ms = consumer, FIRST_KEEP_ALIVE_MS
         while True:
             body = wire.plain_body({"consumer": consumer, "wait_ms": wait_ms})
             request = Request("POST", f"{_path(name)}/attend", Effect.KEYED, body=body.raw, wait_ms=wait_ms)
             try:
                 reply = await self._transport.call(request)
             except ShoalError as error:
-                if (
-                    not error.retryable
-                ):  # the board has an earlier release, or the next pull will raise the error
+                # Either the node runs an earlier release, or the next pull will raise the error.
+                if not error.retryable:
                     return
-                await self._transport.options.sleep(FIRST_ATTENDANCE_MS / 1_000)
+                await self._transport.options.sleep(FIRST_KEEP_ALIVE_MS / 1_000)
                 continue
             active = wire.decode(reply.body, wire.AttendedAnswer).active
-            if active is not None and active != told:
+            if active is not None and active != logged:
                 _log.warning(
                     "subscription %r: consumer %r gets nothing while %r is there: one consumer at a time is active",
                     *(name, consumer, active),
                 )
-                told = active
-            wait_ms = ATTENDANCE_MS
+                logged = active
+            wait_ms = KEEP_ALIVE_MS
 
     async def _create_or_use(
         self, kind: Any, selector: Any, name: str, start_from: Beginning | int | None, options: dict[str, Any]
     ) -> Subscription:
-        """As `create`. With a token that may only read, use the subscription if it exists with the same definition."""
+        """Like `create`. With a read-only token, use the subscription if it exists with the same definition."""
         try:
             return await self.create(kind, selector, name, start_from=start_from, **options)
         except Forbidden as error:
@@ -143,7 +142,7 @@ class RemoteSubscriptions(Subscriptions):
 
     async def create(
         self,
-        type: SubscriptionType,  # noqa: A002 - its name in the contract
+        type: SubscriptionType,  # noqa: A002 - the public name of this parameter
         selector: Any,
         name: str,
         options: Mapping[str, Any] | None = None,
@@ -162,7 +161,7 @@ class RemoteSubscriptions(Subscriptions):
         )
 
     async def update(self, name: str, **options: Any) -> Subscription:
-        # Repeating it could overwrite changes that others made in between.
+        # A retry could overwrite changes that others made in between.
         return _subscription(await self._send("PATCH", _path(name), Effect.ONCE, options))
 
     async def unsubscribe(self, *key: str) -> None:
@@ -172,7 +171,7 @@ class RemoteSubscriptions(Subscriptions):
         try:
             await self._transport.call(Request("DELETE", _path(name), Effect.KEYED))
         except NotFound as error:
-            # An earlier attempt, whose answer was lost, has deleted it.
+            # An earlier attempt, whose response was lost, has deleted the subscription.
             if error.outcome != "unknown":
                 raise
 
@@ -205,7 +204,7 @@ class RemoteSubscriptions(Subscriptions):
         wait_ms = whole(wait_ms, "wait_ms")
         fields = {"count": whole(count, "count"), "consumer": consumer}
         while True:
-            # With several boards, short requests show early that a board has failed.
+            # With several nodes, short requests show early that a node has failed.
             slice_ms = min(wait_ms, PULL_SLICE_MS) if self._transport.several else wait_ms
             wait_ms -= slice_ms
             events = await self._pull_alone(name, fields | {"wait_ms": slice_ms})
@@ -213,7 +212,7 @@ class RemoteSubscriptions(Subscriptions):
                 return events
 
     async def _pull_alone(self, name: str, fields: dict[str, Any]) -> builtins.list[Delivered]:
-        """Pull. If an earlier attempt, whose answer was lost, still waits there, pull again when it has ended."""
+        """Pull. If an attempt whose response was lost is still open on the node, pull again after it has ended."""
         try:
             return await self._pull(name, fields)
         except AlreadyExists as error:
@@ -239,7 +238,7 @@ class RemoteSubscriptions(Subscriptions):
 
     async def ack_events(self, name: str, events: Sequence[tuple[str, int]]) -> int:
         check_events(events, BOUNDLESS)
-        named = [{"stream_id": stream_id, "version": version} for stream_id, version in events]
+        named = [{"stream_id": stream_id, "version": int(version)} for stream_id, version in events]
         return await self._settle(f"{_path(name)}/ack", {"events": named})
 
     async def nack(
@@ -263,7 +262,7 @@ class RemoteSubscriptions(Subscriptions):
     async def leave(self, name: str, consumer: str) -> None:
         await self._send("POST", f"{_path(name)}/leave", Effect.KEYED, {"consumer": consumer})
 
-    # -- what is parked, and where it stands -----------------------------------------------------
+    # -- parked events and progress --------------------------------------------------------------
 
     async def parked(
         self, name: str, after: int = 0, count: int | None = DEFAULT_COUNT
@@ -289,7 +288,7 @@ class RemoteSubscriptions(Subscriptions):
 
     async def _change_parked(self, name: str, action: str, **numbers: int | None) -> bytes:
         params = {key: str(whole(value, key)) for key, value in numbers.items() if value is not None}
-        # Repeating it would also affect events that were parked since.
+        # A retry would also affect events that were parked since.
         request = Request(
             "POST", f"{_path(name)}/parked/{action}", Effect.ONCE, params, names_place="position" in params
         )
@@ -305,10 +304,10 @@ class RemoteSubscriptions(Subscriptions):
     async def all_stats(self) -> builtins.list[SubscriptionStats]:
         try:
             return wire.decode((await self._get("/subscription-stats")).body, wire.AllStats).subscriptions
-        except NotFound:  # the board has an earlier release without this route, or the store does not exist
+        except NotFound:  # the node runs an earlier release without this route, or the store does not exist
             return [await self.stats(each.name) for each in await self.list()]
 
-    # -- plumbing --------------------------------------------------------------------------------
+    # -- requests --------------------------------------------------------------------------------
 
     async def _get(self, path: str, params: dict[str, str] | None = None) -> Reply:
         return await self._transport.call(Request("GET", path, params=params or {}))
@@ -339,7 +338,7 @@ def _definition(kind: Any, selector: Any) -> Definition:
 
 
 def _is_place(start: Beginning | int | None) -> bool:
-    """Whether `start` is a position that depends on the history, which 0 does not."""
+    """Whether `start` is a position that is valid in only one history. Position 0 is valid in all."""
     return isinstance(start, int) and start > 0
 
 

@@ -22,10 +22,10 @@ class _Consumer:
 
     @property
     def can_time_out(self) -> bool:
-        """Whether the consumer must show a sign of life to stay registered.
+        """Whether the consumer must settle or extend an event, or make a new call, to stay registered.
 
-        An open call is a sign of life until one of its events is overdue. After that it proves nothing: a kernel or a
-        proxy still accepts data for a consumer that is frozen or whose machine has lost its power.
+        An open call counts as activity until one of its events is overdue. After that, the call proves nothing: a
+        kernel or a proxy still accepts data for a consumer that is frozen or whose machine has lost its power.
         """
         return not self.busy or self.grant.late
 
@@ -61,7 +61,7 @@ class Consumers:
             consumer = self._known[name] = _Consumer()
         if consumer.busy:
             raise AlreadyExists(
-                f"consumer {name!r} pulls or is connected already; give each consumer a name of its own",
+                f"consumer {name!r} is already pulling or connected; give each consumer a unique name",
                 consumer=name,
             )
         consumer.busy = True
@@ -77,7 +77,7 @@ class Consumers:
             consumer.seen_ms = now_ms
 
     def receive(self, grant: Grant, now_ms: int) -> None:
-        """Note a sign of life: the consumer has settled or extended an event of that call."""
+        """Record activity: the consumer has settled or extended an event of that call."""
         grant.last_seen_ms = now_ms
         consumer = self._known.get(grant.consumer)
         if consumer is not None:
@@ -91,7 +91,7 @@ class Consumers:
         return max(grant.last_seen_ms, last_seen_ms) if number <= grant.number else grant.last_seen_ms
 
     def mark_late(self, grant: Grant, now_ms: int) -> None:
-        """Note that a lease of that call has expired. An open call is no sign of life any more from now on."""
+        """Note that a lease of that call has expired. From now on, the open call does not count as activity."""
         if not grant.late and self.is_latest_call(grant) and self._known[grant.consumer].busy:
             self._known[grant.consumer].seen_ms = now_ms
         grant.late = True
@@ -115,7 +115,7 @@ class Consumers:
         return self.active() == name if options.strategy == "single" else name in self._known
 
     def newly_waits_for(self, name: str) -> str | None:
-        """The active consumer, if this one has to wait for it and was not told so before."""
+        """The active consumer, if consumer `name` has to wait for it and that has not been logged yet."""
         consumer, active = self._known.get(name), self.active()
         if consumer is None or active is None or consumer.waited_for == active:
             return None
@@ -159,7 +159,7 @@ class Consumers:
     # -- time ------------------------------------------------------------------------------------
 
     def timed_out(self, now_ms: int, timeout_ms: int) -> list[str]:
-        """The consumers that showed no sign of life for `timeout_ms`."""
+        """The consumers that have been inactive for `timeout_ms`."""
         return [
             name
             for name, consumer in self._known.items()
@@ -167,6 +167,6 @@ class Consumers:
         ]
 
     def next_timeout_ms(self, timeout_ms: int) -> int | None:
-        """The time at which the next consumer times out, unless it shows a sign of life before."""
+        """The time at which the next consumer times out, if it stays inactive."""
         silent = [consumer.seen_ms for consumer in self._known.values() if consumer.can_time_out]
         return min(silent) + timeout_ms if silent else None

@@ -1,8 +1,8 @@
 """Checks the name, definition and options of a subscription before it is proposed.
 
-Definitions are normalised: selectors that select the same by the rules below are encoded to the same bytes. So creating
-a subscription twice can be distinguished from creating a different one with its name. What each selector selects is
-described in `selectors.py`.
+Definitions are normalised: equivalent selectors are encoded to the same bytes. So a repeated request to create a
+subscription can be distinguished from a request for a different subscription with the same name. What each selector
+selects is described in `selectors.py`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ OPERATOR_PREFIX: Final = "$"
 
 ORDERING: Final = ("$gt", "$gte", "$lt", "$lte")
 MOST_DEPTH: Final = 64
-"""The greatest depth of a selector, whatever the limit for events is. It bounds the recursion when it is evaluated."""
+"""The maximum depth of a selector, regardless of the limit for events. It bounds the recursion during evaluation."""
 
 _SELECTOR = "/selector"
 _OPERATORS = (*ORDERING, "$ne", "$in", "$exists")
@@ -58,11 +58,11 @@ _BACKOFFS = 32
 _encode = msgspec.json.Encoder(order="sorted", decimal_format="number").encode
 
 
-def make_definition(type: Any, selector: Any, start_from: Any, limits: Limits) -> Definition:  # noqa: A002 - as in the contract
+def make_definition(type: Any, selector: Any, start_from: Any, limits: Limits) -> Definition:  # noqa: A002 - the public name
     """The normalised definition. A `start_from` of None means "beginning". Raises only InvalidRequest.
 
-    The order of keys, types, tags and `$in` makes no difference, and neither do repetitions in them. 1.0 equals 1, a
-    single event type equals a list with it, and for a single tag it does not matter whether any or all are asked for.
+    The order of keys, types, tags and `$in` makes no difference, and neither do duplicates. 1.0 equals 1, a single
+    event type equals a list of that type, and "any" equals "all" for a single tag.
     """
     if type not in _TYPES:
         raise InvalidRequest(f"type is one of {', '.join(_TYPES)}, not {_describe(type)}", pointer="/type")
@@ -206,7 +206,7 @@ def _check_tags(selector: Any, limits: Limits) -> Any:
 
 
 def _check_payload(selector: Any, limits: Limits) -> Any:
-    """Check a selector for payloads. `encode_value` refuses what is no JSON value, and names its place."""
+    """Check a selector for payloads. `encode_value` refuses anything that is not a JSON value, and reports where it is."""
     if not isinstance(selector, Mapping) or not selector:
         raise InvalidRequest(
             f"selector must be an object with keys of the data, not {_describe(selector)}", pointer=_SELECTOR
@@ -220,13 +220,14 @@ def _check_payload(selector: Any, limits: Limits) -> Any:
     for key in value:
         if key.startswith(OPERATOR_PREFIX):
             raise InvalidRequest(
-                f"{key[:80]!r} must stand at a key of the data", pointer=f"{_SELECTOR}/{escape_key(key)}"
+                f"{key[:80]!r} must be nested under a key of the data",
+                pointer=f"{_SELECTOR}/{escape_key(key)}",
             )
     return _members(value, _SELECTOR)
 
 
 def _check_count(selector: Any, limits: Limits) -> None:
-    """Refuse a selector with more values than the limit of bytes. This also stops at values that contain themselves."""
+    """Refuse a selector that has more values than its size limit has bytes. This also catches cyclic values."""
     left = limits.selector_bytes
     waiting = [selector]
     while waiting:
@@ -294,7 +295,7 @@ def _check_in(value: Any, pointer: str) -> list[Any]:
     if type(value) is not list or not value:
         raise InvalidRequest(f"$in takes a list that is not empty, not {_describe(value)}", pointer=pointer)
     scalars = [_scalar(each, f"{pointer}/{index}") for index, each in enumerate(value)]
-    # Sorted by kind first, because true is not 1 here. Duplicates are removed before, so no two None are compared.
+    # Sorted by kind first, because true is not 1 here. Duplicates are removed first, so None is never compared.
     return [each for _, each in sorted({(_RANKS[type(each)], each) for each in scalars})]
 
 
@@ -302,7 +303,7 @@ _RANKS: dict[type, int] = {type(None): 0, bool: 1, int: 2, float: 2, Decimal: 2,
 
 
 def _scalar(value: Any, pointer: str) -> Any:
-    """A text, number, boolean or null. Equal numbers get the same form."""
+    """Check a string, number, boolean or null. Equal numbers are normalised to the same form."""
     if type(value) not in _RANKS:
         raise InvalidRequest(
             f"it takes a text, number, true, false or null, not {_describe(value)}", pointer=pointer
@@ -327,7 +328,7 @@ def _too_large(limits: Limits) -> InvalidRequest:
 
 
 def _describe(value: Any) -> str:
-    """A short text for a value in an error message. It calls no `repr` that could be long or fail."""
+    """A short description of a value for an error message. It avoids any `repr` that could be long or fail."""
     if value is None or type(value) in (bool, float):
         return repr(value)
     if type(value) is str:

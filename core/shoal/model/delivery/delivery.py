@@ -5,13 +5,17 @@ them for one command. The caller then reports with `confirm` that the command wa
 not or that its outcome is unknown.
 
 A consumer processes the events that it was sent in order. So `ack_timeout_ms` runs only for the event that it is
-working on, and for events that it has skipped. When the timeout is over, other consumers may get that event and those
-sent after it. Until one of them does, the first consumer can still settle or extend the event by its lease.
+working on, and for events that it has skipped. When the timeout expires, other consumers may get that event and those
+sent after it. Until another consumer takes the event, the first consumer can still settle or extend the event by its
+lease.
 
 An event has failed when it was nacked, or when it is delivered again because its consumer was lost or took too long.
 After `max_retries` more failures it is parked. With `ordered`, an event is delivered only when the earlier events of
 its stream are settled, or together with them in one batch. When it fails, the later events of its stream are taken back
 from the consumer; when it is parked, they are parked too.
+
+An event is ready, leased, waiting for a retry, or settling. Only the methods under "transitions" and "replication"
+below change that state, and they also update the window, the ready queues and the consumers' leases.
 """
 
 from __future__ import annotations
@@ -38,16 +42,17 @@ from shoal.model.rows import POSITION, STREAM_ID, VERSION, Row
 from shoal.types import NackAction, SubscriptionOptions
 
 AHEAD_ITEMS: Final = 8_192
-"""How many events may be held beyond those in flight: settled beyond the checkpoint, or ready for other consumers."""
+"""How many events may be tracked besides those in flight: settled beyond the checkpoint, or ready to be leased."""
 
 
 class Delivery:
     """The delivery of a subscription on the leader, from its creation or last reset to the next reset.
 
     `blocked` has the number of parked events for each stream of an ordered subscription. Events up to the position
-    `suspects_through` may have been in flight when this node or an earlier leader ended. Each of them is *suspect*: it
-    may have caused the crash, so its delivery is recorded durably before it is sent. `extended` maps the positions of
-    events that consumers have extended with an earlier leader to the time until which they keep them.
+    `suspects_through` may have been in flight when this node or an earlier leader stopped. Each of them is *suspect*,
+    that is, a possible poison event: it may have caused the crash, so its delivery is recorded durably before it is
+    sent. `extended` maps the positions of events that consumers have extended with an earlier leader to the time until
+    which these events are reserved.
     """
 
     def __init__(
@@ -78,7 +83,7 @@ class Delivery:
         self.delivered = 0
         self.redeliveries = 0
         self.blocked_by_suspect = False
-        """Whether the last `lease` returned nothing because of a suspect event. Reading more events is no use then."""
+        """Whether the last `lease` returned nothing because of a suspect event. Reading more events cannot help."""
         self._term = term
         self._failures = dict(state.attempts)
         self._suspects_through = self._suspect_replays_through = suspects_through
@@ -97,9 +102,10 @@ class Delivery:
         return new
 
     def change(self, options: SubscriptionOptions) -> None:
-        """Use new options. Leases and retry pauses that exist keep their times.
+        """Use new options. Existing leases and retry delays keep their deadlines.
 
-        If `ordered` was switched on, events parked before do not block their streams until the node starts again.
+        If `ordered` was switched on, events that were parked earlier do not block their streams until the node
+        restarts.
         """
         before, self.options = self.options, options
         if before.ordered != options.ordered:
@@ -116,18 +122,12 @@ class Delivery:
         return max(0, self.options.max_in_flight + AHEAD_ITEMS - known)
 
     def ready(self, consumer: str) -> int:
-        """How many events this consumer could get.
-
-        In an ordered stream, events behind one that waits for a retry count too.
-        """
+        """How many events this consumer could get, including those behind an ordered event that waits for a retry."""
         return sum(self._ready_queues.ready(consumer))
 
     @property
     def waits_for_settlement(self) -> bool:
-        """Whether consumers may have to wait until settled events are decided.
-
-        That is so if the window is full, or if events of one stream go to one consumer at a time.
-        """
+        """Whether a full window or a reserved stream may block consumers until settled events are decided."""
         return not self.capacity() or (self._ready_queues.keeps_streams and self.waiting > 0)
 
     @property
@@ -147,13 +147,13 @@ class Delivery:
 
     @property
     def reached(self) -> int:
-        """The position up to which every matching event is settled for good, as far as this node knows."""
+        """The position up to which every matching event is durably settled, as far as this node knows."""
         first = self._window.first()
         return max(self.checkpoint, self.scanned if first is None else first - 1)
 
     @property
     def unreplicated(self) -> int:
-        """Changes that wait to be replicated."""
+        """How many changes wait to be replicated."""
         return len(self._changes)
 
     def advance(self, head: int) -> None:
@@ -175,7 +175,7 @@ class Delivery:
 
     @property
     def is_idle(self) -> bool:
-        """Whether it can be dropped without loss: it has no consumers, unsaved changes, retries or suspect events."""
+        """Whether the delivery can be dropped: it has no consumers, unreplicated changes, retries or suspect events."""
         return not (
             self.consumers.count
             or self._changes
@@ -188,10 +188,7 @@ class Delivery:
     # -- taking events in ------------------------------------------------------------------------
 
     def offer(self, rows: Iterable[Row], scanned: int) -> None:
-        """Add matching events in ascending order.
-
-        All matching events up to position `scanned` have been offered then.
-        """
+        """Add matching events in ascending order. The caller has now offered all matches up to position `scanned`."""
         for row in rows:
             position = row[POSITION]
             if position in self._changes.early:
@@ -248,7 +245,7 @@ class Delivery:
                 self._missed_replays = True
 
     def replay(self) -> None:
-        """Deliver parked events again, also those of streams in which a replayed event was parked once more."""
+        """Deliver parked events again, even in streams where a replayed event was parked again."""
         self.replays_wanted = True
         self._suspect_replays_through = 0
         self._parked.resume()
@@ -345,7 +342,7 @@ class Delivery:
         return Lease(self._term, self.life, item.position, item.attempt)
 
     def return_leases(self, leases: Iterable[Lease]) -> None:
-        """Do what `give_back` does for those of the leases that are still held."""
+        """Call `give_back` for the events whose leases are still held."""
         for lease in leases:
             item = self._window.get(lease.position)
             if item is not None and lease == self.lease_of(item):
@@ -359,7 +356,7 @@ class Delivery:
     def leave(self, consumer: str, now_ms: int, *, lost: bool) -> None:
         """Remove a consumer and make its leased events ready at once.
 
-        If it was `lost`, its first leased event may be the cause, and counts as failed.
+        If the consumer was `lost`, its first leased event may be the cause, and counts as failed.
         """
         self._now_ms = now_ms
         found = [self._window.get(position) for position in self.consumers.leave(consumer)]
@@ -369,27 +366,27 @@ class Delivery:
         self.give_back(items)
 
     def expire(self, now_ms: int) -> list[str]:
-        """End the leases, retry pauses and consumers whose time is over. Returns the names of the removed consumers."""
+        """End expired leases and retry delays, and remove consumers that have timed out. Returns their names."""
         self._now_ms = now_ms
         for item in self._window.overdue(now_ms):
             if item.due_ms > now_ms:
-                continue  # its time was extended when another lease expired
+                continue  # its deadline was extended when another lease expired
             if item.state == WAITING:
                 self._ready_queues.again(item)
             elif item.state == LEASED:
                 self._expire_lease(item)
         gone = self.consumers.timed_out(now_ms, self.options.consumer_timeout_ms)
         for name in gone:
-            self.consumers.leave(name)  # its leases stay until they expire, as it was promised
+            self.consumers.leave(name)  # its leases stay valid until they expire
         return gone
 
     def _expire_lease(self, item: Item) -> None:
-        """End the lease of an event whose timeout is over.
+        """End the lease of an event whose timeout has expired.
 
-        If the consumer has skipped the event, only this lease ends. If it is at the event but has settled or extended
-        others meanwhile, it is alive, and the timeout starts again. Otherwise the consumer may be dead, and others may
-        take everything that it was sent. An event that would be parked by this failure is the exception: it stays
-        leased as long as the consumer may still be working on it.
+        If the consumer has skipped the event, only this lease ends. If the consumer is working on the event but has
+        settled or extended others meanwhile, it is alive, and the timeout starts again. Otherwise the consumer may be
+        dead, and other consumers may take all events that it was sent. An event that would be parked by this failure is
+        the exception: it stays leased as long as the consumer may still be working on it.
         """
         grant = item.grant
         self.last_expired, lapsed = item, [item]
@@ -413,8 +410,8 @@ class Delivery:
     def _note_activity(self, item: Item) -> None:
         """Note that the consumer is alive and has reached this event, because it settles or extends it.
 
-        Its expired leases are renewed for events that no other consumer has taken: it still has them and will process
-        them.
+        Its expired leases are renewed for events that no other consumer has taken: the consumer still has these events
+        and will process them.
         """
         grant = item.grant
         if grant is NOBODY:
@@ -439,7 +436,7 @@ class Delivery:
     def ack(self, leases: Sequence[Lease], now_ms: int, head: int) -> None:
         """Settle leased events, all or none.
 
-        Raises LeaseExpired, InvalidRequest for a lease that was never given, and NoLeader for a lease of a later
+        Raises LeaseExpired, InvalidRequest for a lease that was never issued, and NoLeader for a lease of a later
         leader.
         """
         items, early = self._leased(leases, head)
@@ -497,7 +494,7 @@ class Delivery:
             if action == "skip":
                 self._settle(item)
             elif item.state != state or (item.nacked and action == "retry"):
-                continue  # it failed with an earlier event of its stream, or this call is a repetition
+                continue  # it failed together with an earlier event of its stream, or this call is a retry
             elif action == "park":
                 item.failures += 1
                 self._park_stream_from(item, reason or "parked by its consumer")
@@ -507,10 +504,7 @@ class Delivery:
                 self._fail(item, reason or "nacked by its consumer", pause_ms)
 
     def ack_through(self, position: int) -> None:
-        """Settle all delivered events up to a position.
-
-        Raises InvalidRequest if no event was delivered there or later.
-        """
+        """Settle all delivered events up to a position. Raises InvalidRequest if delivery has not reached it."""
         if position > max(self.checkpoint, self._highest):
             raise InvalidRequest(
                 f"position {position} is beyond the last one that was delivered, {self._highest or 'none'}",
@@ -530,9 +524,9 @@ class Delivery:
         return self._window.get(item.position) is item or item.state == SETTLING
 
     def _leased(self, leases: Sequence[Lease], head: int) -> tuple[list[Item], set[int]]:
-        """The items to settle, and the positions of events leased by an earlier leader that were not read here yet.
+        """The items to settle, and the positions of events leased by an earlier leader that this node has not read yet.
 
-        Events that are settled already are accepted and left out, because the answer to the first call may have been
+        Events that are settled already are accepted and left out, because the response to the first call may have been
         lost.
         """
         held: dict[int, Item] = {}
@@ -540,7 +534,7 @@ class Delivery:
         late: list[Lease] = []
         for lease in leases:
             if lease.term > self._term:
-                raise NoLeader(f"lease {lease.token} is of a later leader; this node leads no more")
+                raise NoLeader(f"lease {lease.token} is of a later leader; this node is no longer the leader")
             if lease.position > head:
                 raise InvalidRequest(f"lease {lease.token} was never given", pointer="leases")
             item = self._window.get(lease.position)
@@ -602,7 +596,7 @@ class Delivery:
                 self._park(item, "behind a parked event of its stream")
 
     def _lease(self, item: Item, grant: Grant) -> None:
-        """Lease a ready event to the consumer of the grant, which processes it after those that it was sent before."""
+        """Lease a ready event to the consumer of the grant, which processes it after the events sent earlier."""
         item.grant, item.state = grant, LEASED
         item.reached = item.nacked = False
         self._ready_queues.lease(item)
@@ -630,7 +624,7 @@ class Delivery:
             self._start_next(item.grant)
 
     def _withdraw(self, item: Item) -> None:
-        """End the event's lease or take it from the ready events. The caller decides what happens to it next."""
+        """End the event's lease or remove it from the ready queues. The caller decides what happens to it next."""
         state, item.state, item.row = item.state, WAITING, None
         if state == LEASED:
             self._unlease(item)
@@ -686,15 +680,14 @@ class Delivery:
         item.state = SETTLING
         self._ready_queues.drop(item, ready=False)
         self._changes.settle(item, READY, 0)
-        # The number of deliveries, if that is higher than that of failures: a later delivery must not repeat an old
-        # lease.
+        # Store the number of deliveries if it exceeds the failures, so that a later delivery gets a new lease.
         attempts = max(item.failures, item.attempt)
         self._changes.park[item.position] = parked(item, reason, failures=attempts, replaying=joins)
         if self.options.ordered:
             self._parked.parked(item, joins=joins)
 
     def _record(self, item: Item, failures: int, reason: str, *, replaying: bool) -> None:
-        """Replicate the number of failures. A parked event with `replaying` false stays parked if the node ends."""
+        """Replicate the number of failures. A parked event with `replaying` false stays parked after a crash."""
         if item.replay:
             self._changes.park[item.position] = parked(item, reason, failures=failures, replaying=replaying)
         else:
@@ -705,7 +698,7 @@ class Delivery:
 
         The first unsettled event holds the checkpoint back, and every settled event after it has to be remembered. So
         the unsettled events are recorded as parked ones that are being delivered again. They keep their leases and
-        retry pauses. Those that were never delivered are removed from the window, and read again when there is room.
+        retry delays. Those that were never delivered are removed from the window, and read again when it has capacity.
         """
         for item in list(self._window.through(through)):
             if item.state == READY and item.attempt == item.failures:
@@ -721,7 +714,8 @@ class Delivery:
     def expect_skipped(self, streams: Mapping[int, str]) -> None:
         """Note the streams, by position, of parked events that a command is about to remove.
 
-        They block their streams until `unparked`, because the command may fail, or be decided after its caller gave up.
+        They block their streams until `unparked`, because the command may fail, or be decided after its caller timed
+        out.
         """
         if self.options.ordered:
             self._parked.skipping.update(streams)
@@ -744,7 +738,7 @@ class Delivery:
     # -- replication -----------------------------------------------------------------------------
 
     def take_settlement(self) -> Settlement:
-        """All changes since the last settlement, to be proposed as one command. The last one must have ended."""
+        """All changes since the last settlement, to be proposed as one command. Only one may be in flight."""
         through = self.scanned if self.is_full else self._changes.overflow_position()
         if through is not None:
             self._pass_unsettled(through)

@@ -1,7 +1,7 @@
 """Lease tokens, each of which identifies one delivery of one event.
 
-A token has the leader's term, the subscription's life, the position and the attempt as hexadecimal numbers. It is not
-secret: access to the subscription is what permits settling its events.
+A token has the leader's term, the subscription's generation (`life`), the position and the attempt as hexadecimal
+numbers. It is not secret: access to the subscription is what permits settling its events.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The streams of an ordered subscription that have parked events, and how many of these are being delivered again."""
+"""The streams of an ordered subscription that have parked events, and how many of those are being replayed."""
 
 from __future__ import annotations
 
@@ -67,11 +67,11 @@ class ParkedStreams:
         self._joined.discard(item.position)
 
     def settled(self, item: Item) -> None:
-        """Remove a replayed event that was settled."""
+        """Stop counting a replayed event that was settled."""
         self._count(item.stream_id, -1, -1)
 
     def skipped(self, stream_id: str) -> None:
-        """Remove a parked event that was not being replayed."""
+        """Stop counting a skipped event that was not being replayed."""
         self._count(stream_id, -1, 0)
         if not self.blocks(stream_id):
             self._stopped.discard(stream_id)

@@ -2,8 +2,8 @@
 
 With strategy `by_stream` or with `ordered`, each stream has a lane of its own. A lane is either in the queue that all
 consumers may take from, or in the queue of the one consumer that has leased events of the stream. So no search ever has
-to skip events that are reserved for others. Otherwise there is a single lane. Events that are delivered again come
-first, the others in the order of their positions.
+to skip events that are reserved for others. Otherwise there is a single lane. Redeliveries come first, followed by the
+other events in the order of their positions.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ ANYBODY: Final = ""
 SPARE_PLACES: Final = 64
 
 Place = tuple[int, int, str]
-"""A lane's place in a queue: 0 if its first event is delivered again, else 1; the event's position; the lane's name."""
+"""A lane's sort key: 0 if its first event is a redelivery, else 1; that event's position; and the lane's name."""
 
 
 class _Lane:
@@ -38,7 +38,7 @@ class _Lane:
         self.size = 0
 
     def first(self, *, in_order: bool = False) -> Item | None:
-        """The first ready item: by position if `in_order`, otherwise one to be delivered again before all others."""
+        """The first ready item: by position if `in_order`, and otherwise with redeliveries first."""
         again, fresh = self._first_again(), None
         if again is None or in_order:
             fresh = self._first_fresh()
@@ -103,7 +103,7 @@ class ReadyQueues:
 
     @property
     def keeps_streams(self) -> bool:
-        """Whether a consumer with an event of a stream may keep the rest of the stream from others."""
+        """Whether leasing an event reserves the rest of its stream for the same consumer."""
         return self._by_stream
 
     def ready(self, consumer: str) -> tuple[int, int]:
@@ -167,7 +167,7 @@ class ReadyQueues:
             del self._lanes[self._name(item)]
 
     def fresh(self, item: Item) -> None:
-        """Add an item that is ready for the first time. These come in the order of their positions."""
+        """Add an item that is ready for the first time. Such items must be added in the order of their positions."""
         lane = self._lane(item)
         lane.fresh.append(item)
         self._count(lane, 1)
@@ -185,7 +185,7 @@ class ReadyQueues:
         self._update_place(item, lane)
 
     def lease(self, item: Item) -> None:
-        """Take out an item that is leased now. Its consumer holds the stream."""
+        """Dequeue an item that has just been leased. Its consumer holds the stream."""
         lane = self._lane(item)
         self._count(lane, -1)
         item.call = self._call
@@ -194,7 +194,7 @@ class ReadyQueues:
             self._update_place(item, lane)
 
     def drop(self, item: Item, *, ready: bool) -> None:
-        """Take out an item that was ready or waiting, and is not leased now."""
+        """Dequeue a ready or waiting item without leasing it."""
         lane = self._lane(item)
         if ready:
             self._count(lane, -1)
@@ -203,20 +203,20 @@ class ReadyQueues:
     def let_pass(self, item: Item) -> None:
         """Note that a leased item is settled, though not durably.
 
-        The next one of its stream may go to the same consumer.
+        The next item of its stream may go to the same consumer.
         """
         if self._ordered:
             self._update_place(item, self._lane(item))
 
     def hold(self, item: Item) -> None:
-        """Count one more item by which the item's consumer holds the stream."""
+        """Increase the number of items that reserve the item's stream for its consumer."""
         if self._by_stream:
             lane = self._lane(item)
             lane.holders[item.consumer] = lane.holders.get(item.consumer, 0) + 1
             self._update_place(item, lane)
 
     def free(self, item: Item) -> None:
-        """Count one item less by which the item's consumer holds the stream."""
+        """Decrease the number of items that reserve the item's stream for its consumer."""
         if self._by_stream:
             lane = self._lane(item)
             lane.holders[item.consumer] -= 1
@@ -293,15 +293,12 @@ class ReadyQueues:
         return lane is not None and lane.home == home and lane.place == place
 
     def _is_next(self, item: Item) -> bool:
-        """Whether the item directly before it in the stream lets it be delivered.
-
-        `_follows` checks the earlier ones.
-        """
+        """Whether the item's direct predecessor in its stream permits delivery. `_follows` checks earlier items."""
         before = item.before
         return before is None or before.state == SETTLING or self._is_leased_in_this_call(before)
 
     def _follows(self, item: Item) -> bool:
-        """Whether all items before it in the stream are settled, or are leased to the same consumer by this call."""
+        """Whether all earlier items of the stream are settled, or are leased to the same consumer by this call."""
         before = item.before
         while before is not None and before.state == SETTLING:
             before = before.before

@@ -6,7 +6,7 @@ one). `matches` tests all of that in one call. Definitions must have been checke
 Data matches a selector for payloads if it has every key of the selector with an equal value. The number 1 equals 1.0,
 but neither true nor "1". Numbers are compared as doubles, unless the number in the selector has more digits than a
 double holds. An object in the selector is matched in the same way against an object in the data, while lists, and
-objects inside them, must be equal as a whole. Texts are ordered by code point, and values of different kinds have no
+objects inside them, must be equal as a whole. Strings are ordered by code point, and values of different kinds have no
 order.
 Every operator except `$exists: false` requires that its key exists.
 """
@@ -51,9 +51,9 @@ _MISSING: Final = _Missing()
 class Selector(msgspec.Struct, frozen=True):
     """A compiled definition. `matches` never raises for a stored row, whatever its payload is.
 
-    `selection` is the part that indexes can decide, and `residual` is the rest, or None. `routes` tells for which new
-    rows `matches` must be called: those whose stream, prefix of the stream id, matching pattern, type or tag is listed,
-    or all if it has "any".
+    `selection` is the part that indexes can decide, and `residual` is the rest, or None. `routes` lists the streams,
+    stream id prefixes, patterns, types or tags for whose new rows `matches` must be called. The route "any" stands for
+    all rows.
     """
 
     matches: RowTest
@@ -123,7 +123,7 @@ def _payload(test: _Test, decode: Callable[[bytes, str | None], Any]) -> Selecto
     def residual(row: Row) -> bool:
         try:
             data = decode(row[DATA], row[CONTENT_TYPE])
-        except MemoryError:  # says nothing about the event, which must not be skipped because of it
+        except MemoryError:  # this is not the event's fault, so the event must not be skipped
             raise
         except Exception:  # noqa: BLE001 - a payload that cannot be decoded is not an object that matches
             return False
@@ -143,7 +143,7 @@ def _all_members(wanted: dict[str, Any]) -> _Test:
         if type(value) is not dict:
             return False
         get = value.get
-        for key, passes in tests:  # noqa: SIM110 - a generator would take as long again as the tests
+        for key, passes in tests:  # noqa: SIM110 - a generator would double the time
             if not passes(get(key, _MISSING)):
                 return False
         return True
@@ -211,7 +211,7 @@ def _one_of(operands: list[Any]) -> _Test:
 def _equal(wanted: Any) -> _Test:
     kind = type(wanted)
     if kind is str:
-        return lambda value: value == wanted  # a value of another kind is never equal to a text
+        return lambda value: value == wanted  # a value of another kind is never equal to a string
     if kind in _NUMBERS:
         return _compared(operator.eq, wanted)
     if kind is list:

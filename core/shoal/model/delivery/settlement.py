@@ -1,4 +1,4 @@
-"""Collects what a delivery has to replicate, and hands it out as one settlement at a time."""
+"""Collects what a delivery has to replicate, and returns these changes as one settlement at a time."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ PASSED: Final = "not settled yet, while much was that comes after it"
 
 
 class Settlement(msgspec.Struct, frozen=True):
-    """The content of a `Settle` command. `before` maps the position of each item to its state and due time before."""
+    """The content of a `Settle` command. `before` has each item's previous state and due time, by position."""
 
     checkpoint: int
     settled: list[int]
@@ -51,7 +51,7 @@ class UnreplicatedChanges:
         self._in_flight: Settlement | None = None
 
     def __len__(self) -> int:
-        """How many changes wait for the next settlement. Of the one being decided, only the `early` positions count."""
+        """How many changes wait for the next settlement. `early` positions also count while they are in flight."""
         return len(self._pending) + len(self.park) + len(self.attempts) + len(self.early)
 
     @property
@@ -85,15 +85,15 @@ class UnreplicatedChanges:
         return position <= self.checkpoint or position in self.settled or position in self.early
 
     def overflow_position(self) -> int | None:
-        """Up to where the checkpoint should pass unsettled events, if too many events are settled beyond it."""
+        """The position to which the checkpoint should be forced, if too many events are settled beyond it."""
         return sorted(self.settled)[len(self.settled) // 2] if len(self.settled) > SETTLED_AHEAD else None
 
     # -- one settlement at a time ----------------------------------------------------------------
 
     def begin(self, checkpoint: int) -> Settlement:
-        """Start a settlement of all changes since the last one, which must have ended."""
+        """Start a settlement of all pending changes. The previous settlement must have ended."""
         if self._in_flight is not None:
-            raise RuntimeError("the settlement before is not decided yet")
+            raise RuntimeError("the previous settlement is not decided yet")
         self._in_flight = Settlement(
             checkpoint,
             sorted(at for at in {*self._pending, *self.early} if at > checkpoint),
@@ -109,7 +109,7 @@ class UnreplicatedChanges:
         """End the current settlement, and apply it to the checkpoint if it was decided."""
         settlement, self._in_flight = self._in_flight, None
         if settlement is None:
-            raise RuntimeError("no settlement is under way")
+            raise RuntimeError("no settlement is in flight")
         if decided:
             self.checkpoint = max(self.checkpoint, settlement.checkpoint)
             self._remember(settlement.settled)
@@ -145,6 +145,6 @@ def expired(leases: Iterable[Lease]) -> LeaseExpired:
     """The error for leases that are no longer held."""
     tokens = [lease.token for lease in leases]
     return LeaseExpired(
-        f"{len(tokens)} of the leases are not held any more; nothing was settled. The events come again",
+        f"{len(tokens)} of the leases are not held any more; nothing was settled. The events will be delivered again",
         leases=tokens,
     )

@@ -1,7 +1,7 @@
 """The window of a subscription: its events that were read and are not durably settled, by position.
 
-It does not know consumers or commands. The order of delivery is in shoal.model.delivery.ready_queues, the rules are in
-shoal.model.delivery.delivery.
+The window knows nothing about consumers or commands. The order of delivery is in shoal.model.delivery.ready_queues, and
+the rules are in shoal.model.delivery.delivery.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ class Grant:
     Later calls have higher numbers. The consumer processes its events in the order in which they were sent. `current`
     is the event that it is working on, as far as is known; `ahead` are those sent after it, some of which may no longer
     be leased. The grant is `late` when the lease of `current` has expired and the consumer has settled nothing since.
-    Other consumers may then take the events in `lapsed`; what they have not taken is leased to this consumer again when
-    it shows a sign of life.
+    Other consumers may then take the events in `lapsed`; the events that they have not taken are leased to this
+    consumer again when it becomes active.
     """
 
     __slots__ = ("ahead", "consumer", "current", "lapsed", "last_seen_ms", "late", "number", "pushed")
@@ -63,18 +63,18 @@ NOBODY: Final = Grant("")
 
 
 class Item:
-    """One event in the window: its place, its state, and its row until it is delivered.
+    """One event in the window: its position, its state, and its row until it is delivered.
 
     `failures` count towards parking. `pending_failure` is the reason for one more failure, which counts when the event
-    is delivered again and not if its consumer settles it before. `attempt` is the number of the last delivery, `grant`
-    the call that received it, and `since` the first attempt of that consumer without another one in between.
+    is delivered again and not if its consumer settles it first. `attempt` is the number of the last delivery, and
+    `grant` is the call that received it. `since` is the first of the consecutive attempts that went to that consumer.
 
-    `reached`: the consumer has come as far as this event. `nacked`: it has nacked it. `taken`: the event was leased
-    from this window. `sent`: it was sent to a consumer at least once. `replay`: it is a parked event that is delivered
-    again, and does not hold back the checkpoint. `stored`: it may be stored as parked although it is no replay.
-    `suspect`: it may have been in flight when a node ended. `queued`: it is in the queue of events to be delivered
-    again. `call`: the number of the `lease` call that took it last. `before` and `after` are its neighbours in the
-    stream if the subscription is ordered.
+    `reached`: the consumer has come as far as this event. `nacked`: the consumer has nacked the event. `taken`: the
+    event was leased from this window. `sent`: it was sent to a consumer at least once. `replay`: it is a parked event
+    that is delivered again, and does not hold back the checkpoint. `stored`: it may be stored as parked although it is
+    not a replay. `suspect`: it may have been in flight when a node crashed, and may be a poison event. `queued`: it is
+    in the queue of events to be delivered again. `call`: the number of the `lease` call that took it last. `before` and
+    `after` are its neighbours in the stream if the subscription is ordered.
     """
 
     __slots__ = (
@@ -143,7 +143,7 @@ class Item:
 
 
 class Window:
-    """Items by position, and the times at which their leases and retry pauses end."""
+    """Items by position, and the times at which their leases and retry delays end."""
 
     def __init__(self) -> None:
         self._items: dict[int, Item] = {}
@@ -163,7 +163,7 @@ class Window:
         return self._items.get(position)
 
     def find(self, events: Collection[tuple[str, int]]) -> dict[tuple[str, int], Item]:
-        """The items of those events, by stream and version, that are here."""
+        """The items of those events, by stream and version, that are in the window."""
         wanted = set(events)
         keyed = (((item.stream_id, item.version), item) for item in self._items.values())
         return {key: item for key, item in keyed if key in wanted}
@@ -196,7 +196,7 @@ class Window:
                 self._chain(item)
 
     def _chain(self, item: Item) -> None:
-        """Link the item at its place among those of its stream. A replay may have to go before items that are there."""
+        """Link the item into its stream's list, by position. A replay may belong before existing items."""
         after: Item | None = None
         before = self._last.get(item.stream_id)
         while before is not None and before.position > item.position:
@@ -253,7 +253,7 @@ class Window:
             heapify(self._due)
 
     def overdue(self, now_ms: int) -> list[Item]:
-        """The items whose lease or retry pause has ended, by position."""
+        """The items whose lease or retry delay has ended, by position."""
         found: dict[int, Item] = {}
         while self._due and self._due[0][0] <= now_ms:
             item = self._due_item(*heappop(self._due))
@@ -262,7 +262,7 @@ class Window:
         return sorted(found.values())
 
     def next_due_ms(self) -> int | None:
-        """The time at which the next lease or retry pause ends."""
+        """The time at which the next lease or retry delay ends."""
         while self._due:
             if self._due_item(*self._due[0]) is not None:
                 return self._due[0][0]

@@ -1,7 +1,7 @@
 """Subscriptions as replicated state, and the decisions of commands that change them. See docs/design/delivery.md.
 
-Each creation and each reset begins a new *life* of the subscription, which has its own number. A lease of an earlier
-life settles nothing.
+Each creation and each reset begins a new *generation* of the subscription. Its number is in the field `life`, which is
+the name that the database uses. A lease of an earlier generation settles nothing.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ from shoal.model.reads.positions import check_reached
 from shoal.types import Beginning, Subscription, SubscriptionOptions
 
 HOLD_MS: Final = 30 * 86_400_000
-"""How long a subscription keeps unsettled events from being removed, unless its options say otherwise."""
+"""How long a subscription keeps unsettled events from being removed, by default."""
 
 
 class SubscriptionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Replicated state of a subscription, without its parked events.
 
     All matching events up to `checkpoint` are settled, and so are those at the positions in `settled`, which are
-    ascending and beyond the checkpoint. `attempts` has (position, failures) of unsettled events. `advanced_us` is the
-    event time at which the subscription last settled something.
+    ascending and beyond the checkpoint. `life` is the number of the generation. `attempts` has (position, failures) of
+    unsettled events. `advanced_us` is the event time at which the subscription last settled something.
     """
 
     name: str
@@ -89,14 +89,14 @@ SubscriptionChange = SubscriptionChanged | SubscriptionDeleted
 
 
 class SubscriptionResult(msgspec.Struct, frozen=True, gc=False):
-    """The answer to a command: the state of the subscription, and whether the command created it."""
+    """The result of a command: the state of the subscription, and whether the command created it."""
 
     state: SubscriptionState
     created: bool = False
 
 
 Outcome = tuple[SubscriptionChange | None, SubscriptionResult]
-"""The change, or None if nothing changes, and the answer."""
+"""The change, or None if nothing changes, and the result."""
 
 
 class Clocked(Protocol):
@@ -118,7 +118,7 @@ def decide_subscription(
 ) -> Outcome:
     """Decide one command. Raises AlreadyExists, NotFound, InvalidRequest."""
     if isinstance(command, Settle | ReplayParked | ExtendLeases):
-        return _go_on(state, _known(view, command.name, command.life), command)
+        return _decide_in_generation(state, _known(view, command.name, command.life), command)
     match command:
         case CreateSubscription():
             return _create(state, view.subscription(command.name), command, clock_us)
@@ -130,10 +130,10 @@ def decide_subscription(
             return _reset(state, _require_current(view, command), command, clock_us)
 
 
-def _go_on(
+def _decide_in_generation(
     state: Clocked, known: SubscriptionState, command: Settle | ReplayParked | ExtendLeases
 ) -> Outcome:
-    """Decide a command that belongs to one life of the subscription."""
+    """Decide a command that belongs to one generation of the subscription."""
     if isinstance(command, Settle):
         return _settle(state, known, command)
     if isinstance(command, ReplayParked):
@@ -172,8 +172,8 @@ def _start(state: Clocked, start_from: Beginning | int, pointer: str) -> int:
     return start_from
 
 
-def _new_life(state: Clocked, clock_us: int) -> int:
-    """The number of a new life: the event time, which is increased so that no two lives have the same number."""
+def _new_generation(state: Clocked, clock_us: int) -> int:
+    """The number of a new generation. It is the event time, increased if necessary to make it unique."""
     state.epoch_us = max(state.epoch_us + 1, clock_us)
     return state.epoch_us
 
@@ -185,7 +185,7 @@ def _create(
         _check_same(known, command)
         return None, SubscriptionResult(known)
     checkpoint = _start(state, command.definition.start_from, "/start_from")
-    life = _new_life(state, clock_us)
+    life = _new_generation(state, clock_us)
     made = SubscriptionState(command.name, life, command.definition, command.options, checkpoint, life, life)
     return SubscriptionChanged(made), SubscriptionResult(made, created=True)
 
@@ -202,13 +202,13 @@ def _check_same(known: SubscriptionState, command: CreateSubscription) -> None:
     ]
     if differs:
         raise AlreadyExists(
-            f"subscription {known.name!r} exists with another {', '.join(differs)}; {_way_out(differs)}",
+            f"subscription {known.name!r} exists with another {', '.join(differs)}; {_remedy(differs)}",
             subscription=known.name,
             differs=differs,
         )
 
 
-def _way_out(differs: list[str]) -> str:
+def _remedy(differs: list[str]) -> str:
     if differs[0] in ("type", "selector"):
         return "choose another name, or delete it first"
     if differs == ["start_from"]:
@@ -230,7 +230,7 @@ def _delete(known: SubscriptionState, command: DeleteSubscription) -> Outcome:
 
 def _reset(state: Clocked, known: SubscriptionState, command: ResetSubscription, clock_us: int) -> Outcome:
     to = _start(state, command.to, "/to")
-    life = _new_life(state, clock_us)
+    life = _new_generation(state, clock_us)
     changed = msgspec.structs.replace(
         known, life=life, checkpoint=to, advanced_us=life, settled=(), attempts=()
     )
@@ -262,8 +262,8 @@ def _settle(state: Clocked, known: SubscriptionState, command: Settle) -> Outcom
 def holds(state: SubscriptionState, epoch_us: int) -> bool:
     """Whether the subscription keeps all events that it has not settled from being removed, at the time `epoch_us`.
 
-    A subscription that has settled nothing for longer than its `retention_hold_max_ms` keeps only events younger than
-    that.
+    A subscription that has settled nothing for longer than its `retention_hold_max_ms` protects only the events that
+    are younger than that limit.
     """
     return epoch_us - state.advanced_us <= hold_ms(state) * 1_000
 

@@ -23,10 +23,10 @@ LARGEST_BATCH = 1_000
 WAITING_ACKS = 256
 ACK_AFTER_MS = 100
 
-Endure = Callable[[ShoalError | None], Awaitable[None]]
-"""Called with an error that may be temporary, it waits before the next attempt. Called with None after a success."""
-Attend = Callable[[str, str], Coroutine[Any, Any, None]]
-"""Signals to the board that a consumer is alive, until it is cancelled. Gets the names of subscription and consumer."""
+OnAttempt = Callable[[ShoalError | None], Awaitable[None]]
+"""Waits before the next attempt after an error that may be temporary. It is called with None after a success."""
+KeepAlive = Callable[[str, str], Coroutine[Any, Any, None]]
+"""Sends keep-alives to the node until it is cancelled. Its arguments are the names of the subscription and consumer."""
 T = TypeVar("T")
 _LEFT = "this consumer was left; call subscribe for another"
 
@@ -47,24 +47,24 @@ class Pace:
         self.least = least
         self.count = min(FIRST_BATCH, self._most)
         self._fetched_ms = 0
-        self._heard_ms = 0
+        self._renewed_ms = 0
         self._got = 0
 
     def fetched(self, got: int, now_ms: int) -> None:
         """Note that `got` events were leased at `now_ms`."""
         self._got, self._fetched_ms = got, now_ms
-        self.heard(now_ms)
+        self.renewed(now_ms)
 
-    def heard(self, now_ms: int) -> None:
+    def renewed(self, now_ms: int) -> None:
         """Note that the store has settled or extended leases, which restarts the timeout of the remaining events."""
-        self._heard_ms = now_ms
+        self._renewed_ms = now_ms
 
     def run_out(self, now_ms: int) -> bool:
-        """Whether the remaining leases may have expired, so that others may have the events."""
-        return now_ms - self._heard_ms >= self._lease_ms
+        """Whether the remaining leases may have expired, so that other consumers may have the events."""
+        return now_ms - self._renewed_ms >= self._lease_ms
 
     def consumed(self, now_ms: int) -> None:
-        """Adapt the batch size, because the last batch is processed. A small batch that took long is scaled up."""
+        """Adapt the batch size after a batch has been processed. The time of a partial batch is extrapolated."""
         if not self._got:
             return
         took_ms = now_ms - self._fetched_ms
@@ -103,7 +103,7 @@ class Acks:
     async def flush(self) -> None:
         """Send all waiting acks.
 
-        If some leases have expired, settles the others and then raises LeaseExpired for these.
+        If some leases have expired, settles the others and then raises LeaseExpired for the expired ones.
         """
         async with self._sending:
             while leases := list(self._waiting):
@@ -112,7 +112,7 @@ class Acks:
             dead, self._dead = self._dead, []
         if dead:
             raise LeaseExpired(
-                f"{len(dead)} acked events were not leased any more, and come again", leases=dead
+                f"{len(dead)} acked events were not leased any more, and will be delivered again", leases=dead
             )
 
     async def _send(self, leases: list[str]) -> None:
@@ -134,8 +134,8 @@ class PullingConsumer(Consumer):
     """Implements `shoal.store.api.Consumer`. One task may iterate, and any task may ack.
 
     Errors of the store are raised unchanged, and iterating can continue after them: events that were leased and not
-    yielded stay in the buffer or are delivered again. With `endure`, temporary errors are not raised, and calls are
-    repeated until the board is back. `attend` runs while the consumer is entered. Wrong use raises RuntimeError:
+    yielded stay in the buffer or are delivered again. With `on_attempt`, temporary errors are not raised, and calls are
+    retried until the node responds. `keep_alive` runs during the `async with` block. Wrong use raises RuntimeError:
     entering twice, iterating outside of `async with`, or iterating in two tasks.
     """
 
@@ -148,8 +148,8 @@ class PullingConsumer(Consumer):
         *,
         store_id: str,
         now_ms: Callable[[], int],
-        endure: Endure | None = None,
-        attend: Attend | None = None,
+        on_attempt: OnAttempt | None = None,
+        keep_alive: KeepAlive | None = None,
     ) -> None:
         self.name = name
         self.consumer = consumer
@@ -159,9 +159,9 @@ class PullingConsumer(Consumer):
         self._now_ms = now_ms
         self._options = SubscriptionOptions()
         self._pace = Pace(self._options)
-        self._endure = endure
-        self._attend = attend
-        self._attending: asyncio.Task[None] | None = None
+        self._on_attempt = on_attempt
+        self._keep_alive = keep_alive
+        self._keep_alive_task: asyncio.Task[None] | None = None
         self._acks = Acks(self._ack_leases, now_ms)
         self._state: Literal["new", "entered", "left"] = "new"
         self._iterating = False
@@ -182,9 +182,9 @@ class PullingConsumer(Consumer):
         self._options = (await self._create()).options
         self._pace = Pace(self._options)
         self._state = "entered"
-        if self._attend is not None:
-            attending = self._attend(self.name, self.consumer)
-            self._attending = asyncio.create_task(attending, name=f"attend {self.name}")
+        if self._keep_alive is not None:
+            sending = self._keep_alive(self.name, self.consumer)
+            self._keep_alive_task = asyncio.create_task(sending, name=f"keep-alive {self.name}")
         return self
 
     async def __aexit__(self, *exc: object) -> None:
@@ -216,10 +216,10 @@ class PullingConsumer(Consumer):
                 try:
                     await _unless_gone(self._subscriptions.leave(self.name, self.consumer))
                 finally:
-                    # Last, because without it the board counts the consumer as lost.
-                    if self._attending is not None:
-                        self._attending.cancel()
-                        await asyncio.gather(self._attending, return_exceptions=True)
+                    # This comes last, because the node counts a consumer without keep-alives as lost.
+                    if self._keep_alive_task is not None:
+                        self._keep_alive_task.cancel()
+                        await asyncio.gather(self._keep_alive_task, return_exceptions=True)
 
     # -- iterating -------------------------------------------------------------------------------
 
@@ -255,7 +255,7 @@ class PullingConsumer(Consumer):
             try:
                 lost = await self.keep(leases)
             except NotFound:
-                # An older board has no route for this; or the subscription is gone, which the next pull will report.
+                # Either an older node lacks this route, or the subscription is gone, which the next pull reports.
                 lost = set(leases)
             self._buffer = deque(event for event in self._buffer if event.lease not in lost)
         while not self._buffer:
@@ -272,7 +272,7 @@ class PullingConsumer(Consumer):
             self._pulling = asyncio.create_task(self._pull(), name=f"pull {self.name}")
         await asyncio.wait([self._pulling])
         done, self._pulling = self._pulling, None
-        if done.cancelled():  # by another task that has left the consumer
+        if done.cancelled():  # another task has closed the consumer
             raise RuntimeError(_LEFT)
         events, fetched_ms = done.result()
         if events:
@@ -283,25 +283,25 @@ class PullingConsumer(Consumer):
 
     async def _pull(self) -> tuple[list[Delivered], int]:
         pull = partial(self._subscriptions.pull, self.name, self._pace.count, WAIT_MS, self.consumer)
-        return await self._through(pull), self._now_ms()
+        return await self._retrying(pull), self._now_ms()
 
-    async def _through(self, call: Callable[[], Awaitable[T]]) -> T:
-        """Make a call and repeat it while errors are temporary. When the consumer is being left, try only once."""
+    async def _retrying(self, call: Callable[[], Awaitable[T]]) -> T:
+        """Make a call and retry it while errors are temporary. While the consumer is closing, try only once."""
         while True:
             try:
                 result = await call()
             except ShoalError as error:
-                if self._endure is None or not error.retryable or self._state == "left":
+                if self._on_attempt is None or not error.retryable or self._state == "left":
                     raise
-                await self._endure(error)
+                await self._on_attempt(error)
             else:
-                if self._endure is not None:
-                    await self._endure(None)
+                if self._on_attempt is not None:
+                    await self._on_attempt(None)
                 return result
 
     async def _ack_leases(self, leases: list[str]) -> int:
-        checkpoint = await self._through(partial(self._subscriptions.ack_leases, self.name, leases))
-        self._pace.heard(self._now_ms())
+        checkpoint = await self._retrying(partial(self._subscriptions.ack_leases, self.name, leases))
+        self._pace.renewed(self._now_ms())
         return checkpoint
 
     # -- settling --------------------------------------------------------------------------------
@@ -311,8 +311,8 @@ class PullingConsumer(Consumer):
         self._check_not_left()
         self._handed = None
         self._acks.add(event.lease)
-        # A redelivered event may crash the consumer, so the acks of earlier events must be sent before. And while a
-        # pull is waiting, the next ack may be far away.
+        # A redelivered event may crash the consumer, so the acks of earlier events must be sent first. And while a
+        # pull is waiting, the next ack may not come for a long time.
         if (
             event.attempt > 1
             or event.lease == self._last_lease
@@ -332,7 +332,7 @@ class PullingConsumer(Consumer):
             await self.flush()
         except LeaseExpired as error:
             expired = error
-        await self._through(
+        await self._retrying(
             partial(self._subscriptions.nack, self.name, [event.lease], action, delay_ms, reason)
         )
         if expired is not None:
@@ -347,21 +347,21 @@ class PullingConsumer(Consumer):
 
     @property
     def is_overdue(self) -> bool:
-        """Whether the leases may have expired, because the store has received no sign of life in time."""
+        """Whether the leases may have expired, because the store has received no ack or extension in time."""
         return self._pace.run_out(self._now_ms())
 
     async def keep(self, leases: Sequence[str]) -> set[str]:
-        """Extend leases. Returns those that have expired and whose events others have."""
+        """Extend leases. Returns those that have expired and whose events other consumers have."""
         kept, lost = list(leases), set[str]()
         while kept:
             try:
-                await self._through(partial(self._subscriptions.extend, self.name, kept))
+                await self._retrying(partial(self._subscriptions.extend, self.name, kept))
             except LeaseExpired as error:
                 lost |= set(error.facts.get("leases") or kept)
                 kept = [lease for lease in kept if lease not in lost]
             else:
                 break
-        self._pace.heard(self._now_ms())
+        self._pace.renewed(self._now_ms())
         return lost
 
     async def flush(self) -> None:
@@ -383,7 +383,7 @@ class PullingConsumer(Consumer):
             pool = Pool(self, handler, self._options, max_work_ms, self._now_ms, self._store_id)
             self._pace.least = self._options.pool_size
             while True:
-                # Others have these events already, and no caller waits for the acks.
+                # Other consumers already have these events, and no caller waits for the acks.
                 with suppress(LeaseExpired):
                     await self._fill()
                 events = list(self._buffer)

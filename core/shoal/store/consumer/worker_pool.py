@@ -18,7 +18,7 @@ from shoal.types import Delivered, SubscriptionOptions
 
 REASON_BYTES = 1_000
 EXTENSIONS = 3
-"""How often an event is extended within one `ack_timeout_ms`, so that a lost answer does no harm."""
+"""How often an event is extended within one `ack_timeout_ms`, so that a lost response does no harm."""
 
 _log = logging.getLogger(__name__)
 
@@ -32,7 +32,7 @@ class Settler(Protocol):
 
     @property
     def is_overdue(self) -> bool:
-        """Whether the leases may have expired, because the store has received no sign of life in time."""
+        """Whether the leases may have expired, because the store has received no ack or extension in time."""
 
     async def ack(self, event: Delivered) -> None: ...
     async def nack(self, event: Delivered, *, reason: str) -> None: ...
@@ -55,7 +55,7 @@ class Pool:
 
     After a failure, the worker continues with later events of the stream. In an `ordered` subscription it skips them,
     because they are delivered again after the failed one. If a worker has been processing one event for longer than
-    `max_work_ms`, its events are no longer extended, so that a handler that hangs does not keep them for ever.
+    `max_work_ms`, its events are no longer extended, so that a handler that hangs does not keep them indefinitely.
     """
 
     def __init__(
@@ -122,7 +122,7 @@ class Pool:
             worker.since_ms = self._now_ms()
             if self._settler.is_overdue:  # a handler hangs or has blocked the event loop
                 await self._extend()
-            # Others have the event; or the store took it back because an earlier one of its stream has failed.
+            # Another consumer has the event, or the store took it back because an earlier event of its stream failed.
             passed = event.lease in self._lost or event.stream_id in held
             if not passed and not await self._handle(event) and self._options.ordered:
                 held.add(event.stream_id)
@@ -167,7 +167,7 @@ class Pool:
         except LeaseExpired:
             _log.warning(
                 "subscription %r: others have events that were handled here, %s@%d or one before it. If handlers need "
-                "longer than max_work_ms, %d ms, raise that; if it blocks the event loop, use asyncio.to_thread",
+                "longer than max_work_ms, %d ms, raise it; if they block the event loop, use asyncio.to_thread",
                 *(self._settler.name, escape_controls(event.stream_id), event.version, self._max_work_ms),
             )
 

@@ -1,5 +1,5 @@
 """The path of a write.
 
-This covers commands are queued, forwarded to the leader or proposed in a log entry, and decided in log order.
+Commands are queued, forwarded to the leader or proposed in a log entry, and decided in log order.
 `sequencer` drives the steps, and `context` is how the other parts of a store submit commands.
 """

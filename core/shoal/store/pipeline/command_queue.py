@@ -1,6 +1,6 @@
-"""The commands that the sequencer has accepted and that are in no entry yet.
+"""The commands that the sequencer has accepted and has not put into a log entry yet.
 
-A leader takes them from here for its next entry, and a follower passes them on to the leader.
+A leader takes these commands for its next entry, and a follower forwards them to the leader.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from shoal.store.pipeline.forwarding import Forwarding, Refused
 from shoal.store.pipeline.lanes import Lanes, Pending
 
 SWEEP_MS = 50
-"""How often deadlines are checked, and commands that could not be passed on are tried again."""
+"""How often deadlines are checked, and commands that could not be forwarded are tried again."""
 
 _LEADER_ONLY = (Settle,)
 """Commands about the leader's own deliveries. They mean nothing to another leader."""
 
 
 class CommandQueue:
-    """Holds commands until they are in an entry or too late. `wake` asks the sequencer to call `take` soon."""
+    """Holds commands until they are proposed or time out. `wake` asks the sequencer to call `take` soon."""
 
     def __init__(
         self,
@@ -69,11 +69,11 @@ class CommandQueue:
         self._wake()
 
     def take(self) -> list[Pending]:
-        """Take commands for the next entry. A follower passes them on to the leader instead, and returns none."""
+        """Take commands for the next entry. A follower forwards them to the leader instead, and returns none."""
         consensus = self._consensus
         if consensus.serves:
             taken, term = self.lanes.take(self._conditions.is_current), consensus.term
-            # Commands that a follower passed on in an earlier term are dropped, because it will repeat them if needed.
+            # Commands that a follower forwarded in an earlier term are dropped, because the follower will resend them.
             return [pending for pending in taken if pending.origin is None or pending.origin.term == term]
         leader = consensus.leader if consensus.role != "leader" else None  # a new leader waits
         if leader is not None and self._forwarding.may_forward(consensus.term):
@@ -83,7 +83,7 @@ class CommandQueue:
         return []
 
     def _own_only(self, batch: list[Pending]) -> list[Pending]:
-        """The commands that were given to this node and may be passed on to another."""
+        """The commands that were submitted on this node and may be forwarded."""
         for pending in batch:
             if isinstance(pending.command, _LEADER_ONLY):
                 pending.fail(NoLeader("this node no longer leads"))
@@ -98,35 +98,35 @@ class CommandQueue:
             self._wake()  # there were more than fit in one entry
 
     def receive_refusal(self, refused: Refused) -> None:
-        """Response a command that the leader has refused, or queue it again for the next leader."""
+        """Fail a command that the leader has refused, or queue it again for the next leader."""
         pending = self._forwarding.refused(refused)
         if pending is not None:
             self.lanes.put_back([pending])
             self._loop.call_later(SWEEP_MS / 1_000, self._wake)
 
     def retry(self, now: int) -> None:
-        """Repeat commands that may not have reached the leader, and have queued ones taken."""
+        """Resend commands that may not have reached the leader, and wake the sequencer if commands are queued."""
         if self._consensus.leader is not None:
             self._forwarding.resend(self._consensus.leader, self._consensus.term, now)
         if self.lanes.waiting:
             self._wake()  # commands that blocked the others may have expired
 
     def expire(self, now: float) -> None:
-        """Response commands whose deadline was before `now`. Those that were passed on may still be applied."""
+        """Fail commands whose deadline was before `now`. Those that were forwarded may still be applied."""
         self._forwarding.expire(now, unknown_outcome)
         self.lanes.expire(now, self._late)
 
     def _late(self) -> ShoalError:
         if self._consensus.serves or self._consensus.leader is not None:
             return Timeout("the store was too busy to take the command in time")
-        return NoLeader("no leader was elected in time: too few boards of the cluster can reach each other")
+        return NoLeader("no leader was elected in time: too few nodes of the cluster can reach each other")
 
     def fail_all(self, error: BaseException) -> None:
-        """Response all commands with an error, because the storage has failed."""
+        """Fail all commands, because the storage has failed."""
         self._forwarding.fail_all(lambda: Timeout(f"the storage failed: {error}", outcome="unknown"))
         self.lanes.fail_all(ShuttingDown(f"the storage failed: {error}"))
 
 
 def unknown_outcome() -> ShoalError:
-    """The error for a command that is too late and may still be applied."""
-    return Timeout("neither the disk nor a quorum of boards answered in time", outcome="unknown")
+    """The error for a command that has timed out and may still be applied."""
+    return Timeout("neither the disk nor a quorum of nodes responded in time", outcome="unknown")

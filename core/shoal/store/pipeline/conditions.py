@@ -1,6 +1,6 @@
 """Looks up conditions in the database before their appends are proposed, so that no search delays a log entry.
 
-If the search finds nothing up to a position, no match can appear there later: each position is given only once, and
+If the search finds nothing up to a position, no match can appear there later: each position is assigned only once, and
 deletes only hide events. So the proposed condition begins after that position, and only newer events remain to be
 checked, in memory. This also keeps replay fast. If the search finds a match, the match counts unless a delete hides it
 before the append is decided.
@@ -25,16 +25,16 @@ from shoal.types import Condition
 
 RETRY_S = 0.01
 DECIDE_MS = 5_000
-"""How long a condition with a position that is unknown here waits until committed entries have been decided."""
+"""How long a condition waits for committed entries to be decided, if this node has not reached its position."""
 _NO_STORE = -1
 
 _log = logging.getLogger(__name__)
 
 
 class Conditions:
-    """Searches matches for appends in `lanes`. `wake` is called when an append is queued or answered.
+    """Evaluates the conditions of appends in `lanes`. `wake` is called when an append is queued or has failed.
 
-    `until_applied` waits until an entry is applied, for a number of milliseconds at most. Only the proposing node
+    `until_applied` waits until an entry is applied, with a timeout in milliseconds. Only the proposing node
     searches, because on a follower the store may have been dropped and created again by the time of the proposal.
     """
 
@@ -94,12 +94,12 @@ class Conditions:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-        def answered(_future: asyncio.Future[Any]) -> None:
+        def on_done(_future: asyncio.Future[Any]) -> None:
             self._lanes.drop(pending)
             if task.cancel():  # the caller has stopped waiting
                 self._wake()
 
-        pending.future.add_done_callback(answered)
+        pending.future.add_done_callback(on_done)
 
     async def _look_up(self, pending: Pending) -> None:
         try:
@@ -119,11 +119,11 @@ class Conditions:
         command, condition = pending.command, _condition(pending)
         memory = self._stores.get(command.store)
         if memory is not None and condition.after > memory.state.position:
-            # A follower may have decided an entry, and leaders clients its position, before this leader has decided it.
+            # A follower may have decided an entry, and returned its position to clients, before this leader has decided it.
             index = await self._consensus.read_index(confirmed=True)
             await self._until_applied(index, DECIDE_MS)
             memory = self._stores.get(command.store)
-        if memory is None:  # the store was dropped, and the append was answered
+        if memory is None:  # the store was dropped, and the append has already failed
             return
         check_reached(condition.after, memory.state.position, "/condition/after")
         checked = pending.checked
@@ -148,7 +148,7 @@ def proposed_command(pending: Pending) -> Command:
 
 
 async def look_up(stores: Mapping[str, StoreMemory], fetcher: Fetcher, command: Append) -> Checked | None:
-    """Search matches for the condition of a committed append. The result is needed, so this retries without limit."""
+    """Search for a match of a committed append's condition. The result is required, so this retries indefinitely."""
     condition = command.condition
     while condition is not None and (memory := stores.get(command.store)) is not None:
         if condition.after >= memory.base:

@@ -34,11 +34,11 @@ class Leadership(Protocol):
 
     @property
     def feature_level(self) -> int:
-        """The feature level that will be in force for commands proposed now."""
+        """The feature level that will apply to commands proposed now."""
 
     @property
     def has_others(self) -> bool:
-        """Whether another board could become the leader."""
+        """Whether another node could become the leader."""
 
     @property
     def serves(self) -> bool:
@@ -100,11 +100,11 @@ class StoreContext:
         self.history = history
         """Returns the id of the history that the store's positions belong to."""
         self.clock_state = clock_state
-        """Reads the board's clock, and says how far it is trusted."""
+        """Returns the node's clock reading and how far it is trusted."""
         self.folds = Turns(
             "aggregates", running=CONCURRENT_FOLDS, waiting=WAITING_FOLDS, timeout_ms=timeout_ms
         )
-        """An aggregate takes a turn for each page, so few pages are in memory and long ones let short ones pass."""
+        """An aggregate takes a slot for each page. This limits memory, and lets short aggregates overtake long ones."""
         self.timeout_ms = timeout_ms
         self._partitions = writer_partitions
         self._queue_limit = queue_limit
@@ -170,9 +170,9 @@ class StoreContext:
     async def read_barrier(self, consistency: Consistency | None) -> None:
         """Wait until this node has applied what a read of this consistency must see.
 
-        For `local` that is nothing. For `leader` it is everything that the leader knows to be committed. For
-        `linearizable`, which None stands for, a quorum must also confirm the leader, because one that was cut off may
-        not know that another was elected. Raises NoLeader, Timeout and InvalidRequest.
+        A `local` read waits for nothing. A `leader` read waits for everything that the leader knows to be committed.
+        For `linearizable` (or None), a quorum must also confirm the leader, because a partitioned leader may not know
+        that it has been replaced. Raises NoLeader, Timeout and InvalidRequest.
         """
         if self._needs_no_barrier(consistency):
             return
@@ -187,9 +187,9 @@ class StoreContext:
     ) -> T:
         """Make a read with the given consistency. Raises the errors of `read_barrier` and of `read`.
 
-        The read is made while the leader and the quorum are asked. Its result is used if no more entries had to be
-        applied. If the last read had to wait for entries, this one waits before it reads, so that it does not read
-        twice. So does a read from memory, which takes no time.
+        The read runs concurrently with the request for the read index, and its result is used if no more entries had to
+        be applied. If the previous read had to wait for entries, this read waits first, to avoid reading twice. A read
+        from memory also waits first, because running it concurrently would save no time.
         """
         if self._needs_no_barrier(consistency):
             return await read()
@@ -215,7 +215,7 @@ class StoreContext:
     def _needs_no_barrier(self, consistency: Consistency | None) -> bool:
         """Whether a read can begin without waiting.
 
-        Raises InvalidRequest, and the error of `over` for a closed store.
+        Raises InvalidRequest, and `closed_error()` if the store is closed.
         """
         self._require_open()
         if consistency is not None and consistency not in _CONSISTENCIES:
@@ -229,7 +229,7 @@ class StoreContext:
         return trusted and self.leadership.has_decided_all
 
     async def _read_index(self, consistency: Consistency | None, deadline_ms: int) -> int:
-        """Ask for the read index, and repeat that while there is no leader.
+        """Request the read index, and retry while there is no leader.
 
         Raises NoLeader and errors of `require_leader`.
         """
@@ -249,7 +249,7 @@ class StoreContext:
         """
         if history == self.history():
             return
-        # This board may be behind the one that the client asked before.
+        # This node may be behind the node that the client asked before.
         await self.read_barrier("linearizable")
         self._require_open()
         if history != self.history():
@@ -258,7 +258,7 @@ class StoreContext:
     async def require_reached(self, position: int, pointer: str) -> None:
         """Raise InvalidRequest for a position that the store has not reached. Raises the errors of `read_barrier`."""
         if position > self.memory.state.position:
-            # This board may be behind the one that returned the position.
+            # This node may be behind the node that returned the position.
             await self.read_barrier("linearizable")
             check_reached(position, self.memory.state.position, pointer)
 
@@ -266,7 +266,7 @@ class StoreContext:
         self._moved.set()
 
     async def wait_beyond(self, position: int, deletes: int | None = None) -> None:
-        """Wait until the head is past `position`, or until there were more than `deletes` deletes (None: any change).
+        """Wait until the head is past `position`, or, if `deletes` is given, until there are more deletes than that.
 
         Raises the errors of `memory` if the store closes or is dropped.
         """
@@ -283,7 +283,7 @@ class StoreContext:
             raise Timeout(f"position {position} was not reached in {timeout_ms} ms") from error
 
     def inherited(self) -> None:
-        """Called in a forked child process. See shoal.base.processes."""
+        """Mark the store as unusable. This is called in a forked child process (shoal.base.processes)."""
         self._closed = self.is_inherited = True
 
     def close(self, *, dropped: bool = False) -> None:

@@ -61,7 +61,7 @@ class Counters(msgspec.Struct):
 
 
 class Decidable(msgspec.Struct, gc=False, eq=False):
-    """An entry with what its decision needs. `futures` has those of local callers, by command; `size` is in bytes."""
+    """An entry and the inputs of its decision. `futures` has one item per command, which is set for local callers."""
 
     proposal: Proposal
     size: int
@@ -137,14 +137,11 @@ class Decider:
         self.applied_index = 0
         self.applied_term = 0
         self.level = FIRST_LEVEL
-        """The feature level in force for the next entry."""
+        """The feature level that applies to the next entry."""
         self.digested_index = 0
-        """The last entry whose state was compared with the leader's, or the first entry if there was none yet."""
+        """The last entry whose state was compared with the leader's, or the entry at which this node started."""
         self.time_us = 0
-        """When the last entry was proposed, as far as is known.
-
-        Before the first entry, when the last event happened.
-        """
+        """When the last entry was proposed. Until the first entry is decided, this is the time of the last event."""
         self.committed: tuple[int, dict[str, int]] | None = None
         """The last entry that is in the database, and the positions of the stores at that entry."""
 
@@ -156,9 +153,9 @@ class Decider:
         self.level = level
 
     def forget(self) -> None:
-        """Free memory for what is in the database.
+        """Free the memory of everything that the database has committed.
 
-        Must not be called between the read set of an entry and its decision.
+        This must not be called between fetching the read set of an entry and deciding the entry.
         """
         for memory in self.stores.values():
             memory.trim()
@@ -197,7 +194,7 @@ class Decider:
     def decide(
         self, proposed: Proposed, entry: Decidable, fetched: Mapping[str, ReadSet], *, own: bool = False
     ) -> None:
-        """Decide the commands of an entry in order, and answer the local callers. Raises StateDiverged."""
+        """Decide the commands of an entry in order, and respond to the local callers. Raises StateDiverged."""
         proposal = entry.proposal
         if proposal.digest is not None and proposal.digest.index == self.applied_index:
             if not own:
@@ -306,9 +303,9 @@ class Decider:
         """Give the decided entries to the writer thread.
 
         This happens after the next proposal, so that the writer works while the disk syncs, and not while callers
-        process their responses. Many small entries are given together: waking the writer for each of them cost a single
-        caller a fifth of its latency, and inserting rows by the hundred takes a quarter of the time for each. It must
-        be called before reading on the writer's connection.
+        process their responses. Small entries are flushed in batches: waking the writer for each of them cost a single
+        caller a fifth of its latency, and inserting rows by the hundred takes a quarter of the time per row. This
+        method must be called before reading on the writer's connection.
         """
         if self._decided:
             self._applier.apply(self._decided)

@@ -1,12 +1,12 @@
-"""Passes commands from a follower to the leader. The follower responses its callers when it applies the entries itself.
+"""Forwards commands from a follower to the leader. The follower responds to its callers when it applies the entries.
 
-The leader puts each command into an entry together with its origin. The follower that finds its own id there responses
-the caller. So no message is needed for the answer, and a client can read its own write where it wrote. No command is
-applied twice, for two reasons:
+The leader puts each command into an entry together with its origin. The follower that finds its own id there responds
+to the caller. So the leader sends no response message, and a client can read its own write on the node that it wrote
+to. No command is applied twice, for two reasons:
 
 - A leader accepts commands only for its own term, and remembers which of them it has accepted.
-- When an entry of a later term is applied, no command from an earlier term can follow. So commands that were passed on
-in an earlier term and are not answered were *not* applied, and can be passed on again.
+- When an entry of a later term is applied, no command from an earlier term can follow. So commands that were forwarded
+in an earlier term and are still waiting were *not* applied, and can be forwarded again.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ from shoal.store.pipeline.lanes import ForwardedFrom, Pending
 
 RESEND_MS = 500
 SLICE_BYTES = 1024 * 1024
-"""How much is sent again in one message, because the size of messages is limited."""
+"""How many bytes are resent in one message, because the size of messages is limited."""
 WAITING_MAX = 8_192
 WAITING_BYTES = 16 * 1024 * 1024
 """The limits for commands that wait for the leader. A single larger command is allowed. Others stay in their lanes."""
 INSTANCES_MAX = 64
 TAKEN_MAX = 100_000
-"""How many command numbers a leader remembers for one run of a follower. More cannot be waiting at once."""
+"""How many command numbers a leader remembers per follower process. No more than that can be waiting at once."""
 
 
 class ForwardedCommand(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -60,12 +60,12 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False, fo
 
     term: int
     instance: int
-    """Identifies one run of the follower's process. Its command numbers do not overlap with those of earlier runs."""
+    """Identifies the follower's process instance. Its command numbers do not overlap with those of earlier ones."""
     items: bytes
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False, forbid_unknown_fields=True):
-    """Says that the leader refused a command, and will not accept it in `term`."""
+    """Reports that the leader refused a command, and will not accept it in `term`."""
 
     term: int
     number: int
@@ -83,7 +83,7 @@ _RETRIED = (NoLeader, ShuttingDown)
 
 
 class _Sent(msgspec.Struct, gc=False, eq=False):
-    """A command that was passed on: in which term, and when it was sent last (monotonic time)."""
+    """A command that was forwarded: in which term, and when it was sent last (monotonic time)."""
 
     pending: Pending
     term: int
@@ -91,7 +91,7 @@ class _Sent(msgspec.Struct, gc=False, eq=False):
 
 
 class Forwarding:
-    """The commands that this node has passed on. Their numbers must not have been used by earlier runs of the node."""
+    """The commands that this node has forwarded. Their numbers must be unique across restarts."""
 
     def __init__(self, node_id: str, first_number: int, send: Callable[[str, Any], bool]) -> None:
         self._node_id = node_id
@@ -103,7 +103,7 @@ class Forwarding:
 
     @property
     def waiting(self) -> int:
-        """How many commands wait for their answer."""
+        """How many commands wait for their result."""
         return len(self._sent)
 
     @property
@@ -120,7 +120,7 @@ class Forwarding:
         return not self.full and (oldest is None or oldest.term == term)
 
     def connection_broke(self) -> None:
-        """Send everything again before new commands, because it may be lost. This keeps the order of commands."""
+        """Resend all waiting commands before any new one, because they may be lost. This preserves their order."""
         self._lost = True
 
     def forward(self, batch: Sequence[Pending], leader: str, term: int, now_ms: int) -> bool:
@@ -141,10 +141,7 @@ class Forwarding:
         return pending
 
     def resend(self, leader: str, term: int, now_ms: int) -> bool:
-        """Repeat commands that may be lost; the leader accepts each only once.
-
-        Returns false if they could not be sent.
-        """
+        """Resend commands that may be lost; the leader accepts each only once. Returns false if sending failed."""
         late_ms = now_ms - RESEND_MS
         due = [
             (number, sent)
@@ -167,7 +164,7 @@ class Forwarding:
         return Forward(term, self._instance, _encode(items))
 
     def take_applied(self, origins: Sequence[Origin]) -> dict[int, Pending]:
-        """The waiting commands that are in an applied entry, by their index in it."""
+        """Remove and return the waiting commands that are in an applied entry, by their index in that entry."""
         found: dict[int, Pending] = {}
         for origin in origins:
             if origin.node_id == self._node_id and origin.number in self._sent:
@@ -175,12 +172,12 @@ class Forwarding:
         return found
 
     def take_unapplied(self, term: int) -> list[Pending]:
-        """The commands passed on before `term`. They will never be applied, because an entry of `term` was."""
+        """The commands forwarded before `term`. Once an entry of `term` is applied, they never will be."""
         numbers = [number for number, sent in self._sent.items() if sent.term < term]
         return [self._pop(number) for number in numbers]
 
     def refused(self, refusal: Refused) -> Pending | None:
-        """Handle the refusal of a command. Returns the command if it should be passed on again."""
+        """Handle the refusal of a command. Returns the command if it should be forwarded again."""
         sent = self._sent.get(refusal.number)
         if sent is None or sent.term != refusal.term:
             return None
@@ -192,12 +189,12 @@ class Forwarding:
         return None
 
     def expire(self, now_ms: float, error: Callable[[], ShoalError]) -> None:
-        """Response commands that have waited too long. They may still be applied."""
+        """Fail commands that have timed out. They may still be applied."""
         for number in [n for n, sent in self._sent.items() if sent.pending.deadline_ms <= now_ms]:
             self._pop(number).fail(error())
 
     def fail_all(self, error: Callable[[], ShoalError]) -> None:
-        """Response all waiting commands with an error."""
+        """Fail all waiting commands."""
         for sent in self._sent.values():
             sent.pending.fail(error())
         self._sent.clear()
@@ -218,7 +215,7 @@ def _sliced(due: Sequence[tuple[int, _Sent]]) -> Iterator[dict[int, _Sent]]:
 
 
 class _AcceptedNumbers:
-    """The numbers accepted from one run of a follower. Those up to `forgotten` are not remembered individually."""
+    """The numbers accepted from one follower process. Those up to `forgotten` are not remembered individually."""
 
     def __init__(self) -> None:
         self.numbers: OrderedDict[int, None] = OrderedDict()
@@ -248,12 +245,12 @@ class Taken:
         try:
             items = _items.decode(forward.items)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-            raise ValueError(f"{sender} passed on what is no command: {error}") from error
+            raise ValueError(f"{sender} forwarded data that is not a command: {error}") from error
         if forward.term != self._term:
             self._term = forward.term
             self._instances.clear()
         accepted = self._instances.setdefault((sender, forward.instance), _AcceptedNumbers())
-        # So that the least recently used one is forgotten first.
+        # The least recently used instance is forgotten first.
         self._instances.move_to_end((sender, forward.instance))
         while len(self._instances) > INSTANCES_MAX:
             self._instances.popitem(last=False)
@@ -281,7 +278,7 @@ class FromFollowers:
     def take(self, sender: str, forward: Forward) -> None:
         """Accept commands from a follower. Raises ValueError if the message is not valid."""
         if self._consensus.role != "leader" or forward.term != self._consensus.term:
-            return  # the follower will learn of the new term, and pass the commands on again
+            return  # the follower will learn of the new term, and forward the commands again
         now_ms = self._clock.monotonic_ms()
         for item in self._taken.fresh(sender, forward):
             future: asyncio.Future[Any] = self._loop.create_future()

@@ -16,9 +16,10 @@ from shoal.store.common.ports import Hit
 
 ENTRY_COMMANDS = 4_096
 ENTRY_BYTES = 256 * 1024
-"""An entry is closed when it has reached this size.
+"""No more commands are added to an entry that has reached this size.
 
-Later entries wait for its sync, and memory holds it several times. A single larger append gets an entry of its own.
+Entries are kept small because later entries wait for their sync, and memory holds several copies of each. A single
+larger append gets an entry of its own.
 """
 QUEUED_BYTES = 64 * 1024 * 1024
 
@@ -62,7 +63,7 @@ class Pending(msgspec.Struct, gc=False, eq=False):
     second_attempt: bool = False
 
     def fail(self, error: ShoalError) -> None:
-        """Response with an error, unless the caller has stopped waiting."""
+        """Give the caller an error, unless the caller has stopped waiting."""
         fail(self.future, error)
 
     @property
@@ -188,7 +189,7 @@ class Lanes:
             self._queues[key] = deque(sorted(self._queues[key], key=lambda pending: pending.place))
 
     def expire(self, now_ms: float, late: Callable[[], ShoalError]) -> None:
-        """Response the commands that have waited too long with the error from `late`. They were not applied."""
+        """Fail the commands that have timed out with the error from `late`. They were not applied."""
         for key, queue in self._queues.items():
             overdue = [pending for pending in queue if pending.deadline_ms <= now_ms]
             if overdue:
@@ -202,7 +203,7 @@ class Lanes:
                 pending.fail(Timeout("looking up the condition took too long; name rarer types or tags"))
 
     def drop_store(self, store: str) -> None:
-        """Response the commands for a dropped store, so that none of them reaches a new store with its name."""
+        """Fail the commands for a dropped store, so that none of them reaches a new store with its name."""
         gone = NotFound(f"store {store!r} does not exist", store=store)
         for key in [key for key in self._queues if key[0] == store]:
             queue = self._queues.pop(key)
@@ -218,7 +219,7 @@ class Lanes:
             pending.fail(gone)
 
     def fail_all(self, error: ShoalError) -> None:
-        """Response all waiting commands with an error."""
+        """Fail all waiting commands."""
         for queue in self._queues.values():
             for pending in queue:
                 pending.fail(error)
@@ -235,7 +236,7 @@ def _must_wait(command: Command, deleting: set[str], remade: set[str]) -> bool:
 
     A condition must not follow a delete of the same store: its match was found before, and the delete could hide it.
     And no command may follow the creation or drop of its store, because the read set is from the store as it was before
-    the entry. Otherwise replay, which decides from the database, could come to another result.
+    the entry. Otherwise replay, which decides from the database, could reach a different result.
     """
     if command.store in remade:
         return True

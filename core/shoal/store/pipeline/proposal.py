@@ -34,13 +34,14 @@ from shoal.types import timestamp
 _log = logging.getLogger("shoal.store")
 
 DIGEST_ENTRIES = 1_000
-"""After this many entries, one carries the digest of the state before it."""
+"""The interval, in entries, at which an entry carries a digest of the preceding state."""
 
 
 class InFlight(msgspec.Struct, eq=False):
     """The entry being processed.
 
-    `waiting` has the local callers. If this node proposed it (`own`), these are its commands.
+    `waiting` has the commands for which local callers wait. If this node proposed the entry (`own`), `waiting` has all
+    its commands.
     """
 
     entry: Decidable
@@ -52,7 +53,7 @@ class InFlight(msgspec.Struct, eq=False):
 
 
 def needs_space(command: Command) -> bool:
-    """Whether the command is refused while the disk is full. All others free space, or settle events that use it.
+    """Whether the command is refused while the disk is full. Other commands free space or settle events.
 
     An append to a system stream is part of a removal, which frees more space than the append takes. A private
     snapshot replaces the one before it, and alarms need it to report that the disk is full.
@@ -69,7 +70,7 @@ def needs_space(command: Command) -> bool:
 def make_proposal(
     batch: Sequence[Pending], decider: Decider, clock: Clock, event_time: EventTime
 ) -> Proposal:
-    """The next entry. All decided entries come directly before it, unless the membership changes in between."""
+    """Build the next entry. It directly follows the decided entries, unless the membership changes in between."""
     times = _times(decider, clock, event_time)
     origins = [
         Origin(place, pending.origin.node_id, pending.origin.number)
@@ -101,18 +102,18 @@ def _times(decider: Decider, clock: Clock, event_time: EventTime) -> Times:
 
 _DISAGREEMENTS: Final[Mapping[Disagreement, str]] = {
     "order-ahead": (
-        "the latest event has the timestamp {latest}, and it is {now}: a clock was wrong. Timestamps go on from there, "
-        "since they keep the order of events; clock_time says when an event happened"
+        "the latest event has the timestamp {latest}, and it is {now}: a clock was wrong. Timestamps continue from "
+        "there, since they keep the order of events; clock_time shows when an event happened"
     ),
-    "clock-not-trusted": (
-        "this board's clock says {clock}, which is not trusted: events get {now} as their time. Have the clock "
-        "synchronised (chrony, systemd-timesyncd), or tell the board the time: shoal cluster time --now"
+    "clock-not-believed": (
+        "this board's clock reads {clock}, which is not trusted: events get {now} as their time. Have the clock "
+        "synchronised (chrony, systemd-timesyncd), or set the time: shoal cluster time --now"
     ),
 }
 
 
 def storable(batch: Sequence[Pending], decider: Decider) -> list[Pending]:
-    """The commands that can be stored. The others should have been refused before, and are answered with an error."""
+    """Return the commands that can be stored, and fail the others, which validation should have refused."""
     good: list[Pending] = []
     for pending in batch:
         try:

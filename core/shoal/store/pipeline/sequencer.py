@@ -2,7 +2,7 @@
 
 Only one entry is processed at a time, and the next one is collected while its sync runs (group commit). This also keeps
 the read set simple: when an entry is proposed, all entries before it are decided. Entries that other nodes proposed
-arrive committed and are decided in the same way. On a follower, commands are passed on to the leader.
+arrive committed and are decided in the same way. On a follower, commands are forwarded to the leader.
 """
 
 from __future__ import annotations
@@ -47,9 +47,9 @@ COMMITTED_BYTES = 16 * 1024 * 1024
 
 
 class Committed:
-    """Entries in the order of the log.
+    """The committed entries that other nodes proposed and that this node has not decided yet, in log order.
 
-    If the databases are slower than the journal, its size is limited to `COMMITTED_BYTES`.
+    The queue grows if the databases are slower than the journal, so it is limited to `COMMITTED_BYTES`.
     """
 
     def __init__(self) -> None:
@@ -67,7 +67,7 @@ class Committed:
 
     @property
     def is_full(self) -> bool:
-        """Whether the queue has reached its limit of memory."""
+        """Whether the queue has reached its memory limit."""
         return self._bytes >= COMMITTED_BYTES
 
     def add(self, entries: Sequence[Entry]) -> None:
@@ -83,7 +83,7 @@ class Committed:
 
 
 class Sequencer:
-    """Accepts commands on the event loop, and responses them in the order of the log."""
+    """Accepts commands on the event loop, and responds to them in the order of the log."""
 
     def __init__(
         self,
@@ -119,7 +119,7 @@ class Sequencer:
             consensus, clock, lanes, conditions, forwarding, self.decider.counters, self._wake
         )
         self.followers = FromFollowers(consensus, clock, self._queue_forwarded)
-        """Accepts the commands that followers pass on."""
+        """Accepts the commands that followers forward."""
         self.decider.catalog_changed = self._on_catalog
         self.catalog_changed: Callable[[CatalogCommand], None] = _ignore
         """Called for each decided command that changes the catalogue."""
@@ -173,7 +173,7 @@ class Sequencer:
         lane_limit: int = LANE_LIMIT,
         timeout_ms: int = 5_000,
     ) -> asyncio.Future[Any]:
-        """Queue a command. The future gets its answer. Raises TooBusy, ShuttingDown, NotFound, DiskFull."""
+        """Queue a command. The future gets its result. Raises TooBusy, ShuttingDown, NotFound, DiskFull."""
         if self._closing:
             raise ShuttingDown("the store is closing")
         store = command.store
@@ -200,7 +200,7 @@ class Sequencer:
 
     @property
     def _busy(self) -> bool:
-        """Whether an entry is being decided, or any caller is waiting for an answer."""
+        """Whether an entry is being decided, or any caller is waiting for a response."""
         in_flight = self._in_flight
         deciding = in_flight is not None and not (
             in_flight.own and all(pending.future.done() for pending in in_flight.waiting)
@@ -314,14 +314,14 @@ class Sequencer:
         self._decide_when_ready(in_flight)
 
     async def _search(self, in_flight: InFlight) -> None:
-        """Search matches for the conditions of an entry, in the state before it."""
+        """Search for matches of the conditions of an entry, in the state before it."""
         try:
             for place, command in enumerate(in_flight.entry.proposal.commands):
                 if isinstance(command, Append) and command.condition is not None:
                     in_flight.entry.checked[place] = await look_up(
                         self.decider.stores, self._fetcher, command
                     )
-        except Exception as error:  # noqa: BLE001 - a member that cannot decide a committed entry must end
+        except Exception as error:  # noqa: BLE001 - a member that cannot decide a committed entry must stop
             self._break(error)
             return
         in_flight.searching = False
@@ -337,7 +337,7 @@ class Sequencer:
         self._keep_sweeping()
 
     def connection_broke(self) -> None:
-        """Repeat commands that were passed on, because they may be lost."""
+        """Resend forwarded commands, because they may have been lost."""
         self._forwarding.connection_broke()
 
     def receive_refusal(self, refused: Refused) -> None:
@@ -394,7 +394,9 @@ class Sequencer:
         if isinstance(why, DiskFull):
             self._disk_full(batch, why)
             return
-        self._queue.lanes.put_back(batch)  # it will never be applied, so the next leader can have it
+        self._queue.lanes.put_back(
+            batch
+        )  # the entry will never be applied, so the next leader may propose it
         self._wake()
 
     def flush(self) -> None:
@@ -406,7 +408,7 @@ class Sequencer:
         self._failed(error)
 
     def give_up(self, error: BaseException) -> None:
-        """Stop and answer all callers with an error, because the log or the database has failed."""
+        """Stop and fail all commands, because the log or the database has failed."""
         self._closing = self._broken = True
         for pending in () if self._in_flight is None else self._in_flight.waiting:
             pending.fail(Timeout(f"the storage failed: {error}", outcome="unknown"))
@@ -453,13 +455,13 @@ class Sequencer:
     # -- commits of the database -----------------------------------------------------------------
 
     def committed(self, index: int, positions: dict[str, int]) -> None:
-        """Note that SQLite has committed entries up to `index`. Memory for them is freed when no entry is undecided."""
+        """Note that SQLite has committed entries up to `index`. Their memory is freed once no entry is in flight."""
         self.decider.committed = (index, positions)
         if self._in_flight is None:
             self.decider.forget()
 
     async def close(self) -> None:
-        """Refuse new commands, and wait until all accepted ones are answered."""
+        """Refuse new commands, and wait until all accepted commands have a result."""
         self._closing = True
         while not self._broken and self._busy:
             self._idle.clear()

@@ -35,15 +35,15 @@ def digest_of(stores: Mapping[str, StoreMemory]) -> int:
     return xxh3_64(_encode(whole))
 
 
-def check(leaders: StateDigest, stores: Mapping[str, StoreMemory]) -> None:
+def check(expected: StateDigest, stores: Mapping[str, StoreMemory]) -> None:
     """Compare the state with the leader's digest after the same entry. Raises StateDiverged."""
-    own = digest_of(stores) if leaders.form == FORM else leaders.digest
-    if own != leaders.digest:
+    own = digest_of(stores) if expected.form == FORM else expected.digest
+    if own != expected.digest:
         held = ", ".join(
             f"{name} at position {memory.state.position}" for name, memory in sorted(stores.items())
         )
         raise StateDiverged(
-            f"after entry {leaders.index} this board's state ({held}) has the digest {own:016x}, the leader's "
-            f"{leaders.digest:016x}: the databases are set aside at the next start and copied anew from the leader. If "
-            "it comes again, remove this board and add it again"
+            f"after entry {expected.index} this node's state ({held}) has the digest {own:016x}, the leader's "
+            f"{expected.digest:016x}: the databases are set aside at the next start and copied again from the leader. "
+            "If this error recurs, remove this node and add it again"
         )

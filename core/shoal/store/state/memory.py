@@ -44,7 +44,7 @@ def _all_of(rows: list[Row]) -> list[Row]:
 
 
 class Feed(Protocol):
-    """Is informed about decided changes on the event loop, before the callers are answered."""
+    """Receives decided changes on the event loop, before the callers get their responses."""
 
     def appended(self, rows: list[Row]) -> None:
         """The rows of an entry were appended. All other changes of the entry were reported before."""
@@ -81,7 +81,7 @@ class StoreMemory:
         """How many deletes were decided since the start, including removals of the beginning of a stream."""
         self._cuts: deque[tuple[int, Removed]] = deque()
         self.removed = NOTHING_REMOVED
-        """What conditions must know about removed events, as far as SQLite has not committed it."""
+        """The removals that SQLite has not committed yet, which append conditions must take into account."""
         self.revisions: dict[str, int] = {}
         """The revisions of the documents that were saved since the start (shoal.store.revised_documents)."""
 
@@ -96,14 +96,14 @@ class StoreMemory:
         return self._heads[stream_id]
 
     def learn(self, stream_id: str, head: Head | None) -> None:
-        """Keep a head that was read for an entry.
+        """Cache a head that was read for an entry.
 
         Only the sequencer may call this, because its reads are never outdated.
         """
         self._heads.setdefault(stream_id, head)
 
     def learn_from_read(self, stream_id: str, head: Head | None, times_trimmed: int) -> None:
-        """Keep a head that a read of a user has found, if less than half of the room is used.
+        """Cache a head that a user's read has found, if the cache is less than half full.
 
         `times_trimmed` is the value from before the read. If it has changed, the head may be outdated: it may have been
         changed, and then removed from memory, during the read.
@@ -186,7 +186,7 @@ class StoreMemory:
     def _forget_deletes(self, index: int) -> None:
         """Remove committed deletes.
 
-        The mapping is replaced, because current reads of an older file still need the old one.
+        The mapping is replaced, because reads in progress on an older database snapshot still need the old mapping.
         """
         while self._deletes and self._deletes[0][0] <= index:
             _, stream_id = self._deletes.popleft()
@@ -241,8 +241,8 @@ class StoreMemory:
         found: list[Row] = []
         for row in self.tail.candidates(selection, low, high, backward=backward):
             tags = () if row[TAGS] is None else decode_tags(row[TAGS])
-            timely = span is None or span.has(happened(row))
-            if timely and matches(row[STREAM_ID], row[EVENT_TYPE], tags) and not self.hides(row):
+            in_range = span is None or span.has(happened(row))
+            if in_range and matches(row[STREAM_ID], row[EVENT_TYPE], tags) and not self.hides(row):
                 found.append(row)
                 if len(found) == count:
                     break
@@ -255,6 +255,6 @@ class StoreMemory:
         return found[0][POSITION] if found else None
 
     def removed_match(self, query: Query, after: int) -> int | None:
-        """See shoal.model.machine.machine.View. Considers only what SQLite has not committed."""
+        """The last position beyond `after` of a removed event that may match. Only uncommitted removals count."""
         position = last_match(query, self.removed.last_of)
         return position if position > after else None

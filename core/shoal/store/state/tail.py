@@ -72,7 +72,7 @@ class MemoryTail:
                 stream.ids[row[EVENT_ID]] = row
 
     def correct(self, before: Corrections, after: Corrections) -> None:
-        """Change the times of the rows from the corrections `before` to those `after`."""
+        """Recompute the rows' timestamps, because the time corrections have changed from `before` to `after`."""
         rows = corrected_rows(self._rows, before, after)
         self._rows, self._streams = [], {}
         self.extend(rows)
@@ -96,7 +96,7 @@ class MemoryTail:
     def _outdate(self, count: int) -> None:
         """Count removed rows that are still in the indexes of types and tags.
 
-        These are cleared when most are outdated.
+        The indexes are cleared when most of their entries are outdated.
         """
         self._indexed -= count
         self._outdated += count
@@ -152,7 +152,7 @@ class MemoryTail:
     # -- by position, type and tag ---------------------------------------------------------------
 
     def between(self, low: int, high: int, *, backward: bool) -> Iterator[Row]:
-        """Rows with positions from `low` to `high`. Must be consumed before the tail changes."""
+        """Rows with positions from `low` to `high`. Consume the iterator before the tail changes."""
         if not self._rows:
             return iter(())
         first = self._rows[0][POSITION]
@@ -160,10 +160,10 @@ class MemoryTail:
         return map(self._rows.__getitem__, reversed(places) if backward else places)
 
     def candidates(self, selection: EventFilter, low: int, high: int, *, backward: bool) -> Iterator[Row]:
-        """Rows with positions from `low` to `high` that may match the selection, in order and without repetitions.
+        """Rows with positions from `low` to `high` that may match the selection, in order and without duplicates.
 
-        For each item of a query, these are the rows with the rarest of its tags or with one of its types. Must be
-        consumed before the tail changes.
+        For each item of a query, these are the rows with the rarest of its tags or with one of its types. Consume the
+        iterator before the tail changes.
         """
         items = items_of(selection)
         if items is None or not self._rows:

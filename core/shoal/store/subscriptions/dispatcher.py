@@ -39,7 +39,7 @@ _log = logging.getLogger(__name__)
 
 
 class Dispatcher:
-    """Delivers a subscription while it has consumers. `resumed` says that it existed before this node started."""
+    """Delivers a subscription while it has consumers. `resumed` is true if an earlier leader may have served it."""
 
     def __init__(
         self,
@@ -83,14 +83,14 @@ class Dispatcher:
     async def pull(self, consumer: str, count: int, wait_ms: int) -> list[Delivered]:
         """Lease up to `count` events.
 
-        Waits for the first one up to `wait_ms`. Returns none if the consumer has left.
+        Waits up to `wait_ms` for the first event. Returns no events if the consumer has left.
         """
         call = self._enter(consumer)
         try:
             return await self._take(call, count, wait_ms)
         except asyncio.CancelledError:
             if not call.left and not self.delivery.consumers.leased(consumer):
-                self.leave(consumer)  # it has stopped waiting and holds no events
+                self.leave(consumer)  # the consumer has stopped waiting and holds no events
             raise
         finally:
             if not call.left:
@@ -101,8 +101,8 @@ class Dispatcher:
     async def keep_alive(self, consumer: str, wait_ms: int) -> str | None:
         """Keep a consumer registered for `wait_ms`. With strategy `single`, returns the name of the active consumer.
 
-        If this is cancelled, the consumer's process has ended, and the consumer is removed at once, unless another call
-        attends it too.
+        Cancellation means that the consumer's process has ended. The consumer is then removed at once, unless it has
+        another keep-alive call open.
         """
         self._require_running()
         self._keep_alives[consumer] += 1
@@ -119,9 +119,10 @@ class Dispatcher:
         return self.delivery.consumers.active() if self.delivery.options.strategy == "single" else None
 
     async def push(self, consumer: str, prefetch: int) -> AsyncGenerator[list[Delivered], None]:
-        """Lease events while the consumer holds fewer than `prefetch`, until it leaves. If this is closed, it was lost.
+        """Lease events whenever the consumer holds fewer than `prefetch`, until the consumer leaves.
 
-        Raises LeaseExpired if the consumer has settled nothing for too long. Others get its events then.
+        If the generator is closed, the consumer counts as lost. Raises LeaseExpired if the consumer has settled nothing
+        for too long; other consumers then get its events.
         """
         call = self._enter(consumer, pushed=True)
         try:
@@ -136,11 +137,11 @@ class Dispatcher:
         finally:
             if not call.left:
                 self.leave(consumer, lost=True)
-        if call.silent:
+        if call.timed_out:
             options = self.delivery.options
             raise LeaseExpired(
                 f"consumer {consumer!r} has neither settled nor extended anything for {options.consumer_timeout_ms} ms "
-                f"after an event was overdue; what it settles counts until others have it. Connect again for more"
+                f"after an event was overdue; its acks count until others get the events. Reconnect to continue"
             )
 
     def _enter(self, consumer: str, *, pushed: bool = False) -> OpenCall:
@@ -150,9 +151,9 @@ class Dispatcher:
         return self._calls.begin(consumer)
 
     def _expire(self) -> None:
-        """End expired leases, pauses and consumers."""
+        """End expired leases and retry delays, and remove consumers that have timed out."""
         for consumer in self.delivery.expire(self._context.now_ms()):
-            self._calls.end(consumer, silent=True)
+            self._calls.end(consumer, timed_out=True)
         item, timeout_ms = self.delivery.last_expired, self.delivery.options.ack_timeout_ms
         if item is not None and not self._logged_overdue:
             self._logged_overdue = (
@@ -165,7 +166,7 @@ class Dispatcher:
             )
 
     def leave(self, consumer: str, *, lost: bool = False) -> None:
-        """Remove a consumer. Others get its events at once, and its open call ends."""
+        """Remove a consumer. Other consumers get its events at once, and its open call ends."""
         self._calls.end(consumer)
         self.delivery.leave(consumer, self._context.now_ms(), lost=lost)
         self._replicate()
@@ -177,7 +178,7 @@ class Dispatcher:
         while True:
             self._require_running()
             batch = await self._lease(call.consumer, count)
-            self._require_running()  # after the end of the dispatcher, its leases were returned already
+            self._require_running()  # if the dispatcher has ended meanwhile, the leases have already been released
             if call.left:
                 return []
             if batch or (deadline_ms is not None and self._context.now_ms() >= deadline_ms):
@@ -201,12 +202,12 @@ class Dispatcher:
         return batch
 
     def _wake_or_listen(self) -> None:
-        """Wake the waiting consumers, or let them wait for new events again. Reading has stopped the listening."""
+        """Wake the waiting consumers, or listen for new events again, because a read stops the source's listening."""
         if self._calls.waiting:
             if self._can_read_more(self.delivery):
                 self._wake()
             else:
-                self._source.listen_if_free(self._wake)
+                self._source.listen_if_caught_up(self._wake)
 
     # -- making batches -----------------------------------------------------------------------------
 
@@ -237,7 +238,7 @@ class Dispatcher:
     async def _lease_next(self, delivery: Delivery, consumer: str, count: int) -> list[Item]:
         """Read until an event can be leased, the window is full, or there is nothing more to read.
 
-        All ready events may be reserved for other consumers. Then it reads further.
+        If all ready events are reserved for other consumers, reading continues.
         """
         wanted = count - delivery.ready(consumer)
         while True:
@@ -255,9 +256,9 @@ class Dispatcher:
             wanted = count
 
     async def _load_batch(self, delivery: Delivery, items: Sequence[Item]) -> list[Delivered]:
-        """The leased events with their data, as many as fit in memory. The other leases are returned.
+        """Load as many of the leased events as fit in memory, and release the other leases.
 
-        After an error or a reset, all leases are returned.
+        After an error or a reset, all leases are released.
         """
         batch: list[Delivered] = []
         try:
@@ -313,7 +314,7 @@ class Dispatcher:
         return rows
 
     async def _load_replays(self, delivery: Delivery) -> None:
-        """Load the next parked events to be delivered again, when those loaded before are nearly done."""
+        """Load the next parked events to be delivered again, when few events are left in the window."""
         if delivery.waiting > REPLAY_ROWS:
             return
         delivery.replays_wanted = False
@@ -322,7 +323,7 @@ class Dispatcher:
             found = await self._context.read_applied(
                 self._context.queries.replaying, self._name, after, REPLAY_ROWS
             )
-        except BaseException:  # also if the call was cancelled, because the next one needs them too
+        except BaseException:  # this includes cancellation, because the next call needs these events too
             delivery.replays_wanted = True
             raise
         delivery.offer_parked(found)
@@ -340,14 +341,14 @@ class Dispatcher:
     # -- waiting ---------------------------------------------------------------------------------
 
     async def _wait(self, call: OpenCall, deadline_ms: int | None, *, listen: bool) -> bool:
-        """Wait until there may be events for the consumer. Returns false when the time is over."""
+        """Wait until there may be events for the consumer. Returns false on timeout."""
         self._require_running()
         delivery, source = self.delivery, self._source
         active = delivery.consumers.is_active(call.consumer, delivery.options)
         if listen and active and self._can_read_more(delivery):
             return True
         if listen and active:
-            source.listen_if_free(self._wake)
+            source.listen_if_caught_up(self._wake)
         self._set_timer()
         delay_s = None if deadline_ms is None else max(0, deadline_ms - self._context.now_ms()) / 1_000
         try:
@@ -412,7 +413,7 @@ class Dispatcher:
     async def nack(
         self, leases: Sequence[Lease], action: NackAction, delay_ms: int | None, reason: str
     ) -> int:
-        """Retry leased events, park or skip them."""
+        """Retry, park or skip leased events."""
         self._require_running()
         self._expire()
         now_ms, head = self._context.now_ms(), self._context.memory.state.position
@@ -429,7 +430,7 @@ class Dispatcher:
         return self.delivery.checkpoint
 
     def give_back(self, leases: Sequence[Lease]) -> None:
-        """Make events ready again that did not reach their consumer, if their leases are still held."""
+        """Release the leases of events that did not reach their consumer."""
         self.delivery.return_leases(leases)
         self._wake()
         self._set_timer()
@@ -578,9 +579,9 @@ class Dispatcher:
         self.delivery.unblock(stream_id)
 
     async def close(self) -> None:
-        """Store what is settled, and end. Waiting consumers get the error that the store is closed or was dropped.
+        """Replicate pending acks and stop. Waiting consumers get the error that the store is closed or was dropped.
 
-        Leased events are returned first, because neither the consumers nor the node have failed.
+        Leases are released first, because neither the consumers nor the node have failed.
         """
         if self._end_error is not None:
             return

@@ -15,7 +15,7 @@ from shoal.store.common.ports import Bounds, Queries
 from shoal.store.pipeline.context import StoreContext
 
 BLOCK_EVENTS: Final = 5_000
-"""The most matches in a block, and the most positions in a step that has no index to follow."""
+"""The most matches in a block, and the most positions in a search step that cannot use an index."""
 INDEXED_POSITIONS: Final = 1_000_000
 PAYLOAD_ROWS: Final = 1_000
 PAYLOAD_BYTES: Final = 1024 * 1024
@@ -27,8 +27,8 @@ NEWEST_PAYLOADS: Final = 20
 class _Block:
     """The matches among the positions from `low` to `high`.
 
-    Only blocks that a consumer has begun keep their `positions`, so that a long backlog takes little memory. A block is
-    `outdated` if some of its events may have been deleted.
+    Only the blocks that a consumer has reached keep their `positions`, so that a long backlog takes little memory. A
+    block is `outdated` if some of its events may have been deleted.
     """
 
     low: int
@@ -39,7 +39,7 @@ class _Block:
 
 
 class Lag:
-    """The unsettled events of a subscription, from its creation or last reset, which `life` identifies."""
+    """Counts the unsettled events of one generation (`life`) of a subscription."""
 
     def __init__(self, context: StoreContext, selector: Selector, life: int) -> None:
         self.selector = selector
@@ -60,7 +60,7 @@ class Lag:
 
     @property
     def events(self) -> int:
-        """The number of unsettled events, with the `uncounted` ones. It is never too low."""
+        """The number of unsettled events, including the `uncounted` positions. This is an upper bound."""
         return self.uncounted + sum(
             block.matches if block.positions is None else len(self._unsettled(block.positions))
             for block in self._blocks
@@ -88,7 +88,7 @@ class Lag:
             block.outdated = True
 
     async def count(self, steps: int, payloads: int) -> None:
-        """Search for at most `steps` steps, and through at most `payloads` new payloads. Raises Timeout."""
+        """Search for at most `steps` steps, decoding at most `payloads` new payloads. Raises Timeout."""
         async with self._lock:
             limit = None if self.selector.residual is None else self._searched + payloads
             head = self._context.memory.state.position
@@ -96,7 +96,7 @@ class Lag:
             for _ in range(steps):
                 if self._searched < through:
                     self._append(await self._search(self._searched + 1, through))
-                elif (block := next(filter(self._is_unclear, self._blocks), None)) is not None:
+                elif (block := next(filter(self._needs_search, self._blocks), None)) is not None:
                     self._replace(block, await self._search(max(block.low, self.reached + 1), block.high))
                 else:
                     break
@@ -115,11 +115,11 @@ class Lag:
         settled = set(self._settled)
         return [each for each in positions[bisect_right(positions, self.reached) :] if each not in settled]
 
-    def _is_begun(self, block: _Block) -> bool:
+    def _is_reached(self, block: _Block) -> bool:
         return block is self._blocks[0] or (len(self._settled) > 0 and block.low <= self._settled[-1])
 
-    def _is_unclear(self, block: _Block) -> bool:
-        return block.outdated or (block.positions is None and self._is_begun(block))
+    def _needs_search(self, block: _Block) -> bool:
+        return block.outdated or (block.positions is None and self._is_reached(block))
 
     def _append(self, block: _Block) -> None:
         self._searched = max(self._searched, block.high)
@@ -138,7 +138,7 @@ class Lag:
     def _replace(self, old: _Block, new: _Block) -> None:
         """Replace the beginning of a block by what a new search has found there."""
         index = next((index for index, block in enumerate(self._blocks) if block is old), None)
-        if index is None:  # it was settled during the search
+        if index is None:  # the block was settled during the search
             return
         parts = [new] if new.matches else []
         if new.high < old.high:
@@ -149,11 +149,11 @@ class Lag:
             self._release(new)
 
     def _release(self, block: _Block) -> None:
-        if not self._is_begun(block):
+        if not self._is_reached(block):
             block.positions = None
 
     async def _search(self, low: int, high: int) -> _Block:
-        """The matches from `low` on, as far as one step gets."""
+        """Search from position `low`, for one step of limited size."""
         context = self._context
         memory = context.memory
         if low > memory.base:

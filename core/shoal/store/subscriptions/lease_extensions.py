@@ -1,4 +1,4 @@
-"""Remembers on every board which events consumers have extended, so that they keep these when another board leads."""
+"""Records lease extensions on every node, so that consumers keep their events when the leader changes."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from typing import Final
 
 from shoal.model.machine.subscriptions import SubscriptionChanged, SubscriptionState
 
-MOST: Final = 10_000
+MAX_EXTENDED: Final = 10_000
 """How many events of one subscription are remembered. Older ones are forgotten first."""
 
 
 class Extensions:
     """The extended events of each subscription since its creation or last reset.
 
-    Leases are in the memory of the leader only. After it is lost, a consumer that needs long for an event cannot extend
-    it until there is a new leader. So the new leader keeps the event for one more `ack_timeout_ms`.
+    Leases exist only in the leader's memory. When the leader is lost, a consumer with a long task cannot extend its
+    lease until there is a new leader. So the new leader reserves the event for one more `ack_timeout_ms`.
     """
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
@@ -23,7 +23,7 @@ class Extensions:
         self._extended: dict[str, tuple[int, dict[int, int]]] = {}
 
     def changed(self, change: SubscriptionChanged) -> None:
-        """Remember extended events as long as a consumer may still be working on them when another board leads."""
+        """Record the extended events, and forget those on which no consumer can still be working."""
         if change.extended:
             state, now_ms = change.state, self._now_ms()
             known = self._of(state)
@@ -31,14 +31,14 @@ class Extensions:
                 known.pop(position, None)
                 known[position] = now_ms
             lasting = [each for each in known.items() if now_ms - each[1] < 2 * state.options.ack_timeout_ms]
-            self._extended[state.name] = (state.life, dict(lasting[-MOST:]))
+            self._extended[state.name] = (state.life, dict(lasting[-MAX_EXTENDED:]))
 
     def forget(self, name: str) -> None:
         """Forget a subscription that was deleted."""
         self._extended.pop(name, None)
 
     def kept(self, state: SubscriptionState) -> dict[int, int]:
-        """The positions of events that consumers still have, and until when a new leader must keep them."""
+        """For each event that a consumer still has, by position, the time until which a new leader reserves it."""
         now_ms, timeout_ms = self._now_ms(), state.options.ack_timeout_ms
         return {
             position: now_ms + timeout_ms

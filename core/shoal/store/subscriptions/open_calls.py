@@ -9,15 +9,15 @@ from collections.abc import Callable
 class OpenCall:
     """An open pull or push.
 
-    `left` says that the consumer is gone. It has left, or (`silent`) it has settled nothing for too long.
+    `left` is true once the consumer is gone. `timed_out` is true if the reason is that it settled nothing for too long.
     """
 
-    __slots__ = ("consumer", "left", "silent", "woken")
+    __slots__ = ("consumer", "left", "timed_out", "woken")
 
     def __init__(self, consumer: str) -> None:
         self.consumer = consumer
         self.left = False
-        self.silent = False
+        self.timed_out = False
         self.woken: asyncio.Future[None] | None = None
 
     def wake(self) -> None:
@@ -42,15 +42,15 @@ class OpenCalls:
         call = self._open[consumer] = OpenCall(consumer)
         return call
 
-    def end(self, consumer: str, *, silent: bool = False) -> None:
-        """End the consumer's call, also if the consumer is gone and the call is still waiting."""
+    def end(self, consumer: str, *, timed_out: bool = False) -> None:
+        """End the consumer's call, and wake the call if it is still waiting."""
         call = self._open.pop(consumer, None)
         if call is not None:
-            call.left, call.silent = True, silent
+            call.left, call.timed_out = True, timed_out
             call.wake()
 
     async def wait(self, call: OpenCall, delay_s: float | None) -> bool:
-        """Wait until the call is woken. Returns false when the time is over."""
+        """Wait until the call is woken. Returns false on timeout."""
         call.woken = asyncio.get_running_loop().create_future()
         try:
             async with asyncio.timeout(delay_s):
@@ -61,8 +61,8 @@ class OpenCalls:
             call.woken = None
         return True
 
-    def wake(self, may: Callable[[str], bool]) -> None:
-        """Wake the waiting calls of those consumers for which `may` is true."""
+    def wake(self, is_eligible: Callable[[str], bool]) -> None:
+        """Wake the waiting calls of those consumers for which `is_eligible` is true."""
         for call in self.waiting:
-            if may(call.consumer):
+            if is_eligible(call.consumer):
                 call.wake()

@@ -1,6 +1,6 @@
 """Reads the events of a subscription: from the database, from the tail in memory, and as they are appended.
 
-One cursor goes through all three, so that no event is missing or repeated when a subscription has caught up. Events are
+One cursor covers all three, so that no event is missing or repeated when a subscription has caught up. Events are
 read only when they are asked for, so a slow consumer costs no memory.
 """
 
@@ -20,7 +20,7 @@ from shoal.store.subscriptions.wakeup_index import WakeupIndex
 from shoal.types import MAX_VERSION
 
 AHEAD_ROWS = 64
-"""How many rows are read ahead at least. Otherwise a consumer that takes single events would cause a read for each."""
+"""The minimum number of rows to read ahead, so that pulling single events does not cause a read for each event."""
 AHEAD_BYTES = 256 * 1024
 RECEIVED_ROWS = 256
 TAIL_ROWS = 1_000
@@ -55,11 +55,11 @@ class Source:
 
     @property
     def listening(self) -> bool:
-        """Whether it is waiting for new events and none has matched yet."""
+        """Whether the source is waiting for new events and none has matched yet."""
         return self._received is not None and not self._received
 
     async def next(self, count: int) -> list[Row]:
-        """The next matching rows, at most `count`, or none at the head of the store. Raises Timeout, ShuttingDown."""
+        """The next matching rows, at most `count`, or none if all were read. Raises Timeout, ShuttingDown."""
         await self._fill(count)
         return [self._ahead.popleft() for _ in range(min(count, len(self._ahead)))]
 
@@ -108,7 +108,7 @@ class Source:
 
     # -- waiting for new events ------------------------------------------------------------------
 
-    def listen_if_free(self, wake: Callable[[], None]) -> None:
+    def listen_if_caught_up(self, wake: Callable[[], None]) -> None:
         """Wait for new events if all earlier ones were returned. `wake` is called for the first match."""
         if self._received is not None or not self.at_head:
             return
@@ -118,7 +118,7 @@ class Source:
         self._wakeups.join(self._selector.routes, self)
 
     def receive(self, row: Row) -> None:
-        """See shoal.store.subscriptions.wakeup_index.Listener."""
+        """Buffer a new row if it matches, and wake the dispatcher for the first such row."""
         received = self._received
         if received is None or self._missed_after is not None:
             return

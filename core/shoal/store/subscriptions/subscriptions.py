@@ -75,9 +75,9 @@ MAX_LEASES = 10_000
 REASON_BYTES = 1_000
 CONSUMER_BYTES = 128
 SCAN_LIMIT = 100_000
-"""How many payloads one call searches at most to count lags."""
+"""The maximum number of payloads that one call searches to count lags."""
 COUNTING_STEPS = 200
-"""How many steps of a few milliseconds one call takes at most to count lags."""
+"""The maximum number of steps, of a few milliseconds each, that one call takes to count lags."""
 COUNTING_SECONDS = 3
 """How long metrics wait for lags."""
 IDLE_DISPATCHERS = 16
@@ -135,7 +135,7 @@ class LocalSubscriptions(Subscriptions):
 
     async def create(
         self,
-        type: SubscriptionType,  # noqa: A002 - its name in the contract
+        type: SubscriptionType,  # noqa: A002 - the public name of this parameter
         selector: Any,
         name: str,
         options: Mapping[str, Any] | None = None,
@@ -152,11 +152,11 @@ class LocalSubscriptions(Subscriptions):
         return (await self.create_or_find(name, fields))[0]
 
     async def create_or_find(self, name: str, fields: Mapping[str, Any]) -> tuple[Subscription, bool]:
-        """Do what `create` does with fields in a mapping. Also returns whether the subscription is new."""
+        """Like `create`, but takes the fields as a mapping, and also returns whether the subscription is new."""
         context = self._context
         check_subscription_name(name, context.limits)
         if "type" not in fields:
-            raise InvalidRequest("type is missing: say what the subscription selects by", pointer="/type")
+            raise InvalidRequest("type is missing: specify what the subscription selects by", pointer="/type")
         definition = make_definition(
             fields["type"], fields.get("selector"), fields.get("start_from"), context.limits
         )
@@ -186,7 +186,7 @@ class LocalSubscriptions(Subscriptions):
         return result.state.subscription, result.created
 
     def _as_stored(self, name: str, definition: Definition) -> Definition:
-        """The definition with all digits of its numbers, or rounded if feature level 1 is or was in force for it."""
+        """The definition to store. Its numbers are rounded at feature level 1, or if the subscription dates from it."""
         rounded = round_numbers(definition)
         known = self._context.memory.subscriptions.get(name)
         if self._context.leadership.feature_level < SELECTORS_EXACT:
@@ -197,11 +197,11 @@ class LocalSubscriptions(Subscriptions):
         return await self.change(name, options)
 
     async def change(self, name: str, fields: Mapping[str, Any], check: Check | None = None) -> Subscription:
-        """Do what `update` does with fields in a mapping."""
+        """Like `update`, but takes the fields as a mapping."""
         fixed = [field for field in fields if field in _FIXED_FIELDS]
         if fixed:
             raise InvalidRequest(
-                f"{fixed[0]} cannot be changed; make another subscription", pointer=f"/{fixed[0]}"
+                f"{fixed[0]} cannot be changed; create another subscription", pointer=f"/{fixed[0]}"
             )
         options = make_options(fields)
         created_us = (await self._require_current(name, check)).created_us
@@ -255,18 +255,16 @@ class LocalSubscriptions(Subscriptions):
         return state
 
     async def _await_state(self, name: str) -> SubscriptionState:
-        """Do what `_state` does.
-
-        A subscription that is missing here may be committed already, so wait for that first.
-        """
+        """Like `_state`, but first waits for committed entries if this node does not know the subscription."""
         if name not in self._context.memory.subscriptions:
             await self._context.read_barrier(None)
         return self._state(name)
 
     async def _require_current(self, name: str, check: Check | None) -> SubscriptionState:
-        """The current subscription of that name. Commands then name its creation time, so they affect no later one.
+        """The current state of a subscription, after a linearizable read barrier.
 
-        `check` raises an error if the caller may not use the subscription. Also raises the errors of `read_barrier`.
+        Commands carry its creation time, so that they cannot affect a later subscription with the same name. `check`
+        raises an error if the caller may not use the subscription. Also raises the errors of `read_barrier`.
         """
         check_subscription_name(name, self._context.limits)
         await self._context.read_barrier("linearizable")
@@ -276,7 +274,7 @@ class LocalSubscriptions(Subscriptions):
         return state
 
     def _require_same(self, name: str, created_us: int) -> SubscriptionState:
-        """Raise NotFound if the subscription was created anew, because the caller may have no access to the new one."""
+        """Raise NotFound if the subscription was recreated, because the caller may have no access to the new one."""
         state = self._state(name)
         if state.created_us != created_us:
             raise subscription_not_found(name)
@@ -302,7 +300,7 @@ class LocalSubscriptions(Subscriptions):
 
     def subscribe(
         self,
-        type: SubscriptionType,  # noqa: A002 - its name in the contract
+        type: SubscriptionType,  # noqa: A002 - the public name of this parameter
         selector: Any,
         name: str,
         options: Mapping[str, Any] | None = None,
@@ -335,9 +333,9 @@ class LocalSubscriptions(Subscriptions):
     async def push(
         self, name: str, consumer: str, prefetch: int | None = None, check: Check | None = None
     ) -> AsyncGenerator[builtins.list[Delivered], None]:
-        """Yield batches without end, while the consumer has leased fewer than `prefetch` events.
+        """Yield batches indefinitely, whenever the consumer has leased fewer than `prefetch` events.
 
-        If this is closed, the consumer counts as lost. `check` raises an error if the caller may not use the
+        If the generator is closed, the consumer counts as lost. `check` raises an error if the caller may not use the
         subscription. Raises NotFound, also when the subscription is deleted, and AlreadyExists while the consumer is
         connected.
         """
@@ -369,28 +367,28 @@ class LocalSubscriptions(Subscriptions):
         _check_count(events, "events")
         check_events(events, self._context.limits)
         wanted = {(stream_id, version) for stream_id, version in events}
-        places: dict[tuple[str, int], int] = {}
+        positions: dict[tuple[str, int], int] = {}
         created_us = (await self._await_state(name)).created_us
         while True:
             # Nothing else runs between finding the items in the window and settling them.
             dispatcher = await self._dispatcher(name)
             self._require_same(name, created_us)
             items = dispatcher.delivery.find(wanted)
-            unknown = wanted - items.keys() - places.keys()
+            unknown = wanted - items.keys() - positions.keys()
             if not unknown:
                 break
             for stream_id, version in unknown:
-                places[stream_id, version] = await self._position_of(stream_id, version)
+                positions[stream_id, version] = await self._position_of(stream_id, version)
         for stream_id, version in wanted - items.keys():
             # An event that is not in the window may be settled already. Then there is nothing to do.
-            if not dispatcher.delivery.is_settled(places[stream_id, version]):
+            if not dispatcher.delivery.is_settled(positions[stream_id, version]):
                 raise LeaseExpired(f"event {version} of {stream_id!r} is not delivered; nothing was settled")
         return await dispatcher.ack_items(list(items.values()))
 
     async def _position_of(self, stream_id: str, version: int) -> int:
         """The position of an event, or 0 if it was deleted.
 
-        That counts as settled, because it is not delivered any more.
+        A deleted event counts as settled, because it is no longer delivered.
         """
         try:
             return (await self._streams.read_event(stream_id, version)).position
@@ -431,13 +429,13 @@ class LocalSubscriptions(Subscriptions):
         return checkpoint
 
     async def give_back(self, name: str, leases: Sequence[str]) -> None:
-        """Make leased events ready again that could not be sent to their consumer. This does not count as a failure."""
+        """Release the leases of events that could not be sent to their consumer. This does not count as a failure."""
         (await self._dispatcher(name)).give_back([read_lease(token) for token in leases])
 
     async def keep_alive(self, name: str, consumer: str, wait_ms: int) -> str | None:
-        """Keep a consumer registered while it lives. If this is cancelled, its process has ended.
+        """Keep a consumer registered for `wait_ms`. Cancelling the call removes the consumer at once.
 
-        See Dispatcher.keep_alive.
+        With strategy `single`, returns the name of the active consumer.
         """
         check_text(consumer, CONSUMER_BYTES, "consumer")
         check_range("wait_ms", wait_ms, 0, MAX_WAIT_MS)
@@ -470,7 +468,7 @@ class LocalSubscriptions(Subscriptions):
         blocked: dict[str, int] = {}
         deletes = -1
         while state.options.ordered and deletes != self._context.memory.deletes:
-            # Repeat after a delete, because a stream whose parked events are gone would stay blocked for ever.
+            # Repeat after a delete, because a stream whose parked events are gone would stay blocked permanently.
             deletes = self._context.memory.deletes
             blocked = await self._context.read_applied(self._context.queries.parked_streams, name)
             state = self._require_same(name, state.created_us)
@@ -504,7 +502,7 @@ class LocalSubscriptions(Subscriptions):
         """Drop dispatchers without consumers whose changes are all stored."""
         for name in [name for name, dispatcher in self._dispatchers.items() if dispatcher.idle]:
             self._counts[name] = self._delivered(name)
-            self._lag(self._state(name))  # keeps how far the dispatcher has come
+            self._lag(self._state(name))  # preserves the dispatcher's progress
             self._dispatchers.pop(name).end()
         self._drop_at = 2 * len(self._dispatchers) + IDLE_DISPATCHERS
 
@@ -609,12 +607,12 @@ class LocalSubscriptions(Subscriptions):
         found = []
         names = sorted(self._context.memory.subscriptions)
         for name in names:
-            with suppress(NotFound):  # it was deleted meanwhile
+            with suppress(NotFound):  # the subscription was deleted meanwhile
                 found.append(await self._stats(name, len(names)))
         return found
 
     async def count_lags(self) -> None:
-        """Bring the lags in `metrics` up to date. If the store cannot be read, they include uncounted events."""
+        """Bring the lags in `metrics` up to date. If the store cannot be read, the lags include uncounted events."""
         with suppress(TimeoutError, ShoalError):  # metrics are needed most when reads fail
             subscriptions = self._context.memory.subscriptions
             async with asyncio.timeout(COUNTING_SECONDS):
@@ -623,11 +621,11 @@ class LocalSubscriptions(Subscriptions):
                         await self._count(subscriptions[name], len(subscriptions))
 
     async def _count(self, state: SubscriptionState, sharing: int) -> None:
-        """Continue counting, with a part of the limits if `sharing` subscriptions are counted in this call."""
+        """Continue counting the lag. The work limits are divided among the `sharing` subscriptions of this call."""
         await self._lag(state).count(max(2, COUNTING_STEPS // sharing), max(1, SCAN_LIMIT // sharing))
 
     def _lag(self, state: SubscriptionState) -> Lag:
-        """What is known of the subscription's unsettled events without reading from the database."""
+        """The subscription's lag counter, updated without reading from the database."""
         lag = self._lags.get(state.name)
         if lag is None or lag.life != state.life:
             lag = self._lags[state.name] = Lag(self._context, compile_selector(state.definition), state.life)
@@ -662,7 +660,7 @@ class LocalSubscriptions(Subscriptions):
             yield f"subscription_redeliveries_total:{label}", redeliveries
 
     async def close(self) -> None:
-        """Store what is settled. Waiting consumers get the error that the store is closed or was dropped."""
+        """Replicate pending acks. Waiting consumers get the error that the store is closed or was dropped."""
         self._closed = True
         dispatchers = list(self._dispatchers.values())
         for outcome in await asyncio.gather(
@@ -686,7 +684,7 @@ def _check_count(values: Any, pointer: str) -> None:
 
 
 def _span(position: int | None) -> tuple[int, int]:
-    """(after, through) for one position, or for all. Raises InvalidRequest."""
+    """The range (after, through) that covers one position, or all positions for None. Raises InvalidRequest."""
     if position is None:
         return 0, MAX_VERSION
     check_range("position", position, 1, MAX_VERSION)

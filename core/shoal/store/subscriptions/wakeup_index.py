@@ -1,6 +1,7 @@
 """Finds the subscriptions that a new row may match, among those that wait for new events.
 
-An append is looked up by its stream, type and tags, so its cost does not depend on subscriptions that wait for others.
+An append is looked up by its stream, type and tags, so its cost does not depend on subscriptions that wait for other
+events.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ from shoal.model.rows import EVENT_TYPE, STREAM_ID, TAGS, Row
 Routes = Sequence[tuple[str, str]]
 """Pairs of kind and key.
 
-They are ("stream", id), ("type", name), ("tag", name), ("prefix", beginning of a stream id), ("pattern", wildcard for a
-stream id), or ("any", "").
+The pairs are ("stream", id), ("type", name), ("tag", name), ("prefix", beginning of a stream id), ("pattern", wildcard
+for a stream id), or ("any", "").
 """
 
 
@@ -30,11 +31,11 @@ class Listener(Protocol):
 REMEMBERED: Final = 8_192
 """How many stream ids and matches are cached before the cache is cleared."""
 SPARE: Final = 64
-"""How many patterns without a listener are kept in addition, because consumers often come back soon."""
+"""How many patterns without a listener stay compiled, because their consumers often return soon."""
 
 
 class Patterns:
-    """The known patterns. `wanted` is a live collection of those that have a listener."""
+    """Caches which patterns match each stream id. `wanted` is a live view of the patterns that have a listener."""
 
     def __init__(self, wanted: Collection[str]) -> None:
         self._wanted = wanted
