@@ -71,7 +71,7 @@ async def test_the_turn_of_a_frozen_push_passes_to_the_standby(node, subscriptio
         )
         == 1
     )
-    assert len([text for text in told if "'standby' waits: 'frozen'" in text]) == 1
+    assert len([text for text in told if "'standby' waits until the active consumer 'frozen'" in text]) == 1
 
 
 async def test_a_consumer_whose_last_connection_ended_is_gone_at_once(node, subscriptions):

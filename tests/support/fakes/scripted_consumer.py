@@ -38,7 +38,7 @@ class ScriptedSubscriptions:
     def consumer(self, *, enduring: bool = False) -> PullingConsumer:
         endure = self.endure if enduring else None
         return PullingConsumer(
-            self, self.create, "sub", "me", store_id="main", now_ms=lambda: self.now_ms, endure=endure
+            self, self.create, "sub", "me", store_id="main", now_ms=lambda: self.now_ms, on_attempt=endure
         )
 
     async def endure(self, error: Exception | None) -> None:

@@ -35,11 +35,10 @@ from shoal.raft.messages import Entry
 from shoal.store.common.ports import Applier, Consensus, Fetcher, Proposed, ReadSet, Superseded
 from shoal.store.pipeline.command_queue import SWEEP_MS, CommandQueue, unknown_outcome
 from shoal.store.pipeline.conditions import Conditions, look_up
-from shoal.store.pipeline.decider import Counters, Decidable, Decider, committed_entry
+from shoal.store.pipeline.decider import Decidable, Decider, committed_entry
 from shoal.store.pipeline.forwarding import Forwarding, FromFollowers, Refused
 from shoal.store.pipeline.lanes import Lanes, Pending
 from shoal.store.pipeline.proposal import InFlight, make_proposal, needs_space, storable
-from shoal.store.state.memory import StoreMemory
 
 BACKLOG_HIGH = 4_000
 LANE_LIMIT = 1_000_000
@@ -105,6 +104,7 @@ class Sequencer:
         self._failed = failed
         self._loop = asyncio.get_running_loop()
         self.decider = Decider(applier)
+        """Holds the stores in memory, and the index and term of the last decided entry."""
         self._turn_set = self._sweeping = False
         self.committed_entries = Committed()
         self._in_flight: InFlight | None = None
@@ -127,35 +127,6 @@ class Sequencer:
         """Called when the first entry of a term has been decided."""
         self.disk_full: DiskFull | None = None
         """While this is set, appends are refused with it."""
-
-    @property
-    def stores(self) -> dict[str, StoreMemory]:
-        """The stores in memory, by name."""
-        return self.decider.stores
-
-    @property
-    def listeners(self) -> dict[str, Callable[[], None]]:
-        """By store name, the functions to call when a store has changed."""
-        return self.decider.listeners
-
-    @property
-    def counters(self) -> Counters:
-        """Counters since the start of the process."""
-        return self.decider.counters
-
-    @property
-    def applied_index(self) -> int:
-        """The index of the last decided entry."""
-        return self.decider.applied_index
-
-    @property
-    def applied_term(self) -> int:
-        """The term of the last decided entry."""
-        return self.decider.applied_term
-
-    def begin_after(self, index: int, term: int, level: int, time_us: int) -> None:
-        """See Decider.begin_after."""
-        self.decider.begin_after(index, term, level, time_us)
 
     def _on_catalog(self, command: CatalogCommand) -> None:
         if isinstance(command, DropStore):
@@ -222,7 +193,7 @@ class Sequencer:
             self._loop.call_later(SWEEP_MS / 1_000, self._sweep)
 
     def expire(self, now: float) -> None:
-        """Response commands whose deadline was before `now`. Queued ones were not applied, proposed ones may still be."""
+        """Fail overdue commands. Queued commands were not applied, but proposed commands may still be applied."""
         for pending in () if self._in_flight is None else self._in_flight.waiting:
             if pending.deadline_ms <= now:
                 pending.fail(unknown_outcome())
@@ -398,10 +369,6 @@ class Sequencer:
             batch
         )  # the entry will never be applied, so the next leader may propose it
         self._wake()
-
-    def flush(self) -> None:
-        """Give decided entries to the writer thread. See Decider.flush."""
-        self.decider.flush()
 
     def _break(self, error: BaseException) -> None:
         self.give_up(error)

@@ -292,7 +292,7 @@ async def test_a_condition_about_a_store_that_came_since_is_looked_up_in_it(boar
     memory = board.sequencer.decider.stores.pop("main")
     pending = Pending(Append("main", [], CONDITION), 10, 10_000, asyncio.get_running_loop().create_future())
     board.serves = False
-    board.sequencer._queue_passed_on(pending)
+    board.sequencer._queue_forwarded(pending)
     board.sequencer.decider.stores["main"] = memory
     board.found = [None]
     board.serves = True

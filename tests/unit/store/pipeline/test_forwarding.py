@@ -435,7 +435,7 @@ def test_what_is_no_command_is_refused(raw):
     try:
         items = Taken().fresh("a", Forward(1, 0, raw))
     except ValueError as error:
-        assert "a passed on what is no command" in str(error)
+        assert "a forwarded data that is not a command" in str(error)
     else:
         assert all(isinstance(item, forwarding.ForwardedCommand) for item in items)
 

@@ -33,6 +33,7 @@ class Follower:
         unused: Any = None
         nothing: Any = SimpleNamespace()
         me: Any = self
+        self.decider = me
         self.context = StoreContext(
             "main",
             sequencer=me,

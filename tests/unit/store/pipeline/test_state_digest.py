@@ -65,7 +65,7 @@ async def test_a_member_that_differs_ends_before_it_answers_with_it(board: Board
     said = str(other.failures[0])
     assert "after entry 4" in said
     assert "main at position 11" in said
-    assert "copied anew" in said
+    assert "copied again" in said
 
 
 async def test_a_digest_of_another_entry_says_nothing(board: Board) -> None:

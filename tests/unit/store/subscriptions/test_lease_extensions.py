@@ -40,7 +40,7 @@ def test_it_is_kept_from_when_another_board_leads(heard: Heard) -> None:
 
 
 def test_what_is_over_is_forgotten(heard: Heard, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lease_extensions, "MOST", 5)
+    monkeypatch.setattr(lease_extensions, "MAX_EXTENDED", 5)
     for position in range(100):
         heard.now_ms += 10
         heard.extend(position)
