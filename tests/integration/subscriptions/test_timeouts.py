@@ -55,7 +55,7 @@ async def test_the_turn_of_a_frozen_push_passes_to_the_standby(node, subscriptio
         later(subscriptions, clock, 1)
         found = await standby
         assert (places(found), found[0].attempt) == ([1], 2)
-        with pytest.raises(LeaseExpired, match="Connect again"):
+        with pytest.raises(LeaseExpired, match="Reconnect"):
             await more
         with pytest.raises(LeaseExpired):
             await subscriptions.ack_leases("sub", leases(batch))

@@ -119,7 +119,7 @@ class Conditions:
         command, condition = pending.command, _condition(pending)
         memory = self._stores.get(command.store)
         if memory is not None and condition.after > memory.state.position:
-            # A follower may have decided an entry, and returned its position to clients, before this leader has decided it.
+            # A follower may decide an entry, and return its position to clients, before this leader decides it.
             index = await self._consensus.read_index(confirmed=True)
             await self._until_applied(index, DECIDE_MS)
             memory = self._stores.get(command.store)
