@@ -206,7 +206,7 @@ def _check_tags(selector: Any, limits: Limits) -> Any:
 
 
 def _check_payload(selector: Any, limits: Limits) -> Any:
-    """Check a selector for payloads. `encode_value` refuses anything that is not a JSON value, and reports where it is."""
+    """Check a selector for payloads. `encode_value` refuses any non-JSON value and reports its location."""
     if not isinstance(selector, Mapping) or not selector:
         raise InvalidRequest(
             f"selector must be an object with keys of the data, not {_describe(selector)}", pointer=_SELECTOR
