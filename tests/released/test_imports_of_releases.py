@@ -56,6 +56,13 @@ async def test_what_a_release_imported_is_not_stored_again(release: Path, tmp_pa
 
         await send(node, text, "place,n\n,°C\nshed,4\n", by=release)
         assert "1 of 2 already" in await send(node, text, "place,n\n,°C\nshed,4\nbarn,5\n")
+
+        zoned = (*TYPED, "--time-format", "%Y-%m-%d %H:%M %Z", "--time-zone", "Europe/Berlin")
+        utc, rows = tmp_path / "utc.csv", "time,n\n2026-01-10 10:00 UTC,1\n"
+        await send(node, utc, rows, *zoned, by=release)
+        said = await send(node, utc, rows + "2026-01-10 12:00 UTC,1\n", *zoned)
+        assert "1 of 2 already" in said
+        assert "misread their times" in said
     finally:
         await node.close()
 

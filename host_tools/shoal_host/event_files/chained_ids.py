@@ -22,10 +22,11 @@ def with_lasting_ids(records: Iterable[Record], stream_id: str) -> Iterator[Reco
     and need these only to be recognised if an earlier release imported them.
     """
     last = uuid5(_NAMESPACE, stream_id)
-    for line, event, is_units in records:
+    for record in records:
+        event = record.misread or record.event
         time = () if event.occurred_at is None else (event.occurred_at,)
         content = (event.event_type, msgspec.Raw(event.data), event.metadata, event.tags, *time)
         last = uuid5(last, msgspec.json.encode(content).decode())
         if event.event_id is None:
-            event = msgspec.structs.replace(event, event_id=str(last))  # noqa: PLW2901
-        yield Record(line, event, is_units)
+            event = msgspec.structs.replace(event, event_id=str(last))
+        yield record._replace(misread=event) if record.misread else record._replace(event=event)

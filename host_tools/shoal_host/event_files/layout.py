@@ -14,6 +14,7 @@ from shoal.errors import InvalidRequest
 from shoal_host.event_files.cells import NO_READING
 from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.table_form import TableForm
+from shoal_host.event_files.times import zones_in
 
 FIRST_LINES: Final = 200
 """The column names must be among so many lines."""
@@ -26,6 +27,9 @@ _MARK: Final = "\ufeff"
 """The byte-order mark of a file that was added to another one."""
 _VALUE: Final = re.compile(r"[-+\u2212]?[.,]?\d[\d.,eE+-]*$|\d+[-/.]\d+[-/.]\d|(.*\s)?\d\d?:\d\d")
 """A number, a date or a time, as opposed to a name or a unit."""
+_TIME: Final = re.compile(r"\d+[-/.]\d+[-/.]\d|(.*\s)?\d\d?:\d\d|\d{10}")
+_TIME_NAME: Final = re.compile(r"time|date|zeit|datum|heure|hora|fecha|tijd|\bts\b|_at\b", re.IGNORECASE)
+_TIME_UNIT: Final = re.compile(r"local|iso|unix|epoch|(milli)?sec|yy|hh|jj", re.IGNORECASE)
 _UNIT: Final = re.compile(
     r"[(\[].*[)\]]|[°º℃℉%‰\ufffd].{0,8}|[^\W\d]{1,4}/[^\W\d]{1,4}\^?[23]?|deg(rees?)? ?[CF]?|[CFK]|[hkM]?Pa|m?bar"
     r"|[mkM]?(V|A|W|Wh|Hz)|[mck]?m|[mk]?g|m?[slL]|min|h|pp[mb]|lu?x|dB[mA]?|mph|psi|rpm|RH|pH|[Vv]olts?|[Cc]elsius"
@@ -38,7 +42,7 @@ class Layout(NamedTuple):
 
     title_lines: int
     separator: str
-    unit_rows: int
+    unit_rows: list[list[str]]
     first_row: list[str]
 
 
@@ -60,6 +64,17 @@ class _Header(NamedTuple):
         """Whether all rows fit, apart from a last one that is cut short."""
         misfits = self.below[self.fitting :]
         return not misfits or (len(misfits) == 1 and len(misfits[0]) < len(self.names))
+
+    @property
+    def has_values(self) -> bool:
+        """Whether a name is a number, a date or a time, which suggests a title such as `Serial,12345`."""
+        return any(map(_VALUE.match, self.names))
+
+    @property
+    def first_values(self) -> list[str]:
+        """The first row that has a number, a date or a time and follows at most some rows of units; or else []."""
+        rows = (fitted(row, self.names) for row in self.below[: UNIT_ROWS + 1])
+        return next((row for row in rows if any(map(_VALUE.match, row))), [])
 
     def _fits(self, cells: list[str]) -> bool:
         row = fitted(cells, self.names)
@@ -98,7 +113,9 @@ def find_layout(lines: Lines, form: TableForm) -> Layout:
     for ahead in lines.ahead(FIRST_LINES):
         sample = [line.decode(errors="replace") + "\n" for line in ahead]
         header = _best(sample, form)
-        if header and header.fits_all and header.fitting > _unit_rows(header, form):
+        if header is None or (header.has_values and not header.first_values):
+            continue
+        if header.fits_all and header.fitting > _unit_rows(header, form):
             break  # rows from a pipe are stored as they come, so do not wait for more than is needed
     if header is None:
         return _without_header(sample, form)
@@ -110,43 +127,70 @@ def find_layout(lines: Lines, form: TableForm) -> Layout:
             "in quotes"
         )
     units = _unit_rows(header, form)
-    return Layout(header.at, header.separator, units, next(iter(header.below[units:]), []))
+    return Layout(header.at, header.separator, header.below[:units], next(iter(header.below[units:]), []))
 
 
 def _without_header(sample: list[str], form: TableForm) -> Layout:
     """The layout with which a column that is missing is best reported."""
     header = _best(sample, TableForm(form.separator))
-    return Layout(header.at, header.separator, 0, []) if header else Layout(0, ",", 0, [])
+    return Layout(header.at, header.separator, [], []) if header else Layout(0, ",", [], [])
 
 
 def _best(sample: list[str], form: TableForm) -> _Header | None:
-    """The first header that all rows fit, or else the one that most rows fit."""
+    """The first header that all rows fit and that is not a title, or else the one that most rows fit."""
     best = None
     for header in _headers(sample, form):
         if best is not None and header.names == best.names:
-            break  # the names are repeated, and what stands above is data
+            break  # the names are repeated, so the rows above are data
+        if best is not None and best.fits_all and best.fitting and header.separator != best.separator:
+            continue  # the other separator is inside a cell
         if header.fits_all and (header.fitting or best is None or form.literal_names):
-            return header
-        if best is None or header.fitting > best.fitting:
+            best = header
+            if not _may_be_title(header):
+                break
+        elif best is None or header.fitting > best.fitting:
             best = header
     return best
 
 
+def _may_be_title(header: _Header) -> bool:
+    """Whether a header that all rows fit could still be a title above the real column names."""
+    has_words_below = any(not any(map(_VALUE.match, row)) for row in header.below[:UNIT_ROWS])
+    return _could_be_data(header.names) and (header.has_values or has_words_below)
+
+
+def _could_be_data(row: list[str]) -> bool:
+    """Whether a row has several cells and is not a comment. A lone `#` names a column of row numbers."""
+    return sum(map(bool, row)) > 1 and (row[0] == "#" or not row[0].startswith("#"))
+
+
 def _headers(sample: list[str], form: TableForm) -> Iterator[_Header]:
-    """The rows that have all columns of `form`. Unless it names some, those after the first must look like names."""
-    first, titles_only = True, True
+    """The rows that have all columns of `form`, and above which there are only titles."""
+    above: list[list[str]] = []  # the earlier rows with several cells, which could be data
+    is_first, first_match = True, None
     for at, line in enumerate(sample):
-        if not line.strip(',;" \t\n'):
+        if _is_blank(line):
             continue
         for separator in _separators(line, form):
             rows = _rows(sample[at:], separator)
             names = next(rows, [])
-            if _has_columns(names, form):
-                header = _Header(at, separator, names, list(rows))
-                if first or form.literal_names or _looks_like_names(header, below_titles=titles_only):
-                    yield header
-        first = False
-        titles_only &= line.startswith("#") or sum(map(bool, names)) <= 1
+            if not _has_columns(names, form):
+                continue
+            header = _Header(at, separator, names, list(rows))
+            first_match = first_match or header
+            is_named = bool(form.literal_names) and (
+                first_match.at == at
+                or (not header.has_values and (first_match.has_values or not first_match.fitting))
+            )
+            if is_first or is_named or _follows_titles(header, above, after_gap=_is_blank(sample[at - 1])):
+                yield header
+        is_first = False
+        if _could_be_data(names):
+            above.append(names)
+
+
+def _is_blank(line: str) -> bool:
+    return not line.strip(',;" \t\n')
 
 
 def _has_columns(names: list[str], form: TableForm) -> bool:
@@ -155,12 +199,31 @@ def _has_columns(names: list[str], form: TableForm) -> bool:
     )
 
 
-def _looks_like_names(header: _Header, *, below_titles: bool) -> bool:
-    if any(_VALUE.match(name) or NO_READING.fullmatch(name) for name in header.names):
+def _follows_titles(header: _Header, above: list[list[str]], *, after_gap: bool) -> bool:
+    """Whether the rows `above` are clearly titles.
+
+    A row of data can consist of words too, and the rows before it must never be dropped. So it is not enough that
+    more rows fit this header than an earlier one.
+    """
+    names, values = header.names, header.first_values
+    if header.has_values or any(map(NO_READING.fullmatch, names)):
         return False
-    if below_titles:
+    if not above:
         return header.fitting >= min(header.at, 2, len(header.below))
-    return any(_VALUE.match(cell) for row in header.below[: UNIT_ROWS + 1] for cell in row)
+    could_be_units = len(above[0]) == len(names) and all(map(_UNIT.fullmatch, filter(None, names[1:])))
+    if len(values) != len(names) or could_be_units:
+        return False
+    as_wide = [row for row in (fitted(row, names) for row in above) if len(row) == len(names)]
+    times = [at for at, name in enumerate(names) if _TIME_NAME.search(name) and _TIME.match(values[at])]
+    if times:
+        return not any(_TIME.match(row[at]) for row in as_wide for at in times)
+    only_values = all(map(_VALUE.match, filter(None, values)))
+    if as_wide:
+        return only_values and all(
+            not _VALUE.match(row[0]) and any(map(_VALUE.match, row)) for row in as_wide
+        )
+    has_details = bool(re.search(r"[\d:]", "".join(above[0])))
+    return only_values or _unit_rows(header, TableForm()) > 0 or (after_gap and has_details)
 
 
 def _separators(line: str, form: TableForm) -> list[str]:
@@ -178,23 +241,44 @@ def _rows(sample: list[str], separator: str) -> Iterator[list[str]]:
 def _unit_rows(header: _Header, form: TableForm) -> int:
     """How many rows directly below the names describe the columns."""
     rows = header.below[: min(header.fitting, UNIT_ROWS + 1)]
-    count = sum(1 for _ in takewhile(lambda row: _has_units(row, header.names, form), rows[:UNIT_ROWS]))
+    count = sum(1 for _ in takewhile(lambda row: _has_units(row, header, form), rows[:UNIT_ROWS]))
     if form.time_columns or form.number_columns:
         return count
     # All columns are text, so only numbers below them show that words such as "m" are units.
     return count if any(_VALUE.match(cell) for row in rows[count : count + 1] for cell in row) else 0
 
 
-def _has_units(row: list[str], names: list[str], form: TableForm) -> bool:
+def _has_units(row: list[str], header: _Header, form: TableForm) -> bool:
+    names = header.names
     row = fitted(row, names)
-    if any(map(_VALUE.match, row)):
+    times = [places(name, names)[0] for name in form.time_columns]
+    if any(_VALUE.match(cell) for at, cell in enumerate(row) if at not in times):
         return False
-    if form.time_columns:
-        times = " ".join(row[places(name, names)[0]] for name in form.time_columns)
-        return not re.search(r"\d\d", re.sub(r"(UTC|GMT) ?[+-][\d:]+|8601|1970|24 ?h", "", times))
     numbers = {at for pattern in form.number_columns for at in places(pattern, names, wildcards=True)}
+    if times:
+        return _has_units_beside_time(row, " ".join(row[at] for at in times), numbers, header.first_values)
     words = [row[at] for at in numbers or range(len(row)) if row[at]]
     others = [cell for at, cell in enumerate(row) if at not in numbers]
     if all(map(NO_READING.fullmatch, words)):  # a dash stands for no unit as well as for no reading
         return bool(others) and not any(others) and set(words) == {"-"}
     return (any if numbers else all)(_UNIT.fullmatch(word) for word in words if word != "-")
+
+
+def _has_units_beside_time(row: list[str], time: str, numbers: set[int], values: list[str]) -> bool:
+    """Whether a row has units. A row of data whose time is missing has none, and is refused later."""
+    if _VALUE.fullmatch(time.strip()) or re.search(
+        r"\d\d", re.sub(r"[+\u2212-]\d\d?:?\d\d\b|(UTC|GMT) ?.[\d:]+|8601|1970|24 ?h", "", time)
+    ):
+        return False
+    if zones_in(time) or _TIME_UNIT.search(time) or any(map(_UNIT.fullmatch, set(time.split()) - {"-"})):
+        return True
+    texts = {
+        at
+        for at, cell in enumerate(values)
+        if cell and not (_VALUE.match(cell) or NO_READING.fullmatch(cell))
+    }
+    return any(
+        (at not in texts and _UNIT.fullmatch(cell)) or (at in numbers and " " not in cell)
+        for at, cell in enumerate(row)
+        if cell and not NO_READING.fullmatch(cell)
+    )

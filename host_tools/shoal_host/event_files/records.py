@@ -11,8 +11,10 @@ class Record(NamedTuple):
     """An event, and the number of the line on which it begins.
 
     A record with `is_units` is not stored. Earlier releases stored it, so the ids of later events depend on it.
+    `misread` is the event with the wrong time that earlier releases gave it, by which it is recognised.
     """
 
     line: int
     event: NewEvent
     is_units: bool = False
+    misread: NewEvent | None = None

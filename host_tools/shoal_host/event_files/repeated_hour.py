@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from datetime import datetime, timedelta
 from itertools import pairwise
+from statistics import median_low
 from typing import Final, NamedTuple
 
 from shoal.errors import InvalidRequest
@@ -22,6 +23,7 @@ class TimedRow(NamedTuple):
     line: int
     event: NewEvent
     when: datetime
+    misread: datetime | None = None  # the time that earlier releases may have stored instead
 
     @property
     def since_epoch(self) -> timedelta:
@@ -94,9 +96,27 @@ def _passes(held: list[TimedRow], before: _Before | None, after: timedelta | Non
         turn = len(held) // 2
     else:
         return None
-    return [
+    rows = [
         row._replace(when=row.when.replace(fold=int((at >= turn) == rising))) for at, row in enumerate(held)
     ]
+    if turns[rising] and not _is_clock_change(rows, turn, held[0].shift, before, after):
+        return None
+    return rows
+
+
+def _is_clock_change(
+    rows: list[TimedRow], turn: int, shift: timedelta, before: _Before | None, after: timedelta | None
+) -> bool:
+    """Whether the step back at `turn` is the clock change, and not just two rows that are slightly out of order.
+
+    A small step back would mean a pause of almost an hour, which is plausible only if such pauses are usual.
+    """
+    pause = abs(rows[turn].since_epoch - rows[turn - 1].since_epoch)
+    times = [row.since_epoch for row in rows]
+    earlier = ([before.since_epoch] if before else []) + times[:turn]
+    later = times[turn:] + ([] if after is None else [after])
+    steps = [abs(b - a) for side in (earlier, later) for a, b in pairwise(side) if a != b]
+    return pause <= shift / 2 or (bool(steps) and pause <= median_low(steps) * 1.5)
 
 
 def _is_hourly(held: list[TimedRow], before: _Before | None, after: timedelta | None) -> bool:
@@ -111,7 +131,7 @@ def _is_hourly(held: list[TimedRow], before: _Before | None, after: timedelta | 
 
 
 def _refuse(held: list[TimedRow]) -> list[TimedRow]:
-    line, _, when = held[0]
+    line, when = held[0].line, held[0].when
     raise InvalidRequest(
         f"line {line}: {when:%Y-%m-%d %H:%M:%S} came twice in {when.tzinfo}, where clocks went back, and the order "
         "of the rows does not show which is meant: send the rows of both hours in the order in which they were "

@@ -26,7 +26,7 @@ from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.records import Record
 from shoal_host.event_files.repeated_hour import TimedRow, resolved
 from shoal_host.event_files.table_form import TableForm
-from shoal_host.event_files.times import EPOCH, time_reader
+from shoal_host.event_files.times import EPOCH, checked_format, misread_time, time_reader
 
 CELL_CHARS: Final = 16 * 1024 * 1024
 """A text in quotes that is longer has probably lost its last quote."""
@@ -35,8 +35,10 @@ OCCURRED_AT: Final = "occurred_at"
 
 _CLOCK: Final = re.compile(r"\d\d?:\d\d[^/]*")
 _DATE: Final = re.compile(r"\d{1,4}[-./ ]\w{1,3}[-./ ]\d{1,4}")
-_CLOCK_NAME: Final = re.compile(r"(time|(uhr)?zeit|heure|hora|ora|tijd)(?![a-z])", re.IGNORECASE)
+_CLOCK_NAME: Final = re.compile(r"(time|hour|(uhr)?zeit|heure|hora|ora|tijd)(?![a-z])", re.IGNORECASE)
 _DATE_NAME: Final = re.compile(r"(date|day|datum|fecha|data)(?![a-z])", re.IGNORECASE)
+_HALF_DAY: Final = re.compile(r"[ap]\.? ?m\.?", re.IGNORECASE)
+_HALF_DAY_NAME: Final = re.compile(r"a\.?m\W*_?p\.?m|meridie|period", re.IGNORECASE)
 _encode = msgspec.json.encode
 _Value = TypeVar("_Value")
 
@@ -74,19 +76,23 @@ def read_table_events(
     if len(table.times) > len(form.time_columns):
         lines.warn(f"times are read from the columns {table.named(table.times)} together")
     headings = [header.cells]
-    for units in islice(rows, layout.unit_rows):
+    for units in islice(rows, len(layout.unit_rows)):
         lines.warn(f"left out line {units.line}, a row of units: {shown(layout.separator.join(units.cells))}")
         headings.append(units.cells)
         if not (form.time_columns or form.number_columns or units.undecodable):
             yield Record(units.line, table.event(units)[0], is_units=True)
     events = _events(_complete(rows, lines, table, headings), lines, table)
     if not form.time_columns:
-        yield from (Record(line, event) for line, event, _ in events)
+        yield from (Record(row.line, row.event) for row in events)
         return
     for row in resolved(events, lines):
-        time = timestamp(row.since_epoch // timedelta(microseconds=1))
-        metadata = _with_time(common.metadata, time)
-        yield Record(row.line, msgspec.structs.replace(row.event, metadata=metadata, occurred_at=time))
+        misread = row.misread and _dated(row.event, row.misread)
+        yield Record(row.line, _dated(row.event, row.when), misread=misread)
+
+
+def _dated(event: NewEvent, when: datetime) -> NewEvent:
+    time = timestamp((when - EPOCH) // timedelta(microseconds=1))
+    return msgspec.structs.replace(event, metadata=_with_time(event.metadata, time), occurred_at=time)
 
 
 def _rows(lines: Lines, separator: str) -> Iterator[_Row]:
@@ -167,7 +173,7 @@ def _events(rows: Iterator[_Row], lines: Lines, table: _Table) -> Iterator[Timed
             continue
         began = True
         lines.warn_of_missing_part()
-        yield TimedRow(row.line, event, when)
+        yield TimedRow(row.line, event, when, table.misread_time(row, when))
 
 
 class _Table:
@@ -182,12 +188,17 @@ class _Table:
         self._common = common
         self._no_readings = no_readings
         self._type = None if form.type_column is None else self._places(form.type_column)[0]
-        self.times = self._time_places(form, layout.first_row)
+        self._form = form
+        time_format = form.time_format and checked_format(form.time_format)
+        self.times = self._time_places(time_format, layout.first_row)
+        self._check_time_is_whole(time_format, layout.first_row)
         if self.times and OCCURRED_AT in _members(common.metadata):
             raise InvalidRequest(
                 f"the metadata have {OCCURRED_AT}, which the column {self.named(self.times)} gives"
             )
-        self._read_time = time_reader(form.time_format, form.time_zone, self.named(self.times))
+        headings = [fitted(row, self.names) for row in (self.names, *layout.unit_rows)]
+        heading = " ; ".join(row[at] for row in headings for at in self.times)
+        self._read_time = time_reader(time_format, form.time_zone, heading)
         self._read_number = number_reader(form.decimal, with_commas_between=layout.separator == ",")
         self._numbers = {
             at for pattern in form.number_columns for at in self._places(pattern, wildcards=True)
@@ -229,6 +240,14 @@ class _Table:
         )
         return event, when
 
+    def misread_time(self, row: _Row, when: datetime) -> datetime | None:
+        """The time that earlier releases read from this row, if it differs from `when`."""
+        if len(self.times) != 1 or self._form.time_format is None:
+            return None
+        text = fitted(row.cells, self.names)[self.times[0]]
+        misread = misread_time(text, self._form.time_format, self._form.time_zone)
+        return None if misread is None or misread == when or not 1 < misread.year < 9999 else misread
+
     def named(self, columns: list[int]) -> str:
         """The names of these columns, for a message."""
         return " and ".join(shown(self.names[at]) for at in columns)
@@ -265,14 +284,13 @@ class _Table:
                 column=1 if 0 in columns else max(columns) + 1,
             ) from error
 
-    def _time_places(self, form: TableForm, first_row: list[str]) -> list[int]:
+    def _time_places(self, time_format: str | None, first_row: list[str]) -> list[int]:
         """The columns of the time. If one was named that has only a date or a time of day, the other is added."""
-        named = list(dict.fromkeys(self._places(name)[0] for name in form.time_columns))
+        named = list(dict.fromkeys(self._places(name)[0] for name in self._form.time_columns))
         cells = dict(enumerate(first_row[: len(self.names)]))
         clocks = [at for at, cell in cells.items() if _CLOCK.fullmatch(cell) and not _DATE.search(cell)]
         dates = [at for at, cell in cells.items() if _DATE.fullmatch(cell)]
-        time_format = form.time_format or "%Y %H"
-        hour = re.search(r"%[HIX]", time_format)
+        hour = re.search(r"%[HIX]", time_format or "%Y %H")
         if not named or hour is None:
             return named
         if len(named) == 1:
@@ -283,6 +301,33 @@ class _Table:
         if len(dates) != 1 or len(clocks) != 1 or not set(named) <= {*dates, *clocks}:
             return named
         return clocks + dates if hour.start() == 0 else dates + clocks
+
+    def _check_time_is_whole(self, time_format: str | None, first_row: list[str]) -> None:
+        """Raises InvalidRequest if the time of day, or its AM or PM, is in a column that would be ignored."""
+        cells = dict(enumerate(first_row[: len(self.names)]))
+        time = " ".join(cells.pop(at, "") for at in self.times)
+        is_date = (
+            time_format is not None and not re.search(r"^[^%]*$|%[HIXc]", time_format) and ":" not in time
+        )
+        is_ambiguous = re.search(r"(?<![\d:+-])(0?[1-9]|1[0-2]):\d\d[\d:.]*$", time)
+        for at, cell in cells.items():
+            name = self.names[at]
+            is_clock = _CLOCK.fullmatch(cell) and _CLOCK_NAME.search(name)
+            if is_date and (is_clock or (cell.isdigit() and _CLOCK_NAME.fullmatch(name))):
+                part, directives = "the time of day", "%H:%M"
+            elif (
+                is_ambiguous
+                and _HALF_DAY.fullmatch(cell)
+                and (at - 1 in self.times or _HALF_DAY_NAME.search(name))
+            ):
+                part, directives = "AM or PM", "%I:%M %p"
+            else:
+                continue
+            raise InvalidRequest(
+                f"column {shown(name)} seems to hold {part}, which the times would lose: name it with another "
+                f"--time-column, and give a --time-format that ends in '{directives}'. If it holds something else, "
+                "rename it and move it away from the time columns"
+            )
 
     def _places(self, pattern: str, *, wildcards: bool = False) -> list[int]:
         """Where the columns of that name are; at least one, or InvalidRequest says which there are."""

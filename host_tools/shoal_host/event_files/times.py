@@ -7,7 +7,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from decimal import Decimal
+from functools import cache
 from typing import Final
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from shoal_host.event_files.cells import MINUS
 
@@ -64,17 +66,30 @@ _HOURS: Final[dict[str, tuple[float, ...]]] = {
     "IST": (1, 2, 5.5),
 }
 """The offsets that abbreviations stand for. Any other is understood if the zone that the caller names uses it."""
-_OFFSET: Final = r"(?P<sign>[+-])(?P<hours>2[0-3]|[01]?\d)(?::?(?P<minutes>[0-5]\d))?(?![\d:])"
+_OFFSET: Final = r"(?P<sign>[+-])(?P<hours>2[0-3]|[01]?\d)(?::?(?P<minutes>[0-5]\d))?(?![\d:]|\.\d)"
 _ZONE: Final = re.compile(
     rf"\s*\(?(?:(?:UTC|GMT)? ?{_OFFSET}(?: \(?[A-Z]{{3,5}}\b)?|(?<![A-Z])(?P<name>[A-Z]{{1,5}})\b)\)?",
     re.ASCII | re.IGNORECASE,
 )
-_ZONE_IN_NAME: Final = re.compile(rf"(?<![A-Za-z])(?:UTC|GMT)(?: ?{_OFFSET}|(?![A-Za-z]| ?[+-]))")
+_ABBREVIATION: Final = (
+    rf"(?:IST|AST|WES?T|(?i:{'|'.join(sorted(_HOURS.keys() - {'IST', 'AST', 'WET', 'WEST'}))}))"
+)
+"""Those that are also ordinary words count only in capitals."""
+_ZONE_IN_HEADING: Final = re.compile(
+    r"(?P<region>(?:Africa|America|Asia|Atlantic|Australia|Europe|Indian|Pacific)/[\w/-]+)"
+    rf"|(?:(?<![A-Za-z])(?i:UTC|GMT) ?|(?<![^ (\[])(?=.\d\d:?\d\d)){_OFFSET}"
+    r"|(?<![A-Za-z])(?:(?i:UTC|GMT|Zulu)|(?<=[(\[])(?:Z|UT)(?=[)\]]))(?![A-Za-z]| ?[+-]\d| (?i:plus|minus))"
+    rf"|(?<![A-Za-z])(?P<name>{_ABBREVIATION}(?:/{_ABBREVIATION})?)(?![A-Za-z])"
+)
+_DIGITS: Final = {"Y": 4, "j": 3, "f": 0} | dict.fromkeys("ymdHIMS", 2)
+"""How many digits the numeric directives have. A fraction of a second has any number."""
+_ADJACENT: Final = re.compile(rf"(?:%[{''.join(_DIGITS)}]){{2,}}")
 _ZONE_IN_FORMAT: Final = re.compile(
     rf"(%[^zZ])|\s*\(?(?:%[zZ]|[+-]\d\d:?\d\d|(?:{'|'.join([*_UNIVERSAL, *_HOURS])})(?![A-Za-z]))\)?"
 )
 
 
+@cache
 def checked_format(form: str) -> str:
     """A format as `time_reader` takes it. Raises ValueError for one that would lose a part of the time.
 
@@ -107,12 +122,22 @@ def checked_format(form: str) -> str:
     return form if form == whole else form + "%z"
 
 
-def time_reader(form: str | None, zone: tzinfo | None, column: str) -> ReadTime:
-    """Reads times in ISO 8601 or in a `checked_format`. `zone` is for those that do not name their own.
+def zones_in(heading: str) -> list[re.Match[str]]:
+    """The time zones that a column's name or unit mentions, with offsets first because they are unambiguous."""
+    heading = re.sub(r" ?[-\u2212\u2010-\u2014] ?(?=\d)", " -", heading)
+    heading = re.sub(r"\+ ", "+", heading)
+    # Separate the words of names such as timeUTC and dateutc.
+    heading = re.sub(r"(?i)(date|time(?:stamp)?)", r" \1 ", heading)
+    return sorted(_ZONE_IN_HEADING.finditer(heading), key=lambda found: found["name"] is not None)
 
-    A zone in the name of the `column` counts too. A local time that came twice is returned as the first of the two.
+
+def time_reader(form: str | None, zone: tzinfo | None, heading: str) -> ReadTime:
+    """Returns a reader for times in ISO 8601 or in a `checked_format`. `zone` applies to times that name no zone.
+
+    A zone in the `heading`, which is the column's name and unit, applies too. A local time that occurred twice is
+    returned as the first of the two.
     """
-    of_column = _ZONE_IN_NAME.search(column)
+    of_heading = zones_in(heading)
 
     def read(text: str) -> datetime:
         if form in UNIX_UNITS and _UNIX_TIME.fullmatch(text):
@@ -122,19 +147,34 @@ def time_reader(form: str | None, zone: tzinfo | None, column: str) -> ReadTime:
             return when
         if named is not None:
             return when.replace(tzinfo=_zone_of_cell(named, when, zone))
-        if of_column is not None:
-            return when.replace(tzinfo=_agreed(of_column[0].strip(), [_offset(of_column)], when, zone))
-        if zone is None:
+        local = zone
+        for mentioned in of_heading:
+            local = _zone_of_heading(mentioned, when, local)
+        if local is None:
             raise ValueError("has no offset from UTC: name the zone, as in --time-zone Europe/Berlin")
-        first, second = _offsets(when, zone)
+        first, second = _offsets(when, local)
         if first < second:
             raise ValueError(
-                f"never came in {zone}, where clocks skipped that hour: if the logger's clock is never changed, name "
-                f"its offset, as in --time-zone={when.replace(tzinfo=zone):%z}"
+                f"never came in {local}, where clocks skipped that hour: if the logger's clock is never changed, name "
+                f"its offset, as in --time-zone={when.replace(tzinfo=local):%z}"
             )
-        return when.replace(tzinfo=zone)
+        return when.replace(tzinfo=local)
 
     return read
+
+
+def misread_time(text: str, typed_format: str, zone: tzinfo | None) -> datetime | None:
+    """The time that earlier releases read from a cell, if they may have misread it.
+
+    They passed the format to strptime as it was typed, which ignores a zone's name and splits digits greedily.
+    """
+    if zone is None and "%z" not in typed_format:
+        return None
+    if checked_format(typed_format) != typed_format or _ADJACENT.search(typed_format):
+        with suppress(ValueError, re.error):
+            when = datetime.strptime(text, typed_format)  # noqa: DTZ007 - the zone is added next
+            return when if when.tzinfo else when.replace(tzinfo=zone)
+    return None
 
 
 def _unix_time(text: str, unit: str) -> datetime:
@@ -180,13 +220,77 @@ def _time_and_zone(text: str, form: str | None) -> tuple[datetime, re.Match[str]
 def _parsed(text: str, form: str | None) -> datetime | None:
     """The time in the given format, or in that of ISO 8601, which nobody can misread."""
     text, days = _END_OF_DAY.subn("00", text, count=1)
-    if form is not None:
+    if form is not None and (padded := _with_all_digits(text, form)) is not None:
         with suppress(ValueError, OverflowError):
-            return datetime.strptime(text, form) + timedelta(days)  # noqa: DTZ007 - the caller adds the zone
+            return datetime.strptime(padded, form) + timedelta(days)  # noqa: DTZ007 - the caller adds the zone
     if _ISO_TIME.fullmatch(text):
         with suppress(ValueError, OverflowError):
             return datetime.fromisoformat(text) + timedelta(days)
     return None
+
+
+def _with_all_digits(text: str, form: str) -> str | None:
+    """The text with the zeros that a time of day such as 45 for 00:45 lacks, or None if it does not fit the format.
+
+    Without separators, strptime would guess where each number ends. Raises ValueError if other digits are missing.
+    """
+    runs = _ADJACENT.findall(form)
+    if not runs:
+        return text
+    found = _digit_runs(form).fullmatch(text)
+    if found is None:
+        return None
+    for group, run in reversed(list(enumerate(runs, 1))):
+        digits = sum(_DIGITS[letter] for letter in run[1::2])
+        missing = digits - len(found[group])
+        if missing > {"%H%M": 3, "%I%M": 1, "%H%M%S": 1, "%I%M%S": 1}.get(run, 0):
+            raise ValueError(
+                f"has fewer than {digits} digits for {run}, so it is ambiguous: add the leading zeros"
+            )
+        text = text[: found.start(group)] + "0" * missing + text[found.start(group) :]
+    return text
+
+
+@cache
+def _digit_runs(form: str) -> re.Pattern[str]:
+    """A pattern for texts in this format, with a group for each run of adjacent numeric directives."""
+
+    def pattern(part: str) -> str:
+        if _ADJACENT.fullmatch(part):
+            return r"(\d+)"
+        if part[0] == "%":
+            return r" ?\d+" if part[1:] in _DIGITS else ".{1,30}?"
+        return r"\s+" if part.isspace() else re.escape(part)
+
+    return re.compile(
+        "".join(map(pattern, re.findall(rf"{_ADJACENT.pattern}|%.|\s+|.", form))), re.IGNORECASE
+    )
+
+
+def _zone_of_heading(named: re.Match[str], when: datetime, zone: tzinfo | None) -> tzinfo:
+    """The zone that a column's name or unit mentions. Raises ValueError if it contradicts `zone`."""
+    if named["region"]:
+        return _zone_of_region(named["region"], when, zone)
+    if not named["name"]:
+        return _agreed(named[0].strip(), [_offset(named)], when, zone)
+    names = named["name"].upper().split("/")
+    if len(names) == 1:
+        return _zone_of_cell(named, when, zone)
+    # A pair such as CET/CEST stands for a zone that changes its clocks.
+    meanings = [timedelta(hours=hours) for name in names for hours in _HOURS[name]]
+    if zone is not None and set(_offsets(when, zone)) <= set(meanings):
+        return zone
+    return _agreed(named["name"], meanings, when, zone)
+
+
+def _zone_of_region(name: str, when: datetime, zone: tzinfo | None) -> tzinfo:
+    try:
+        region = ZoneInfo(name)
+    except (ValueError, OSError, ZoneInfoNotFoundError):
+        return zone or _agreed(name, [], when, None)
+    if zone is None or _offsets(when, zone) == _offsets(when, region):
+        return region
+    return _agreed(name, [_offsets(when, region)[0]], when, zone)
 
 
 def _zone_of_cell(named: re.Match[str], when: datetime, zone: tzinfo | None) -> tzinfo:

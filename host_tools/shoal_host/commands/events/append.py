@@ -33,6 +33,10 @@ _TIMELESS: Final = (
     "{} rows were imported before feature level 2 was confirmed, and keep the time of that import; their own times "
     "are only in their metadata. To get these, import the file into another stream"
 )
+_MISREAD: Final = (
+    "{} rows were imported by an earlier release, which misread their times. They keep those times and were not "
+    "stored again. To get the correct times, import the file into another stream"
+)
 
 
 class ExpectedVersion(click.ParamType[int]):
@@ -187,6 +191,8 @@ def append(
     appends.run(batches(records, batch, has_more=lines.has_more))
     if appends.timeless:
         report.warn(_TIMELESS.format(appends.timeless))
+    if appends.misread:
+        report.warn(_MISREAD.format(appends.misread))
     _show(appends.result, appends.count, appends.known, report, as_json=as_json)
 
 

@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgspec
 
@@ -31,33 +31,20 @@ _BATCH_BYTES: Final = 1024 * 1024
 """A batch of large events is sent before it has as many events as it may."""
 
 
-class Batch(NamedTuple):
-    """The events of one append, with the numbers of their lines."""
-
-    numbers: list[int]
-    events: list[NewEvent]
-
-    def part(self, start: int, end: int | None = None) -> Batch:
-        """The events from `start` up to, but not including, `end`."""
-        return Batch(self.numbers[start:end], self.events[start:end])
-
-
-def batches(records: Iterable[Record], size: int, *, has_more: Callable[[], bool]) -> Iterator[Batch]:
-    """At most `size` events at once, and fewer where the next line has not come yet. Raises what `records` raises."""
-    numbers: list[int] = []
-    events: list[NewEvent] = []
+def batches(records: Iterable[Record], size: int, *, has_more: Callable[[], bool]) -> Iterator[list[Record]]:
+    """Yields batches of at most `size` records, and smaller ones if the next line has not arrived yet."""
+    batch: list[Record] = []
     held = 0
-    for number, event, is_units in records:
-        if is_units:
+    for record in records:
+        if record.is_units:
             continue
-        numbers.append(number)
-        events.append(event)
-        held += len(event.data)
-        if len(events) >= size or held >= _BATCH_BYTES or not has_more():
-            yield Batch(numbers, events)
-            numbers, events, held = [], [], 0
-    if events:
-        yield Batch(numbers, events)
+        batch.append(record)
+        held += len(record.event.data)
+        if len(batch) >= size or held >= _BATCH_BYTES or not has_more():
+            yield batch
+            batch, held = [], 0
+    if batch:
+        yield batch
 
 
 class Anew:
@@ -109,6 +96,7 @@ class LineAppends:
         self.count = 0
         self.known = 0  # of these, so many were there before
         self.timeless = 0  # of those, so many were stored without their times
+        self.misread = 0  # how many of the known events were stored with a wrong time
         self._row_ids = RowIds(stream_id) if are_timed_rows else None
         self._may_be_chained = True
         self._skips_known = expected_version == ANY_VERSION
@@ -119,7 +107,7 @@ class LineAppends:
         self._anew = anew
         self._sending: list[int] = []
 
-    def run(self, batches: Iterator[Batch]) -> None:
+    def run(self, batches: Iterator[list[Record]]) -> None:
         """Append batch after batch; standard input is read in between, in this thread, where Ctrl-C works.
 
         Raises Interrupted, and ShoalError with what was appended before it.
@@ -130,7 +118,7 @@ class LineAppends:
             try:
                 for batch in batches:
                     runner.run(self._take(store, batch))
-                    work.advance(len(batch.events))
+                    work.advance(len(batch))
             except KeyboardInterrupt:
                 ended = Interrupted(outcome="unknown" if self._sending else "not-applied")
                 self._explain(ended)
@@ -143,7 +131,7 @@ class LineAppends:
                     self._row_ids.close()
                 runner.run(_leave(connection))
 
-    async def _take(self, store: Store, batch: Batch) -> None:
+    async def _take(self, store: Store, batch: list[Record]) -> None:
         if self._row_ids is None:
             await self._append(store, batch)
             return
@@ -154,43 +142,45 @@ class LineAppends:
             except WrongExpectedVersion:
                 self._may_be_chained = False
             self._sending = []
-        events = await self._row_ids.identified(store.streams, batch.events)
-        rest = Batch(batch.numbers, events).part(self.count - before)
-        if rest.events:
+        events = await self._row_ids.identified(store.streams, [record.event for record in batch])
+        identified = [Record(record.line, event) for record, event in zip(batch, events, strict=True)]
+        if rest := identified[self.count - before :]:
             await self._append(store, rest)
 
-    async def _recognise(self, store: Store, batch: Batch) -> None:
+    async def _recognise(self, store: Store, batch: list[Record]) -> None:
         """Count the rows that an earlier release stored under their chained ids, up to the first that it did not.
 
         That one raises WrongExpectedVersion. An append that expects an impossible version stores nothing, but still
         recognises a duplicate. Unlike a read, it also knows the ids of events that were removed or deleted.
         """
-        self._sending = batch.numbers
-        timeless = [msgspec.structs.replace(event, occurred_at=None) for event in batch.events]
-        for events in (batch.events, timeless):  # at feature level 1, they were stored without their times
+        self._sending = [record.line for record in batch]
+        timed = [record.misread or record.event for record in batch]
+        timeless = [msgspec.structs.replace(event, occurred_at=None) for event in timed]
+        for events in (timed, timeless):  # at feature level 1, they were stored without their times
             with suppress(EventIdReused):
                 result = await self._anew.append(store, self._stream_id, MAX_VERSION, events)
                 self._count(result, len(events))
                 self.timeless += len(events) if events is timeless else 0
+                self.misread += sum(record.misread is not None for record in batch)
                 return
-        if len(batch.events) == 1:
-            raise EventIdReused(self._stream_id, str(batch.events[0].event_id))
-        await self._recognise(store, batch.part(0, len(batch.events) // 2))
-        await self._recognise(store, batch.part(len(batch.events) // 2))
+        if len(batch) == 1:
+            raise EventIdReused(self._stream_id, str(timed[0].event_id))
+        await self._recognise(store, batch[: len(batch) // 2])
+        await self._recognise(store, batch[len(batch) // 2 :])
 
-    async def _append(self, store: Store, batch: Batch) -> None:
-        self._sending = batch.numbers
+    async def _append(self, store: Store, batch: list[Record]) -> None:
+        self._sending = [record.line for record in batch]
         try:
-            result = await self._append_new(store, batch.events)
+            result = await self._append_new(store, [record.event for record in batch])
         except EventIdReused:
-            middle = len(batch.events) // 2
+            middle = len(batch) // 2
             if middle == 0:
                 raise
             # Without skip_known, the known events are found by halving the batch. So is one with other content.
-            await self._append(store, batch.part(0, middle))
-            await self._append(store, batch.part(middle))
+            await self._append(store, batch[:middle])
+            await self._append(store, batch[middle:])
             return
-        self._count(result, len(batch.events))
+        self._count(result, len(batch))
 
     async def _append_new(self, store: Store, events: list[NewEvent]) -> Appended:
         """Append the events, or only those that the stream lacks if the node can do that."""

@@ -36,9 +36,11 @@ class Zone(click.ParamType[tzinfo]):
 
 def _time_format(_ctx: click.Context, _param: click.Parameter, form: str | None) -> str | None:
     try:
-        return None if form is None else checked_format(form)
+        if form is not None:
+            checked_format(form)
     except ValueError as error:
         raise click.BadParameter(one_line(f"{form!r} {error}")) from error
+    return form
 
 
 _OPTIONS = (

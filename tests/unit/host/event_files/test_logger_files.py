@@ -320,3 +320,107 @@ def test_a_damaged_table_is_read_or_refused() -> None:
                 assert b"\\u0000" not in record.event.data
                 stored += 1
     assert stored > 100
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "device,state,code\npump,on,A\nfan,off\nvalve,on,B\nheater,on,17\nlamp,off,18\n",
+        "device,state,code\npump,on,A\nfan,off\n\nvalve,on,B\nheater,on,17\nlamp,off,18\n",
+        "name,room\nAnna,kitchen,x\nBob,12,y\nCid,13,z\n",
+        "name,2025\nAnna,kitchen,x\nBob,12,y\nCid,13,z\n",
+    ],
+)
+def test_a_ragged_row_does_not_turn_data_into_titles(send: Importer, text: str) -> None:
+    assert "cells, but line 1 has" in send(text, code=2)
+
+
+@pytest.mark.parametrize(
+    ("text", "first"),
+    [
+        ("Serial,12345\ntime,temp\n2026-01-10T10:00Z,1\n", {"time": "2026-01-10T10:00Z", "temp": "1"}),
+        ("Station,Shed\ntime,temp\n10:00,1\n", {"time": "10:00", "temp": "1"}),
+        ("Serial,12345\nwind,temp\n3,1\n", {"wind": "3", "temp": "1"}),
+        ("name,2025\nAnna,absent\nBob,4\n", {"name": "Anna", "2025": "absent"}),
+        ("name,2025\nAnna,3\nBob,4\n", {"name": "Anna", "2025": "3"}),
+    ],
+)
+def test_a_title_as_wide_as_the_table_is_not_its_header(send: Importer, text: str, first: Any) -> None:
+    send(text)
+    assert send.data()[0] == first
+
+
+@pytest.mark.parametrize(
+    ("name", "units", "utc"),
+    [
+        ("Date Time, GMT\u221205:00", "", "15:00"),
+        ("time_utc", "", "10:00"),
+        ("dateutc", "", "10:00"),
+        ("Time (EST)", "", "15:00"),
+        ("Time (+02:00)", "", "08:00"),
+        ("Time (Asia/Tokyo)", "", "01:00"),
+        ("time", "UTC,°C\n", "10:00"),
+        ("time", "GMT\u221205:00,°C\n", "15:00"),
+    ],
+)
+def test_a_zone_in_a_heading_counts(send: Importer, name: str, units: str, utc: str) -> None:
+    text = f'"{name}",n\n{units}2026-01-10 10:00,1\n'
+    assert "contradicts --time-zone" in send(text, "--time-column", name, *BERLIN, code=2)
+    send(text, "--time-column", name)
+    assert send.events() == [(f"2026-01-10T{utc}:00", {"n": "1"})]
+
+
+@pytest.mark.parametrize("name", ["Time (CET/CEST)", "outcome_time", "Zeit ist", "Time (Europe/Paris)"])
+def test_a_heading_that_does_not_contradict_the_zone_is_accepted(send: Importer, name: str) -> None:
+    send(f"{name},n\n2026-07-10 10:00,1\n", "--time-column", name, *BERLIN)
+    assert send.events()[0][0] == "2026-07-10T08:00:00"
+
+
+def test_digits_without_separators_are_not_guessed(send: Importer) -> None:
+    options = ("--time-column", "date", *TIME, "--time-zone", "UTC", "--time-format", "%Y%m%d %H%M")
+    assert "fewer than 8 digits" in send("Date,Time,n\n2026110,1000,1\n", *options, code=2)
+    send("Date,Time,n\n" + "".join(f"20260110,{clock},1\n" for clock in (0, 45, 100, 130, 1300)), *options)
+    assert [time[11:16] for time, _ in send.events()] == ["00:00", "00:45", "01:00", "01:30", "13:00"]
+
+
+def test_a_part_of_the_time_in_another_column_is_not_ignored(send: Importer) -> None:
+    date = ("--time-column", "Date", "--time-zone", "UTC")
+    assert "the time of day" in send(
+        "Date,Time,v\n10.01.2026,15:30,1\n", *date, "--time-format", "%d.%m.%Y", code=2
+    )
+    text = "Date,Time,AM/PM,v\n2026-01-10,03:30,PM,1\n"
+    assert "AM or PM" in send(text, *date, *TIME, code=2)
+    send(text, *date, *TIME, "--time-column", "AM/PM", "--time-format", "%F %I:%M %p")
+    assert send.events() == [("2026-01-10T15:30:00", {"v": "1"})]
+
+
+@pytest.mark.parametrize("step", [1, -1])
+def test_slight_disorder_is_not_the_clock_change(send: Importer, step: int) -> None:
+    clocks = ["01:59:00", "02:00:01", "02:00:00", "02:01:00"][::step]
+    assert "came twice" in send(night(clocks), *TIME, *BERLIN, code=2)
+    send(night(["01:00:01", "02:00:01", "02:00:00", "03:00:00"][::step]), *TIME, *BERLIN)
+
+
+@pytest.mark.parametrize("row", [",boot failed", "unknown,boot failed", ",A", "-,-"])
+def test_a_row_without_a_time_is_not_a_row_of_units(send: Importer, row: str) -> None:
+    assert "line 2, column 'time'" in send(f"time,msg\n{row}\n2026-01-10T10:00Z,ok\n", *TIME, code=2)
+
+
+def test_a_table_of_words_and_numbers_is_read_whole_or_refused() -> None:
+    chance = random.Random(2)
+    whole = 0
+    for _ in range(600):
+        names = chance.choice([["name"], ["name", "room"], ["#", "name"], ["name", "room", "code"]])
+        rows = [[f"r{at}x", *chance.choices(["on", "Anna", "17", ""], k=len(names) - 1)] for at in range(5)]
+        if len(names) > 1 and chance.random() < 0.5:
+            ragged = chance.choice(rows[:4])
+            ragged[:] = chance.choice([ragged[:-1], [*ragged, "extra"]])
+        lines = Lines(
+            io.BytesIO("".join(",".join(row) + "\n" for row in (names, *rows)).encode()), lambda _: None
+        )
+        with suppress(InvalidRequest):
+            assert len(list(read_table_events(lines, TableForm(), NewEvent("t", None), Counter()))) == len(
+                rows
+            ), rows
+            whole += 1
+    assert whole > 300
