@@ -20,10 +20,11 @@ from shoal.errors import DiskFull, InvalidRequest, NotFound, ShoalError, Storage
 from shoal.firmware.device import CHUNK_BYTES, SERVICE_PATTERN, DeviceStatus, Install, LogText, Upload
 from shoal.firmware.status import SystemStatus
 from shoal.firmware.update import UpdateStatus
+from shoal.http.agent_proxy import PREFIX
 from shoal.http.protocol import params, problems
 from shoal.http.protocol.bodies import BodyReader, decode
 from shoal.http.protocol.routing import Router, request_target
-from shoal.http.routes.devices.board_agent import PREFIX, ROUTES
+from shoal.http.routes.devices.board_agent import ROUTES
 from shoal.system.durable import write_durably
 from shoal.types import JSON, Limits
 from shoal_device import apps
@@ -110,7 +111,7 @@ class DeviceApi:
             body = decode(body, request.headers.get("Content-Type"), route.body.type, _LIMITS)
         handler = self._handlers[route.method, route.path.removeprefix(PREFIX)]
         result = await handler(Request(ids, params.parse(route.query, query), body, request.headers))
-        (status,) = route.answers
+        (status,) = route.responses
         if result is None:
             return web.Response(status=status)
         return web.Response(status=status, body=msgspec.json.encode(result), content_type=JSON)

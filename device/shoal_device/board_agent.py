@@ -16,8 +16,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from shoal.errors import ShoalError
+from shoal.http.board_health import read_health
 from shoal.http.protocol.connections import Connections
-from shoal.http.routes.admin.board_health import read_health
 from shoal.system.heap import limit_heap
 from shoal_device.agent import parse_interval, record, report
 from shoal_device.api import DeviceApi, system_status

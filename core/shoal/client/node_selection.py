@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
+from shoal.base.backoff import backoff
+
 
 class Board:
     """The URL of a board, its node id if known, and until when it is avoided after a failure.
@@ -70,9 +72,8 @@ class NodePool:
 
     def failed(self, board: Board, now_ms: int) -> None:
         """Avoid `board` for some time, which grows with each failure."""
-        rest_ms = min(self._max_rest_ms, self._rest_ms << min(board.failures, 16))
         board.failures += 1
-        self._rest(board, now_ms + rest_ms)
+        self._rest(board, now_ms + int(backoff(board.failures, self._rest_ms, self._max_rest_ms)))
 
     def without_leader(self, board: Board, now_ms: int, leader_id: str | None = None) -> None:
         """Note that `board` answered but has no connection to a leader. It is avoided for about as long as an election.

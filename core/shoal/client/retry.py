@@ -7,6 +7,7 @@ from enum import Enum
 
 import msgspec
 
+from shoal.base.backoff import backoff
 from shoal.errors import (
     EventIdReused,
     NoLeader,
@@ -49,8 +50,7 @@ class RetryPolicy(msgspec.Struct, frozen=True):
 
     def pause_ms(self, failures: int, random: Callable[[], float]) -> int:
         """The pause after `failures` failures (at least 1). `random` returns a number in [0, 1)."""
-        ceiling = min(self.max_ms, self.base_ms << min(failures - 1, 32))
-        return int(ceiling / 2 + random() * ceiling / 2)
+        return int(backoff(failures, self.base_ms, self.max_ms, jitter=1 - random()))
 
     def pause_after(self, error: ShoalError, failures: int, random: Callable[[], float]) -> int:
         """The pause after a round that ended with `error`, and at least as long as the board asked for in it."""

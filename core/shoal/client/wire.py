@@ -17,6 +17,7 @@ from msgspec import Raw
 from shoal.base.ids import unpack
 from shoal.client.selections import BOUNDLESS
 from shoal.errors import InternalError, InvalidRequest
+from shoal.model import response_json
 from shoal.model.event_json import ReadEvent, ReadSnapshot, microseconds
 from shoal.model.machine.commands import ProposedEvent, Write
 from shoal.model.machine.payload import encode_value, exact_value
@@ -29,15 +30,21 @@ from shoal.types import (
     Delivered,
     ParkedEvent,
     Query,
-    StreamInfo,
+    StreamsPage,
     Subscription,
     SubscriptionOptions,
-    SubscriptionStats,
     SubscriptionType,
     timestamp,
 )
 
 T = TypeVar("T")
+
+AllStats = response_json.AllStats
+AttendedAnswer = response_json.Attended
+CheckpointAnswer = response_json.Checkpoint
+ReplayedAnswer = response_json.Replayed
+SkippedAnswer = response_json.Skipped
+StreamNames = StreamsPage
 
 _encode = msgspec.json.Encoder(decimal_format="number").encode
 
@@ -88,13 +95,6 @@ class AllEvents(msgspec.Struct):
     events: list[ReadEvent]
     head: int
     next: int
-
-
-class StreamNames(msgspec.Struct):
-    """A page of streams."""
-
-    streams: list[StreamInfo]
-    next: str | None
 
 
 class Snapshots(msgspec.Struct):
@@ -150,12 +150,6 @@ class AllSubscriptions(msgspec.Struct):
     subscriptions: list[ReadSubscription]
 
 
-class AllStats(msgspec.Struct):
-    """Where each subscription stands."""
-
-    subscriptions: list[SubscriptionStats]
-
-
 class Pulled(msgspec.Struct):
     """Leased events."""
 
@@ -167,30 +161,6 @@ class ParkedEvents(msgspec.Struct):
 
     events: list[ReadParked]
     next: int | None
-
-
-class AttendedAnswer(msgspec.Struct, frozen=True):
-    """The only active consumer of a subscription, if there is one."""
-
-    active: str | None
-
-
-class CheckpointAnswer(msgspec.Struct):
-    """The checkpoint of a subscription after events were acknowledged."""
-
-    checkpoint: int
-
-
-class ReplayedAnswer(msgspec.Struct):
-    """How many parked events are delivered again."""
-
-    replayed: int
-
-
-class SkippedAnswer(msgspec.Struct):
-    """How many parked events were skipped."""
-
-    skipped: int
 
 
 class FoldedAnswer(msgspec.Struct):

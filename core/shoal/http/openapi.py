@@ -28,6 +28,16 @@ _WITH_BODY: Final = (errors.UnsupportedMediaType, errors.BodyTooLarge, errors.Di
 _OF_STORE: Final = (errors.NotFound, errors.OtherHistory)
 _SLOW_BODY: Final = 408
 _PRECONDITION_FAILED: Final = 412
+_SCHEMA_NAMES: Final = {
+    b"DiscoveredNode": b"Met",
+    b"MemberRequest": b"Named",
+    b"ParkedEventBody": b"SetAside",
+    b"SentKeepAlive": b"SentAttendance",
+    b"SetTimeRequest": b"Now",
+    b"VerificationProblem": b"Flaw",
+}
+"""The published schema name of each class that has another name, because generated clients depend on it."""
+_RENAMED: Final = re.compile(rb"\b(?:%b)\b" % b"|".join(_SCHEMA_NAMES))
 
 _HEADERS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     MATCH: (
@@ -67,7 +77,7 @@ def document(routes: Sequence[Route[Any]], limits: Limits) -> bytes:
     for route in routes:
         for path in route.paths():
             paths.setdefault(path, {})[route.method.lower()] = _operation(route, path, schemas, limits)
-    return msgspec.json.encode(
+    encoded = msgspec.json.encode(
         {
             "openapi": "3.1.0",
             "info": {
@@ -86,6 +96,7 @@ def document(routes: Sequence[Route[Any]], limits: Limits) -> bytes:
             },
         }
     )
+    return _RENAMED.sub(lambda name: _SCHEMA_NAMES[name[0]], encoded)
 
 
 class _Schemas:
@@ -94,7 +105,7 @@ class _Schemas:
     def __init__(self, routes: Iterable[Route[Any]]) -> None:
         types: list[Any] = [Problem]
         for route in routes:
-            types += [answer.body for answer in route.answers.values() if answer.body is not None]
+            types += [answer.body for answer in route.responses.values() if answer.body is not None]
             if route.body is not None:
                 types.append(route.body.type)
         self._keys = {repr(kind): index for index, kind in enumerate(types)}
@@ -247,7 +258,8 @@ def _header_parameter(route: Route[Any], name: str) -> dict[str, Any]:
 
 def _responses(route: Route[Any], schemas: _Schemas) -> dict[str, Any]:
     responses = {
-        str(status): _success(answer, schemas, _history_of(route)) for status, answer in route.answers.items()
+        str(status): _success(answer, schemas, _history_of(route))
+        for status, answer in route.responses.items()
     }
     problem = {"content": {PROBLEM_TYPE: {"schema": schemas.of(Problem)}}}
     for status, codes in sorted(_problems(route).items()):
@@ -260,7 +272,7 @@ def _problems(route: Route[Any]) -> dict[int, list[str]]:
     kinds: list[type[errors.ShoalError]] = [*_ALWAYS, *route.problems]
     kinds += _GUARDED if route.role is not None else ()
     kinds += _OF_STORE if route.of_store else ()
-    kinds += (errors.NotAcceptable,) if any(answer.body for answer in route.answers.values()) else ()
+    kinds += (errors.NotAcceptable,) if any(answer.body for answer in route.responses.values()) else ()
     kinds += _WITH_BODY if route.method in {"POST", "PUT", "PATCH", "DELETE"} else ()
     by_status: dict[int, list[str]] = {}
     for kind in dict.fromkeys(kinds):

@@ -11,15 +11,15 @@ if TYPE_CHECKING:
 
 
 class SingleNode:
-    """Implements ServedCluster and ServedMembers of shoal.http.protocol.context for a single node."""
+    """Implements `ServedCluster` for a single node."""
 
     def __init__(self, node: ServedNode) -> None:
         self._node = node
 
     @property
-    def members(self) -> SingleNode:
-        """This object, which refuses all changes of members."""
-        return self
+    def members(self) -> NoReturn:
+        """Raises InvalidRequest, because the members cannot be changed."""
+        _refuse()
 
     def view(self) -> dict[str, Any]:
         """The body of `GET /v1/cluster`: one member, which leads and has every entry."""
@@ -73,28 +73,8 @@ class SingleNode:
             "quorum_margin": 0,
         }
 
-    async def add(self, node_id: str | None, address: str | None = None, role: str = "voter") -> str:  # noqa: ARG002 - a port
-        """Raises InvalidRequest, as all other changes do."""
-        _refuse()
-
-    async def remove(self, node_id: str) -> None:  # noqa: ARG002 - a port
-        """See `add`."""
-        _refuse()
-
-    async def promote(self, node_id: str) -> None:  # noqa: ARG002 - a port
-        """See `add`."""
-        _refuse()
-
-    async def transfer(self, target: str | None) -> str:  # noqa: ARG002 - a port
-        """See `add`."""
-        _refuse()
-
-    async def accept(self, node_id: str) -> None:  # noqa: ARG002 - a port
-        """See `add`."""
-        _refuse()
-
-    async def recover(self, node_id: str, cluster_id: str) -> None:  # noqa: ARG002 - a port
-        """See `add`."""
+    async def accept(self, node_id: str) -> None:  # noqa: ARG002 - required by ServedCluster
+        """Raises InvalidRequest, because there is no other member."""
         _refuse()
 
 

@@ -6,25 +6,13 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
-import msgspec
-
 from shoal.base.clock import Clock
 from shoal.errors import NotFound
 from shoal.model.machine.feature_levels import LATEST_LEVEL, LevelStatus, changes_between
 from shoal.node.shared_clock import SharedClock
+from shoal.storage.tables.verify_store import Verification
 from shoal.testing.memory_store import MemoryStore
 from shoal.types import Limits
-
-
-class Unharmed(msgspec.Struct):
-    """The verification result of an in-memory node, which has no disk that could be damaged."""
-
-    stores: int
-    streams: int
-    events: int
-    snapshots: int = 0
-    problems: tuple[()] = ()
-    subscriptions: int = 0
 
 
 class MemoryFeatureLevel:
@@ -87,10 +75,10 @@ class MemoryNode:
             "applied_index": head,
         }
 
-    async def verify(self) -> Unharmed:
+    async def verify(self) -> Verification:
         """Counts, and no problem: memory is not verified."""
         memories = [store._memory for store in self.stores.values()]  # noqa: SLF001 - its own parts
-        return Unharmed(
+        return Verification(
             stores=len(memories),
             streams=sum(len(memory.heads) for memory in memories),
             events=sum(len(memory.rows) for memory in memories),

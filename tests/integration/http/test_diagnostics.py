@@ -12,7 +12,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from shoal.http.routes.admin.diagnostics import Diagnostics
+from shoal.http.protocol.context import Diagnostics
 from shoal.observe import wear
 from shoal.security.identity import issue
 from shoal.security.tokens import TokenFile

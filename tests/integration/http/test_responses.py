@@ -15,7 +15,7 @@ import pytest
 
 from shoal.errors import NotFound, ShoalError, StorageError, Timeout
 from shoal.http import Connections, Service
-from shoal.http.routes.store import sse
+from shoal.http.formats import sse
 from shoal.model.encoding.cbor import decode_cbor
 from shoal.security.tokens import TokenFile
 from shoal.testing.clock import FakeClock

@@ -16,8 +16,8 @@ import pytest
 import pytest_asyncio
 
 from shoal.errors import AlreadyExists, LeaseExpired, NoLeader, NotFound, ShuttingDown, StorageError
+from shoal.http.formats import sse
 from shoal.http.protocol import auth
-from shoal.http.routes.store import sse
 from tests.support.fakes.served_subscriptions import Served, delivered, subscription_board
 from tests.support.fixtures.tokens import add, bearer, revoke
 

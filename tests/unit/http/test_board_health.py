@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from shoal.http.routes.admin.board_health import Space, read_health
+from shoal.http.board_health import Space, read_health
 from shoal_device.readings import PsutilBoard
 
 

@@ -15,11 +15,11 @@ from msgspec import Meta
 
 from shoal import errors
 from shoal.errors import InvalidRequest, NotAcceptable, NotFound, ShoalError, UnsupportedMediaType
+from shoal.http.board_health import level_of, read_health
 from shoal.http.protocol import bodies, params, problems
 from shoal.http.protocol.negotiation import NDJSON, PLAIN, SSE, body_type, response_type
 from shoal.http.protocol.problems import MethodNotAllowed
 from shoal.http.protocol.routing import Response, Route, Router
-from shoal.http.routes.admin.board_health import level_of, read_health
 from shoal.http.routes.store.append import SentEvent, SentEvents
 from shoal.http.routes.store.retention import SentPolicy
 from shoal.http.routes.store.scavenging import Matching

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal.http.routes.admin import board_health
+from shoal.http import board_health
 from shoal.system.cgroups import Memory, limit_memory, limit_processors
 
 GB = 10**9

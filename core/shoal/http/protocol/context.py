@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from decimal import Decimal
-from typing import Any, Final, Literal, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 from aiohttp import web
@@ -21,20 +23,20 @@ from shoal.http.protocol.auth import Access, Authenticator
 from shoal.http.protocol.bodies import LARGE_BYTES, BodyReader, decode
 from shoal.http.protocol.browser_guard import Browsers
 from shoal.http.protocol.routing import Route
-from shoal.http.protocol.served_subscriptions import ServedSubscriptions
-from shoal.http.routes.admin.diagnostics import Diagnostics
 from shoal.model.machine.commands import SaveSnapshot, Write
 from shoal.model.machine.feature_levels import LevelStatus
 from shoal.model.time.corrections import Correction, Corrections
 from shoal.model.time.shared_time import BoardTime
 from shoal.observe.metrics import HANDLER_ID, Metrics
-from shoal.store.api import Snapshots, Streams
+from shoal.observe.recent_log import RecentLog
+from shoal.observe.wear import WearMeter
+from shoal.security.certificate_summary import CertificateSummary, Use, summarize
+from shoal.store.api import Snapshots, Store, Streams
 from shoal.store.common.time_bounds import check_bounds
-from shoal.store.retention_api import Retention
 from shoal.store.streams.scans import LocalScans
+from shoal.store.subscriptions.subscriptions import LocalSubscriptions
 from shoal.types import (
     JSON,
-    AggregateResult,
     AppendedMany,
     Condition,
     Consistency,
@@ -45,6 +47,8 @@ from shoal.types import (
 )
 
 T = TypeVar("T")
+
+_log = logging.getLogger(__name__)
 
 HISTORY: Final = "Shoal-History"
 """The header with the id of the history that the positions in a request or answer belong to."""
@@ -111,30 +115,22 @@ class ServedCorrections(Protocol):
         """Remove a correction; no error if it does not exist."""
 
 
-class ServedStore(Protocol):
-    """The interface of a store that the HTTP API uses."""
+class ServedStore(Store, Protocol):
+    """What the HTTP API needs from a store beyond its public interface."""
 
-    @property
-    def name(self) -> str: ...
     @property
     def streams(self) -> ServedStreams: ...
     @property
     def snapshots(self) -> ServedSnapshots: ...
     @property
-    def subscriptions(self) -> ServedSubscriptions: ...
+    def subscriptions(self) -> LocalSubscriptions: ...
     @property
     def corrections(self) -> ServedCorrections: ...
     @property
     def scans(self) -> LocalScans: ...
     @property
-    def retention(self) -> Retention: ...
-    @property
     def head(self) -> int:
         """The position of the last event."""
-
-    @property
-    def history(self) -> str:
-        """The id of the history that its positions belong to."""
 
     async def require_history(self, history: str) -> None:
         """Raises OtherHistory if the store has another history, and as `read_barrier`."""
@@ -150,18 +146,6 @@ class ServedStore(Protocol):
 
         Afterwards, read with the consistency `local`. Raises NoLeader, Timeout.
         """
-
-    async def aggregate(
-        self,
-        stream_id: str,
-        *,
-        finalize: bool = True,
-        fold: Literal["left", "right"] = "left",
-        at: int | None = None,
-        until: Moment | None = None,
-        consistency: Consistency | None = None,
-        exact: bool = False,
-    ) -> AggregateResult: ...
 
 
 class Verified(Protocol):
@@ -299,6 +283,25 @@ class ServedCluster(Protocol):
 
     @property
     def members(self) -> ServedMembers: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Diagnostics:
+    """What the process knows about itself. Each of `certificates` returns the PEM file that is in use now."""
+
+    log: RecentLog = field(default_factory=RecentLog)
+    wear: WearMeter = field(default_factory=WearMeter)
+    certificates: dict[Use, Callable[[], bytes]] = field(default_factory=dict)
+
+    def summarize_certificates(self) -> list[CertificateSummary]:
+        """Describe the certificates in use. Blocks."""
+        found = []
+        for use, current in self.certificates.items():
+            try:
+                found.append(summarize(use, current()))
+            except ValueError as error:  # OpenSSL accepts encodings that `cryptography` refuses
+                _log.warning("the %s certificate is in use, but cannot be described: %s", use, error)
+        return found
 
 
 class Context:

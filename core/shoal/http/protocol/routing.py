@@ -69,7 +69,7 @@ class Route(Generic[Q]):
     query: type[Q]
     role: Role | None
     summary: str
-    answers: Mapping[int, Response]
+    responses: Mapping[int, Response]
     body: Body | None = None
     problems: tuple[type[ShoalError], ...] = ()
     headers: tuple[str, ...] = ()
@@ -82,7 +82,7 @@ class Route(Generic[Q]):
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "names_store", self.of_store or self.path.startswith(STORE_PATH))
-        media = next((answer.media for answer in self.answers.values() if answer.body is not None), ())
+        media = next((answer.media for answer in self.responses.values() if answer.body is not None), ())
         object.__setattr__(self, "offers", media if len(media) > 1 or SSE in media else ())
         object.__setattr__(self, "varies", len(media) > 1)
 

@@ -31,7 +31,7 @@ class Join(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     role: Literal["voter", "learner", "witness"] = "voter"
 
 
-class Named(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class MemberRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The member of the cluster to change."""
 
     node_id: _Name
@@ -87,7 +87,7 @@ class Quorum(msgspec.Struct, frozen=True):
     margin: int
 
 
-class Met(msgspec.Struct, frozen=True):
+class DiscoveredNode(msgspec.Struct, frozen=True):
     """A board that was found on the network and is not a member. It can be added if it is `empty`."""
 
     id: str
@@ -114,7 +114,7 @@ class Cluster(msgspec.Struct, frozen=True):
     last_term: int
     members: list[ClusterMember]
     quorum: Quorum
-    met: list[Met]
+    met: list[DiscoveredNode]
     disk_full: bool
     removed: bool
     status: str
@@ -140,7 +140,7 @@ async def join(call: Call, query: NoQuery) -> web.StreamResponse:
 
 async def leave(call: Call, query: NoQuery) -> web.StreamResponse:
     """Remove a member."""
-    sent = await call.decoded(Named, call.context.limits)
+    sent = await call.decoded(MemberRequest, call.context.limits)
     await call.context.cluster.members.remove(sent.node_id)
     return _view(call)
 
@@ -154,7 +154,7 @@ async def transfer_leader(call: Call, query: NoQuery) -> web.StreamResponse:
 
 async def promote(call: Call, query: NoQuery) -> web.StreamResponse:
     """Turn a learner into a voter."""
-    sent = await call.decoded(Named, call.context.limits)
+    sent = await call.decoded(MemberRequest, call.context.limits)
     await call.context.cluster.members.promote(sent.node_id)
     return _view(call)
 
@@ -168,7 +168,7 @@ async def recover(call: Call, query: NoQuery) -> web.StreamResponse:
 
 async def accept(call: Call, query: NoQuery) -> web.StreamResponse:
     """Accept a member that runs on other hardware than before. The old board must never run again with its data."""
-    sent = await call.decoded(Named, call.context.limits)
+    sent = await call.decoded(MemberRequest, call.context.limits)
     await call.context.cluster.accept(sent.node_id)
     return _view(call)
 
@@ -259,10 +259,10 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         answer=Response("The feature level after the change", LevelStatus),
     ),
     _change("join", join, Join, "Add an empty board to the cluster", NotFound, AlreadyExists),
-    _change("leave", leave, Named, "Remove a member from the cluster"),
+    _change("leave", leave, MemberRequest, "Remove a member from the cluster"),
     _change("transfer-leader", transfer_leader, Transfer, "Make another member the leader"),
-    _change("promote", promote, Named, "Turn a learner into a voter"),
-    _change("accept", accept, Named, "Accept a member on other hardware", by_leader=False),
+    _change("promote", promote, MemberRequest, "Turn a learner into a voter"),
+    _change("accept", accept, MemberRequest, "Accept a member on other hardware", by_leader=False),
     _change(
         "recover", recover, Recover, "Continue with one board after a majority was destroyed", by_leader=False
     ),

@@ -22,7 +22,7 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _DateTime = Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
 
 
-class Now(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class SetTimeRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The current time, as RFC 3339 with a time zone. In JavaScript: `new Date().toISOString()`."""
 
     time: Annotated[datetime, Meta(tz=True)]
@@ -76,7 +76,7 @@ async def show(call: Call, query: NoQuery) -> web.StreamResponse:
 
 async def tell(call: Call, query: NoQuery) -> web.StreamResponse:
     """Set the time on this board, which passes it on to the others. Boards with synchronised clocks keep their time."""
-    now = await call.decoded(Now, call.context.limits)
+    now = await call.decoded(SetTimeRequest, call.context.limits)
     call.context.node.clock.tell((now.time - _EPOCH) // timedelta(microseconds=1))
     return call.respond(await _view(call))
 
@@ -137,7 +137,7 @@ ROUTES: Final[tuple[Route[NoQuery], ...]] = (
         "admin",
         "Set the time on boards that have no time source",
         {200: Response("The time after the change", ClusterTime)},
-        body=Body(Now),
+        body=Body(SetTimeRequest),
         of_store=False,
         all_streams=True,
     ),

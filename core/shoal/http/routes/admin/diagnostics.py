@@ -3,46 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import logging
-from collections.abc import Callable
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 from aiohttp import web
 from msgspec import Meta
 
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.context import Diagnostics as Diagnostics  # noqa: PLC0414
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Response, Route
-from shoal.observe.recent_log import LogLine, RecentLog
-from shoal.observe.wear import Wear, WearMeter
-from shoal.security.certificate_summary import CertificateSummary, Use, summarize
+from shoal.observe.recent_log import LogLine
+from shoal.observe.wear import Wear
+from shoal.security.certificate_summary import CertificateSummary
 from shoal.security.tokens import Role
 from shoal.types import MAX_VERSION
-
-if TYPE_CHECKING:
-    from shoal.http.protocol.context import Call
-
-_log = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True, slots=True)
-class Diagnostics:
-    """What the process knows about itself. Each of `certificates` returns the PEM file that is in use now."""
-
-    log: RecentLog = field(default_factory=RecentLog)
-    wear: WearMeter = field(default_factory=WearMeter)
-    certificates: dict[Use, Callable[[], bytes]] = field(default_factory=dict)
-
-    def summarize_certificates(self) -> list[CertificateSummary]:
-        """Describe the certificates in use. Blocks."""
-        found = []
-        for use, current in self.certificates.items():
-            try:
-                found.append(summarize(use, current()))
-            except ValueError as error:  # OpenSSL accepts encodings that `cryptography` refuses
-                _log.warning("the %s certificate is in use, but cannot be described: %s", use, error)
-        return found
 
 
 class Rights(msgspec.Struct, frozen=True):

@@ -14,12 +14,12 @@ from msgspec import Meta
 
 import shoal
 from shoal.errors import InvalidRequest, NoLeader, NoQuorum, ShuttingDown, StorageError, Unavailable
+from shoal.http.agent_proxy import board_problems
+from shoal.http.board_health import BoardClock, Health, read_health
 from shoal.http.protocol import negotiation
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Response, Route
-from shoal.http.routes.admin.board_health import BoardClock, Health, read_health
-from shoal.http.routes.devices.board_agent import board_problems
 from shoal.types import JSON, Limits
 
 
@@ -67,7 +67,7 @@ class Info(msgspec.Struct, frozen=True):
     peers: list[dict[str, Any]]
 
 
-class Flaw(msgspec.Struct, frozen=True):
+class VerificationProblem(msgspec.Struct, frozen=True):
     """Damage that a verification found: `where` it is, and `what` is wrong."""
 
     where: str
@@ -82,7 +82,7 @@ class Verification(msgspec.Struct, frozen=True):
     streams: int
     events: int
     snapshots: int
-    problems: list[Flaw]
+    problems: list[VerificationProblem]
     subscriptions: int
 
 
@@ -153,7 +153,7 @@ async def verify(call: Call, query: NoQuery) -> web.StreamResponse:
     if await call.body():
         raise InvalidRequest("a verification takes no body", pointer="")
     found = await call.context.node.verify()
-    flaws = [Flaw(problem.where, problem.what) for problem in found.problems]
+    flaws = [VerificationProblem(problem.where, problem.what) for problem in found.problems]
     return call.respond(
         Verification(
             not flaws,

@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-import aiohttp
-import msgspec
 from aiohttp import web
-from yarl import URL
 
-from shoal.errors import AlreadyExists, NotFound, Unavailable
+from shoal.errors import AlreadyExists, NotFound
 from shoal.firmware.device import (
     SLOWEST_ANSWER_S,
     DeviceStatus,
@@ -24,6 +19,7 @@ from shoal.firmware.device import (
     Upload,
 )
 from shoal.firmware.update import UpdateStatus
+from shoal.http.agent_proxy import PREFIX, request_agent
 from shoal.http.protocol.negotiation import BINARY
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Body, Response, Route, request_target
@@ -32,9 +28,7 @@ from shoal.types import JSON
 if TYPE_CHECKING:
     from shoal.http.protocol.context import Call
 
-PREFIX: Final = "/v1/device"
 _READ_S: Final = 20
-_HEALTH_S: Final = 1
 
 
 async def pass_to_agent(call: Call, query: object) -> web.StreamResponse:
@@ -46,45 +40,9 @@ async def pass_to_agent(call: Call, query: object) -> web.StreamResponse:
         )
     headers = {name: value for name in ("Content-Type", *call.route.headers) if (value := call.header(name))}
     timeout_s = _READ_S if method == "GET" else SLOWEST_ANSWER_S
-    return await _ask(
+    return await request_agent(
         socket, method, request_target(call.request.raw_path), headers, await call.body(), timeout_s
     )
-
-
-async def board_problems(socket: Path | None) -> tuple[str, ...]:
-    """The problems that the agent knows, if there is one. An agent that does not answer is itself a problem."""
-    if socket is None:
-        return ()
-    try:
-        answer = await _ask(socket, "GET", PREFIX, {}, b"", _HEALTH_S)
-        return msgspec.json.decode(answer.text or "", type=DeviceStatus).system.problems
-    except (Unavailable, msgspec.DecodeError):
-        return ("The board's agent does not report its status, so other problems may be missing here.",)
-
-
-async def _ask(
-    socket: Path, method: str, target: str, headers: Mapping[str, str], body: bytes, timeout_s: float
-) -> web.Response:
-    connector, timeout = aiohttp.UnixConnector(str(socket)), aiohttp.ClientTimeout(timeout_s)
-    try:
-        async with (
-            aiohttp.ClientSession(connector=connector, timeout=timeout) as session,
-            session.request(
-                method, URL(f"http://agent{target}", encoded=True), headers=headers, data=body or None
-            ) as answer,
-        ):
-            kept = {
-                name: answer.headers[name]
-                for name in ("Content-Type", "Retry-After")
-                if name in answer.headers
-            }
-            return web.Response(status=answer.status, body=await answer.read(), headers=kept)
-    except (aiohttp.ClientError, OSError) as error:
-        harmless = method == "GET" or isinstance(error, aiohttp.ClientConnectorError)
-        raise Unavailable(
-            "the board's agent does not answer; it may be starting, so try again in a moment",
-            outcome="not-applied" if harmless else "unknown",
-        ) from error
 
 
 def _route(

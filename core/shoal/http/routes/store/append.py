@@ -25,7 +25,8 @@ from shoal.errors import (
     StreamTombstoned,
     WrongExpectedVersion,
 )
-from shoal.http.protocol import bodies, negotiation, params, preconditions, responses
+from shoal.http.formats import responses
+from shoal.http.protocol import bodies, negotiation, params, preconditions
 from shoal.http.protocol.auth import Access
 from shoal.http.protocol.bodies import LARGE_BYTES
 from shoal.http.protocol.context import HISTORY, Call

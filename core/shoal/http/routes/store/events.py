@@ -9,11 +9,11 @@ from aiohttp import web
 from msgspec import Meta
 
 from shoal.errors import Ambiguous, BodyTooLarge, InvalidRequest, NotFound
-from shoal.http.protocol import negotiation, responses
+from shoal.http.formats import responses, sse
+from shoal.http.protocol import negotiation
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import PageLimit, Position, ReadQuery, Since, Text, Texts, Until, with_plus
 from shoal.http.protocol.routing import Body, Response, Route
-from shoal.http.routes.store import sse
 from shoal.model import event_json
 from shoal.model.machine.payload import check_event_id, check_stream_id
 from shoal.model.reads.query import check_filter, check_query, scoped

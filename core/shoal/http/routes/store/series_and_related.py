@@ -9,7 +9,7 @@ from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
 from shoal.errors import InvalidRequest
-from shoal.http.protocol import responses
+from shoal.http.formats import responses
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import PageLimit, Position, ReadQuery, Since, Text, Until, with_plus
 from shoal.http.protocol.routing import Response, Route

@@ -10,7 +10,8 @@ from aiohttp import web
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from shoal.errors import BodyTooLarge, InvalidRequest, NotFound, StreamTombstoned
-from shoal.http.protocol import bodies, responses
+from shoal.http.formats import responses
+from shoal.http.protocol import bodies
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.negotiation import body_type
 from shoal.http.protocol.params import NoQuery, ReadQuery

@@ -8,7 +8,7 @@ from typing import Any, Final
 from aiohttp import web
 
 from shoal.errors import InvalidRequest, NotFound
-from shoal.http.protocol import responses
+from shoal.http.formats import responses
 from shoal.http.protocol.context import Call, ServedStore
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import STORE_PATH, Response, Route

@@ -13,7 +13,8 @@ from aiohttp import web
 from msgspec import Meta
 
 from shoal.errors import NotFound, StreamNotFound, StreamTombstoned, WrongExpectedVersion
-from shoal.http.protocol import negotiation, preconditions, responses
+from shoal.http.formats import ndjson, responses, sse
+from shoal.http.protocol import negotiation, preconditions
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import (
     ExpectedVersion,
@@ -27,7 +28,6 @@ from shoal.http.protocol.params import (
     with_plus,
 )
 from shoal.http.protocol.routing import Response, Route
-from shoal.http.routes.store import ndjson, sse
 from shoal.model import event_json
 from shoal.types import MAX_VERSION, Direction, EventFilter, StreamInfo, StreamsPage
 

@@ -22,18 +22,18 @@ from shoal.errors import (
     ShoalError,
     TooBusy,
 )
+from shoal.http.formats import sse
+from shoal.http.formats import subscription_bodies as bodies
 from shoal.http.protocol import cancellation, negotiation
 from shoal.http.protocol.auth import Access
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.pacing import Paced
 from shoal.http.protocol.params import NoQuery, ReadQuery
 from shoal.http.protocol.routing import Body, Q, Response, Route
-from shoal.http.protocol.served_subscriptions import ServedSubscriptions
-from shoal.http.routes.store import sse
-from shoal.http.routes.store import subscription_bodies as bodies
-from shoal.http.routes.store.subscription_queries import ParkedRead, Push, Replay, Skip
+from shoal.model.response_json import AllStats, Attended, Checkpoint, Replayed, Skipped
 from shoal.security.tokens import Role
 from shoal.store.api import SubscriptionCheck
+from shoal.store.subscriptions.subscriptions import LocalSubscriptions
 from shoal.types import Delivered, SubscriptionStats
 
 Handler = Callable[[Call, Q], Awaitable[web.StreamResponse]]
@@ -41,16 +41,16 @@ Handler = Callable[[Call, Q], Awaitable[web.StreamResponse]]
 
 async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Answer with all subscriptions that the token may use."""
-    found = await _subscriptions(call).list()
+    found = await call.store.subscriptions.list()
     own = [bodies.stored(each) for each in found if _is_own(call.access, each.type, each.selector)]
     return call.respond_with_data(bodies.SubscriptionList(own))
 
 
 async def all_stats(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Answer with the progress of all subscriptions that the token may use."""
-    subscriptions, own = _subscriptions(call), await own_names(call)
+    subscriptions, own = call.store.subscriptions, await own_names(call)
     return call.respond_with_data(
-        bodies.AllStats([each for each in await subscriptions.all_stats() if each.name in own])
+        AllStats([each for each in await subscriptions.all_stats() if each.name in own])
     )
 
 
@@ -59,7 +59,7 @@ async def create(call: Call, query: NoQuery) -> web.StreamResponse:
     sent = await call.decoded(bodies.SentSubscription, call.context.limits)
     _check_own(call.access, sent.type, sent.selector)
     try:
-        made, new = await _subscriptions(call).create_or_find(call.subscription, sent.fields)
+        made, new = await call.store.subscriptions.create_or_find(call.subscription, sent.fields)
     except AlreadyExists as error:
         if call.access.patterns and call.subscription not in await own_names(call):
             # The original error says which parts of the other subscription's definition differ.
@@ -80,13 +80,13 @@ async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
 async def change(call: Call, query: NoQuery) -> web.StreamResponse:
     """Change options of a subscription."""
     sent = await call.decoded(bodies.SentOptions, call.context.limits)
-    changed = await _subscriptions(call).change(call.subscription, sent.fields, _check_of(call))
+    changed = await call.store.subscriptions.change(call.subscription, sent.fields, _check_of(call))
     return call.respond(bodies.stored(changed))
 
 
 async def delete(call: Call, query: NoQuery) -> web.StreamResponse:
     """Delete a subscription and its parked events."""
-    await _subscriptions(call).unsubscribe(call.subscription, check=_check_of(call))
+    await call.store.subscriptions.unsubscribe(call.subscription, check=_check_of(call))
     return web.Response(status=204)
 
 
@@ -126,12 +126,12 @@ async def _hand_over(call: Call, events: list[Delivered]) -> web.StreamResponse:
             await call.send(response)
     except (ConnectionError, TooBusy):
         with suppress(ShoalError):  # then the events are delivered again when the leases expire
-            await _subscriptions(call).give_back(call.subscription, leases)
+            await call.store.subscriptions.give_back(call.subscription, leases)
         raise
     return response
 
 
-async def push(call: Call, query: Push) -> web.StreamResponse:
+async def push(call: Call, query: bodies.Push) -> web.StreamResponse:
     """Push events to a consumer as they are stored, each with a lease."""
     bodies.check_consumer(query.consumer, call.context.limits, "consumer")
     subscriptions = await _own(call)
@@ -144,7 +144,7 @@ async def ack(call: Call, query: NoQuery) -> web.StreamResponse:
     """Acknowledge either all of the given events or none."""
     sent = await call.decoded(bodies.Acks, call.context.limits)
     sent.check(call.context.limits)
-    return call.respond(bodies.Checkpoint(await _acked(call, sent)))
+    return call.respond(Checkpoint(await _acked(call, sent)))
 
 
 async def _acked(call: Call, sent: bodies.Acks) -> int:
@@ -166,21 +166,21 @@ async def nack(call: Call, query: NoQuery) -> web.StreamResponse:
     checkpoint = await (await _own(call)).nack(
         call.subscription, sent.leases, sent.action, sent.delay_ms, sent.reason
     )
-    return call.respond(bodies.Checkpoint(checkpoint))
+    return call.respond(Checkpoint(checkpoint))
 
 
 async def extend(call: Call, query: NoQuery) -> web.StreamResponse:
     """Renew either all of the given leases or none."""
     sent = await call.decoded(bodies.SentExtension, call.context.limits)
-    return call.respond(bodies.Checkpoint(await (await _own(call)).extend(call.subscription, sent.leases)))
+    return call.respond(Checkpoint(await (await _own(call)).extend(call.subscription, sent.leases)))
 
 
 async def keep_alive(call: Call, query: NoQuery) -> web.StreamResponse:
     """Wait, with the answer, while the consumer runs. If its connection ends before, the consumer counts as gone."""
-    sent = await call.decoded(bodies.SentAttendance, call.context.limits)
+    sent = await call.decoded(bodies.SentKeepAlive, call.context.limits)
     bodies.check_consumer(sent.consumer, call.context.limits)
     attending = (await _own(call)).keep_alive(call.subscription, sent.consumer, sent.wait_ms)
-    return call.respond(bodies.Attended(await cancellation.run(call, attending, None)))
+    return call.respond(Attended(await cancellation.run(call, attending, None)))
 
 
 async def leave(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -191,37 +191,37 @@ async def leave(call: Call, query: NoQuery) -> web.StreamResponse:
     return web.Response(status=204)
 
 
-async def parked(call: Call, query: ParkedRead) -> web.StreamResponse:
+async def parked(call: Call, query: bodies.ParkedRead) -> web.StreamResponse:
     """Answer with parked events in the order of positions."""
     page = await (await _own(call)).parked_page(call.subscription, query.after, call.page_limit(query.limit))
     return call.respond_with_data(bodies.parked_page(page, call.media))
 
 
-async def replay(call: Call, query: Replay) -> web.StreamResponse:
+async def replay(call: Call, query: bodies.Replay) -> web.StreamResponse:
     """Deliver parked events again."""
     if await call.body():
         raise InvalidRequest("a replay takes no body", pointer="")
-    replayed = await _subscriptions(call).replay_parked(
+    replayed = await call.store.subscriptions.replay_parked(
         call.subscription, query.limit, _check_of(call), position=query.position
     )
-    return call.respond(bodies.Replayed(replayed))
+    return call.respond(Replayed(replayed))
 
 
-async def skip(call: Call, query: Skip) -> web.StreamResponse:
+async def skip(call: Call, query: bodies.Skip) -> web.StreamResponse:
     """Settle parked events without delivering them. Those that are being delivered again are left to consumers."""
     if await call.body():
         raise InvalidRequest("a skip takes no body; name one event with ?position=", pointer="")
-    skipped = await _subscriptions(call).skip_parked(
+    skipped = await call.store.subscriptions.skip_parked(
         call.subscription, position=query.position, check=_check_of(call)
     )
-    return call.respond(bodies.Skipped(skipped))
+    return call.respond(Skipped(skipped))
 
 
 async def reset(call: Call, query: NoQuery) -> web.StreamResponse:
     """Deliver events again from a position on."""
     sent = await call.decoded(bodies.SentReset, call.context.limits)
     return call.respond(
-        bodies.stored(await _subscriptions(call).reset(call.subscription, sent.to, _check_of(call)))
+        bodies.stored(await call.store.subscriptions.reset(call.subscription, sent.to, _check_of(call)))
     )
 
 
@@ -232,12 +232,8 @@ async def stats(call: Call, query: ReadQuery) -> web.StreamResponse:
 
 async def own_names(call: Call) -> set[str]:
     """The names of the subscriptions that the token may use."""
-    found = await _subscriptions(call).list()
+    found = await call.store.subscriptions.list()
     return {each.name for each in found if _is_own(call.access, each.type, each.selector)}
-
-
-def _subscriptions(call: Call) -> ServedSubscriptions:
-    return call.store.subscriptions
 
 
 def _is_own(access: Access, kind: str, selector: Any) -> bool:
@@ -260,13 +256,13 @@ def _check_of(call: Call) -> SubscriptionCheck | None:
     return (lambda found: _check_own(access, found.type, found.selector)) if access.patterns else None
 
 
-async def _own(call: Call) -> ServedSubscriptions:
+async def _own(call: Call) -> LocalSubscriptions:
     """The store's subscriptions, if the token may use the one that the path names. Raises Forbidden, NotFound.
 
     To be called right before the subscription is used, with the whole body already read: in the meantime it could be
     deleted, and created again with a definition that the token does not grant.
     """
-    subscriptions, check = _subscriptions(call), _check_of(call)
+    subscriptions, check = call.store.subscriptions, _check_of(call)
     if check is not None:
         check(await subscriptions.get(call.subscription))
     return subscriptions
@@ -275,7 +271,7 @@ async def _own(call: Call) -> ServedSubscriptions:
 _ONE: Final = "/subscriptions/{name}"
 _STORED: Final = Response("The subscription", bodies.StoredSubscription)
 _SETTLED: Final = Response(
-    "The events are acknowledged; durably, unless `ack_durability` is `lazy`", bodies.Checkpoint
+    "The events are acknowledged; durably, unless `ack_durability` is `lazy`", Checkpoint
 )
 
 
@@ -340,7 +336,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         ReadQuery,
         "read",
         "Get the progress of all subscriptions",
-        {200: Response("The progress of each subscription that the token may use", bodies.AllStats)},
+        {200: Response("The progress of each subscription that the token may use", AllStats)},
         by_leader=True,
     ),
     Route(
@@ -389,7 +385,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "GET",
         "/events",
         push,
-        Push,
+        bodies.Push,
         "read",
         "Receive events live, with `Accept: text/event-stream`",
         Response("Server-sent events, each with a lease", str, (negotiation.SSE,)),
@@ -402,7 +398,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "/nack",
         nack,
         "Retry, park or skip events",
-        Response("The events will be retried, are parked, or are skipped", bodies.Checkpoint),
+        Response("The events will be retried, are parked, or are skipped", Checkpoint),
         bodies.SentNack,
         LeaseExpired,
     ),
@@ -410,7 +406,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "/extend",
         extend,
         "Extend the time to process events",
-        Response("Each lease is valid for another `ack_timeout_ms` from now", bodies.Checkpoint),
+        Response("Each lease is valid for another `ack_timeout_ms` from now", Checkpoint),
         bodies.SentExtension,
         LeaseExpired,
     ),
@@ -418,8 +414,8 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "/attend",
         keep_alive,
         "Show that a consumer is running, so that its end is noticed at once",
-        Response("The connection lasted for `wait_ms`", bodies.Attended),
-        bodies.SentAttendance,
+        Response("The connection lasted for `wait_ms`", Attended),
+        bodies.SentKeepAlive,
     ),
     _call(
         "/leave",
@@ -432,7 +428,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "GET",
         "/parked",
         parked,
-        ParkedRead,
+        bodies.ParkedRead,
         "read",
         "List parked events",
         Response("A page of parked events", bodies.ParkedEvents),
@@ -441,19 +437,19 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "POST",
         "/parked/replay",
         replay,
-        Replay,
+        bodies.Replay,
         "append",
         "Deliver parked events again",
-        Response("The number of events", bodies.Replayed),
+        Response("The number of events", Replayed),
     ),
     _route(
         "POST",
         "/parked/skip",
         skip,
-        Skip,
+        bodies.Skip,
         "append",
         "Skip parked events",
-        Response("The number of events", bodies.Skipped),
+        Response("The number of events", Skipped),
         by_leader=True,
     ),
     _route(

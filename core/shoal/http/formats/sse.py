@@ -17,13 +17,13 @@ import msgspec
 from aiohttp import web
 
 from shoal.errors import InvalidRequest, NotFound, ShoalError, ShuttingDown, StreamNotFound, StreamTombstoned
+from shoal.http.formats.ndjson import one_line
+from shoal.http.formats.subscription_bodies import delivered
 from shoal.http.protocol import cancellation, negotiation, problems
 from shoal.http.protocol.connections import Connection
 from shoal.http.protocol.context import HISTORY, Call
 from shoal.http.protocol.live_writer import LiveWriter
 from shoal.http.protocol.params import whole
-from shoal.http.routes.store.ndjson import one_line
-from shoal.http.routes.store.subscription_bodies import delivered
 from shoal.model import event_json
 from shoal.types import JSON, MAX_VERSION, Delivered, Event, EventFilter
 

@@ -12,7 +12,16 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from shoal.errors import InvalidRequest
-from shoal.http.protocol.params import NO_NUL, PageLimit, Position, Text, Version
+from shoal.http.protocol.params import (
+    NO_NUL,
+    WITHOUT_DEFAULT,
+    History,
+    PageLimit,
+    Position,
+    ReadQuery,
+    Text,
+    Version,
+)
 from shoal.model import event_json
 from shoal.model.encoding.names import check_stream_id, check_text
 from shoal.model.event_json import RecordedEvent
@@ -27,7 +36,6 @@ from shoal.types import (
     ParkedPage,
     Strategy,
     Subscription,
-    SubscriptionStats,
     SubscriptionType,
     timestamp,
 )
@@ -41,11 +49,59 @@ _Whole = Annotated[int, Meta(ge=0, le=MAX_VERSION)]
 _Wait = Annotated[int, Meta(ge=0, le=60_000, description="How long to wait, in milliseconds.")]
 _Leases = Annotated[list[Annotated[str, Meta(min_length=1)]], Meta(max_length=MOST_SETTLED)]
 _Start = Beginning | Position
+_ParkedPosition = Annotated[
+    int,
+    Meta(
+        ge=1,
+        le=MAX_VERSION,
+        description="The position of one parked event; without it, all.",
+        extra_json_schema={WITHOUT_DEFAULT: True},
+    ),
+]
 
 
 def check_consumer(value: str, limits: Limits, pointer: str = "/consumer") -> None:
     """Check the name of a consumer. Raises InvalidRequest."""
     check_text(value, limits.subscription_name_bytes, pointer)
+
+
+class Push(msgspec.Struct, frozen=True, kw_only=True):
+    """Pushes events to `consumer` as they are stored, with at most `prefetch` of them not yet acknowledged."""
+
+    consumer: Text = DEFAULT_CONSUMER
+    prefetch: PageLimit | None = None
+    history: History | None = None
+
+
+class ParkedRead(ReadQuery, frozen=True, kw_only=True):
+    """Returns parked events in the order of their positions, beginning after the position `after`."""
+
+    after: Position = 0
+    limit: PageLimit | None = None
+
+
+class Replay(msgspec.Struct, frozen=True, kw_only=True):
+    """Delivers all parked events again, only the first `limit`, or only the one at `position`."""
+
+    limit: (
+        Annotated[
+            int,
+            Meta(
+                ge=1,
+                le=MAX_VERSION,
+                description="How many events to deliver again, at most; without it, all.",
+                extra_json_schema={WITHOUT_DEFAULT: True},
+            ),
+        ]
+        | None
+    ) = None
+    position: _ParkedPosition | None = None
+
+
+class Skip(msgspec.Struct, frozen=True, kw_only=True):
+    """Skips all parked events, or only the one at `position`."""
+
+    position: _ParkedPosition | None = None
 
 
 class SentOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -148,17 +204,11 @@ class SentReset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     to: _Start
 
 
-class SentAttendance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class SentKeepAlive(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The consumer that sends this, and after how long the request is to be answered."""
 
     consumer: Text
     wait_ms: _Wait = 0
-
-
-class Attended(msgspec.Struct, frozen=True):
-    """With the strategy `single`, the consumer that gets the events at present; otherwise null."""
-
-    active: str | None
 
 
 class SentLeave(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -208,12 +258,6 @@ class SubscriptionList(msgspec.Struct, frozen=True):
     subscriptions: list[StoredSubscription]
 
 
-class AllStats(msgspec.Struct, frozen=True):
-    """Where each subscription of a store stands, by name."""
-
-    subscriptions: list[SubscriptionStats]
-
-
 class DeliveredEvent(RecordedEvent, frozen=True, kw_only=True):
     """A delivered event. `lease` is needed to acknowledge it; `attempt` is 1 for its first delivery."""
 
@@ -232,7 +276,7 @@ def delivered(event: Delivered, media: str) -> DeliveredEvent:
     return event_json.event_as(DeliveredEvent, event, media, lease=event.lease, attempt=event.attempt)
 
 
-class SetAside(RecordedEvent, frozen=True, kw_only=True):
+class ParkedEventBody(RecordedEvent, frozen=True, kw_only=True):
     """A parked event, the reason, and the number of its deliveries. `replaying` is true while it is delivered again."""
 
     reason: str
@@ -243,34 +287,16 @@ class SetAside(RecordedEvent, frozen=True, kw_only=True):
 class ParkedEvents(msgspec.Struct, frozen=True):
     """A page of parked events. `next` is the value of `after` for the next page, or null on the last page."""
 
-    events: list[SetAside]
+    events: list[ParkedEventBody]
     next: int | None
 
 
 def parked_page(page: ParkedPage, media: str) -> ParkedEvents:
     """A page of parked events for an answer in `media`."""
-    return ParkedEvents([_set_aside(event, media) for event in page.events], page.next)
+    return ParkedEvents([_parked_body(event, media) for event in page.events], page.next)
 
 
-def _set_aside(event: ParkedEvent, media: str) -> SetAside:
+def _parked_body(event: ParkedEvent, media: str) -> ParkedEventBody:
     return event_json.event_as(
-        SetAside, event, media, reason=event.reason, attempts=event.attempts, replaying=event.replaying
+        ParkedEventBody, event, media, reason=event.reason, attempts=event.attempts, replaying=event.replaying
     )
-
-
-class Checkpoint(msgspec.Struct, frozen=True):
-    """The position up to which the subscription has settled all its events."""
-
-    checkpoint: int
-
-
-class Replayed(msgspec.Struct, frozen=True):
-    """How many parked events will be delivered again."""
-
-    replayed: int
-
-
-class Skipped(msgspec.Struct, frozen=True):
-    """How many parked events were skipped."""
-
-    skipped: int

@@ -1,0 +1,55 @@
+"""Sends requests to the board's agent over its Unix socket."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+import aiohttp
+import msgspec
+from aiohttp import web
+from yarl import URL
+
+from shoal.errors import Unavailable
+from shoal.firmware.device import DeviceStatus
+
+PREFIX: Final = "/v1/device"
+_HEALTH_S: Final = 1
+
+
+async def board_problems(socket: Path | None) -> tuple[str, ...]:
+    """The problems that the agent knows, if there is one. An agent that does not answer is itself a problem."""
+    if socket is None:
+        return ()
+    try:
+        answer = await request_agent(socket, "GET", PREFIX, {}, b"", _HEALTH_S)
+        return msgspec.json.decode(answer.text or "", type=DeviceStatus).system.problems
+    except (Unavailable, msgspec.DecodeError):
+        return ("The board's agent does not report its status, so other problems may be missing here.",)
+
+
+async def request_agent(
+    socket: Path, method: str, target: str, headers: Mapping[str, str], body: bytes, timeout_s: float
+) -> web.Response:
+    """Returns a copy of the agent's response. Raises Unavailable."""
+    connector, timeout = aiohttp.UnixConnector(str(socket)), aiohttp.ClientTimeout(timeout_s)
+    try:
+        async with (
+            aiohttp.ClientSession(connector=connector, timeout=timeout) as session,
+            session.request(
+                method, URL(f"http://agent{target}", encoded=True), headers=headers, data=body or None
+            ) as answer,
+        ):
+            kept = {
+                name: answer.headers[name]
+                for name in ("Content-Type", "Retry-After")
+                if name in answer.headers
+            }
+            return web.Response(status=answer.status, body=await answer.read(), headers=kept)
+    except (aiohttp.ClientError, OSError) as error:
+        harmless = method == "GET" or isinstance(error, aiohttp.ClientConnectorError)
+        raise Unavailable(
+            "the board's agent does not answer; it may be starting, so try again in a moment",
+            outcome="not-applied" if harmless else "unknown",
+        ) from error

@@ -1,0 +1,150 @@
+"""Reads the health of the board from the operating system, with psutil."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Final, Literal
+
+import msgspec
+
+from shoal.base.clock import Quality
+from shoal.model.time.event_time import Disagreement
+from shoal.system.cgroups import Memory, limit_memory, limit_processors
+
+Level = Literal["ok", "elevated", "critical"]
+
+_LEVELS: Final[tuple[Level, ...]] = ("ok", "elevated", "critical")
+_ELEVATED: Final = 0.70
+_CRITICAL: Final = 0.85
+_DISK_ELEVATED: Final = 0.90
+_DISK_CRITICAL: Final = 0.97
+_HOT_C: Final = 75.0
+_TOO_HOT_C: Final = 85.0
+
+
+class Cpu(msgspec.Struct, frozen=True):
+    """The processors that the node may use, and the load averages of the machine over 1, 5 and 15 minutes."""
+
+    count: int
+    load_1m: float
+    load_5m: float
+    load_15m: float
+
+
+class Space(msgspec.Struct, frozen=True):
+    """The memory that the node may use, or the disk that holds its data.
+
+    `used_ratio` is `used_bytes / (used_bytes + available_bytes)`, as in `df`: blocks that are reserved for root
+    count as neither. Nodes of earlier releases do not report `used_bytes`.
+    """
+
+    total_bytes: int
+    available_bytes: int
+    used_ratio: float
+    level: Level
+    used_bytes: int | None = None
+
+    def used_percent(self) -> float:
+        """The used share from 0 to 100, not rounded."""
+        used = self.total_bytes - self.available_bytes if self.used_bytes is None else self.used_bytes
+        return 100 * _used_ratio(used, self.available_bytes)
+
+
+class Temperature(msgspec.Struct, frozen=True):
+    """The temperature that a sensor of the board measures."""
+
+    sensor: str
+    celsius: float
+    level: Level
+
+
+class Process(msgspec.Struct, frozen=True):
+    """The process `shoald`."""
+
+    pid: int
+    rss_bytes: int
+    threads: int
+    open_files: int
+
+
+class BoardClock(msgspec.Struct, frozen=True):
+    """What keeps the board's clock right: `ntp`, `rtc` (a hardware clock), or `unknown`.
+
+    `disagreement` is set on the leader if the times of new events differ from its clock. `order-ahead`: an earlier
+    event got a time in the future, so `timestamp` of new events is ahead too, while their `clock_time` is right.
+    `clock-not-believed`: the clock is probably wrong, so new events get another time.
+    """
+
+    quality: Quality = "unknown"
+    disagreement: Disagreement | None = None
+
+
+class Health(msgspec.Struct, frozen=True):
+    """The health of the board. `level` is the worst of the levels of memory, disk and temperatures.
+
+    `conflict` is the same as in `GET /v1/cluster`. `problems` are those that the board's firmware reports.
+    """
+
+    level: Level
+    uptime_s: int
+    cpu: Cpu
+    memory: Space
+    disk: Space
+    temperatures: list[Temperature]
+    process: Process
+    clock: BoardClock = BoardClock()
+    conflict: str = ""
+    problems: tuple[str, ...] = ()
+
+
+def read_health(data_dir: Path, now_s: float) -> Health:
+    """Read the health from the operating system. Blocks for some milliseconds."""
+    import psutil
+
+    machine, disk = psutil.virtual_memory(), psutil.disk_usage(str(data_dir))
+    memory = limit_memory(Memory(machine.total, machine.available))
+    process = psutil.Process()
+    with process.oneshot():
+        own = Process(process.pid, process.memory_info().rss, process.num_threads(), process.num_fds())
+    memory_space = _space(
+        memory.total, memory.total - memory.available, memory.available, _ELEVATED, _CRITICAL
+    )
+    disk_space = _space(disk.total, disk.used, disk.free, _DISK_ELEVATED, _DISK_CRITICAL)
+    temperatures = _temperatures(getattr(psutil, "sensors_temperatures", dict)())
+    levels = [memory_space.level, disk_space.level, *(each.level for each in temperatures)]
+    return Health(
+        level=max(levels, key=_LEVELS.index),
+        uptime_s=max(0, int(now_s - psutil.boot_time())),
+        cpu=Cpu(limit_processors(psutil.cpu_count() or 1), *os.getloadavg()),
+        memory=memory_space,
+        disk=disk_space,
+        temperatures=temperatures,
+        process=own,
+    )
+
+
+def _space(total: int, used: int, available: int, elevated: float, critical: float) -> Space:
+    ratio = _used_ratio(used, available)
+    return Space(total, available, round(ratio, 4), level_of(ratio, elevated, critical), used)
+
+
+def _used_ratio(used: int, available: int) -> float:
+    return used / (used + available) if used + available else 1.0
+
+
+def _temperatures(sensors: dict[str, list[object]]) -> list[Temperature]:
+    found = []
+    for chip, readings in sensors.items():
+        for reading in readings:
+            celsius = float(getattr(reading, "current", 0.0) or 0.0)
+            label = str(getattr(reading, "label", "") or chip)
+            found.append(Temperature(label, celsius, level_of(celsius, _HOT_C, _TOO_HOT_C)))
+    return found
+
+
+def level_of(value: float, elevated: float, critical: float) -> Level:
+    """The level of a value, given the values from which it is elevated and critical."""
+    if value >= critical:
+        return "critical"
+    return "elevated" if value >= elevated else "ok"

@@ -1,0 +1,40 @@
+"""Bodies of HTTP responses that the server encodes and the client decodes with the same type.
+
+Bodies that contain events are not shared, because the client decodes their payloads only when they are used.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from shoal.types import SubscriptionStats
+
+
+class AllStats(msgspec.Struct, frozen=True):
+    """Where each subscription of a store stands, by name."""
+
+    subscriptions: list[SubscriptionStats]
+
+
+class Attended(msgspec.Struct, frozen=True):
+    """With the strategy `single`, the consumer that gets the events at present; otherwise null."""
+
+    active: str | None
+
+
+class Checkpoint(msgspec.Struct, frozen=True):
+    """The position up to which the subscription has settled all its events."""
+
+    checkpoint: int
+
+
+class Replayed(msgspec.Struct, frozen=True):
+    """How many parked events will be delivered again."""
+
+    replayed: int
+
+
+class Skipped(msgspec.Struct, frozen=True):
+    """How many parked events were skipped."""
+
+    skipped: int
