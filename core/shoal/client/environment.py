@@ -1,4 +1,4 @@
-"""Reads the environment variables that name the nodes and the credentials for them, as the command line does."""
+"""Reads the node URLs and the token from the same environment variables as the command line."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sends one HTTP request to one board and returns its answer. Retries are made elsewhere."""
+"""Sends one HTTP request to one node and returns the response. Retries are made in `transport`."""
 
 from __future__ import annotations
 
@@ -35,9 +35,10 @@ _OTHER_HOST = frozenset({62, 64})
 
 
 class Outgoing(NamedTuple):
-    """A request to a board. `path` is already percent-encoded.
+    """A request to a node. `path` is already percent-encoded.
 
-    `history` is the id of the history that its positions belong to; "" if it has no positions or the id is not known.
+    `history` is the id of the history that the request's positions belong to. It is "" if there are no positions or
+    the id is not known.
     """
 
     method: str
@@ -50,7 +51,7 @@ class Outgoing(NamedTuple):
 
 
 class Sending:
-    """Whether a request has got a connection. If not, the board cannot have received any of it."""
+    """Records whether a request got a connection. Without one, the node cannot have received the request."""
 
     __slots__ = ("connected",)
 
@@ -59,7 +60,7 @@ class Sending:
 
 
 class Reply(NamedTuple):
-    """A successful answer."""
+    """A successful response."""
 
     status: int
     headers: Mapping[str, str]
@@ -67,9 +68,9 @@ class Reply(NamedTuple):
 
 
 class HttpExchange:
-    """Sends requests to boards.
+    """Sends requests to nodes.
 
-    Keeps connections open for later requests, and opens new ones while these are in use.
+    Connections stay open for later requests. A new connection is opened when all existing ones are in use.
     """
 
     def __init__(self, token: str | None, tls: ssl.SSLContext | None = None) -> None:
@@ -79,14 +80,14 @@ class HttpExchange:
         self._sockets: WeakSet[socket.socket] = WeakSet()
         self._closed = False
         self.is_inherited = False
-        """Whether it was used before this process was forked, so that its connections belong to the parent process."""
+        """Whether the connections were opened before a fork, and therefore belong to the parent process."""
         own(self)
 
     def inherited(self) -> None:
         """Close the inherited sockets in a forked child. See shoal.base.processes.
 
-        Otherwise the child would keep the connections open when the parent ends, and the board would believe that the
-        parent's consumer still runs. An exchange that has sent nothing yet can be used by both processes.
+        Otherwise the child would keep the connections open after the parent exits, and the node would assume that the
+        parent's consumer is still running. An exchange that has sent nothing yet can be used by both processes.
         """
         if self._session is not None:
             self.is_inherited = True
@@ -105,21 +106,21 @@ class HttpExchange:
             await self._session.close()
 
     async def send(
-        self, url: str, outgoing: Outgoing, answer_ms: int, connect_ms: int, sending: Sending | None = None
+        self, url: str, outgoing: Outgoing, timeout_ms: int, connect_ms: int, sending: Sending | None = None
     ) -> Reply:
-        """The board's answer. Raises the error that it answers with, Timeout after `answer_ms`, or Unreachable.
+        """Returns the node's response. Raises the error in the response, Timeout after `timeout_ms`, or Unreachable.
 
-        `sending` is updated meanwhile, so that a caller who cancels the request knows whether it may have arrived.
+        `sending` is kept up to date, so that a caller that cancels the request knows whether it may have arrived.
         """
         import aiohttp
 
         sending = sending or Sending()
-        headers = {**self._headers, **_naming(outgoing.history), **outgoing.headers}
+        headers = {**self._headers, **_history_header(outgoing.history), **outgoing.headers}
         if outgoing.body is not None:
             headers = headers | {"Content-Type": outgoing.content_type}
         timeout = aiohttp.ClientTimeout(
-            total=answer_ms / 1000,
-            sock_connect=min(connect_ms, answer_ms) / 1000,
+            total=timeout_ms / 1000,
+            sock_connect=min(connect_ms, timeout_ms) / 1000,
             ceil_threshold=inf,  # otherwise aiohttp rounds long timeouts up to whole seconds
         )
         try:
@@ -139,7 +140,9 @@ class HttpExchange:
         except aiohttp.ConnectionTimeoutError as error:
             raise _unreachable(url, error, sending) from error
         except TimeoutError as error:
-            raise Timeout(f"{url} did not answer within {answer_ms} ms", outcome=_outcome(sending)) from error
+            raise Timeout(
+                f"{url} did not respond within {timeout_ms} ms", outcome=_outcome(sending)
+            ) from error
         except (aiohttp.ClientError, OSError) as error:
             raise _unreachable(url, error, sending) from error
         if response.status >= 300:
@@ -150,8 +153,8 @@ class HttpExchange:
     async def listen(
         self, url: str, outgoing: Outgoing, last_id: str, connect_ms: int, silence_ms: int
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Open an event stream. Raises as `stream`."""
-        headers = _naming(outgoing.history) | {"Accept": EVENT_STREAM, "Last-Event-ID": last_id}
+        """Open an event stream. Raises the same errors as `stream`."""
+        headers = _history_header(outgoing.history) | {"Accept": EVENT_STREAM, "Last-Event-ID": last_id}
         async with self.stream(url, outgoing, headers, connect_ms, silence_ms) as response:
             yield response
 
@@ -159,7 +162,7 @@ class HttpExchange:
     async def stream(
         self, url: str, outgoing: Outgoing, headers: Mapping[str, str], connect_ms: int, silence_ms: int
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Open an answer that is read in parts. Raises as `send`, and Timeout if no data arrives for `silence_ms`."""
+        """Open a streaming response. Raises the errors of `send`, and Timeout if no data arrives for `silence_ms`."""
         import aiohttp
 
         timeout = aiohttp.ClientTimeout(sock_connect=connect_ms / 1000, sock_read=silence_ms / 1000)
@@ -191,48 +194,48 @@ class HttpExchange:
 
     def _open(self) -> aiohttp.ClientSession:
         if self._closed:
-            raise ShuttingDown("this connection is closed; make another with shoal.connect")
+            raise ShuttingDown("this connection is closed; open a new one with shoal.connect")
         if self.is_inherited:
             raise not_ours("this connection")
         if self._session is None:
             import aiohttp
 
             self._session = aiohttp.ClientSession(
-                # With a limit, requests could wait for tails and idle consumers, which do not end.
+                # Tails and idle consumers hold their connections indefinitely, so a limit could block other requests.
                 connector=aiohttp.TCPConnector(limit=0, socket_factory=self._make_socket),
                 cookie_jar=aiohttp.DummyCookieJar(),
                 read_bufsize=2**18,
-                trace_configs=[_noting_connections()],
+                trace_configs=[_connection_trace()],
             )
         return self._session
 
 
-def _noting_connections() -> aiohttp.TraceConfig:
+def _connection_trace() -> aiohttp.TraceConfig:
     """An aiohttp trace that updates the `Sending` of each request when it gets a connection."""
     import aiohttp
 
     async def note(_session: aiohttp.ClientSession, context: SimpleNamespace, _given: object) -> None:
         context.trace_request_ctx.connected = True
 
-    noting = aiohttp.TraceConfig()
-    noting.on_connection_create_end.append(note)
-    noting.on_connection_reuseconn.append(note)
-    return noting
+    trace = aiohttp.TraceConfig()
+    trace.on_connection_create_end.append(note)
+    trace.on_connection_reuseconn.append(note)
+    return trace
 
 
 def _outcome(sending: Sending) -> Outcome:
-    """The outcome of a request that got no answer."""
+    """The outcome of a request that got no response."""
     return "unknown" if sending.connected else "not-applied"
 
 
-def _naming(history: str) -> dict[str, str]:
+def _history_header(history: str) -> dict[str, str]:
     return {HISTORY: history} if history else {}
 
 
 async def _send_once(
     request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
 ) -> aiohttp.ClientResponse:
-    """Keep aiohttp from repeating a request by itself after a lost connection, which it does unless it is a POST."""
+    """Prevent aiohttp from retrying after a lost connection, which it does permanentlyy method except POST."""
     import aiohttp
 
     try:
@@ -269,9 +272,9 @@ def _unreachable(url: str, error: Exception, sending: Sending) -> Unreachable:
     if isinstance(cause, ssl.SSLError):
         other = ", and does it serve HTTPS"
     elif url.startswith("http:") and not isinstance(error, aiohttp.ClientConnectorError):
-        other = ", and does it serve HTTP, not HTTPS, and not other boards"
+        other = ", and is this its HTTP port, rather than an HTTPS port or the peer port"
     return Unreachable(
-        f"no answer from {url} ({why or type(error).__name__}); is shoald running there{other}?",
+        f"no response from {url} ({why or type(error).__name__}); is shoald running there{other}?",
         outcome=_outcome(sending),
     )
 
@@ -280,13 +283,13 @@ def _refused_certificate(url: str, error: Exception) -> Unreachable:
     """The error for a certificate that is not accepted, with advice."""
     why = str(getattr(error, "verify_message", "")) or str(error)
     if getattr(error, "verify_code", 0) in _OTHER_HOST:
-        todo = (
+        advice = (
             "use a name that is in the certificate, or issue it again with this one (shoal ca issue --host)"
         )
     else:
-        todo = "name the authority of the boards, the ca.pem beside their keys (--ca-file, SHOAL_CA_FILE or ca_file=)"
+        advice = "give the cluster's CA certificate, the ca.pem next to the keys (--ca-file, SHOAL_CA_FILE or ca_file=)"
     return Unreachable(
-        f"the certificate of {url} is not accepted: {why}; {todo}", outcome="not-applied", certificate=why
+        f"the certificate of {url} is not accepted: {why}; {advice}", outcome="not-applied", certificate=why
     )
 
 
@@ -303,7 +306,7 @@ def trusting(ca_file: Path) -> ssl.SSLContext:
         why = (
             error.strerror
             if isinstance(error, FileNotFoundError)
-            else f"no certificates (PEM) are in it: {error}"
+            else f"it contains no PEM certificates: {error}"
         )
         raise ConfigError("ca_file", f"{ca_file} cannot be used: {why}") from error
 

@@ -1,4 +1,4 @@
-"""Closes event streams of a board that has stopped answering, since these would stay silent for ever."""
+"""Closes the event streams of a node that has stopped responding, because they would otherwise hang."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
-from shoal.client.node_selection import Board
+from shoal.client.node_selection import Endpoint
 
 if TYPE_CHECKING:
     import aiohttp
@@ -19,40 +19,40 @@ class _Watched(NamedTuple):
 
 
 class LivenessCheck:
-    """Checks with `lives` that a board still answers when none of its streams has received data for `every_ms`.
+    """Probes a node with `probe` when none of its streams has received data for `every_ms`.
 
-    One check serves all streams of a board.
+    One check serves all streams of a node.
     """
 
-    def __init__(self, lives: Callable[[Board], Awaitable[bool]], every_ms: int) -> None:
-        self._lives = lives
+    def __init__(self, probe: Callable[[Endpoint], Awaitable[bool]], every_ms: int) -> None:
+        self._probe = probe
         self._every_s = every_ms / 1000
-        self._boards: dict[Board, _Watched] = {}
+        self._nodes: dict[Endpoint, _Watched] = {}
 
     @asynccontextmanager
-    async def over(self, board: Board, stream: aiohttp.ClientResponse) -> AsyncIterator[None]:
-        """Watch a stream of `board` inside the `with` block."""
-        watched = self._boards.get(board)
+    async def over(self, node: Endpoint, stream: aiohttp.ClientResponse) -> AsyncIterator[None]:
+        """Watch a stream of `node` inside the `with` block."""
+        watched = self._nodes.get(node)
         if watched is None:
             streams: set[aiohttp.ClientResponse] = set()
-            watching = asyncio.create_task(self._watch(board, streams), name=f"watch {board.url}")
-            watched = self._boards[board] = _Watched(streams, watching)
+            watching = asyncio.create_task(self._watch(node, streams), name=f"watch {node.url}")
+            watched = self._nodes[node] = _Watched(streams, watching)
         watched.streams.add(stream)
         try:
             yield
         finally:
             watched.streams.remove(stream)
             if not watched.streams:
-                del self._boards[board]
+                del self._nodes[node]
                 watched.watching.cancel()
                 await asyncio.wait([watched.watching])
 
-    async def _watch(self, board: Board, streams: set[aiohttp.ClientResponse]) -> None:
+    async def _watch(self, node: Endpoint, streams: set[aiohttp.ClientResponse]) -> None:
         while True:
             before = {stream: stream.content.total_bytes for stream in streams}
             await asyncio.sleep(self._every_s)
             if any(stream.content.total_bytes != before.get(stream, 0) for stream in streams):
                 continue
-            if not await self._lives(board):
+            if not await self._probe(node):
                 for stream in streams:
                     stream.close()

@@ -1,4 +1,4 @@
-"""Chooses the board for the next request: the leader if only it can answer, otherwise each available board in turn."""
+"""Chooses the node for the next request: the leader if the request needs it, otherwise round robin."""
 
 from __future__ import annotations
 
@@ -7,115 +7,115 @@ from collections.abc import Collection, Mapping, Sequence
 from shoal.base.backoff import backoff
 
 
-class Board:
-    """The URL of a board, its node id if known, and until when it is avoided after a failure.
+class Endpoint:
+    """The URL of a node, its node id if known, and until when it is avoided after a failure.
 
-    `given` is true for a URL that the caller of `connect` gave, and false for one that the cluster has told.
+    `given` is true for a URL that was passed to `connect`, and false for a URL that was discovered.
     """
 
-    __slots__ = ("failures", "given", "node_id", "resting_until_ms", "url")
+    __slots__ = ("avoid_until_ms", "failures", "given", "node_id", "url")
 
     def __init__(self, url: str, *, given: bool = True, node_id: str | None = None) -> None:
         self.url = url
         self.given = given
         self.node_id = node_id
         self.failures = 0
-        self.resting_until_ms = 0
+        self.avoid_until_ms = 0
 
 
 class NodePool:
-    """The boards of one store: those that the caller gave, and the present members of their cluster.
+    """The nodes of one store: those that were passed to `connect`, and the current members of their cluster.
 
-    After a failure, a board is avoided for `rest_ms`. The time doubles with each further failure, up to `max_rest_ms`.
+    After a failure, a node is avoided for `backoff_ms`. The time doubles with each failure, up to `max_backoff_ms`.
     """
 
-    def __init__(self, urls: Sequence[str], *, rest_ms: int = 1_000, max_rest_ms: int = 30_000) -> None:
-        self._boards = [Board(url) for url in urls]
-        self._rest_ms = rest_ms
-        self._max_rest_ms = max_rest_ms
+    def __init__(self, urls: Sequence[str], *, backoff_ms: int = 1_000, max_backoff_ms: int = 30_000) -> None:
+        self._nodes = [Endpoint(url) for url in urls]
+        self._backoff_ms = backoff_ms
+        self._max_backoff_ms = max_backoff_ms
         self._turn = 0
         self._leader_id: str | None = None
 
     def __len__(self) -> int:
-        return len(self._boards)
+        return len(self._nodes)
 
     def pick(
         self,
         now_ms: int,
-        tried: Collection[Board] = (),
-        busy: Collection[Board] = (),
+        tried: Collection[Endpoint] = (),
+        busy: Collection[Endpoint] = (),
         *,
         leader_first: bool = False,
-    ) -> Board:
-        """The board to ask next: the leader if `leader_first` and it is available, otherwise the next available board.
+    ) -> Endpoint:
+        """Returns the leader if `leader_first` is set and the leader is available, or else the next available node.
 
-        Boards in `tried` are used only if all available ones are in it, and boards in `busy` only if there is no other.
-        If no board is available, the one that will be available first is used.
+        Nodes in `tried` are used only if all available nodes were tried, and nodes in `busy` only if there is no other.
+        If no node is available, the one that will be available first is used.
         """
-        in_turn = self._boards[self._turn :] + self._boards[: self._turn]
-        in_turn = [board for board in in_turn if board not in busy] or in_turn
-        awake = [board for board in in_turn if board.resting_until_ms <= now_ms]
-        fresh = [board for board in awake if board not in tried]
+        rotated = self._nodes[self._turn :] + self._nodes[: self._turn]
+        rotated = [node for node in rotated if node not in busy] or rotated
+        available = [node for node in rotated if node.avoid_until_ms <= now_ms]
+        fresh = [node for node in available if node not in tried]
         if leader_first and self._leader_id is not None:
-            fresh.sort(key=lambda board: board.node_id != self._leader_id)
-        choice = (fresh or awake or [min(in_turn, key=lambda board: board.resting_until_ms)])[0]
-        self._turn = (self._boards.index(choice) + 1) % len(self._boards)
+            fresh.sort(key=lambda node: node.node_id != self._leader_id)
+        choice = (fresh or available or [min(rotated, key=lambda node: node.avoid_until_ms)])[0]
+        self._turn = (self._nodes.index(choice) + 1) % len(self._nodes)
         return choice
 
-    def fresh(self, now_ms: int, tried: Collection[Board]) -> bool:
-        """Whether a board that is not in `tried` is available, so that it can be asked without a pause."""
-        return any(board.resting_until_ms <= now_ms and board not in tried for board in self._boards)
+    def fresh(self, now_ms: int, tried: Collection[Endpoint]) -> bool:
+        """Whether a node that is not in `tried` is available, so that a retry needs no pause."""
+        return any(node.avoid_until_ms <= now_ms and node not in tried for node in self._nodes)
 
-    def likeliest(self, now_ms: int) -> list[Board]:
-        """All boards, the available ones first. Does not change whose turn it is."""
-        return sorted(self._boards, key=lambda board: max(board.resting_until_ms, now_ms))
+    def by_availability(self, now_ms: int) -> list[Endpoint]:
+        """Returns all nodes, the available ones first, without advancing the round robin."""
+        return sorted(self._nodes, key=lambda node: max(node.avoid_until_ms, now_ms))
 
-    def failed(self, board: Board, now_ms: int) -> None:
-        """Avoid `board` for some time, which grows with each failure."""
-        board.failures += 1
-        self._rest(board, now_ms + int(backoff(board.failures, self._rest_ms, self._max_rest_ms)))
+    def failed(self, node: Endpoint, now_ms: int) -> None:
+        """Avoid `node` for some time, which grows with each failure."""
+        node.failures += 1
+        self._avoid(node, now_ms + int(backoff(node.failures, self._backoff_ms, self._max_backoff_ms)))
 
-    def without_leader(self, board: Board, now_ms: int, leader_id: str | None = None) -> None:
-        """Note that `board` answered but has no connection to a leader. It is avoided for about as long as an election.
+    def without_leader(self, node: Endpoint, now_ms: int, leader_id: str | None = None) -> None:
+        """Record that `node` has no connection to a leader, and avoid it for about as long as an election takes.
 
-        `leader_id` is the leader that it named, if any, which another board may be able to reach.
+        `leader_id` is the leader that the node reported, if any. Another node may be able to reach that leader.
         """
-        self._rest(board, now_ms + self._rest_ms)
-        if leader_id is not None and leader_id != board.node_id:
+        self._avoid(node, now_ms + self._backoff_ms)
+        if leader_id is not None and leader_id != node.node_id:
             self._leader_id = leader_id
 
-    def _rest(self, board: Board, until_ms: int) -> None:
-        board.resting_until_ms = until_ms
-        if board.node_id == self._leader_id:
+    def _avoid(self, node: Endpoint, until_ms: int) -> None:
+        node.avoid_until_ms = until_ms
+        if node.node_id == self._leader_id:
             self._leader_id = None
 
-    def answered(self, board: Board, node_id: str | None = None, role: str | None = None) -> None:
-        """Note that `board` answered, with its node id and role if it sent them. It is available again."""
-        board.failures = 0
-        board.resting_until_ms = 0
+    def responded(self, node: Endpoint, node_id: str | None = None, role: str | None = None) -> None:
+        """Mark `node` as available after a response, and record its node id and role if the response has them."""
+        node.failures = 0
+        node.avoid_until_ms = 0
         if node_id is None:
             return
-        board.node_id = node_id
+        node.node_id = node_id
         if role == "leader":
             self._leader_id = node_id
         elif self._leader_id == node_id:
             self._leader_id = None
 
     def learn(self, members: Mapping[str, str], leader_id: str | None) -> None:
-        """Update the boards from the members of the cluster (URLs by node id).
+        """Update the nodes from the members of the cluster (URLs by node id).
 
-        A node that answers at a URL that the caller gave does not get a second one.
+        A node that responds at a URL that was passed to `connect` is not added again under a second URL.
         """
-        known = {board.url: board for board in self._boards}
-        kept = [board for board in self._boards if board.given]
-        at_home = {board.node_id for board in kept if not board.failures}
+        known = {node.url: node for node in self._nodes}
+        kept = [node for node in self._nodes if node.given]
+        reachable = {node.node_id for node in kept if not node.failures}
         for node_id, url in members.items():
-            board = known.get(url)
-            if board is not None and board.given:
-                board.node_id = node_id
-            elif node_id not in at_home:
-                board = board or Board(url, given=False)
-                board.node_id = node_id
-                kept.append(board)
-        self._boards = kept
+            node = known.get(url)
+            if node is not None and node.given:
+                node.node_id = node_id
+            elif node_id not in reachable:
+                node = node or Endpoint(url, given=False)
+                node.node_id = node_id
+                kept.append(node)
+        self._nodes = kept
         self._leader_id = leader_id

@@ -1,4 +1,4 @@
-"""Converts a problem document (RFC 9457) to the error that the board raised."""
+"""Converts a problem document (RFC 9457) to the error that the node raised."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ _BY_STATUS: Mapping[int, type[ShoalError]] = {
     413: BodyTooLarge,
     429: TooBusy,
 }
-"""Errors for answers without a problem document, which come from a proxy or from the HTTP library."""
+"""Errors for responses without a problem document, which come from a proxy or from the HTTP library."""
 _GATEWAY_STATUSES = frozenset({502, 503, 504})
 
 
 def error_of(status: int, body: bytes) -> ShoalError:
-    """The error for an answer with this status and body. Never raises."""
+    """The error for a response with this status and body. Never raises."""
     problem = _problem(body)
     code = problem.get("code")
     if not isinstance(code, str):
@@ -55,7 +55,7 @@ def _problem(body: bytes) -> dict[str, Any]:
 
 def _without_problem(status: int, body: bytes) -> ShoalError:
     text = body[:200].decode(errors="replace")
-    detail = f"the board answered {status} without a problem document: {text!r}; is this url a shoal board?"
+    detail = f"the server returned {status} without a problem document: {text!r}; is this URL a shoal node?"
     outcome: Outcome = "unknown" if status >= 500 else "not-applied"
     if status in _GATEWAY_STATUSES:
         return Unavailable(detail, outcome=outcome)

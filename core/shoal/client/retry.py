@@ -20,18 +20,18 @@ from shoal.errors import (
 )
 
 _ELECTION_PAUSES = 2
-"""How often the pause doubles while there is no leader. It stays short, because elections are."""
+"""The number of rounds in which the pause grows while there is no leader. It is small because elections are short."""
 
 
 class Effect(Enum):
-    """What it means if a call is executed twice."""
+    """Whether a call can safely be executed twice."""
 
     NONE = "none"
     """A read, which can always be repeated."""
     KEYED = "keyed"
-    """An idempotent write, because of its event ids or leases, or because of what it does."""
+    """A write that is idempotent by its nature, or because it carries event ids or leases."""
     LEASED = "leased"
-    """A call that leases events. It can be repeated, because leases in a lost answer expire."""
+    """A call that leases events. It can be repeated, because leases in a lost response expire."""
     ONCE = "once"
     """A write that must not be executed twice. It is repeated only if it was certainly not applied."""
 
@@ -39,9 +39,9 @@ class Effect(Enum):
 class RetryPolicy(msgspec.Struct, frozen=True):
     """How often and how fast a failed call is repeated.
 
-    Each board is asked up to `attempts` times. Between two rounds there is a random pause, up to `base_ms`, doubled
-    with each round, and never longer than `max_ms`. Attempts that fail because there is no leader do not count, so that
-    the client waits for an election until the timeout of the call.
+    Each node is tried up to `attempts` times. Between two rounds there is a random pause of up to `base_ms`, which
+    doubles with each round and never exceeds `max_ms`. Attempts that fail because there is no leader do not count, so
+    that the client waits for an election until the call times out.
     """
 
     attempts: int = 5
@@ -53,14 +53,14 @@ class RetryPolicy(msgspec.Struct, frozen=True):
         return int(backoff(failures, self.base_ms, self.max_ms, jitter=1 - random()))
 
     def pause_after(self, error: ShoalError, failures: int, random: Callable[[], float]) -> int:
-        """The pause after a round that ended with `error`, and at least as long as the board asked for in it."""
+        """The pause after a round that ended with `error`. It is at least as long as the error's `retry_after_ms`."""
         if awaits_election(error):
             failures = min(failures, _ELECTION_PAUSES)
         return max(self.pause_ms(failures, random), int(error.facts.get("retry_after_ms", 0)))
 
 
 def awaits_election(error: ShoalError) -> bool:
-    """Whether the error says that there is no leader at present."""
+    """Whether the error says that there is no leader now."""
     return isinstance(error, (NoLeader, NoQuorum))
 
 
@@ -74,7 +74,7 @@ def may_repeat(error: ShoalError, effect: Effect) -> bool:
 def final_error(error: ShoalError, effect: Effect, *, unknown_before: bool) -> ShoalError:
     """The error to raise when the call is not repeated any more. Its `outcome` takes all attempts into account.
 
-    It is OutcomeUnknown if one of them may have been applied.
+    The error is OutcomeUnknown if any attempt may have been applied.
     """
     if effect is Effect.NONE:
         error.outcome = "not-applied"
@@ -89,8 +89,8 @@ def final_error(error: ShoalError, effect: Effect, *, unknown_before: bool) -> S
 def _decided(error: ShoalError) -> bool:
     """Whether the error proves that no earlier attempt was applied or can still be applied.
 
-    That is so if the stream is past the expected version. An expected version of -1 or -4, or one that is not reached
-    yet, may be met later, and so may a condition once the events that match it are deleted.
+    This is the case if the stream is past the expected version. An expected version of -1 or -4, or one that is not
+    reached yet, may still match later. A condition may also hold later, once the events that violate it are deleted.
     """
     if isinstance(error, WrongExpectedVersion):
         return 0 <= error.expected < error.actual

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from msgspec import structs
 
 from shoal.client import wire
-from shoal.client.node_selection import Board
+from shoal.client.node_selection import Endpoint
 from shoal.client.selections import filter_params, fits_parameters, stream_path, time_params
 from shoal.client.sse import Message, Parser
 from shoal.client.transport import HttpTransport
@@ -19,7 +19,7 @@ from shoal.types import CaughtUp, Event, EventFilter
 
 
 class RemoteTail:
-    """A tail. It ends when the caller stops, or with an error that a retry cannot solve."""
+    """A live read. It ends when the caller stops iterating, or with an error that cannot be retried."""
 
     def __init__(
         self,
@@ -49,40 +49,40 @@ class RemoteTail:
         options = self._transport.options
         connected, failures = False, 0
         while True:
-            board = self._transport.boards.pick(options.clock.monotonic_ms())
+            node = self._transport.nodes.pick(options.clock.monotonic_ms())
             try:
                 async with self._transport.listen(
-                    board, self._path, self._params, str(self._position), self._history
+                    node, self._path, self._params, str(self._position), self._history
                 ) as chunks:
                     connected = True
-                    self._tell(None)
+                    self._notify(None)
                     async for message in _messages(chunks):
                         failures = 0
                         item = self._take(message)
                         if item is not None:
                             yield item
-                broken: ShoalError = Unreachable(f"{board.url} ended the stream")
+                broken: ShoalError = Unreachable(f"{node.url} ended the stream")
             except ShoalError as error:
                 if not error.retryable or (not connected and failures + 1 >= options.retry.attempts):
                     raise
                 broken = error
             failures += 1
             if connected:
-                self._tell(broken)
-            await self._pause(board, failures)
+                self._notify(broken)
+            await self._pause(node, failures)
 
-    def _tell(self, broken: ShoalError | None) -> None:
-        """Call `on_tail` when the connection is lost and when there is one again, but not for attempts in between."""
+    def _notify(self, broken: ShoalError | None) -> None:
+        """Call `on_tail` when the connection is lost and when it is restored, but not for the attempts in between."""
         if self._lost is (broken is None):
             self._lost = broken is not None
             self._transport.options.on_tail(broken)
 
-    async def _pause(self, board: Board, failures: int) -> None:
-        """Avoid the board for some time. Pause only if no other board is available."""
+    async def _pause(self, node: Endpoint, failures: int) -> None:
+        """Avoid the node for some time. Pause only if no other node is available."""
         options = self._transport.options
         now_ms = options.clock.monotonic_ms()
-        self._transport.boards.failed(board, now_ms)
-        if not self._transport.boards.fresh(now_ms, ()):
+        self._transport.nodes.failed(node, now_ms)
+        if not self._transport.nodes.fresh(now_ms, ()):
             await options.sleep(options.retry.pause_ms(failures, options.random) / 1000)
 
     def _take(self, message: Message) -> Event | CaughtUp | None:
@@ -116,7 +116,7 @@ async def _messages(chunks: AsyncIterator[bytes]) -> AsyncIterator[Message]:
 
 
 def _params(selection: EventFilter) -> dict[str, str]:
-    """The parameters for the part of the filter that the board can apply. The client applies the rest."""
+    """The parameters for the part of the filter that the node can apply. The client applies the rest."""
     if fits_parameters(selection):
         return filter_params(selection)
     chosen = EventFilter(

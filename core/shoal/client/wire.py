@@ -1,8 +1,8 @@
-"""Converts bodies of requests and answers from and to the values in `shoal.types`.
+"""Converts bodies of requests and responses to and from the values in `shoal.types`.
 
-Payloads are kept as bytes. Those of requests are already encoded and validated, by the same code as in the store, and
-those of answers are decoded when `Event.data` is used. Binary data is sent as base64 in JSON. Only if metadata contains
-binary data is the whole body sent as CBOR.
+Payloads are kept as bytes. Request payloads are already encoded and validated by the same code as in the store.
+Response payloads are decoded when `Event.data` is used. Binary data is sent as base64 in JSON. The whole body is
+sent as CBOR only if metadata contains binary data. Fields that older nodes omit have defaults here.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class ReadDelivered(ReadEvent, kw_only=True):
     attempt: int
 
     def event(self) -> Delivered:
-        """The event, its data still bytes."""
+        """Returns the event without decoding its data."""
         return self._as(Delivered, lease=self.lease, attempt=self.attempt)
 
 
@@ -75,7 +75,7 @@ class ReadParked(ReadEvent, kw_only=True):
     replaying: bool = False
 
     def event(self) -> ParkedEvent:
-        """The event, its data still bytes."""
+        """Returns the event without decoding its data."""
         return self._as(ParkedEvent, reason=self.reason, attempts=self.attempts, replaying=self.replaying)
 
 
@@ -90,7 +90,7 @@ class StreamEvents(msgspec.Struct):
 
 
 class AllEvents(msgspec.Struct):
-    """A page over all streams."""
+    """A page of events from all streams."""
 
     events: list[ReadEvent]
     head: int
@@ -123,7 +123,7 @@ class AppendedManyAnswer(msgspec.Struct):
 
 
 class ReadSubscription(SubscriptionOptions, frozen=True, kw_only=True, forbid_unknown_fields=False):
-    """A subscription in an answer, with its options as fields. Unknown fields of later releases are ignored."""
+    """A subscription in a response, with its options as fields. Unknown fields of later releases are ignored."""
 
     name: str
     type: SubscriptionType
@@ -171,18 +171,18 @@ class FoldedAnswer(msgspec.Struct):
 
 
 class CaughtUpAnswer(msgspec.Struct):
-    """The message of an event stream after it has sent all stored events."""
+    """The message that an event stream sends after all stored events."""
 
     position: int
 
 
 def decode(raw: bytes, shape: type[T]) -> T:
-    """Decode an answer. Raises InternalError if this release does not understand it."""
+    """Decode a response. Raises InternalError if this release does not understand it."""
     try:
         return msgspec.json.decode(raw, type=shape)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise InternalError(
-            f"the board's answer is not understood ({error}); do client and board have the same release?",
+            f"the node's response is not understood ({error}); do client and node run the same release?",
             outcome="unknown",
         ) from error
 

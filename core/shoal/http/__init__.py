@@ -1,4 +1,8 @@
-"""The HTTP API: routes, access checks, problem documents, and the OpenAPI document, on top of aiohttp's server."""
+"""The HTTP server, built on aiohttp.
+
+`service` dispatches requests to the handlers in `routes`, which build on `formats` and `protocol`. The other modules
+serve the web page and the OpenAPI document, and forward requests to the leader and to the board's agent.
+"""
 
 from typing import TYPE_CHECKING
 
@@ -11,7 +15,7 @@ __all__ = ["Connections", "Service"]
 
 
 def __getattr__(name: str) -> object:
-    """Import `Service` on first use: a board's agent needs this package without the routes of the store."""
+    """Import `Service` on first use: the board's agent uses this package without loading the routes of the store."""
     if name != "Service":
         raise AttributeError(name)
     from shoal.http.service import Service

@@ -19,12 +19,12 @@ _HEALTH_S: Final = 1
 
 
 async def board_problems(socket: Path | None) -> tuple[str, ...]:
-    """The problems that the agent knows, if there is one. An agent that does not answer is itself a problem."""
+    """Returns the problems that the board's agent reports. An agent that does not respond is itself a problem."""
     if socket is None:
         return ()
     try:
-        answer = await request_agent(socket, "GET", PREFIX, {}, b"", _HEALTH_S)
-        return msgspec.json.decode(answer.text or "", type=DeviceStatus).system.problems
+        response = await request_agent(socket, "GET", PREFIX, {}, b"", _HEALTH_S)
+        return msgspec.json.decode(response.text or "", type=DeviceStatus).system.problems
     except (Unavailable, msgspec.DecodeError):
         return ("The board's agent does not report its status, so other problems may be missing here.",)
 
@@ -39,17 +39,17 @@ async def request_agent(
             aiohttp.ClientSession(connector=connector, timeout=timeout) as session,
             session.request(
                 method, URL(f"http://agent{target}", encoded=True), headers=headers, data=body or None
-            ) as answer,
+            ) as response,
         ):
             kept = {
-                name: answer.headers[name]
+                name: response.headers[name]
                 for name in ("Content-Type", "Retry-After")
-                if name in answer.headers
+                if name in response.headers
             }
-            return web.Response(status=answer.status, body=await answer.read(), headers=kept)
+            return web.Response(status=response.status, body=await response.read(), headers=kept)
     except (aiohttp.ClientError, OSError) as error:
         harmless = method == "GET" or isinstance(error, aiohttp.ClientConnectorError)
         raise Unavailable(
-            "the board's agent does not answer; it may be starting, so try again in a moment",
+            "the board's agent does not respond; it may be starting, so try again shortly",
             outcome="not-applied" if harmless else "unknown",
         ) from error

@@ -69,11 +69,11 @@ class Process(msgspec.Struct, frozen=True):
 
 
 class BoardClock(msgspec.Struct, frozen=True):
-    """What keeps the board's clock right: `ntp`, `rtc` (a hardware clock), or `unknown`.
+    """The source of the board's time: `ntp`, `rtc` (a hardware clock), or `unknown`.
 
     `disagreement` is set on the leader if the times of new events differ from its clock. `order-ahead`: an earlier
     event got a time in the future, so `timestamp` of new events is ahead too, while their `clock_time` is right.
-    `clock-not-believed`: the clock is probably wrong, so new events get another time.
+    `clock-not-believed`: the clock is not trusted, so new events get a time that does not come from it.
     """
 
     quality: Quality = "unknown"
@@ -144,7 +144,7 @@ def _temperatures(sensors: dict[str, list[object]]) -> list[Temperature]:
 
 
 def level_of(value: float, elevated: float, critical: float) -> Level:
-    """The level of a value, given the values from which it is elevated and critical."""
+    """The level of a value, given the thresholds for `elevated` and `critical`."""
     if value >= critical:
         return "critical"
     return "elevated" if value >= elevated else "ok"

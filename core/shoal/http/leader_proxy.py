@@ -1,7 +1,7 @@
-"""Forwards requests that only the leader can answer, and copies its answer to the client.
+"""Forwards requests that only the leader can handle, and copies the leader's response to the client.
 
-They go to the leader's peer port, which accepts only members of the cluster (mutual TLS). This node has checked the
-client's token, and sends along which streams it grants. A forwarded request is never forwarded again.
+Requests go to the leader's peer port, which accepts only members of the cluster (mutual TLS). The forwarding node
+checks the client's token and sends the token's stream patterns along. A forwarded request is never forwarded again.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from shoal.http.protocol.routing import request_target
 
 CONNECT_S: Final = 3.0
 GRACE_S: Final = 0.5
-"""How long to wait for the answer of a node that has just lost the leadership, perhaps because of this request."""
+"""How long to wait for the response of a node that has just lost the leadership, perhaps because of this request."""
 STALLED_AFTER_S: Final = 1.0
 MOST_STALLED: Final = 16
 """Each forwarded response that its client does not read holds up to a megabyte, mostly in the buffers of TLS."""
@@ -71,28 +71,28 @@ class _Connector(aiohttp.TCPConnector):
         super().__init__(limit=0)
         self._leader = leader
         self._node_id = node_id
-        self._proven: WeakSet[Any] = WeakSet()
+        self._verified: WeakSet[Any] = WeakSet()
 
     async def connect(
         self,
         req: aiohttp.ClientRequest,
         traces: list[Any],
-        timeout: aiohttp.ClientTimeout,  # noqa: ASYNC109 - the base's
+        timeout: aiohttp.ClientTimeout,  # noqa: ASYNC109 - inherited signature
     ) -> Any:
-        """As inherited. Raises NoLeader, before anything is sent, if another member answers at the address."""
+        """Open a connection. Raises NoLeader, before anything is sent, if a different member is at the address."""
         while True:
             connection = await super().connect(req, traces, timeout)
             tls = None if connection.transport is None else connection.transport.get_extra_info("ssl_object")
             certificate = None if tls is None else tls.getpeercert(binary_form=True)
             if self._leader.answers_as(self._node_id, certificate):
-                self._proven.add(connection.protocol)
+                self._verified.add(connection.protocol)
                 return connection
-            # The connection is older than the leader's present key, so try a new one.
-            kept = connection.protocol in self._proven
+            # A pooled connection may be older than the leader's current key, so try a new one.
+            kept = connection.protocol in self._verified
             connection.close()
             if not kept:
                 raise NoLeader(
-                    f"at {req.url.authority}, where {self._node_id} was reached, is somebody else",
+                    f"the node at {req.url.authority} is not {self._node_id}, which is expected at that address",
                     leader=self._node_id,
                 )
 
@@ -107,7 +107,10 @@ class LeaderProxy:
         self._body_bytes = 0
 
     async def forward(self, call: Call) -> web.StreamResponse:
-        """The leader's answer. Raises NoLeader or TooBusy if the request was not sent, OutcomeUnknown if none came."""
+        """Returns the leader's response.
+
+        Raises NoLeader or TooBusy if the request was not sent, and OutcomeUnknown if no response arrived.
+        """
         node_id, address = self._leader.where()
         body = await call.body()
         # A body stays in memory until the response, and a pull may wait for minutes.
@@ -116,18 +119,20 @@ class LeaderProxy:
             raise TooBusy("too many large requests are being forwarded to the leader, send this one again")
         self._body_bytes += counted
         try:
-            answer = await cancellation.run(call, self._exchange(call, body, node_id, address), None)
+            upstream = await cancellation.run(call, self._exchange(call, body, node_id, address), None)
         finally:
             self._body_bytes -= counted
-        if answer is None:
+        if upstream is None:
             raise ShuttingDown(
                 "the node is shutting down; it is not known whether the leader carried out the request",
                 outcome="unknown",
             )
-        return answer
+        if upstream.status == 400 and call.route.explain_refusal is not None:
+            call.route.explain_refusal(call, body)
+        return upstream
 
     async def _exchange(self, call: Call, body: bytes, node_id: str, address: str) -> web.StreamResponse:
-        """The answer of a node, as long as it is the leader. Raises as `forward`."""
+        """Wait for the node's response for as long as the node is the leader. Raises the same errors as `forward`."""
         copying = asyncio.ensure_future(self._copy(call, body, node_id, address))
         moved = asyncio.ensure_future(self._leader.until_other(node_id))
         try:
@@ -142,7 +147,7 @@ class LeaderProxy:
             await asyncio.gather(copying, moved, return_exceptions=True)
         if call.request.writer.output_size > 0:
             raise ConnectionResetError("the node is not the leader any more")
-        raise OutcomeUnknown(f"node {node_id} lost the leadership before it answered")
+        raise OutcomeUnknown(f"node {node_id} lost the leadership before it responded")
 
     async def _copy(self, call: Call, body: bytes, node_id: str, address: str) -> web.StreamResponse:
         request = call.request
@@ -160,30 +165,30 @@ class LeaderProxy:
                 ssl=self._leader.http_context(),
                 server_hostname="",
                 allow_redirects=False,
-            ) as answer:
-                return await self._copy_answer(call, answer)
+            ) as upstream:
+                return await self._copy_response(call, upstream)
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
             raise NoLeader(f"the leader cannot be reached at {address}: {error}") from error
         except (aiohttp.ClientError, TimeoutError) as error:
             if request.writer.output_size > 0:
-                raise ConnectionResetError("the leader's answer is cut short") from error
-            raise OutcomeUnknown(f"the leader's answer is incomplete: {error!r}") from error
+                raise ConnectionResetError("the leader's response is truncated") from error
+            raise OutcomeUnknown(f"the leader's response is incomplete: {error!r}") from error
 
-    async def _copy_answer(self, call: Call, answer: aiohttp.ClientResponse) -> web.StreamResponse:
+    async def _copy_response(self, call: Call, upstream: aiohttp.ClientResponse) -> web.StreamResponse:
         request = call.request
-        headers = {name: answer.headers[name] for name in _FROM_LEADER if name in answer.headers}
+        headers = {name: upstream.headers[name] for name in _FROM_LEADER if name in upstream.headers}
         if call.head_only:
-            return call.in_parts(answer.content_type, status=answer.status, headers=headers)
-        if answer.status == 204 or (answer.content_length or LARGE_BYTES + 1) <= LARGE_BYTES:
+            return call.in_parts(upstream.content_type, status=upstream.status, headers=headers)
+        if upstream.status == 204 or (upstream.content_length or LARGE_BYTES + 1) <= LARGE_BYTES:
             headers.pop("Content-Length", None)  # aiohttp sets it
-            return web.Response(status=answer.status, body=await answer.read(), headers=headers)
+            return web.Response(status=upstream.status, body=await upstream.read(), headers=headers)
         connection = cast("Connection", request.protocol)
-        if answer.content_type == SSE:
+        if upstream.content_type == SSE:
             connection.may_stall()
-            _limit_received(answer)
-        response = call.in_parts(answer.content_type, status=answer.status, headers=headers)
+            _limit_received(upstream)
+        response = call.in_parts(upstream.content_type, status=upstream.status, headers=headers)
         await response.prepare(request)
-        async for piece in answer.content.iter_chunked(_PIECE_BYTES):
+        async for piece in upstream.content.iter_chunked(_PIECE_BYTES):
             await cast("StreamWriter", request.writer).write(piece, drain=False)
             if connection.writing_paused:
                 await self._wait_for_client(call, connection)
@@ -191,7 +196,7 @@ class LeaderProxy:
         return response
 
     async def _wait_for_client(self, call: Call, connection: Connection) -> None:
-        """Wait until the client reads. Disconnects it and raises ConnectionResetError if too many have stopped."""
+        """Wait until the client reads. If too many clients are stalled, disconnect and raise ConnectionResetError."""
         with suppress(TimeoutError):
             async with asyncio.timeout(STALLED_AFTER_S):
                 await connection.writable()
@@ -212,7 +217,7 @@ class LeaderProxy:
             self._stalled -= 1
 
     async def ask_member(self, node_id: str, path: str) -> bytes | None:
-        """The body of any other member's answer to a GET request; None if it gives none, or an error."""
+        """Send a GET request to another member. Returns the body, or None if the request fails."""
         address = self._leader.address_of(node_id)
         if address is None:
             return None
@@ -224,13 +229,13 @@ class LeaderProxy:
                 server_hostname="",
                 allow_redirects=False,
                 timeout=aiohttp.ClientTimeout(total=2 * CONNECT_S),
-            ) as answer:
-                return await answer.read() if answer.status == 200 else None
+            ) as upstream:
+                return await upstream.read() if upstream.status == 200 else None
         except (aiohttp.ClientError, TimeoutError, NoLeader):
             return None
 
     def _session_to(self, node_id: str) -> aiohttp.ClientSession:
-        """The session for a node. They are kept, because a cluster has few members."""
+        """The HTTP session for a node. Sessions are never evicted, because a cluster has few members."""
         session = self._sessions.get(node_id)
         if session is None:
             session = self._sessions[node_id] = aiohttp.ClientSession(
@@ -248,9 +253,9 @@ class LeaderProxy:
             await session.close()
 
 
-def _limit_received(answer: aiohttp.ClientResponse) -> None:
-    """Take a live response from the leader in small amounts, because each layer of TLS keeps what arrives at once."""
-    transport: Any = None if answer.connection is None else answer.connection.transport
+def _limit_received(upstream: aiohttp.ClientResponse) -> None:
+    """Limit the receive buffers for a live response from the leader, because each TLS layer buffers a whole read."""
+    transport: Any = None if upstream.connection is None else upstream.connection.transport
     if transport is not None and not transport.is_closing():
         transport.set_read_buffer_limits(_PIECE_BYTES)
         transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, LARGE_BYTES)

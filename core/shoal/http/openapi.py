@@ -41,12 +41,12 @@ _RENAMED: Final = re.compile(rb"\b(?:%b)\b" % b"|".join(_SCHEMA_NAMES))
 
 _HEADERS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     MATCH: (
-        "The version in quotes that the stream must be at, or `*` for any stream that exists.",
+        "The expected version of the stream in quotes, or `*` for any stream that exists.",
         {"type": "string", "pattern": r'^(\*|"(0|[1-9][0-9]{0,15})")$'},
     ),
     NONE_MATCH: ("`*`: the stream must not exist.", {"type": "string", "const": "*"}),
     "Last-Event-ID": (
-        "Resume a live answer after the event at this position.",
+        "Resume a live response after the event at this position.",
         {"type": "integer", "minimum": 0, "maximum": 2**53 - 1},
     ),
     HISTORY: (
@@ -54,19 +54,19 @@ _HEADERS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
         {"type": "string"},
     ),
     "Content-Range": (
-        f"Which bytes of the file the body has, at most {CHUNK_BYTES}. Every chunk needs it.",
+        f"The range of the file that the body contains, at most {CHUNK_BYTES} bytes. It is required.",
         {"type": "string", "pattern": RANGE_PATTERN},
     ),
     "ETag": ("The version of the stream, in quotes.", {"type": "string"}),
-    "Location": ("The path of what was created; after an append, of its first event.", {"type": "string"}),
+    "Location": ("The path of the new resource, or of the first event of an append.", {"type": "string"}),
     "Link": ("The path of the next page, if there is one.", {"type": "string"}),
 }
 
-_KNOWN: Final = (
-    "ETags of answers that the client has stored. If one of them is still the current one, the answer is 304.",
+_CACHED_ETAGS: Final = (
+    "ETags of responses that the client has cached. If one of them is current, the status is 304.",
     {"type": "string", "examples": ['"3"']},
 )
-"""`If-None-Match` on a read, where it validates a stored answer; on a write it is a condition."""
+"""`If-None-Match` on a read, where it validates a cached response. On a write it is a precondition."""
 
 
 def document(routes: Sequence[Route[Any]], limits: Limits) -> bytes:
@@ -105,15 +105,14 @@ class _Schemas:
     def __init__(self, routes: Iterable[Route[Any]]) -> None:
         types: list[Any] = [Problem]
         for route in routes:
-            types += [answer.body for answer in route.responses.values() if answer.body is not None]
+            types += [success.body for success in route.responses.values() if success.body is not None]
             if route.body is not None:
                 types.append(route.body.type)
         self._keys = {repr(kind): index for index, kind in enumerate(types)}
         schemas, self.components = msgspec.json.schema_components(types, ref_template=_REF)
         self._schemas = list(schemas)
-        for (
-            schema
-        ) in self.components.values():  # to a Markdown viewer, an indented paragraph is a block of code
+        # Markdown viewers would show an indented paragraph as a block of code.
+        for schema in self.components.values():
             schema["description"] = cleandoc(schema.get("description", ""))
 
     def limit(self, limits: Limits) -> None:
@@ -132,7 +131,7 @@ class _Schemas:
 def _limits_of(limits: Limits) -> dict[str, dict[str, int]]:
     """The constraints that the configured limits add to fields, by the name of the field.
 
-    Limits count bytes and `maxLength` counts characters: for text that is not ASCII, less is allowed.
+    The limits count bytes, while `maxLength` counts characters, so fewer non-ASCII characters are allowed.
     """
     return {
         "limit": _page_limit(limits),
@@ -221,7 +220,7 @@ def _path_parameters(path: str, limits: Limits) -> list[dict[str, Any]]:
 
 
 _NOTHING: Final = {"type": "null"}
-"""The schema of null, which msgspec adds to every optional parameter; a query cannot express it."""
+"""The schema of null, which msgspec adds to every optional parameter; a query string cannot express null."""
 
 
 def _query_parameters(struct: type[msgspec.Struct], limits: Limits) -> list[dict[str, Any]]:
@@ -252,14 +251,14 @@ def _query_parameter(name: str, schema: dict[str, Any], limits: Limits) -> dict[
 
 def _header_parameter(route: Route[Any], name: str) -> dict[str, Any]:
     asks = name == NONE_MATCH and route.method in READS
-    description, schema = _KNOWN if asks else _HEADERS[name]
+    description, schema = _CACHED_ETAGS if asks else _HEADERS[name]
     return {"name": name, "in": "header", "description": description, "schema": schema}
 
 
 def _responses(route: Route[Any], schemas: _Schemas) -> dict[str, Any]:
     responses = {
-        str(status): _success(answer, schemas, _history_of(route))
-        for status, answer in route.responses.items()
+        str(status): _success(success, schemas, _history_of(route))
+        for status, success in route.responses.items()
     }
     problem = {"content": {PROBLEM_TYPE: {"schema": schemas.of(Problem)}}}
     for status, codes in sorted(_problems(route).items()):
@@ -268,11 +267,11 @@ def _responses(route: Route[Any], schemas: _Schemas) -> dict[str, Any]:
 
 
 def _problems(route: Route[Any]) -> dict[int, list[str]]:
-    """The error codes that a route can answer with, by HTTP status, including those that every route has."""
+    """The error codes that a route can respond with, by HTTP status, including those that every route has."""
     kinds: list[type[errors.ShoalError]] = [*_ALWAYS, *route.problems]
     kinds += _GUARDED if route.role is not None else ()
     kinds += _OF_STORE if route.of_store else ()
-    kinds += (errors.NotAcceptable,) if any(answer.body for answer in route.responses.values()) else ()
+    kinds += (errors.NotAcceptable,) if any(success.body for success in route.responses.values()) else ()
     kinds += _WITH_BODY if route.method in {"POST", "PUT", "PATCH", "DELETE"} else ()
     by_status: dict[int, list[str]] = {}
     for kind in dict.fromkeys(kinds):
@@ -289,12 +288,12 @@ def _history_of(route: Route[Any]) -> tuple[str, ...]:
     return (HISTORY,) if route.of_store else ()
 
 
-def _success(answer: Response, schemas: _Schemas, more_headers: tuple[str, ...]) -> dict[str, Any]:
-    response: dict[str, Any] = {"description": answer.meaning}
-    if answer.body is not None:
-        schema = schemas.of(answer.body)
-        response["content"] = {media: {"schema": _body_schema(media, schema)} for media in answer.media}
-    headers = (*answer.headers, *more_headers)
+def _success(success: Response, schemas: _Schemas, more_headers: tuple[str, ...]) -> dict[str, Any]:
+    response: dict[str, Any] = {"description": success.meaning}
+    if success.body is not None:
+        schema = schemas.of(success.body)
+        response["content"] = {media: {"schema": _body_schema(media, schema)} for media in success.media}
+    headers = (*success.headers, *more_headers)
     if headers:
         response["headers"] = {
             name: {"description": _HEADERS[name][0], "schema": _HEADERS[name][1]} for name in headers

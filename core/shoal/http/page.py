@@ -19,7 +19,7 @@ PAGE_PATH: Final = re.compile(r"/|/page/(views/)?[a-z-]{1,40}\.(js|css|svg)")
 
 _MEDIA: Final = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 _HEADERS: Final = {
-    "Cache-Control": "no-cache",  # browsers ask with the ETag, and so get the new files after an update
+    "Cache-Control": "no-cache",  # browsers revalidate, and so get the new files after an update
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
         "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
@@ -31,12 +31,11 @@ _HEADERS: Final = {
 
 
 async def page_file(context: Context, request: web.BaseRequest, path: str) -> web.Response:
-    """Answer with the file for a path that matches PAGE_PATH. Raises Forbidden, MethodNotAllowed, NotFound."""
+    """Respond with the file for a path that matches PAGE_PATH. Raises Forbidden, MethodNotAllowed, NotFound."""
     is_open = await context.authenticator.allows_anyone()
     if is_open:
-        context.browsers.check_host(
-            request
-        )  # the origin is not checked, so that other sites can link to the page
+        # The origin is not checked, so that other sites can link to the page.
+        context.browsers.check_host(request)
     if request.method not in {"GET", "HEAD"}:
         raise MethodNotAllowed(["GET", "HEAD"])
     file = FILES / ("index.html" if path == "/" else path.removeprefix("/page/"))

@@ -67,13 +67,13 @@ ROUTES: Final[tuple[Route[Any], ...]] = tuple(
 )
 
 _READING: Final = frozenset({operations.health, operations.metrics, operations.openapi, operations.verify})
-"""The handlers without a `ReadQuery` that change nothing and give work to a thread."""
+"""The handlers without a `ReadQuery` that are read-only and run work in a thread."""
 
 _log = logging.getLogger(__name__)
 
 
 class Service:
-    """Answers the HTTP requests to a node. `cluster` is None if it is in no cluster."""
+    """Handles the HTTP requests to a node. `cluster` is None if the node is not in a cluster."""
 
     def __init__(
         self,
@@ -93,11 +93,11 @@ class Service:
         self._limits = config.limits
 
     async def handle_forwarded(self, request: web.BaseRequest) -> web.StreamResponse:
-        """The answer to a request that another member has forwarded."""
+        """The response to a request that another member has forwarded."""
         return await self.handle(request, forwarded=True)
 
     async def handle(self, request: web.BaseRequest, *, forwarded: bool = False) -> web.StreamResponse:
-        """The answer to a request. Errors become problem documents."""
+        """The response to a request. Errors become problem documents."""
         path = ""
         call: Call | None = None
         browsers = self.context.browsers
@@ -111,16 +111,15 @@ class Service:
             else:
                 route, raw_ids = self._router.find(request.method, path)
                 call = await self._admit(request, route, raw_ids, forwarded=forwarded)
-                response = await self._answer(call, route, query, forwarded=forwarded)
+                response = await self._respond(call, route, query, forwarded=forwarded)
         except ShoalError as error:
-            if problems.status_of(error) == 500 and not isinstance(
-                error, ConfigError
-            ):  # which the authenticator has logged
+            # The authenticator has already logged a ConfigError.
+            if problems.status_of(error) == 500 and not isinstance(error, ConfigError):
                 _log.error("%s %s failed", request.method, path, exc_info=error)
             elif request.writer.output_size > 0:
-                _log.warning("the answer to %s %s is cut short: %s", request.method, path, error)
+                _log.warning("the response to %s %s is truncated: %s", request.method, path, error)
             if request.writer.output_size > 0:
-                raise ConnectionResetError("the answer is cut short") from error
+                raise ConnectionResetError("the response is truncated") from error
             response = problems.respond(error, preconditions.status_of(request, error))
         if call is not None:
             call.complete(response)
@@ -150,7 +149,7 @@ class Service:
             access.check_unlimited("this")
         return call
 
-    async def _answer(
+    async def _respond(
         self, call: Call, route: Route[Any], raw_query: str, *, forwarded: bool
     ) -> web.StreamResponse:
         context, request = self.context, call.request
@@ -173,7 +172,8 @@ class Service:
         if route.offers:
             call.media = negotiation.response_type(request.headers.get("Accept"), route.offers)
         response = await route.handler(call, query)
-        if isinstance(response, Paced):  # here, where the objects that it was encoded from are already freed
+        # A large response is sent here, after the handler has freed the objects that it was encoded from.
+        if isinstance(response, Paced):
             await call.send(response)
         return response
 

@@ -1,4 +1,4 @@
-"""Presents a node that is in no cluster as a cluster with one member, so that the routes need no special case."""
+"""Presents a standalone node as a cluster with one member, so that the routes need no special case."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class SingleNode:
         _refuse()
 
     def view(self) -> dict[str, Any]:
-        """The body of `GET /v1/cluster`: one member, which leads and has every entry."""
+        """The body of `GET /v1/cluster`: one member, which is the leader and has every entry."""
         info = self._node.info()
         names = ("cluster_id", "node_id", "role", "term", "commit_index", "applied_index")
         own = {
@@ -47,17 +47,17 @@ class SingleNode:
         }
 
     def obstacle(self) -> Unavailable | None:
-        """None, because the node depends on no other."""
+        """Always None, because the node does not depend on other nodes."""
         return None
 
     @property
     def peer_port(self) -> int | None:
-        """None, because no other board connects to it."""
+        """Always None, because no other node connects to this one."""
         return None
 
     @property
     def lag_ms(self) -> int:
-        """0, because there is no leader to be behind."""
+        """Always 0, because the node is its own leader."""
         return 0
 
     def stats(self) -> dict[str, float]:
@@ -80,6 +80,6 @@ class SingleNode:
 
 def _refuse() -> NoReturn:
     raise InvalidRequest(
-        "this board is in no cluster: to add others, start it with mode = cluster and a certificate for its own "
-        "cluster id and node id; its data stays"
+        "this node is not in a cluster: to add others, start it with mode = cluster and a certificate for its own "
+        "cluster id and node id; its data is kept"
     )

@@ -19,12 +19,14 @@ def load_certificate(certificate: Path, key: Path) -> ssl.SSLContext:
         context.load_cert_chain(certificate, key)
     except (OSError, ssl.SSLError) as error:
         advice = f"{certificate} and {key} are not a certificate and its key, as PEM with Unix or Windows line ends"
-        raise ConfigError("http.tls_cert", f"{advice}: {_mistake(certificate, key) or error}") from error
+        raise ConfigError(
+            "http.tls_cert", f"{advice}: {_encoding_error(certificate, key) or error}"
+        ) from error
     return context
 
 
-def _mistake(*files: Path) -> str:
-    """What is wrong with the encoding of the files, which OpenSSL does not say; empty if they are plain text."""
+def _encoding_error(*files: Path) -> str:
+    """Describe an encoding error in the files, which OpenSSL does not report. Returns "" if they are plain text."""
     for file in files:
         try:
             read_text(file.read_bytes())
@@ -36,7 +38,7 @@ def _mistake(*files: Path) -> str:
 
 
 def _load_with_pem(certificate: Path, key: Path) -> tuple[ssl.SSLContext, bytes]:
-    """As `load_certificate`, and the certificate's file, because a context does not tell what it has loaded."""
+    """Like `load_certificate`, but also returns the certificate file, because a context does not expose it."""
     context = load_certificate(certificate, key)
     try:
         return context, certificate.read_bytes()
@@ -55,12 +57,12 @@ class ServedCertificate:
         before = stamp_of(files)
         self._current, self.pem = load()
         self.context = self._current
-        self.context.sni_callback = self._show
+        self.context.sni_callback = self._select_context
         self.watch = KeyWatch(files, load, self._use, loaded=before)
 
     def _use(self, renewed: tuple[ssl.SSLContext, bytes]) -> None:
         self._current, self.pem = renewed
 
-    def _show(self, connection: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
+    def _select_context(self, connection: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
         """Use the current certificate. Called in every handshake, even if the client sends no server name."""
         connection.context = self._current

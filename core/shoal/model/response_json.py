@@ -11,13 +11,13 @@ from shoal.types import SubscriptionStats
 
 
 class AllStats(msgspec.Struct, frozen=True):
-    """Where each subscription of a store stands, by name."""
+    """The progress of each subscription of a store, sorted by name."""
 
     subscriptions: list[SubscriptionStats]
 
 
 class Attended(msgspec.Struct, frozen=True):
-    """With the strategy `single`, the consumer that gets the events at present; otherwise null."""
+    """`active` is the consumer that currently gets the events if the strategy is `single`, and otherwise null."""
 
     active: str | None
 

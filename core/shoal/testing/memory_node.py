@@ -16,24 +16,24 @@ from shoal.types import Limits
 
 
 class MemoryFeatureLevel:
-    """An in-memory node's feature level. A test can set what is `confirmed` and which nodes are awaited."""
+    """An in-memory node's feature level. A test can set what is `confirmed` and which nodes are in `waits_for`."""
 
     def __init__(self) -> None:
         self.confirmed = LATEST_LEVEL
         self.waits_for: list[str] = []
 
     def status(self) -> LevelStatus:
-        """See shoal.http.protocol.context.ServedFeatureLevel."""
+        """Returns the confirmed level, and what the latest level would change."""
         changes = changes_between(self.confirmed, LATEST_LEVEL)
         return LevelStatus(self.confirmed, LATEST_LEVEL, changes, self.waits_for)
 
     async def confirm(self, level: int) -> None:
-        """See shoal.http.protocol.context.ServedFeatureLevel."""
+        """Set the confirmed level."""
         self.confirmed = level
 
 
 class MemoryNode:
-    """The node that HTTP serves, with stores in memory."""
+    """A fake node for the HTTP server, with stores in memory."""
 
     def __init__(self, clock: Clock, limits: Limits | None = None, stores: Sequence[str] = ("main",)) -> None:
         self._clock = clock
@@ -54,11 +54,11 @@ class MemoryNode:
         """There is nothing to wait for, because all stores are local."""
 
     async def create_store(self, name: str) -> MemoryStore:
-        """The store, made if need be."""
+        """Return the named store, and create it if it does not exist."""
         return self.stores.setdefault(name, MemoryStore(name, self._clock, self._limits))
 
     async def drop_store(self, name: str) -> None:
-        """Forget a store and its events; fine when there is none."""
+        """Drop a store and its events, if the store exists."""
         self.stores.pop(name, None)
 
     def info(self) -> dict[str, Any]:
@@ -76,8 +76,8 @@ class MemoryNode:
         }
 
     async def verify(self) -> Verification:
-        """Counts, and no problem: memory is not verified."""
-        memories = [store._memory for store in self.stores.values()]  # noqa: SLF001 - its own parts
+        """Count the stores, streams and events. No problems are reported, because there is no disk to check."""
+        memories = [store._memory for store in self.stores.values()]  # noqa: SLF001 - the fakes share their internals
         return Verification(
             stores=len(memories),
             streams=sum(len(memory.heads) for memory in memories),
@@ -85,8 +85,8 @@ class MemoryNode:
         )
 
     async def count_lags(self) -> None:
-        """There are no subscriptions."""
+        """Do nothing, because there are no subscriptions."""
 
     def stats(self) -> dict[str, float]:
-        """One gauge a store."""
+        """Return one gauge for each store."""
         return {f"shoal_store_head_{name}": store.head for name, store in self.stores.items()}

@@ -136,7 +136,7 @@ async def test_a_large_pull_arrives_as_a_whole(served: Served) -> None:
 
 async def test_a_large_pull_that_is_refused_gives_back_what_it_leased(served: Served) -> None:
     served.subscriptions.events = [delivered(1, LARGE), delivered(2, LARGE)]
-    room = served.service.context.answer_budget
+    room = served.service.context.response_budget
     with room.take(room.free):
         reply = await served.board.call("POST", f"{ONE}/pull", {})
     assert (reply.status, reply.code) == (429, "too-busy")
@@ -151,7 +151,7 @@ async def test_what_cannot_be_given_back_changes_no_answer(
 
     monkeypatch.setattr(served.subscriptions, "give_back", refuse)
     served.subscriptions.events = [delivered(1, LARGE)]
-    room = served.service.context.answer_budget
+    room = served.service.context.response_budget
     with room.take(room.free):
         assert (await served.board.call("POST", f"{ONE}/pull", {})).code == "too-busy"
 

@@ -395,7 +395,7 @@ async def test_connections_are_used_again(clients):
     async with ScriptedBoard(note) as board:
         store = clients.connect(board)
         await store.streams.read_events(EventFilter())
-        await store._transport.members.wait_for_answer()
+        await store._transport.members.wait_for_refresh()
         ports.clear()
         for _ in range(5):
             await store.streams.read_events(EventFilter())

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from shoal.client.members import AGAIN_MS, REFRESH_MS, MemberDiscovery, is_base
-from shoal.client.node_selection import Board, NodePool
+from shoal.client.members import MIN_REFRESH_MS, REFRESH_MS, MemberDiscovery, is_base
+from shoal.client.node_selection import Endpoint, NodePool
 from shoal.errors import Forbidden, NotFound, Unreachable
 from shoal.testing.clock import FakeClock
 
@@ -54,7 +54,7 @@ class Asked:
         tls = all(url.startswith("https") for url in urls)
         self.members = MemberDiscovery(self.boards, self._ask, self.clock.monotonic_ms, tls=tls)
 
-    async def _ask(self, board: Board) -> bytes:
+    async def _ask(self, board: Endpoint) -> bytes:
         self.questions.append(board.url)
         found = self.answers.get(board.url, Unreachable("nobody"))
         if isinstance(found, Exception):
@@ -63,9 +63,9 @@ class Asked:
 
     async def learn(self) -> set[str]:
         """What is known after the next question."""
-        self.members.freshen()
-        await self.members.wait_for_answer()
-        return {board.url for board in self.boards.likeliest(self.clock.monotonic_ms())}
+        self.members.refresh_if_due()
+        await self.members.wait_for_refresh()
+        return {board.url for board in self.boards.by_availability(self.clock.monotonic_ms())}
 
 
 A, B, C = (member(name, f"http://{name.lower()}") for name in "ABC")
@@ -148,22 +148,22 @@ async def test_a_failure_asks_anew_but_no_more_than_once_in_a_while() -> None:
     asked.answers["http://a"] = view(A)
     await asked.learn()
     for _ in range(5):
-        asked.members.doubted()
-        await asked.members.wait_for_answer()
+        asked.members.refresh_soon()
+        await asked.members.wait_for_refresh()
     assert len(asked.questions) == 1
-    asked.clock.advance(AGAIN_MS)
-    asked.members.doubted()
-    asked.members.doubted()
-    await asked.members.wait_for_answer()
+    asked.clock.advance(MIN_REFRESH_MS)
+    asked.members.refresh_soon()
+    asked.members.refresh_soon()
+    await asked.members.wait_for_refresh()
     assert len(asked.questions) == 2
 
 
 async def test_nothing_is_asked_after_closing() -> None:
     asked = Asked("http://a")
     await asked.members.close()
-    asked.members.freshen()
-    asked.members.doubted()
-    await asked.members.wait_for_answer()
+    asked.members.refresh_if_due()
+    asked.members.refresh_soon()
+    await asked.members.wait_for_refresh()
     assert asked.questions == []
 
 

@@ -1,15 +1,15 @@
 """Which board is asked: the leader for what it decides, those that the cluster names while it does."""
 
-from shoal.client.node_selection import Board, NodePool
+from shoal.client.node_selection import Endpoint, NodePool
 
 
-def three() -> tuple[NodePool, Board, Board, Board]:
+def three() -> tuple[NodePool, Endpoint, Endpoint, Endpoint]:
     """Boards a, b and c, where the nodes A, B and C answer; B leads."""
     boards = NodePool(["a", "b", "c"])
     a, b, c = (boards.pick(0) for _ in range(3))
-    boards.answered(a, "A", "follower")
-    boards.answered(b, "B", "leader")
-    boards.answered(c, "C", "follower")
+    boards.responded(a, "A", "follower")
+    boards.responded(b, "B", "leader")
+    boards.responded(c, "C", "follower")
     return boards, a, b, c
 
 
@@ -25,13 +25,13 @@ def test_a_leader_that_failed_or_was_asked_is_not_asked_first() -> None:
     assert boards.pick(0, (), {b}, leader_first=True) is not b
     boards.failed(b, 0)
     assert b not in {boards.pick(0, leader_first=True) for _ in range(3)}
-    boards.answered(b)
+    boards.responded(b)
     assert {boards.pick(0, leader_first=True) for _ in range(3)} > {b}  # it may lead no more
 
 
 def test_who_says_it_leads_no_more_is_no_leader() -> None:
     boards, a, b, c = three()
-    boards.answered(b, "B", "follower")
+    boards.responded(b, "B", "follower")
     assert {boards.pick(0, leader_first=True) for _ in range(3)} == {a, b, c}
 
 
@@ -54,7 +54,7 @@ def test_reaching_no_leader_is_no_failure_that_counts() -> None:
     for _ in range(9):
         boards.without_leader(a, 0)
     boards.failed(a, 0)
-    assert a.resting_until_ms == 1_000
+    assert a.avoid_until_ms == 1_000
 
 
 def test_one_that_is_busy_is_asked_only_if_there_is_no_other() -> None:
@@ -80,19 +80,19 @@ def test_members_are_learned_and_forgotten_and_what_was_given_stays() -> None:
 def test_what_is_known_of_a_member_outlives_the_next_list() -> None:
     boards = NodePool(["a"])
     boards.learn({"A": "a", "B": "b"}, None)
-    b = next(board for board in boards.likeliest(0) if board.url == "b")
+    b = next(board for board in boards.by_availability(0) if board.url == "b")
     boards.failed(b, 0)
     boards.learn({"A": "a", "B": "b"}, None)
-    assert boards.likeliest(0)[-1] is b
+    assert boards.by_availability(0)[-1] is b
     assert [boards.pick(10).url for _ in range(2)] == ["a", "a"]
 
 
 def test_a_node_that_answers_at_a_given_url_is_not_asked_at_its_own_as_well() -> None:
     boards = NodePool(["given"])
     given = boards.pick(0)
-    boards.answered(given, "A", "follower")
+    boards.responded(given, "A", "follower")
     boards.learn({"A": "own", "B": "b"}, None)
-    assert {board.url for board in boards.likeliest(0)} == {"given", "b"}
+    assert {board.url for board in boards.by_availability(0)} == {"given", "b"}
     boards.failed(given, 0)
     boards.learn({"A": "own", "B": "b"}, None)
-    assert {board.url for board in boards.likeliest(0)} == {"given", "own", "b"}
+    assert {board.url for board in boards.by_availability(0)} == {"given", "own", "b"}

@@ -79,7 +79,7 @@ def test_boards_take_turns() -> None:
 
 
 def test_a_failed_board_rests_longer_with_each_failure_and_comes_back() -> None:
-    boards = NodePool(["a", "b"], rest_ms=100, max_rest_ms=150)
+    boards = NodePool(["a", "b"], backoff_ms=100, max_backoff_ms=150)
     first = boards.pick(0)
     boards.failed(first, 0)
     assert [boards.pick(now).url for now in (1, 50, 99)] == ["b", "b", "b"]
@@ -93,7 +93,7 @@ def test_an_answer_ends_the_rest() -> None:
     boards = NodePool(["a", "b"])
     first = boards.pick(0)
     boards.failed(first, 0)
-    boards.answered(first)
+    boards.responded(first)
     assert {boards.pick(0).url, boards.pick(0).url} == {"a", "b"}
 
 

@@ -1,4 +1,4 @@
-"""A stream as newline-delimited JSON: one event per line, and a last line that marks the answer as complete."""
+"""A stream as newline-delimited JSON: one event per line, and a last line that marks the response as complete."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _encode: Final = msgspec.json.Encoder().encode
 
 
 def one_line(document: bytes) -> bytes:
-    """JSON on one line. Payloads keep the line breaks that the client sent; in JSON these only stand between tokens."""
+    """Put a JSON document on one line. This is safe, because line breaks in JSON occur only between tokens."""
     return (
         document.replace(b"\n", b" ").replace(b"\r", b" ")
         if b"\n" in document or b"\r" in document
@@ -33,9 +33,9 @@ async def read(
 ) -> web.StreamResponse:
     """Send up to `limit` events page by page, then `{"end":true,"version":n}`. Raises TooBusy before anything is sent.
 
-    Before each further page is read, it waits until the memory for a page of the largest size is free.
+    Each further page is read only when the budget has enough free memory for a page of the maximum size.
     """
-    budget = call.context.answer_budget
+    budget = call.context.response_budget
     read_page = partial(_read, call, direction, since, until)
     page = await read_page(start, limit)
     headers = preconditions.page_headers(page.version) | call.context.reply_headers(call.store)

@@ -1,4 +1,4 @@
-"""Bodies of answers about streams, events, snapshots and stores, in JSON or CBOR."""
+"""Bodies of responses about streams, events, snapshots and stores, in JSON or CBOR."""
 
 from __future__ import annotations
 
@@ -46,14 +46,14 @@ class SnapshotList(msgspec.Struct, frozen=True):
 
 
 def stream_page(page: StreamPage, media: str) -> StreamEvents:
-    """A page of a stream for an answer in `media`."""
+    """Convert a page of a stream to a response body for the media type `media`."""
     events = [event(each, media) for each in page.events]
     begins_at = UNSET if page.begins_at is None else page.begins_at
     return StreamEvents(page.stream_id, page.version, events, page.next, begins_at)
 
 
 def all_page(page: EventsPage, media: str) -> AllEvents:
-    """A page over all streams for an answer in `media`."""
+    """Convert a page of all streams to a response body for the media type `media`."""
     return AllEvents([event(each, media) for each in page.events], page.head, page.next)
 
 
@@ -126,14 +126,14 @@ class Folded(msgspec.Struct, frozen=True):
 
 
 def folded(result: AggregateResult) -> Folded:
-    """An aggregate for an answer. Raises InvalidRequest if a sum has more digits than a client may be able to parse."""
+    """Convert an aggregate to a response body. Raises InvalidRequest if a sum has too many digits for clients."""
     for name, value in result.state.items():
         tagged = read_tag(value)
         number = tagged.value if isinstance(tagged, Sum) else tagged
         if type(number) is int and not LEAST_INTEGER <= number <= GREATEST_INTEGER:
             raise InvalidRequest(
-                f"the sum of the field {name[:80]!r} has more than {MAX_DIGITS} digits, which no reader of JSON or "
-                "CBOR takes: fold fewer events, with at=",
+                f"the sum of the field {name[:80]!r} has more than {MAX_DIGITS} digits, which JSON and "
+                "CBOR parsers refuse: use at= to fold fewer events",
                 pointer="at",
             )
     return Folded(result.version, result.state)

@@ -1,4 +1,4 @@
-"""Live answers as server-sent events: tails of streams, and events that a subscription pushes.
+"""Live responses as server-sent events: tails of streams, and events that a subscription pushes.
 
 A tail first sends the stored events, then `event: caught-up` once, and then new events as they are stored. The next
 page or batch is taken from the store only after the socket has accepted the one before. If a client stops reading, only
@@ -29,14 +29,14 @@ from shoal.types import JSON, MAX_VERSION, Delivered, Event, EventFilter
 
 _MEDIA: Final = f"{negotiation.SSE}; charset=utf-8"
 _COMMENT: Final = b": still here\n"
-"""No empty line follows, since some clients would take it for the end of an empty message."""
+"""A keep-alive comment. No empty line follows it, because some clients would treat that as an empty message."""
 _FIRST_S: Final = 0.1
-"""How long to wait for the first event before the answer begins, so that an early error still gets its own status."""
+"""How long to wait for the first event before the response begins, so that an early error still gets its own status."""
 _encode: Final = msgspec.json.Encoder().encode
 
 
 def check_live(direction: str, limit: int | None) -> None:
-    """Refuse parameters that have no meaning for a live answer. Raises InvalidRequest."""
+    """Refuse parameters that have no meaning for a live response. Raises InvalidRequest."""
     if direction != "forward":
         raise InvalidRequest("a live tail only goes forward", pointer="direction")
     if limit is not None:
@@ -56,20 +56,20 @@ async def tail_stream(
 
 async def tail_all(call: Call, selection: EventFilter, after: int) -> web.StreamResponse:
     """Send the events of all streams after the position `after`."""
-    await call.store.require_reached(after, "after")  # while the answer can still have an error status
+    await call.store.require_reached(after, "after")  # while the response can still have an error status
     return await _serve(call, _Tail(call, selection, after).send)
 
 
 async def push(call: Call, batches: AsyncGenerator[list[Delivered], None]) -> web.StreamResponse:
     """Send the events that a subscription leases to a consumer.
 
-    An error ends it with `event: end` and a problem document.
+    An error ends the response with `event: end` and a problem document.
     """
-    return await _serve(call, partial(_push, call, batches), tells_end=True)
+    return await _serve(call, partial(_push, call, batches), sends_end=True)
 
 
 async def last_event_id(call: Call) -> int | None:
-    """The position in the header `Last-Event-ID`. Raises InvalidRequest, and as ServedStore.require_reached."""
+    """The position in the header `Last-Event-ID`. Raises InvalidRequest, and the errors of `require_reached`."""
     last = call.header("Last-Event-ID")
     if last is None:
         return None
@@ -93,7 +93,7 @@ async def _position_before(call: Call, start: int) -> int:
 
 
 async def _serve(
-    call: Call, send: Callable[[LiveWriter], Awaitable[None]], *, tells_end: bool = False
+    call: Call, send: Callable[[LiveWriter], Awaitable[None]], *, sends_end: bool = False
 ) -> web.StreamResponse:
     """Send until the client disconnects, the token is revoked, the history changes, or the server shuts down."""
     context, store = call.context, call.store
@@ -104,7 +104,7 @@ async def _serve(
         return response
     _may_stall(call, patient=True)
     writer = LiveWriter(call.request, response, context.live_budget)
-    delivery = asyncio.create_task(_deliver(send, writer, response, tells_end=tells_end))
+    delivery = asyncio.create_task(_deliver(send, writer, response, sends_end=sends_end))
     wait_s = _FIRST_S
     try:
         async with cancellation.stop_signals(call) as ending:
@@ -138,7 +138,7 @@ async def _deliver(
     writer: LiveWriter,
     response: web.StreamResponse,
     *,
-    tells_end: bool,
+    sends_end: bool,
 ) -> None:
     """Send the events. Expected errors end the response properly."""
     try:
@@ -148,10 +148,12 @@ async def _deliver(
     except ShoalError as error:
         if not response.prepared or problems.status_of(error) == 500:
             raise
-        if tells_end:
+        if sends_end:
             writer.require_whole()
             await response.write(b"event: end\ndata: %b\n\n" % problems.encode(error))
-        elif not isinstance(error, NotFound):  # the store was dropped, which the client hears on reconnecting
+        elif not isinstance(
+            error, NotFound
+        ):  # the store was dropped, which the client learns on reconnecting
             raise
 
 
@@ -170,7 +172,7 @@ class _Tail:
         self._caught_up = False
 
     async def send(self, writer: LiveWriter) -> None:
-        """Send events without end."""
+        """Send events until the task is cancelled."""
         while True:
             async with aclosing(self._open(self._after)) as pages:
                 await self._send_pages(pages, writer)
@@ -220,7 +222,7 @@ async def _push(call: Call, batches: AsyncGenerator[list[Delivered], None], writ
 
 
 async def _read_again(call: Call, stream_id: str, version: int, lease: str, attempt: int) -> list[bytes]:
-    """The block of a leased event, or none if the event was deleted meanwhile."""
+    """The block of a leased event, or an empty list if the event has been deleted."""
     try:
         async with call.context.live_budget.catching_up:
             event = await call.store.streams.read_event(stream_id, version, consistency="local")

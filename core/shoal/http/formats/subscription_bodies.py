@@ -1,6 +1,6 @@
-"""Bodies of requests and answers about subscriptions.
+"""Query parameters, request bodies and response bodies of the subscription routes.
 
-They check types and rules that involve several fields. The ranges of options, and selectors, are checked by the store.
+These classes check types and rules that involve several fields. The store checks selectors and the ranges of options.
 """
 
 from __future__ import annotations
@@ -42,19 +42,19 @@ from shoal.types import (
 
 DEFAULT_CONSUMER: Final = "default"
 REASON_BYTES: Final = 1_000
-MOST_SETTLED: Final = 10_000
+MAX_SETTLED: Final = 10_000
 """The largest number of events that one request may settle."""
 
 _Whole = Annotated[int, Meta(ge=0, le=MAX_VERSION)]
 _Wait = Annotated[int, Meta(ge=0, le=60_000, description="How long to wait, in milliseconds.")]
-_Leases = Annotated[list[Annotated[str, Meta(min_length=1)]], Meta(max_length=MOST_SETTLED)]
+_Leases = Annotated[list[Annotated[str, Meta(min_length=1)]], Meta(max_length=MAX_SETTLED)]
 _Start = Beginning | Position
 _ParkedPosition = Annotated[
     int,
     Meta(
         ge=1,
         le=MAX_VERSION,
-        description="The position of one parked event; without it, all.",
+        description="The position of one parked event. The default is all parked events.",
         extra_json_schema={WITHOUT_DEFAULT: True},
     ),
 ]
@@ -89,7 +89,7 @@ class Replay(msgspec.Struct, frozen=True, kw_only=True):
             Meta(
                 ge=1,
                 le=MAX_VERSION,
-                description="How many events to deliver again, at most; without it, all.",
+                description="The maximum number of events to deliver again. The default is all.",
                 extra_json_schema={WITHOUT_DEFAULT: True},
             ),
         ]
@@ -105,7 +105,7 @@ class Skip(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SentOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Options of a subscription. One that is left out keeps its value, or its default in a new subscription."""
+    """Options of a subscription. An omitted option keeps its value, or gets its default in a new subscription."""
 
     ack_timeout_ms: _Whole | UnsetType = UNSET
     max_in_flight: _Whole | UnsetType = UNSET
@@ -138,7 +138,7 @@ class SentSubscription(SentOptions, frozen=True, kw_only=True, forbid_unknown_fi
 
 
 class SentPull(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A consumer's request for up to `count` events. If there are none, the answer waits for up to `wait_ms`."""
+    """A consumer's request for up to `count` events. If there are none, the response waits for up to `wait_ms`."""
 
     count: PageLimit | None = None
     wait_ms: _Wait = 0
@@ -159,12 +159,12 @@ class EventName(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Acks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Delivered events that were processed. Send exactly one of the fields.
 
-    `position` means all events that were delivered up to there.
+    `position` means all delivered events up to that position.
     """
 
     leases: _Leases | UnsetType = UNSET
     position: Position | UnsetType = UNSET
-    events: Annotated[list[EventName], Meta(max_length=MOST_SETTLED)] | UnsetType = UNSET
+    events: Annotated[list[EventName], Meta(max_length=MAX_SETTLED)] | UnsetType = UNSET
 
     def check(self, limits: Limits) -> None:
         """Raises InvalidRequest for a bad id, and unless exactly one field is given."""
@@ -205,7 +205,7 @@ class SentReset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SentKeepAlive(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The consumer that sends this, and after how long the request is to be answered."""
+    """The name of a running consumer, and how long the server waits before it responds."""
 
     consumer: Text
     wait_ms: _Wait = 0
@@ -240,7 +240,7 @@ class StoredSubscription(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def stored(subscription: Subscription) -> StoredSubscription:
-    """A subscription for an answer."""
+    """Convert a subscription to a response body."""
     return StoredSubscription(
         name=subscription.name,
         type=subscription.type,
@@ -272,7 +272,7 @@ class DeliveredEvents(msgspec.Struct, frozen=True):
 
 
 def delivered(event: Delivered, media: str) -> DeliveredEvent:
-    """A leased event for an answer in `media`."""
+    """Convert a leased event to a response body for the media type `media`."""
     return event_json.event_as(DeliveredEvent, event, media, lease=event.lease, attempt=event.attempt)
 
 
@@ -292,7 +292,7 @@ class ParkedEvents(msgspec.Struct, frozen=True):
 
 
 def parked_page(page: ParkedPage, media: str) -> ParkedEvents:
-    """A page of parked events for an answer in `media`."""
+    """Convert a page of parked events to a response body for the media type `media`."""
     return ParkedEvents([_parked_body(event, media) for event in page.events], page.next)
 
 

@@ -21,11 +21,11 @@ _log = logging.getLogger(__name__)
 ACCESS: Final = "Shoal-Access"
 """The header of a forwarded request that says which streams the client may use."""
 WATCH_S: Final = 1.0
-"""How often a live answer checks that its token was not revoked."""
+"""How often a live response checks that its token was not revoked."""
 FRESH_S: Final = 0.25
 """How long the tokens are cached. A revoked token may be accepted for this long."""
 NEW_S: Final = 0.02
-"""How long they are cached for a request with an unknown token, which may have been created just now."""
+"""How long the tokens are cached for a request with an unknown token, which may have been created just now."""
 
 
 class Tokens(Protocol):
@@ -35,7 +35,7 @@ class Tokens(Protocol):
         """Read all tokens."""
 
     def guards(self) -> bool:
-        """Whether requests need a token. Stays true when the last token is revoked."""
+        """Whether requests need a token. This stays true when the last token is revoked."""
 
 
 class Access:
@@ -77,9 +77,9 @@ class Access:
     def confine(self, pattern: str | None, parameter: str = "stream_pattern") -> str | None:
         """The stream pattern to use for a read of all streams.
 
-        Without `pattern`, this is the pattern of the token that includes all its others. If there is none, it is None,
-        and the caller must limit the query itself to `patterns`: filtering a page afterwards would leak its cursor.
-        Raises Forbidden if `pattern` is not within one of the token's patterns; `parameter` is its name in the error.
+        Without `pattern`, returns the token's pattern that covers all its other patterns. If there is no such pattern,
+        returns None, and the caller must restrict the query to `patterns`: filtering afterwards would leak the cursor.
+        Raises Forbidden if the token does not cover `pattern`. `parameter` is the name to use in the error.
         """
         if not self.patterns:
             return pattern
@@ -95,7 +95,7 @@ class Access:
         )
 
     def names_system(self, pattern: str | None) -> bool:
-        """Whether `pattern`, or without one a pattern of the token, asks for the store's own streams (`$...`)."""
+        """Whether `pattern` selects system streams (`$...`). If it is None, the token's patterns are checked."""
         return any(each.startswith("$") for each in (self.patterns if pattern is None else (pattern,)))
 
     def covering(self, prefix: str) -> str | None:
@@ -109,9 +109,9 @@ EVERYTHING: Final = Access()
 class Authenticator:
     """Decides which requests are allowed.
 
-    Until the first token is created, every request is allowed, unless the board `needs_tokens` because other machines
-    can reach it. When the last token is revoked, no request is allowed. The tokens are read again only when a request
-    arrives and they are older than `FRESH_S`, so that an idle board does no work.
+    Until the first token is created, every request is allowed, unless `needs_tokens` is set because other machines
+    can reach the node. When the last token is revoked, no request is allowed. The tokens are read again only when a
+    request arrives and the cache is older than `FRESH_S`, so that an idle node does no work.
     """
 
     def __init__(
@@ -120,35 +120,35 @@ class Authenticator:
         self._source = tokens
         self._needs_tokens = needs_tokens
         self._now_s = now_s
-        self._looked_at = float("-inf")
+        self._loaded_at = float("-inf")
         self._tokens: Sequence[Token] = ()
         self._guarded = True
-        self._looked = False
-        self._looking: asyncio.Future[None] | None = None
+        self._loaded = False
+        self._loading: asyncio.Future[None] | None = None
         self._closed: ShoalError | None = None
 
     async def allows_anyone(self) -> bool:
-        """Whether requests need no token at present."""
+        """Whether requests need no token now."""
         if self.stale:
             await self.refresh()
         return self._closed is None and self._open
 
     async def authorize(self, role: Role, authorization: str | None) -> Access:
-        """As `authorize_cached`, after reading the tokens again if necessary."""
+        """Like `authorize_cached`, but reloads the tokens first if necessary."""
         if self.stale:
             await self.refresh()
         try:
             return self.authorize_cached(role, authorization)
         except Unauthorized:
-            if authorization is None or self._now_s() - self._looked_at <= NEW_S:
+            if authorization is None or self._now_s() - self._loaded_at <= NEW_S:
                 raise
         await self.refresh()
         return self.authorize_cached(role, authorization)
 
     def authorize_cached(self, role: Role, authorization: str | None) -> Access:
-        """The streams that a request may use, by the cached tokens.
+        """Returns the streams that a request may use, according to the cached tokens.
 
-        Raises Unauthorized, Forbidden; ConfigError for a bad file.
+        Raises Unauthorized or Forbidden, and ConfigError if the token file is invalid.
         """
         if self._closed is not None:
             raise self._closed
@@ -156,7 +156,7 @@ class Authenticator:
             return EVERYTHING
         if not self._tokens:
             raise Unauthorized(
-                "the board needs tokens and has none any more: make one on its machine with `shoal tokens create`"
+                "the node requires a token, but has none left: create one on its machine with `shoal tokens create`"
             )
         scheme, _, text = (authorization or "").partition(" ")
         if scheme.lower() != "bearer" or not text.strip():
@@ -177,15 +177,15 @@ class Authenticator:
     @property
     def stale(self) -> bool:
         """Whether the tokens were never read, or too long ago."""
-        return not self._looked or self._now_s() - self._looked_at > FRESH_S
+        return not self._loaded or self._now_s() - self._loaded_at > FRESH_S
 
     async def refresh(self) -> None:
         """Read the tokens again. Requests that arrive while they are read wait for the same result."""
-        if self._looking is None:
-            self._looking = asyncio.ensure_future(self._look())
-        await asyncio.shield(self._looking)
+        if self._loading is None:
+            self._loading = asyncio.ensure_future(self._load())
+        await asyncio.shield(self._loading)
 
-    async def _look(self) -> None:
+    async def _load(self) -> None:
         began_at = self._now_s()
         try:
             self._tokens, guards = await asyncio.to_thread(self._read)
@@ -193,25 +193,25 @@ class Authenticator:
             self._closed = None
         except ShoalError as error:
             if self._closed is None:
-                _log.error("%s; until then nobody gets in", error)
+                _log.error("%s; all requests are refused until this is corrected", error)
             self._closed = error
         finally:
-            self._looking = None
-        self._looked, self._looked_at = True, began_at
+            self._loading = None
+        self._loaded, self._loaded_at = True, began_at
 
     def _read(self) -> tuple[Sequence[Token], bool]:
-        """In this order, so that a token file that is created between the two calls cannot leave the board open."""
+        """Read the tokens before `guards`, so that a token file created in between cannot leave the node open."""
         return self._source.tokens(), self._source.guards()
 
     async def wait_revoked(self, access: Access) -> None:
-        """Wait until the access that `authorize_cached` gave has ended."""
-        while await self.still_valid(access):  # noqa: ASYNC110 - a file tells nobody that it changed
+        """Wait until the access that `authorize_cached` granted is revoked."""
+        while await self.still_valid(access):  # noqa: ASYNC110 - the token file must be polled
             await asyncio.sleep(WATCH_S)
 
     async def still_valid(self, access: Access) -> bool:
         """Whether the access that `authorize_cached` gave is still valid.
 
-        A forwarded one is ended by the other member.
+        A forwarded access is always valid here, because the forwarding node watches for its revocation.
         """
         if access.forwarded:
             return True
@@ -227,9 +227,9 @@ class Authenticator:
 def _within(pattern: str, own: str) -> bool:
     """Whether `own` certainly matches every stream that `pattern` matches.
 
-    For this, `own` is matched against `pattern` as if that were the name of a stream: a `*` in `own` matches anything,
-    also wildcards. A `?` in `own` would match a `*` in `pattern`, which stands for more than one character, so patterns
-    with both are only compared.
+    `own` is matched against `pattern` as if `pattern` were a stream id, so a `*` in `own` also matches wildcards.
+    A `?` in `own` would wrongly match a `*` in `pattern`, which can stand for several characters. In that case the two
+    patterns must be equal.
     """
     if "?" in own and "*" in pattern:
         return pattern == own
@@ -251,9 +251,11 @@ def encode_access(access: Access) -> str:
 
 
 def decode_access(text: str) -> Access:
-    """Decode what `encode_access` made. Raises InvalidRequest."""
+    """Decode the result of `encode_access`. Raises InvalidRequest."""
     try:
         sent = msgspec.json.decode(base64.b64decode(text, validate=True), type=_ForwardedAccess)
     except ValueError as error:
-        raise InvalidRequest(f"{ACCESS} is not what a member sends", pointer=ACCESS) from error
+        raise InvalidRequest(
+            f"{ACCESS} is not a valid header of a forwarded request", pointer=ACCESS
+        ) from error
     return Access(sent.patterns, forwarded=True)

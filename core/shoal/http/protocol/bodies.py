@@ -1,6 +1,6 @@
 """Reads request bodies within limits of size, time and memory, then decodes and validates them.
 
-Large ones are decoded in a thread, one at a time, because as Python values they need several times as much memory.
+Large bodies are decoded in a thread, one at a time, because the Python values take several times as much memory.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ T = TypeVar("T")
 P = ParamSpec("P")
 
 SentObject = Annotated[msgspec.Raw, Meta(extra_json_schema={"type": ["object", "null"]})]
-"""A JSON object with the bytes that the client sent, or null."""
+"""A JSON object or null, kept as the bytes that the client sent."""
 
 LARGE_BYTES: Final = 256 * 1024
 """Decoding a larger body would block the event loop for some milliseconds, so it is done in a thread."""
@@ -75,7 +75,7 @@ class BodyReader:
             return body
         if headers.get("Expect", "").lower() == "100-continue":
             await request.writer.write(_CONTINUE)
-            request.writer.output_size = 0  # aiohttp must not take this line for the beginning of the answer
+            request.writer.output_size = 0  # aiohttp must not count this line as part of the response
         return await self._arriving(request, limit)
 
     async def _arriving(self, request: web.BaseRequest, limit: int) -> bytes:
@@ -93,10 +93,9 @@ class BodyReader:
                     chunks.append(chunk)
         except TimeoutError as error:
             raise SlowBody(f"the body did not arrive within {self._timeout_s:g} s") from error
-        except (
-            RuntimeError
-        ) as error:  # aiohttp raises this if the client disconnected before the body was read
-            raise ConnectionResetError("the client left before its body had arrived") from error
+        # aiohttp raises RuntimeError if the client disconnected before the body was read.
+        except RuntimeError as error:
+            raise ConnectionResetError("the client disconnected before its body had arrived") from error
         except web.RequestPayloadError as error:
             raise InvalidRequest(f"the body is not valid HTTP: {error}") from error
         finally:
@@ -124,7 +123,7 @@ def deeper(limits: Limits, levels: int) -> Limits:
 
 
 def decode(raw: bytes, content_type: str | None, shape: type[T], limits: Limits) -> T:
-    """A body as `shape`, from JSON or CBOR. Raises InvalidRequest with a pointer, UnsupportedMediaType."""
+    """Decode a JSON or CBOR body into `shape`. Raises InvalidRequest with a pointer, or UnsupportedMediaType."""
     if body_type(content_type) == CBOR:
         return convert(decode_cbor(raw, limits), shape)
     check_json(raw, limits)
@@ -149,7 +148,7 @@ def decode_checked(raw: bytes, shape: type[T]) -> T:
 
 
 def convert(value: Any, shape: type[T]) -> T:
-    """A decoded value as `shape`. Raises InvalidRequest."""
+    """Convert a decoded value to `shape`. Raises InvalidRequest."""
     try:
         return msgspec.convert(value, shape)
     except msgspec.ValidationError as error:

@@ -1,10 +1,10 @@
-"""Protects a board without tokens from web pages of other sites.
+"""Protects a node without tokens from web pages of other sites.
 
-A browser lets any web page send requests to a board on 127.0.0.1. A board without tokens therefore refuses requests
-from pages of other origins. It also refuses host names that are not its own: with DNS rebinding, an attacker lets the
-name of a site point to 127.0.0.1, and the browser then takes the board for the same origin, but `Host` still has that
-name. A board with tokens needs no such checks, because the pages have no token. Pages of the origins in
-`http.allowed_origins` may use the board like any program (CORS).
+A browser lets any web page send requests to a node on 127.0.0.1. A node without tokens therefore refuses requests
+from pages of other origins. It also refuses unknown host names, to prevent DNS rebinding: an attacker points a site's
+name at 127.0.0.1, so that the browser treats the node as the same origin, but `Host` still contains the site's name.
+A node with tokens needs no such checks, because other pages have no token. Pages from the origins in
+`http.allowed_origins` may use the node like any program (CORS).
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ from shoal.errors import Forbidden
 
 _HOST: Final = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^:\[\]]+)(:[0-9]*)?")
 _OWN: Final = frozenset({"same-origin", "none"})
-"""Values of `Sec-Fetch-Site` for pages of the board itself, and for an address that the user typed."""
+"""Values of `Sec-Fetch-Site` for pages of the node itself, and for an address that the user typed."""
 _ASKED: Final = "Access-Control-Request-Method"
 _EXPOSED: Final = "ETag, Link, Location, Retry-After, Shoal-History, Shoal-Node, Shoal-Position, Shoal-Role"
 _PREFLIGHT_S: Final = 600
 
 
 class Browsers:
-    """Checks requests by headers that only browsers send.
+    """Checks the headers that only browsers send.
 
-    Requests without them come from other programs, and are allowed.
+    Requests without these headers come from other programs, and are allowed.
     """
 
     def __init__(self, hosts: Iterable[str], origins: Iterable[str]) -> None:
@@ -37,16 +37,16 @@ class Browsers:
         self._origins = frozenset(origins)
 
     def check_host(self, request: web.BaseRequest) -> None:
-        """Raises Forbidden if a request to a board without tokens names a host that is not the board's own."""
+        """Raises Forbidden if a request to a node without tokens names a host that is not the node's own."""
         for host in request.headers.getall("Host", []):
             if not self._is_own(host):
                 raise Forbidden(
-                    f"a board without tokens answers to names of its own machine only, and {host[:200]!r} is none: "
-                    "use localhost or 127.0.0.1, add the name to http.allowed_hosts, or make a token"
+                    f"a node without tokens accepts only local host names, and {host[:200]!r} is not one: "
+                    "use localhost or 127.0.0.1, add the name to http.allowed_hosts, or create a token"
                 )
 
     def check(self, request: web.BaseRequest) -> None:
-        """Check a request to a board without tokens. Raises Forbidden if a page of another site may have sent it."""
+        """Check a request to a node without tokens. Raises Forbidden if a page of another site may have sent it."""
         self.check_host(request)
         headers = request.headers
         origin, site = headers.get("Origin"), headers.get("Sec-Fetch-Site")
@@ -60,12 +60,12 @@ class Browsers:
             foreign = site is not None and site not in _OWN
         if foreign:
             raise Forbidden(
-                f"a web page of another origin sent this ({(origin or 'it is not named')[:200]}), and the board has no "
-                "tokens: add the page's origin to http.allowed_origins if it may do everything here"
+                f"a web page of another origin sent this ({(origin or 'unknown')[:200]}), and the node has no "
+                "tokens: add the page's origin to http.allowed_origins to give it full access"
             )
 
     def preflight(self, request: web.BaseRequest) -> web.Response | None:
-        """The answer to a CORS preflight request from an allowed origin; None for any other request."""
+        """The response to a CORS preflight request from an allowed origin; None for any other request."""
         asked = request.headers.get(_ASKED)
         if request.method != "OPTIONS" or asked is None or request.headers.get("Origin") not in self._origins:
             return None
@@ -75,7 +75,7 @@ class Browsers:
         return web.Response(status=204, headers=headers)
 
     def share(self, request: web.BaseRequest, response: web.StreamResponse) -> None:
-        """Add the CORS headers that let a page of an allowed origin read the answer."""
+        """Add the CORS headers that let a page of an allowed origin read the response."""
         if not self._origins or response.prepared:
             return
         if "Origin" not in response.headers.getall("Vary", ()):

@@ -1,4 +1,4 @@
-"""Stops long requests (live answers, reads that wait) when nobody needs their result any more."""
+"""Stops long requests (live responses and long polls) when their result is no longer needed."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def run(call: Call, work: Coroutine[Any, Any, T], otherwise: T) -> T:
     if not task.cancelled():  # it may have finished before it was cancelled, and its result must not be lost
         return task.result()
     if call.gone:
-        raise ConnectionResetError("the client left before its answer")
+        raise ConnectionResetError("the client disconnected before its response")
     if call.context.closing.is_set():
         return otherwise
-    raise Unauthorized("the token was revoked meanwhile")
+    raise Unauthorized("the token was revoked during the request")

@@ -1,8 +1,9 @@
-"""Limits the number of connections and the time that clients may take, and answers requests that are not valid HTTP.
+"""Limits the number of connections and the time that clients may take, and rejects invalid HTTP.
 
-aiohttp itself only has a timeout for idle connections. Here, the head of a request must arrive within the header
-timeout, which begins with its first byte (for the first request, when the connection opens), and have at most
-`_HEAD_BYTES`. A client must keep reading its answer, unless it is a live one. The timeout for bodies is in `bodies`.
+aiohttp itself only has a timeout for idle connections. Here, the head of a request may have at most `_HEAD_BYTES`
+and must arrive within the header timeout. That timeout starts with the head's first byte or, for the first request,
+when the connection opens. A client must keep reading its response, unless the response is live. The timeout for
+request bodies is in `bodies`.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _HEAD_BYTES: Final = 64 * 1024
 _LIVE_BUFFER_BYTES: Final = 16 * 1024
 """A live response pauses at this many unsent bytes. The default is four times as much, and with TLS half a megabyte."""
 _LIVE_UNSENT_BYTES: Final = 256 * 1024
-"""How much of a live response the kernel queues. It would take megabytes for each client that does not read."""
+"""The limit for a live response in the kernel's send queue, which would otherwise hold megabytes per stalled client."""
 _SETTINGS: Final[dict[str, Any]] = {
     "access_log": None,
     "keepalive_timeout": _KEEPALIVE_S,
@@ -43,18 +44,18 @@ _log = logging.getLogger(__name__)
 
 
 class Connections(web.Server):
-    """aiohttp's server with a limit of connections. Further ones are answered with 503 and closed."""
+    """aiohttp's server with a connection limit. Connections beyond the limit get a 503 response and are closed."""
 
     def __init__(
         self, handler: Handler, *, limit: int, header_timeout_s: float, stall_s: float = _STALL_S
     ) -> None:
-        super().__init__(self._answer, **_SETTINGS)
+        super().__init__(self._respond, **_SETTINGS)
         self._handler = handler
         self.limit = limit
         self.header_timeout_s = header_timeout_s
         self.stall_s = stall_s
         self.open = 0
-        self._under_way = 0
+        self._in_flight = 0
         self._drained: asyncio.Event | None = None
 
     async def drain(self, timeout_s: float) -> None:
@@ -66,26 +67,26 @@ class Connections(web.Server):
         for connection in self.connections:
             if isinstance(connection, Connection) and connection.idle:
                 connection.force_close()
-        if self._under_way:
+        if self._in_flight:
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):
                     await self._drained.wait()
         await self.shutdown(_LINGER_S)
 
-    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def _respond(self, request: web.BaseRequest) -> web.StreamResponse:
         connection = request.protocol
         if not isinstance(connection, Connection):
             raise TypeError("the connection was not created by this server")
-        self._under_way += 1
+        self._in_flight += 1
         try:
             response = await self._handler(request)
-            connection.answered(request, response)
+            connection.responded(request, response)
             if self._drained is not None:
                 response.force_close()
             return response
         finally:
-            self._under_way -= 1
-            if self._drained is not None and not self._under_way:
+            self._in_flight -= 1
+            if self._drained is not None and not self._in_flight:
                 self._drained.set()
 
     def __call__(self) -> web.RequestHandler:
@@ -102,14 +103,12 @@ class Connections(web.Server):
 
 
 class Connection(web.RequestHandler):
-    """A connection with timeouts for the head of a request, and for a client that stops reading its answer.
+    """A connection with timeouts for the head of a request, and for a client that stops reading its response.
 
-    As long as aiohttp has parsed no more requests than were answered, incoming data belongs to the head of the next
-    one.
+    When every request that aiohttp has parsed has a response, incoming data belongs to the head of the next request.
     """
 
     __slots__ = (
-        "_answers",
         "_guard",
         "_head_bytes",
         "_head_since",
@@ -117,6 +116,7 @@ class Connection(web.RequestHandler):
         "_lost",
         "_patient",
         "_reading",
+        "_responses",
         "_stall_timer",
         "_time",
         "_writable",
@@ -127,7 +127,7 @@ class Connection(web.RequestHandler):
         super().__init__(server, loop=loop, **_SETTINGS)
         self._guard = server
         self._time = loop.time
-        self._answers = 0
+        self._responses = 0
         self._patient = False
         self._head_since = 0.0
         self._head_bytes = 0
@@ -140,20 +140,20 @@ class Connection(web.RequestHandler):
     @property
     def idle(self) -> bool:
         """Whether no request is in progress."""
-        return self._request_count == self._answers
+        return self._request_count == self._responses
 
-    def answered(self, request: web.BaseRequest, response: web.StreamResponse) -> None:
-        """Note that a request has its answer. If its body was not read, the connection is closed after the answer."""
+    def responded(self, request: web.BaseRequest, response: web.StreamResponse) -> None:
+        """Record that a request was handled. If its body was not read, the connection closes after the response."""
         self._reading = None
         if self._patient:
             self.may_stall(patient=False)
         if request.content.is_eof():
-            self._answers += 1
+            self._responses += 1
         else:
             response.force_close()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Check the limit. `__call__` cannot, since asyncio may create many protocols before the first one connects."""
+        """Enforce the limit here, because asyncio may use `__call__` many times before the first connection is made."""
         if self._guard.open >= self._guard.limit:
             _refuse(transport, self._guard.limit)
             return
@@ -161,7 +161,7 @@ class Connection(web.RequestHandler):
         self._await_head()
 
     def data_received(self, data: bytes) -> None:
-        if self._request_count != self._answers:  # part of a body, or a pipelined request
+        if self._request_count != self._responses:  # part of a body, or a pipelined request
             super().data_received(data)
             return
         if self._head_bytes > _HEAD_BYTES:
@@ -171,12 +171,12 @@ class Connection(web.RequestHandler):
             self._await_head()
         self._head_bytes += len(data)
         super().data_received(data)
-        if self._request_count != self._answers:
+        if self._request_count != self._responses:
             self._head_since = 0.0
             self._head_bytes = 0
 
-    def resume_reading(self, resume_parser: bool = True) -> None:  # noqa: FBT001, FBT002 - as inherited
-        """As inherited, but only if reading was paused: aiohttp calls this after every body, which costs time."""
+    def resume_reading(self, resume_parser: bool = True) -> None:  # noqa: FBT001, FBT002 - inherited signature
+        """Resume only if reading was paused. aiohttp calls this method after every body, which is slow otherwise."""
         if self._reading_paused:
             super().resume_reading(resume_parser)
 
@@ -198,7 +198,7 @@ class Connection(web.RequestHandler):
         Raises ConnectionResetError if it has disconnected already.
         """
         if self.transport is None:
-            raise ConnectionResetError("the client left before its response")
+            raise ConnectionResetError("the client disconnected before its response")
         self._reading = asyncio.current_task()
 
     async def writable(self) -> None:
@@ -210,7 +210,7 @@ class Connection(web.RequestHandler):
             self._writable = asyncio.Event()
             await self._writable.wait()
         if self.transport is None:
-            raise ConnectionResetError("the client left before the end of its response")
+            raise ConnectionResetError("the client disconnected before the end of its response")
 
     async def lost(self) -> None:
         """Wait until the client disconnects. Only the request in progress may call this."""
@@ -232,7 +232,7 @@ class Connection(web.RequestHandler):
             self._stall_timer = None
 
     def may_stall(self, *, patient: bool = True) -> None:
-        """Switch the timeout for clients that stop reading off (`patient`), as for live answers, or on again."""
+        """Disable the timeout for stalled clients during a live response. `patient=False` enables it again."""
         self._patient = patient
         if patient and self.transport is not None:
             self.transport.set_write_buffer_limits(_LIVE_BUFFER_BYTES)
@@ -247,17 +247,17 @@ class Connection(web.RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        """Answer with a problem document if a request is not valid HTTP, or if its handler has a defect."""
+        """Respond with a problem document if a request is not valid HTTP, or if its handler crashed."""
         if isinstance(exc, ConnectionError):
             # The traceback is part of a cycle, which would keep the unsent body until the next garbage collection.
             raise exc.with_traceback(None)
         if request.writer.output_size > 0:
-            raise ConnectionResetError("the answer is cut short")
+            raise ConnectionResetError("the response is truncated")
         error: errors.ShoalError = errors.InvalidRequest(f"the request is not valid HTTP: {message}")
         if status >= 500:
             _log.error("a request failed", exc_info=exc)
             outcome: errors.Outcome = "not-applied" if request.method in {"GET", "HEAD"} else "unknown"
-            error = errors.InternalError("a defect in shoal, see its log", outcome=outcome)
+            error = errors.InternalError("this is a bug in shoal, see the node's log", outcome=outcome)
         response = problems.respond(error)
         response.force_close()
         return response
@@ -296,7 +296,7 @@ class Connection(web.RequestHandler):
 
 
 def _limit_unsent(transport: asyncio.Transport) -> None:
-    """Limit what the kernel queues beyond the bytes in flight, which does not limit throughput."""
+    """Limit the unsent bytes in the kernel's queue. Bytes in flight are not limited, so throughput is unaffected."""
     sock = transport.get_extra_info("socket")
     if sock is not None and hasattr(socket, "TCP_NOTSENT_LOWAT"):
         with suppress(OSError):  # the socket is closed already, or the kernel lacks the option
@@ -304,7 +304,7 @@ def _limit_unsent(transport: asyncio.Transport) -> None:
 
 
 def _refuse(transport: asyncio.BaseTransport, limit: int) -> None:
-    """Answer with 503 and close the connection, because there are too many. Ignores what the client sends."""
+    """Send 503 and close the connection without reading from it, because the connection limit is reached."""
     error = errors.Unavailable(f"{limit} connections are open, the most that http.max_connections allows")
     body = problems.encode(error)
     head = (

@@ -1,4 +1,4 @@
-"""What a handler works with: interfaces of the node and the cluster, settings, and the request."""
+"""The context of a handler: the interfaces of the node and the cluster, shared state, and the current request."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 HISTORY: Final = "Shoal-History"
-"""The header with the id of the history that the positions in a request or answer belong to."""
+"""The header with the id of the history that the positions in a request or response belong to."""
 CLIENT: Final = "Shoal-Client"
 """The header of a forwarded request with the address of the client."""
 DEFAULT_PAGE: Final = 100
@@ -70,7 +70,7 @@ class ServedStreams(Streams, Protocol):
         *,
         skip_known: bool = False,
     ) -> Awaitable[AppendedMany]:
-        """As `append_many`, without validation."""
+        """Like `append_many`, but without validation."""
 
     async def find_event(
         self,
@@ -80,7 +80,7 @@ class ServedStreams(Streams, Protocol):
         consistency: Consistency | None = None,
         patterns: tuple[str, ...] = (),
     ) -> Event:
-        """As `Streams.find_event`. With `patterns`, only streams that match one of them are searched."""
+        """Like `Streams.find_event`. With `patterns`, only streams that match one of them are searched."""
 
     def tail_pages(
         self,
@@ -90,14 +90,14 @@ class ServedStreams(Streams, Protocol):
         *,
         consistency: Consistency | None = None,
     ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
-        """As `tail`, in pages that the caller may clear. A page that reaches the head comes with its position."""
+        """Like `tail`, but yields pages that the caller may clear. A page at the head comes with the head position."""
 
 
 class ServedSnapshots(Snapshots, Protocol):
-    """A store's snapshots, and saving one that is already validated and encoded."""
+    """A store's snapshots, and a method to save one that is already validated and encoded."""
 
     async def save_encoded(self, command: SaveSnapshot) -> None:
-        """As `save`, without validation."""
+        """Like `save`, but without validation."""
 
     async def sizes(self, stream_id: str) -> dict[int, int]:
         """The size in bytes of each snapshot that `list` would return, by version."""
@@ -109,10 +109,10 @@ class ServedCorrections(Protocol):
     @property
     def all(self) -> Corrections: ...
     async def add(self, new: Correction) -> None:
-        """Add a correction; safe to repeat. Raises InvalidRequest."""
+        """Add a correction. The call is idempotent. Raises InvalidRequest."""
 
     async def take_back(self, correction_id: str) -> None:
-        """Remove a correction; no error if it does not exist."""
+        """Remove a correction if it exists."""
 
 
 class ServedStore(Store, Protocol):
@@ -133,10 +133,10 @@ class ServedStore(Store, Protocol):
         """The position of the last event."""
 
     async def require_history(self, history: str) -> None:
-        """Raises OtherHistory if the store has another history, and as `read_barrier`."""
+        """Raises OtherHistory if the store has another history, and the errors of `read_barrier`."""
 
     async def require_reached(self, position: int, pointer: str) -> None:
-        """Raises InvalidRequest if `position` is after the last event, and as `read_barrier`."""
+        """Raises InvalidRequest if `position` is after the last event, and the errors of `read_barrier`."""
 
     async def wait_for(self, position: int, timeout_ms: int) -> None:
         """Wait until the event at `position` can be read here. Raises Timeout."""
@@ -175,17 +175,17 @@ class ServedFeatureLevel(Protocol):
 
     def status(self) -> LevelStatus: ...
     async def confirm(self, level: int) -> None:
-        """Put the latest feature level in force. Raises InvalidRequest, NoLeader, Unavailable, Timeout."""
+        """Activate the latest feature level. Raises InvalidRequest, NoLeader, Unavailable, Timeout."""
 
 
 class ServedClock(Protocol):
-    """The time. See shoal.node.shared_clock."""
+    """The cluster's shared clock. See shoal.node.shared_clock."""
 
     def boards(self) -> Mapping[str, BoardTime]:
-        """The current time of this node and of all nodes that answer, by node id."""
+        """The current time of this node and of all nodes that respond, by node id."""
 
     def tell(self, time_us: int) -> None:
-        """Set the time as an operator says. Raises InvalidRequest."""
+        """Set the time to a value that an operator gave. Raises InvalidRequest."""
 
 
 class ServedNode(Protocol):
@@ -194,10 +194,10 @@ class ServedNode(Protocol):
     @property
     def stores(self) -> Mapping[str, ServedStore]: ...
     def store(self, name: str) -> ServedStore:
-        """Raises NotFound."""
+        """Returns the store with this name. Raises NotFound."""
 
     async def await_store(self, name: str) -> None:
-        """Wait until a store that is missing here has arrived, or surely does not exist. Raises NoLeader, Timeout."""
+        """Wait until a missing store is replicated here or is known not to exist. Raises NoLeader, Timeout."""
 
     async def create_store(self, name: str) -> object: ...
     async def drop_store(self, name: str) -> None: ...
@@ -206,13 +206,13 @@ class ServedNode(Protocol):
     @property
     def clock(self) -> ServedClock: ...
     def info(self) -> dict[str, Any]:
-        """node_id, cluster_id, role, term, commit_index, applied_index, mode ..."""
+        """Returns the node's identity and Raft state, such as `node_id`, `role`, `term` and `commit_index`."""
 
     async def count_lags(self) -> None:
         """Bring the lags of subscriptions in `stats` up to date."""
 
     def stats(self) -> dict[str, float]:
-        """Counters and gauges."""
+        """Returns the node's counters and gauges."""
 
     async def verify(self) -> Verified:
         """Check all stored data for damage."""
@@ -223,7 +223,7 @@ class ServedNode(Protocol):
 
     @property
     def failed(self) -> asyncio.Future[Any]:
-        """Done when the storage has failed."""
+        """A future that completes when the storage fails."""
 
 
 class ForwardsToLeader(Protocol):
@@ -236,14 +236,14 @@ class MakesBackups(Protocol):
     """Makes backups. See shoal.node.backups."""
 
     def parts(self, since: str | None) -> AsyncGenerator[bytes, None]:
-        """Yield the parts of a backup file. With `since`, it has only what is newer than that backup."""
+        """Yield the parts of a backup file. With `since`, the file has only what is newer than that backup."""
 
 
 class ServedMembers(Protocol):
     """Changes the members of the cluster. Raises NoLeader if this node is not the leader, unless noted otherwise."""
 
     async def add(self, node_id: str | None, address: str | None = None, role: str = "voter") -> str:
-        """Add an empty board, given by its node id or address. Returns its node id."""
+        """Add an empty node, given by its node id or address. Returns its node id."""
 
     async def remove(self, node_id: str) -> None:
         """Remove a member."""
@@ -273,10 +273,10 @@ class ServedCluster(Protocol):
 
     @property
     def peer_port(self) -> int | None:
-        """The port for the other boards; None while it is not open."""
+        """The port for the other nodes; None while it is not open."""
 
     def stats(self) -> dict[str, float]:
-        """Gauges."""
+        """Returns the cluster's gauges."""
 
     async def accept(self, node_id: str) -> None:
         """Accept that a member runs on other hardware than before. Works on any node."""
@@ -287,7 +287,7 @@ class ServedCluster(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Diagnostics:
-    """What the process knows about itself. Each of `certificates` returns the PEM file that is in use now."""
+    """The recent log, disk wear and certificates of the process. Each certificate callback returns the current PEM."""
 
     log: RecentLog = field(default_factory=RecentLog)
     wear: WearMeter = field(default_factory=WearMeter)
@@ -305,7 +305,7 @@ class Diagnostics:
 
 
 class Context:
-    """What all requests of an HTTP server share."""
+    """The state that all requests of an HTTP server share."""
 
     def __init__(
         self,
@@ -324,11 +324,11 @@ class Context:
         self.ids = EventIds(now_ms=now_ms)
         self._now_ms = now_ms
         self.bodies = BodyReader(config.limits, config.http.body_timeout_ms / 1000)
-        self.answer_budget = pacing.ByteBudget(config.limits)
+        self.response_budget = pacing.ByteBudget(config.limits)
         self.live_budget = pacing.LiveBudget()
         self.closing = asyncio.Event()
         self.openapi: Callable[[], bytes] = bytes
-        """Generates the OpenAPI document. That takes a small board half a second, so it is done on first use."""
+        """Generates the OpenAPI document. That takes half a second on a small board, so it is done on first use."""
         self.requests: Counter[int] = Counter()
         self.leader_proxy: ForwardsToLeader | None = None
         """Set if the node is in a cluster."""
@@ -346,12 +346,12 @@ class Context:
         return EventIds(now_ms=lambda: now_ms)
 
     def stats(self) -> dict[str, float]:
-        """Metrics of the node and the cluster, and the number of answers by status."""
-        answered = {f"http_answers_total:{status}": float(count) for status, count in self.requests.items()}
-        return self.node.stats() | self.cluster.stats() | answered
+        """Metrics of the node and the cluster, and the number of responses by status."""
+        by_status = {f"http_answers_total:{status}": float(count) for status, count in self.requests.items()}
+        return self.node.stats() | self.cluster.stats() | by_status
 
     def reply_headers(self, store: ServedStore) -> dict[str, str]:
-        """The headers that every answer about a store's events has."""
+        """The headers that every response about a store's events has."""
         info = self.node.info()
         return {
             HISTORY: store.history,
@@ -380,7 +380,7 @@ class Call:
         self.ids = ids
         self.access = access
         self.media = JSON
-        """The media type of the answer, negotiated with the client."""
+        """The media type of the response, negotiated with the client."""
 
     @property
     def store_name(self) -> str:
@@ -423,7 +423,10 @@ class Call:
         return min(DEFAULT_PAGE if asked is None else asked, self.context.limits.page_events)
 
     async def check_bounds(self, bounds: Mapping[str, Moment | None]) -> None:
-        """Raise InvalidRequest for times in the wrong unit. Only events that the token may read count as of 1970."""
+        """Raise InvalidRequest for timestamps in the wrong unit.
+
+        A timestamp in 1970 is accepted only if the token may read events of that year.
+        """
         await check_bounds(self.store.streams, bounds, "local", self.access.patterns)
 
     async def body(self) -> bytes:
@@ -432,7 +435,7 @@ class Call:
         return await self.context.bodies.read(self.request, None if declared is None else declared.max_bytes)
 
     async def decoded(self, shape: type[T], limits: Limits) -> T:
-        """The request's body as `shape`. Raises as `body` does, InvalidRequest, UnsupportedMediaType."""
+        """The request's body as `shape`. Raises the errors of `body`, InvalidRequest, UnsupportedMediaType."""
         raw, content_type = await self.body(), self.request.headers.get("Content-Type")
         if len(raw) <= LARGE_BYTES:
             return decode(raw, content_type, shape, limits)
@@ -451,7 +454,7 @@ class Call:
         return self.request.method == "HEAD"
 
     def complete(self, response: web.StreamResponse) -> None:
-        """Add the headers that every answer needs, unless it has them or its head was sent.
+        """Add the headers that every response needs, unless they are present or the headers were already sent.
 
         These are the store's history, `Vary`, and the CORS headers.
         """
@@ -467,21 +470,21 @@ class Call:
     def in_parts(
         self, media: str, *, status: int = 200, headers: Mapping[str, str] | None = None
     ) -> web.StreamResponse:
-        """An answer whose body is sent in parts."""
+        """Returns a streaming response."""
         response = web.StreamResponse(status=status, headers={"Content-Type": media, **(headers or {})})
         self.complete(response)
         return response
 
     async def send(self, response: pacing.Paced) -> None:
-        """Send a large answer, or only its head for a HEAD request. Raises as `Paced.send`."""
+        """Send a large response, or only its head for a HEAD request. Raises the errors of `Paced.send`."""
         self.complete(response)
         if not self.head_only:
-            await response.send(self.request, self.context.answer_budget)
+            await response.send(self.request, self.context.response_budget)
 
     def respond(
         self, value: Any, *, status: int = 200, headers: Mapping[str, str] | None = None
     ) -> web.Response:
-        """An answer with `value`, encoded in the negotiated media type."""
+        """A response with `value`, encoded in the negotiated media type."""
         response = web.Response(
             status=status, body=self._encoded(value), headers={"Content-Type": self.media}
         )
@@ -492,7 +495,7 @@ class Call:
     def respond_with_data(
         self, value: Any, *, headers: Mapping[str, str] | None = None
     ) -> web.StreamResponse:
-        """As `answer`, for data from the store. A large answer is sent in parts, or refused if memory is short."""
+        """Like `respond`, for data from the store. A large response is sent in parts, or refused if memory is short."""
         body = self._encoded(value)
         described = (
             self.context.reply_headers(self.store) | {"Content-Type": self.media} | dict(headers or {})

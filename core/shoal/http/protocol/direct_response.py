@@ -1,4 +1,4 @@
-"""Writes the answer to an append to the socket at once, since aiohttp's way takes a quarter of its time."""
+"""Writes the response to an append directly to the socket, because aiohttp's writer takes a quarter of the time."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from aiohttp.abc import AbstractStreamWriter
 
 
 class Reply(web.Response):
-    """A small answer that is written directly to the socket if the connection stays open, and otherwise by aiohttp.
+    """A small response that is written directly to the socket if the connection stays open, and otherwise by aiohttp.
 
     Headers are not escaped, so they must not contain anything from the client's headers or body.
     """
@@ -24,7 +24,7 @@ class Reply(web.Response):
 
     @property
     def keep_alive(self) -> bool | None:
-        """As inherited; always true after a direct write, which happens only if the connection stays open."""
+        """Always true after a direct write, which happens only if the connection stays open."""
         return True if self._sent else super().keep_alive
 
     async def prepare(self, request: web.BaseRequest) -> AbstractStreamWriter | None:
@@ -32,7 +32,7 @@ class Reply(web.Response):
             return await super().prepare(request)
         transport = request.transport
         if transport is None or transport.is_closing():
-            raise ConnectionResetError("the client left before its answer")
+            raise ConnectionResetError("the client disconnected before its response")
         transport.write(self._encoded())
         self._sent = True
         if request.protocol.writing_paused:

@@ -34,15 +34,15 @@ class LiveWriter:
         self._offset = 0
         """How many bytes of a large block were written, while it is incomplete."""
         self._checksum: int | None = None
-        """The CRC of that block, while it is dropped."""
+        """The CRC of the incomplete block, kept while the block itself is dropped from memory."""
         self._is_reading = False
-        """Whether the client has emptied a full socket at the last occasion."""
+        """Whether the client drained the socket the last time that it was full."""
 
     async def send(self, blocks: list[bytes]) -> int:
-        """Write blocks and clear the list. Returns how many were written whole, when the socket accepts more.
+        """Write blocks, clear the list, and wait until the socket is writable. Returns the number of complete blocks.
 
-        The next call must begin with the first block that was not. Raises ConnectionError if the client has left, or if
-        the block that was written in part is not the same any more. The client then reconnects and resumes.
+        The next call must begin with the first block that was not written completely. Raises ConnectionError if the
+        client has disconnected, or if a partly written block has changed. The client then reconnects and resumes.
         """
         if self._checksum is not None and not (blocks and zlib.crc32(blocks[0]) == self._checksum):
             self.require_whole()
@@ -66,14 +66,14 @@ class LiveWriter:
             await self._write(text)
 
     def require_whole(self) -> None:
-        """Close the connection and raise ConnectionResetError if a block is incomplete, so no client accepts it."""
+        """If a block is incomplete, abort the connection so that the client discards it. Raises ConnectionError."""
         if self._offset:
             if self._request.transport is not None:
                 self._request.transport.abort()
             raise ConnectionResetError("an event was sent only in part")
 
     async def _hold(self, size: int) -> bool:
-        """Wait briefly for the socket, if the budget has room for the blocks. Returns whether it accepts more."""
+        """Wait briefly for the socket if the blocks fit into the budget. Returns whether the socket is writable."""
         if self._budget.free > (0 if self._is_reading else self._budget.reserved):
             self._budget.free -= size
             try:

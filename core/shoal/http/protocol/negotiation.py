@@ -1,4 +1,4 @@
-"""Content negotiation: the media types of request bodies and of answers (RFC 9110, sections 8.3 and 12.5.1)."""
+"""Content negotiation: the media types of request bodies and of responses (RFC 9110, sections 8.3 and 12.5.1)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ OPEN_METRICS: Final = "application/openmetrics-text"
 BINARY: Final = "application/octet-stream"
 
 PLAIN: Final = (JSON, CBOR)
-"""The media types of bodies, and of answers unless a route says otherwise. The first one is the default."""
+"""The media types of bodies, and of responses unless a route says otherwise. The first one is the default."""
 
 
 @lru_cache(maxsize=64)
@@ -37,13 +37,13 @@ def body_type(content_type: str | None, offers: tuple[str, ...] = PLAIN) -> str:
 
 @lru_cache(maxsize=256)
 def response_type(accept: str | None, offers: tuple[str, ...] = PLAIN) -> str:
-    """The media type of `offers` that an Accept header prefers; the first one of several. Raises NotAcceptable."""
+    """Returns the first of the `offers` that the Accept header ranks highest. Raises NotAcceptable."""
     if accept is None or accept.strip() in {"", "*/*"}:
         return offers[0]
     ranges = [_media_range(part) for part in accept.split(",") if part.strip()]
     best = max(offers, key=lambda offer: _quality(offer, ranges))
     if _quality(best, ranges) <= 0:
-        raise NotAcceptable(f"the answer can be one of {', '.join(offers)}", pointer="Accept")
+        raise NotAcceptable(f"the response can be one of {', '.join(offers)}", pointer="Accept")
     return best
 
 

@@ -1,6 +1,6 @@
-"""Sends large answers in parts, and limits how many bytes of them are in memory at once.
+"""Sends large responses in parts, and limits how many bytes of them are in memory at once.
 
-Otherwise each client that reads slowly would keep its whole answer in memory, and many such clients would exhaust it.
+Otherwise each client that reads slowly would keep its whole response in memory, and many such clients would exhaust it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from shoal.errors import TooBusy
 from shoal.types import Limits
 
 LARGE_BYTES: Final = 64 * 1024
-"""Smaller answers are not counted, because the buffers of a connection are as large."""
+"""Smaller responses are not counted, because the buffers of a connection are as large."""
 _PART_BYTES: Final = 128 * 1024
 _BUDGET_PAGES: Final = 4
 """How many pages of the largest size may be in memory at once."""
@@ -25,7 +25,7 @@ _CATCHING_UP: Final = 3
 
 
 class Reservation:
-    """The part of the budget that one answer uses."""
+    """The part of the budget that one response uses."""
 
     __slots__ = ("_budget", "size")
 
@@ -42,7 +42,7 @@ class Reservation:
 
 
 class ByteBudget:
-    """Limits the memory for large answers of one server. While none is reserved, an answer of any size fits."""
+    """Limits the memory for the large responses of one server. If nothing is reserved, a response of any size fits."""
 
     def __init__(self, limits: Limits) -> None:
         self._whole = max(_BUDGET_PAGES * limits.page_bytes, 1)
@@ -52,9 +52,9 @@ class ByteBudget:
 
     @contextmanager
     def take(self, size: int) -> Iterator[None]:
-        """Reserve memory for an answer that has not begun. Raises TooBusy if too little is free."""
+        """Reserve memory for a response that has not begun. Raises TooBusy if too little is free."""
         if not self._fits(size):
-            raise TooBusy("too many large answers are being read at once, ask again or for a smaller limit")
+            raise TooBusy("too many large responses are being read at once, retry or use a smaller limit")
         reservation = Reservation(self, size)
         try:
             yield
@@ -63,9 +63,9 @@ class ByteBudget:
 
     @asynccontextmanager
     async def wait(self, size: int) -> AsyncIterator[Reservation]:
-        """Reserve memory for the next part of an answer that has begun. Waits until it is free.
+        """Reserve memory for the next part of a response that has begun. Waits until it is free.
 
-        The caller must not hold a reservation meanwhile, or several answers could wait for each other for ever.
+        The caller must not hold another reservation, or several responses could deadlock.
         """
         async with self._first:
             while not self._fits(size):
@@ -82,19 +82,19 @@ class ByteBudget:
 
 
 class LiveBudget:
-    """What all live responses of a server share. It is separate from `ByteBudget`, so neither can use up the other."""
+    """The budget of a server's live responses. It is separate from `ByteBudget`, so neither can exhaust the other."""
 
     def __init__(self) -> None:
         self.free = _LIVE_BYTES
         """The bytes left for events that wait for their clients. See shoal.http.protocol.live_writer."""
         self.reserved = _LIVE_BYTES // 2
-        """What only clients that are known to read may use, so that a crowd of stalled ones does not slow them down."""
+        """The bytes reserved for clients that are known to read, so that many stalled clients cannot slow them down."""
         self.catching_up = asyncio.Semaphore(_CATCHING_UP)
         """Limits how many tails read old events at once, which leaves reader threads to other requests."""
 
 
 class Paced(web.StreamResponse):
-    """A large answer whose whole body is in memory."""
+    """A large response whose whole body is in memory."""
 
     def __init__(self, body: bytes, headers: Mapping[str, str]) -> None:
         super().__init__(headers=headers)
@@ -114,7 +114,7 @@ class Paced(web.StreamResponse):
 
 
 async def write_parts(response: web.StreamResponse, body: bytes) -> None:
-    """Write `body` in parts, each after the socket has accepted the one before."""
+    """Write `body` in parts, and wait until the socket has accepted each part."""
     view = memoryview(body)
     for start in range(0, len(view), _PART_BYTES):
         await response.write(view[start : start + _PART_BYTES])

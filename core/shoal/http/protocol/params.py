@@ -30,7 +30,7 @@ _FIELD: Final = re.compile(r"Object (contains unknown|missing required) field `(
 Version = Annotated[int, Meta(ge=0, le=MAX_VERSION)]
 Position = Annotated[int, Meta(ge=0, le=MAX_VERSION)]
 PageLimit = Annotated[
-    int, Meta(ge=1, le=MAX_VERSION, description="The largest number of items in the answer.")
+    int, Meta(ge=1, le=MAX_VERSION, description="The largest number of items in the response.")
 ]
 WITHOUT_DEFAULT: Final = "x-without-default"
 """Marks the schema of a limit that has no default: leaving it out means that there is no limit."""
@@ -101,21 +101,21 @@ class NoQuery(msgspec.Struct, frozen=True):
 ReadConsistency = Annotated[
     Consistency,
     Meta(
-        description="How up to date the answer must be. `linearizable`: it includes everything that was acknowledged "
-        "before the request. `leader`: it includes everything that the leader has, but if the leader has lost its "
-        "connection to the others, the last second may be missing. `local`: whatever this board has, without asking."
+        description="How up to date the response must be. `linearizable`: it includes everything that was acknowledged "
+        "before the request. `leader`: it includes everything that the leader has, but the last second may be missing "
+        "if the leader is cut off from the other nodes. `local`: it has this node's data, which may be stale."
     ),
 ]
 
 
 class ReadQuery(msgspec.Struct, frozen=True, kw_only=True):
-    """The parameters say how up to date the answer must be. On a board without a cluster it always is."""
+    """These parameters set how up to date the response must be. A standalone node is always up to date."""
 
     consistency: ReadConsistency = "linearizable"
     wait_for: (
         Annotated[
             int,
-            Meta(ge=0, le=MAX_VERSION, description="Wait until this board has the event at this position."),
+            Meta(ge=0, le=MAX_VERSION, description="Wait until this node has the event at this position."),
         ]
         | None
     ) = None
@@ -211,29 +211,31 @@ def invalid(error: msgspec.ValidationError, subject: str = "") -> InvalidRequest
 
 def _missing(name: str, inside: str, subject: str) -> str:
     if subject:
-        return f"{subject}{name!r} is missing: add {name}=... to the query of the address"
+        return f"{subject}{name!r} is missing: add {name}=... to the query string"
     return f"the field {name!r} is missing: add it to {inside or 'the JSON object in the body'}"
 
 
 def refusal(error: msgspec.ValidationError, shape: Any, subject: str = "") -> InvalidRequest:
-    """As `invalid`, for a value that should be a `shape`; a wrong enum value gets the list of the allowed ones."""
+    """Like `invalid`, but for a wrong enum value in `shape` the message also lists the allowed values."""
     refused = invalid(error, subject)
     info = inspect.type_info(shape)
     if "enum value" not in refused.detail or not isinstance(info, inspect.StructType):
         return refused
     place = (refused.pointer or "").removeprefix("/")
-    words = [word for field in info.fields if field.encode_name == place for word in _words(field.type)]
+    words = [
+        word for field in info.fields if field.encode_name == place for word in _literal_values(field.type)
+    ]
     if not words:
         return refused
     return InvalidRequest(f"{refused.detail}; it is one of {', '.join(words)}", pointer=refused.pointer)
 
 
-def _words(kind: inspect.Type) -> list[str]:
+def _literal_values(kind: inspect.Type) -> list[str]:
     """The values that a literal type allows."""
     if isinstance(kind, inspect.Metadata):
-        return _words(kind.type)
+        return _literal_values(kind.type)
     if isinstance(kind, inspect.UnionType):
-        return [word for each in kind.types for word in _words(each)]
+        return [word for each in kind.types for word in _literal_values(each)]
     return [str(word) for word in kind.values] if isinstance(kind, inspect.LiteralType) else []
 
 

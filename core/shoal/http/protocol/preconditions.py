@@ -24,9 +24,9 @@ _ETAG: Final = re.compile(r'"(0|[1-9][0-9]{0,15})"')
 _ANY_TAG: Final = re.compile(r'(?:W/)?("[^"]*")')
 _PRECONDITION_FAILED: Final = 412
 _UNSUPPORTED: Final = {
-    "If-Unmodified-Since": "nothing here has a time of its last change; expect a version instead",
-    "Content-Range": "nothing is changed in part; send the whole",
-    "Idempotency-Key": "it is not supported by this release; give the events ids, then repeating is safe",
+    "If-Unmodified-Since": "resources have no modification time; send an expected version instead",
+    "Content-Range": "partial updates are not supported; send the whole body",
+    "Idempotency-Key": "it is not supported by this release; give each event an id to make retries safe",
 }
 """Headers that are refused unless a route declares them, and what to do instead. Reads ignore them."""
 
@@ -42,9 +42,9 @@ def check_known(request: web.BaseRequest, honoured: tuple[str, ...]) -> None:
         if name not in headers or name in honoured:
             continue
         if reads and name == NONE_MATCH and headers[name].strip() != "*":
-            continue  # an answer without an ETag matches none of those given
+            continue  # a response without an ETag matches none of those given
         raise InvalidRequest(
-            f"{name} is refused here, where no ETag is given: leave it out, or expect a version as /openapi.json says",
+            f"{name} is refused because this resource has no ETag: leave it out, or see /openapi.json for alternatives",
             pointer=name,
         )
 
@@ -86,10 +86,10 @@ def _matched(call: Call) -> int | None:
 
 
 def page_headers(version: int) -> dict[str, str]:
-    """The ETag of a stream at this version, and that caches must not keep its pages.
+    """The headers of a stream's page: its version as the ETag, and a directive that forbids caching.
 
-    The version tells a client whether anything was appended. It stays the same when old events are removed or their
-    times corrected, so a cache that revalidates with it would go on showing the former page.
+    The version shows whether anything was appended. It stays the same when old events are removed or their times are
+    corrected, so a cache that revalidated with the version would continue to serve a stale page.
     """
     return {"ETag": f'"{version}"', "Cache-Control": "no-store"}
 
@@ -97,7 +97,7 @@ def page_headers(version: int) -> dict[str, str]:
 def is_known(call: Call, version: int) -> bool:
     """Whether `If-None-Match` says that the client already has the stream at this version.
 
-    Raises WrongExpectedVersion where `If-Match` names another version, and InvalidRequest.
+    Raises WrongExpectedVersion if `If-Match` names another version, and InvalidRequest.
     """
     expected = _matched(call)
     if expected not in {None, STREAM_EXISTS, version}:
@@ -124,5 +124,7 @@ def one_expectation(*sources: int | UnsetType | None) -> int:
 def known_version(version: int, pointer: str) -> int:
     """The expected version. Raises InvalidRequest for -3, which has no meaning."""
     if version == params.NO_EXACT_VERSION:
-        raise InvalidRequest("the expected version -3 means nothing, see -1, -2 and -4", pointer=pointer)
+        raise InvalidRequest(
+            "the expected version -3 is not valid; the special values are -1, -2 and -4", pointer=pointer
+        )
     return version

@@ -89,7 +89,7 @@ class SlowBody(errors.InvalidRequest):
 
 
 def status_of(error: ShoalError) -> int:
-    """The status of an error: 500 for an error that is missing from the table, which is a defect."""
+    """The status of an error: 500 for an error that is missing from the table, which is a bug."""
     if isinstance(error, MethodNotAllowed):
         return 405
     if isinstance(error, SlowBody):
@@ -98,7 +98,7 @@ def status_of(error: ShoalError) -> int:
 
 
 def document(error: ShoalError, status: int | None = None) -> dict[str, Any]:
-    """The problem document of an error, with those of its facts that have a value."""
+    """The problem document of an error, including every fact that has a value."""
     facts = {name: value for name, value in error.facts.items() if value not in (None, "")}
     return facts | {
         "type": TYPE_PREFIX + error.code,
@@ -117,7 +117,7 @@ def encode(error: ShoalError, status: int | None = None) -> bytes:
 
 
 def respond(error: ShoalError, status: int | None = None) -> web.Response:
-    """The answer to a request that failed."""
+    """The response to a request that failed."""
     status = status_of(error) if status is None else status
     response = web.Response(status=status, body=encode(error, status), content_type=PROBLEM_TYPE)
     if isinstance(error, errors.Unavailable):

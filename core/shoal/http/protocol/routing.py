@@ -1,6 +1,6 @@
 """Declares routes and finds the one for a request.
 
-A declaration has the path, the required role, parameters, body, answers and errors of a route. Dispatching, validation
+A declaration has the path, required role, parameters, body, responses and errors of a route. Dispatching, validation
 and the OpenAPI document all use it. Paths are matched before percent-decoding, so that an id may contain `%2F`.
 """
 
@@ -30,7 +30,7 @@ SLASH_HINT: Final = "; a slash in an id is written %2F"
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """A successful answer: its description, the type of its body (None: no body), its media types and headers."""
+    """A successful response: its description, the type of its body (None: no body), its media types and headers."""
 
     meaning: str
     body: Any = None
@@ -45,7 +45,7 @@ class Body:
     type: Any
     media: tuple[str, ...] = PLAIN
     max_bytes: int | None = None
-    """The limit of its size, in place of the configured one."""
+    """A size limit that overrides the configured one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,9 +57,11 @@ class Route(Generic[Q]):
       `/v1/stores/{store}` for any store.
     - `all_streams`: a token that is limited to some streams may not use the route.
     - `by_leader`: other nodes forward the request to the leader.
+    - `explain_refusal`: gets the body of a forwarded request that the leader refused with 400. It may raise a clearer
+      error, because a leader with an older release does not know new fields.
     - `offers`: the media types to negotiate before the handler runs, so that a request has no effect if the client
-      would not accept the answer. Empty if the answer has one media type only, unless it is a live answer.
-    - `varies`: the answer depends on the header `Accept`.
+      would not accept the response. It is empty if the response has only one media type and is not live.
+    - `varies`: the response depends on the header `Accept`.
     - `names_store`: the path contains the name of a store, or means `main`.
     """
 
@@ -76,13 +78,16 @@ class Route(Generic[Q]):
     of_store: bool = True
     all_streams: bool = False
     by_leader: bool = False
+    explain_refusal: Callable[[Call, bytes], None] | None = None
     offers: tuple[str, ...] = field(init=False)
     varies: bool = field(init=False)
     names_store: bool = field(init=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "names_store", self.of_store or self.path.startswith(STORE_PATH))
-        media = next((answer.media for answer in self.responses.values() if answer.body is not None), ())
+        media = next(
+            (response.media for response in self.responses.values() if response.body is not None), ()
+        )
         object.__setattr__(self, "offers", media if len(media) > 1 or SSE in media else ())
         object.__setattr__(self, "varies", len(media) > 1)
 
@@ -140,7 +145,7 @@ class Router:
             below = node.literals.get(segment)
             if below is None:
                 if node.parameter is None:
-                    raise _nothing_at(path, parameters)
+                    raise _not_found(path, parameters)
                 name, below = node.parameter
                 parameters[name] = segment
             node = below
@@ -149,17 +154,17 @@ class Router:
             return route, parameters
         if node.routes:
             raise MethodNotAllowed(sorted(node.routes), _slash_hint(path, parameters))
-        raise _nothing_at(path, parameters)
+        raise _not_found(path, parameters)
 
 
-def _nothing_at(path: str, parameters: Mapping[str, str]) -> NotFound:
+def _not_found(path: str, parameters: Mapping[str, str]) -> NotFound:
     return NotFound(
-        f"nothing is at {path[:200]!r}, see /openapi.json for what is{_slash_hint(path, parameters)}"
+        f"nothing is at {path[:200]!r}, see /openapi.json for the available paths{_slash_hint(path, parameters)}"
     )
 
 
 def _slash_hint(path: str, parameters: Mapping[str, str]) -> str:
-    """A hint if the path continues after an id, because the rest may have been meant as a part of it."""
+    """Returns a hint if the path continues after an id, because the id may contain an unescaped slash."""
     ids = (
         f"/{kind}s/{parameters[f'{kind}_id']}/" for kind in ("stream", "event") if f"{kind}_id" in parameters
     )

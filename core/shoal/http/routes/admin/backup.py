@@ -30,10 +30,10 @@ class BackupQuery(msgspec.Struct, frozen=True):
 
 
 async def backup(call: Call, query: BackupQuery) -> web.StreamResponse:
-    """Send a backup file while it is being made. It ends with a digest, so a file that is cut short is recognised."""
+    """Stream a backup file as it is created. The file ends with a digest, so that truncation is detected."""
     response = await cancellation.run(call, _send(call, query), None)
     if response is None:
-        raise ShuttingDown("the node is leaving: ask for the backup again when it is back")
+        raise ShuttingDown("the node is shutting down: request the backup again after it has restarted")
     return response
 
 
@@ -41,9 +41,8 @@ async def _send(call: Call, query: BackupQuery) -> web.StreamResponse:
     maker = call.context.backups
     if maker is None:
         raise Unavailable("this node keeps nothing in files, so there is nothing to back up")
-    for store in islice(
-        call.context.node.stores.values(), 1
-    ):  # all stores share one log, so waiting for one of them is enough
+    # All stores share one log, so it is enough to wait for one of them.
+    for store in islice(call.context.node.stores.values(), 1):
         await store.read_barrier(query.consistency)
     response = call.in_parts(negotiation.BINARY, headers={"Cache-Control": "no-store"})
     if call.head_only:

@@ -16,12 +16,12 @@ from shoal.model.machine.feature_levels import LevelStatus
 
 _Name = Annotated[str, Meta(min_length=1, max_length=128)]
 _Address = Annotated[
-    str, Meta(min_length=3, max_length=300, description="HOST:PORT at which the other boards reach it.")
+    str, Meta(min_length=3, max_length=300, description="HOST:PORT at which the other nodes reach it.")
 ]
 
 
 class Join(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The board to add, by its node id or by the address of its peer port.
+    """The node to add, by its node id or by the address of its peer port.
 
     A `learner` receives all events but does not vote. A `witness` votes but stores no events.
     """
@@ -44,10 +44,10 @@ class Transfer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Recover(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Confirms that the request is meant for this node, by its node id and cluster id.
+    """The node id and cluster id, which confirm that the request is meant for this node.
 
-    Only for use when a majority of the boards is destroyed: events that only those boards had are lost, and none of
-    them may ever run again with its data.
+    Use this only when a majority of the nodes is destroyed. Events that only those nodes had are lost, and those nodes
+    must never run again with their data.
     """
 
     node_id: _Name
@@ -55,16 +55,16 @@ class Recover(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Confirm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The feature level to put in force: `latest` in the answer of `GET /v1/cluster/level`."""
+    """The feature level to activate, which is `latest` in the response of `GET /v1/cluster/level`."""
 
     level: Annotated[int, Meta(ge=1)]
 
 
 class ClusterMember(msgspec.Struct, frozen=True):
-    """A member of the cluster. `alive` says whether the node that answers has heard from it in the last 1.25 s.
+    """A member of the cluster. `alive` is true if the responding node received a message from it in the last 1.25 s.
 
-    `match_index` is the last log entry that it has, and `lag` the number of committed entries that it lacks. Only the
-    leader knows these.
+    `match_index` is the member's last log entry, and `lag` is the number of committed entries that the member lacks.
+    Only the leader knows these two values.
     """
 
     id: str
@@ -79,7 +79,7 @@ class ClusterMember(msgspec.Struct, frozen=True):
 class Quorum(msgspec.Struct, frozen=True):
     """`size` voters must be alive for appends to succeed, and `alive` of them are.
 
-    `margin` more may fail. If it is negative, the cluster cannot store events.
+    `margin` is the number of further voters that may fail. If it is negative, the cluster cannot store events.
     """
 
     size: int
@@ -88,7 +88,7 @@ class Quorum(msgspec.Struct, frozen=True):
 
 
 class DiscoveredNode(msgspec.Struct, frozen=True):
-    """A board that was found on the network and is not a member. It can be added if it is `empty`."""
+    """A node that was discovered on the network and is not a member. It can be added if it is `empty`."""
 
     id: str
     addresses: list[str]
@@ -96,11 +96,11 @@ class DiscoveredNode(msgspec.Struct, frozen=True):
 
 
 class Cluster(msgspec.Struct, frozen=True):
-    """The cluster, as the node that answers sees it.
+    """The cluster, as the responding node sees it.
 
-    `met` lists boards that were found and are not members, and `removed` is true if the node itself is no member any
-    more. `status` describes what is wrong with the node, or is empty. `conflict` describes boards that have the same
-    identity (because a memory card was copied) or that run on other hardware than before, and what to do about it.
+    `met` lists discovered nodes that are not members. `removed` is true if this node is no longer a member. `status`
+    describes what is wrong with the node, or is empty. `conflict` describes nodes that have the same identity (because
+    a memory card was copied) or that run on different hardware than before, and says what to do.
     """
 
     cluster_id: str
@@ -122,17 +122,17 @@ class Cluster(msgspec.Struct, frozen=True):
 
 
 async def show(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Answer with the members, the leader, and how many boards may fail."""
+    """Respond with the members, the leader, and how many nodes may fail."""
     return _view(call)
 
 
 async def progress(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Answer with the cluster as the leader sees it, which alone knows `match_index` and `lag` of the members."""
+    """Respond with the leader's view of the cluster, which includes `match_index` and `lag` of each member."""
     return _view(call)
 
 
 async def join(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Add an empty board."""
+    """Add an empty node."""
     sent = await call.decoded(Join, call.context.limits)
     await call.context.cluster.members.add(sent.node_id, sent.address, sent.role)
     return _view(call)
@@ -160,7 +160,7 @@ async def promote(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def recover(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Continue with this board as the only voter, after a majority was destroyed. What only the others had is lost."""
+    """Make this node the only voter after a majority was destroyed. Events that only the other nodes had are lost."""
     sent = await call.decoded(Recover, call.context.limits)
     await call.context.cluster.members.recover(sent.node_id, sent.cluster_id)
     return _view(call)
@@ -174,12 +174,12 @@ async def accept(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def level(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Answer with the feature level in force, and with what the latest one would change."""
+    """Respond with the active feature level, and with what the latest one would change."""
     return call.respond(call.context.node.feature_level.status())
 
 
 async def confirm(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Put the latest feature level in force. Earlier releases can no longer open the data afterwards."""
+    """Activate the latest feature level. Earlier releases can no longer open the data afterwards."""
     sent = await call.decoded(Confirm, call.context.limits)
     await call.context.node.feature_level.confirm(sent.level)
     return call.respond(call.context.node.feature_level.status())
@@ -199,7 +199,7 @@ def _change(
     summary: str,
     *problems: Any,
     by_leader: bool = True,
-    answer: Response = _CHANGED,
+    response: Response = _CHANGED,
 ) -> Route[Any]:
     return Route(
         "POST",
@@ -208,7 +208,7 @@ def _change(
         NoQuery,
         "admin",
         summary,
-        {200: answer},
+        {200: response},
         body=Body(body),
         problems=(NoLeader, OutcomeUnknown, *problems),
         of_store=False,
@@ -234,7 +234,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         progress,
         NoQuery,
         "read",
-        "Get from the leader how far each member is",
+        "Get the replication progress of each member from the leader",
         {200: Response("The cluster, as the leader sees it", Cluster)},
         problems=(NoLeader,),
         of_store=False,
@@ -256,14 +256,14 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         confirm,
         Confirm,
         "Confirm the latest feature level",
-        answer=Response("The feature level after the change", LevelStatus),
+        response=Response("The feature level after the change", LevelStatus),
     ),
-    _change("join", join, Join, "Add an empty board to the cluster", NotFound, AlreadyExists),
+    _change("join", join, Join, "Add an empty node to the cluster", NotFound, AlreadyExists),
     _change("leave", leave, MemberRequest, "Remove a member from the cluster"),
     _change("transfer-leader", transfer_leader, Transfer, "Make another member the leader"),
     _change("promote", promote, MemberRequest, "Turn a learner into a voter"),
     _change("accept", accept, MemberRequest, "Accept a member on other hardware", by_leader=False),
     _change(
-        "recover", recover, Recover, "Continue with one board after a majority was destroyed", by_leader=False
+        "recover", recover, Recover, "Continue with one node after a majority was destroyed", by_leader=False
     ),
 )

@@ -1,4 +1,4 @@
-"""Routes that show the time on each board, and that set it on boards without a time source."""
+"""Routes that show the time on each node, and that set it on nodes without a time source."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ class SetTimeRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class TimeOnBoard(msgspec.Struct, frozen=True):
-    """The time on a board, and where it comes from. For a board that does not answer, all fields but `id` are null.
+    """The time on a node, and where it comes from. For a node that does not respond, all fields but `id` are null.
 
-    `source` is `ntp` (its clock is synchronised), `peer` (received from the board `known_by`), `told` (set by a
+    `source` is `ntp` (its clock is synchronised), `peer` (received from the node `known_by`), `told` (set by a
     person), `held` (its clock was synchronised earlier), `rtc` (a hardware clock) or `unknown`. `ahead_ms` is the
-    difference to the board that answers.
+    difference from the responding node.
     """
 
     id: str
@@ -56,7 +56,7 @@ class EventsAhead(msgspec.Struct, frozen=True):
 
 
 class ClusterTime(msgspec.Struct, frozen=True):
-    """The time on the board that answers, and on all boards. `apart_ms` is the largest difference between two of them.
+    """The time on the responding node and on all nodes. `apart_ms` is the largest difference between two nodes.
 
     `events_ahead` is always empty for tokens that are limited to some streams.
     """
@@ -70,12 +70,12 @@ class ClusterTime(msgspec.Struct, frozen=True):
 
 
 async def show(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Answer with the time on each board, and where it comes from."""
+    """Respond with the time on each node, and where it comes from."""
     return call.respond(await _view(call))
 
 
-async def tell(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Set the time on this board, which passes it on to the others. Boards with synchronised clocks keep their time."""
+async def set_time(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Set the time on this node, which sends it to the others. Nodes with synchronised clocks keep their time."""
     now = await call.decoded(SetTimeRequest, call.context.limits)
     call.context.node.clock.tell((now.time - _EPOCH) // timedelta(microseconds=1))
     return call.respond(await _view(call))
@@ -87,7 +87,7 @@ async def _view(call: Call) -> ClusterTime:
     own_id = context.node.info()["node_id"]
     own = known[own_id]
     members = [member["id"] for member in context.cluster.view()["members"]]
-    boards = [_on_board(name, known.get(name), own) for name in dict.fromkeys((own_id, *members))]
+    boards = [_on_node(name, known.get(name), own) for name in dict.fromkeys((own_id, *members))]
     ahead = [board.ahead_ms for board in boards if board.ahead_ms is not None]
     return ClusterTime(
         own_id,
@@ -100,7 +100,7 @@ async def _view(call: Call) -> ClusterTime:
 
 
 async def _events_ahead(stores: Mapping[str, ServedStore], now_us: int) -> list[EventsAhead]:
-    """Read only the first and the last event in the future of each store, which its index by time finds quickly."""
+    """Find the first and the last event with a future timestamp in each store, using the time index."""
     found = []
     selection = EventFilter(since=now_us + APART_US, system=True)
     for name, store in sorted(stores.items()):
@@ -111,7 +111,7 @@ async def _events_ahead(stores: Mapping[str, ServedStore], now_us: int) -> list[
     return found
 
 
-def _on_board(node_id: str, known: BoardTime | None, own: BoardTime) -> TimeOnBoard:
+def _on_node(node_id: str, known: BoardTime | None, own: BoardTime) -> TimeOnBoard:
     if known is None:
         return TimeOnBoard(node_id)
     ahead_ms = round((known.time_us - own.time_us) / 1000)
@@ -125,17 +125,17 @@ ROUTES: Final[tuple[Route[NoQuery], ...]] = (
         show,
         NoQuery,
         "read",
-        "Get the time on each board",
+        "Get the time on each node",
         {200: Response("The time", ClusterTime)},
         of_store=False,
     ),
     Route(
         "POST",
         "/v1/cluster/time",
-        tell,
+        set_time,
         NoQuery,
         "admin",
-        "Set the time on boards that have no time source",
+        "Set the time on nodes that have no time source",
         {200: Response("The time after the change", ClusterTime)},
         body=Body(SetTimeRequest),
         of_store=False,

@@ -1,4 +1,4 @@
-"""Routes that tell what otherwise takes a shell on the board: a token's rights, disk wear, certificates, the log."""
+"""Routes for remote diagnosis: a token's rights, disk wear, certificates and the log."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from shoal.types import MAX_VERSION
 
 
 class Rights(msgspec.Struct, frozen=True):
-    """The role and name of the request's token, and the patterns of its streams; no pattern means all streams."""
+    """The role, name and stream patterns of the request's token. An empty list of patterns means all streams."""
 
     role: Role
     streams: tuple[str, ...]
@@ -52,7 +52,7 @@ class LogLines(msgspec.Struct, frozen=True):
 
 
 async def access(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Answer with what the token may do. On a board without tokens, everybody is an administrator."""
+    """Respond with what the token may do. On a node without tokens, everybody is an administrator."""
     token = call.access.token
     if token is None:
         return call.respond(Rights("admin", (), None))
@@ -60,7 +60,7 @@ async def access(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def board(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Answer with the size of the data, the wear of the disk, and the certificates in use."""
+    """Respond with the size of the data, the wear of the disk, and the certificates in use."""
     config, diagnostics, stats = call.context.config, call.context.diagnostics, call.context.node.stats()
     databases = sum(size for name, size in stats.items() if name.startswith("database_bytes:"))
     journal = stats.get("journal_segments", 0) * config.storage.segment_bytes
@@ -75,7 +75,7 @@ async def board(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def log(call: Call, query: LinesQuery) -> web.StreamResponse:
-    """Answer with the last lines of this process's log. An `after` beyond the last line gives all of them."""
+    """Respond with the last lines of this process's log. If `after` is beyond the last line, all lines are sent."""
     return call.respond(LogLines(call.context.diagnostics.log.after(query.after)))
 
 
@@ -87,7 +87,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         "read",
         "Get what the token may do",
-        {200: Response("Its rights", Rights)},
+        {200: Response("The token's rights", Rights)},
         of_store=False,
     ),
     Route(

@@ -37,7 +37,7 @@ class Readiness(msgspec.Struct, frozen=True):
 
 
 class Alive(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The process is running. `peer_port` is the port for the other boards of its cluster, if it is in one."""
+    """The process is running. `peer_port` is the port for the other nodes of its cluster, if it is in one."""
 
     status: str
     peer_port: int | None = None
@@ -53,7 +53,7 @@ class Ready(msgspec.Struct, frozen=True):
 
 
 class Info(msgspec.Struct, frozen=True):
-    """Versions, identity and limits of the node, its stores, and the boards that it found on the network.
+    """Versions, identity and limits of the node, its stores, and the nodes that it discovered on the network.
 
     `stores` is empty for tokens that are limited to some streams.
     """
@@ -87,17 +87,17 @@ class Verification(msgspec.Struct, frozen=True):
 
 
 async def livez(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Answer as long as the process runs."""
+    """Respond with success as long as the process is running."""
     return call.respond(Alive("alive", call.context.cluster.peer_port))
 
 
 async def readyz(call: Call, query: Readiness) -> web.StreamResponse:
-    """Answer with success if the node can serve requests and the given conditions hold."""
+    """Respond with success if the node can serve requests and the given conditions hold."""
     context = call.context
     if context.closing.is_set():
-        raise ShuttingDown("the node is leaving")
+        raise ShuttingDown("the node is shutting down")
     if context.node.failed.done():
-        raise StorageError("the storage failed, the node ends")
+        raise StorageError("the storage failed, and the node is stopping")
     if (obstacle := context.cluster.obstacle()) is not None:
         raise obstacle
     info = context.node.info()
@@ -110,7 +110,7 @@ async def readyz(call: Call, query: Readiness) -> web.StreamResponse:
 
 
 async def metrics(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Answer with metrics for Prometheus. A token for some streams gets only those about the node itself."""
+    """Respond with metrics for Prometheus. A token that is limited to some streams gets only node metrics."""
     context = call.context
     await context.node.count_lags()
     render = partial(
@@ -124,7 +124,7 @@ async def metrics(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def info(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Answer with versions, identity, limits, stores, and the boards found on the network."""
+    """Respond with versions, identity, limits, stores, and the nodes discovered on the network."""
     context = call.context
     return call.respond(
         Info(
@@ -140,7 +140,7 @@ async def info(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def health(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Answer with memory, disk, load, temperatures and clock of the board."""
+    """Respond with memory, disk, load, temperatures and clock of the board."""
     clock = BoardClock(**call.context.node.info().get("clock", {}))
     found = await asyncio.to_thread(read_health, call.context.config.data_dir, time.time())
     conflict = call.context.cluster.view().get("conflict", "")
@@ -168,25 +168,25 @@ async def verify(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def openapi(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Answer with the OpenAPI document."""
+    """Respond with the OpenAPI document."""
     return web.Response(body=await asyncio.to_thread(call.context.openapi), content_type=JSON)
 
 
-def _route(path: str, handler: Any, summary: str, answer: Response, **settings: Any) -> Route[Any]:
+def _route(path: str, handler: Any, summary: str, response: Response, **settings: Any) -> Route[Any]:
     query = settings.pop("query", NoQuery)
     role = settings.pop("role", None)
-    return Route("GET", path, handler, query, role, summary, {200: answer}, of_store=False, **settings)
+    return Route("GET", path, handler, query, role, summary, {200: response}, of_store=False, **settings)
 
 
 _JSON: Final = (JSON,)
 
 ROUTES: Final[tuple[Route[Any], ...]] = (
-    _route("/livez", livez, "Check that the process is running", Response("It is running", Alive)),
+    _route("/livez", livez, "Check that the process is running", Response("The process is running", Alive)),
     _route(
         "/readyz",
         readyz,
         "Check that the node can serve requests",
-        Response("It can", Ready),
+        Response("The node is ready", Ready),
         query=Readiness,
         problems=(NoLeader, NoQuorum, ShuttingDown, StorageError),
     ),
@@ -210,7 +210,13 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         Response("The node", Info),
         role="read",
     ),
-    _route("/v1/health", health, "Get the health of the board", Response("Its health", Health), role="read"),
+    _route(
+        "/v1/health",
+        health,
+        "Get the health of the board",
+        Response("The board's health", Health),
+        role="read",
+    ),
     Route(
         "POST",
         "/v1/verify",

@@ -1,4 +1,4 @@
-"""Routes about the board itself. `shoald` checks access and passes them to the agent, which uses the same table."""
+"""Routes that manage the board. `shoald` checks access and forwards to the agent, which has the same routes."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 _READ_S: Final = 20
 
 
-async def pass_to_agent(call: Call, query: object) -> web.StreamResponse:
-    """Answer with what the agent answers."""
+async def forward_to_agent(call: Call, query: object) -> web.StreamResponse:
+    """Forward the request to the agent, and return the agent's response."""
     socket, method = call.context.config.agent_socket, call.route.method
     if socket is None:
         raise NotFound(
@@ -46,13 +46,13 @@ async def pass_to_agent(call: Call, query: object) -> web.StreamResponse:
 
 
 def _route(
-    method: str, path: str, summary: str, answer: Any = None, status: int = 200, **more: Any
+    method: str, path: str, summary: str, body_type: Any = None, status: int = 200, **more: Any
 ) -> Route[Any]:
-    answers = {status: Response("Accepted" if status == 202 else "Success", answer, (JSON,))}
+    responses = {status: Response("Accepted" if status == 202 else "Success", body_type, (JSON,))}
     query = more.pop("query", NoQuery)
     more.setdefault("problems", (NotFound,))
     more |= {"of_store": False, "all_streams": True}
-    return Route(method, PREFIX + path, pass_to_agent, query, "admin", summary, answers, **more)
+    return Route(method, PREFIX + path, forward_to_agent, query, "admin", summary, responses, **more)
 
 
 def _upload_routes(path: str, what: str) -> tuple[Route[Any], ...]:
@@ -83,6 +83,6 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         problems=(NotFound, AlreadyExists),
     ),
     _route("GET", "/install", "Get the state of updates", UpdateStatus),
-    _route("POST", "/confirm", "Keep the version that is being tried", UpdateStatus),
+    _route("POST", "/confirm", "Keep the version that is on trial", UpdateStatus),
     _route("POST", "/rollback", "Restart with the previous version", status=202, query=RestartQuery),
 )

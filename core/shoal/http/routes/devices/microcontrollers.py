@@ -22,33 +22,33 @@ from shoal.http.protocol.routing import Body, Response, Route
 
 
 async def exchange(action: Action, call: Call, query: NoQuery) -> web.StreamResponse:
-    """Answer a signed request of a device."""
+    """Handle a signed request from a device."""
     name, log = _name(call, "device"), call.ids["log"]
     if not re.fullmatch(wire.LOG_PATTERN, log):
         raise InvalidRequest("the id of a log is 16 hex digits in lower case", pointer="log")
-    answer, contradicted = await _fleet(call).respond(
+    signed, contradicted = await _fleet(call).respond(
         name, log, action, await call.body(), call.client_address
     )
-    return Reply(409 if contradicted else 200, answer, {"Content-Type": BINARY})
+    return Reply(409 if contradicted else 200, signed, {"Content-Type": BINARY})
 
 
 async def register(call: Call, query: NoQuery) -> web.StreamResponse:
     """Register a device, or change its target and streams."""
     name, wanted = _name(call, "device"), await call.decoded(DeviceRegistration, call.context.limits)
-    _check_name(wanted.target, "/target")  # the pattern of the schema lets a final line break through
+    _check_name(wanted.target, "/target")  # the schema's pattern accepts a trailing line break
     fleet = await _current_fleet(call)
     await fleet.registry.register(name, wanted)
     return call.respond(await fleet.view(name, await fleet.registry.get(name)))
 
 
 async def show(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Answer with a device."""
+    """Respond with a device."""
     name, fleet = _name(call, "device"), await _current_fleet(call)
     return call.respond(await fleet.view(name, await fleet.registry.get(name)))
 
 
 async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Answer with all devices."""
+    """Respond with all devices."""
     fleet = await _current_fleet(call)
     registered = await fleet.registry.load()
     views = [await fleet.view(name, registered.devices[name]) for name in sorted(registered.devices)]
@@ -79,7 +79,7 @@ async def publish(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def show_release(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Answer with the version that is offered for a target."""
+    """Respond with the version that is offered for a target."""
     target, fleet = _name(call, "target"), await _current_fleet(call)
     return call.respond(OfferedRelease(target, await fleet.releases.require_version(target)))
 
@@ -111,11 +111,11 @@ def _fleet(call: Call) -> Fleet:
 
 
 async def _current_fleet(call: Call) -> Fleet:
-    await call.store.read_barrier(None)  # a leader that is cut off must not answer from an old registry
+    await call.store.read_barrier(None)  # a leader that is cut off must not serve a stale registry
     return _fleet(call)
 
 
-def _device_route(action: Action, summary: str, answers: dict[int, str]) -> Route[NoQuery]:
+def _device_route(action: Action, summary: str, responses: dict[int, str]) -> Route[NoQuery]:
     return Route(
         "POST",
         f"/d/v1/{{device}}/{{log}}/{action}",
@@ -123,7 +123,7 @@ def _device_route(action: Action, summary: str, answers: dict[int, str]) -> Rout
         NoQuery,
         None,
         summary,
-        {status: Response(meaning, bytes, (BINARY,)) for status, meaning in answers.items()},
+        {status: Response(meaning, bytes, (BINARY,)) for status, meaning in responses.items()},
         Body(bytes, (BINARY,), wire.REQUEST_BYTES),
         problems=(Unauthorized, NotFound),
         of_store=False,
@@ -134,10 +134,10 @@ def _device_route(action: Action, summary: str, answers: dict[int, str]) -> Rout
 _DEVICES: Final = "/v1/mp/devices"
 _DEVICE: Final = _DEVICES + "/{device}"
 _RELEASE: Final = "/v1/mp/releases/{target}"
-_MARK: Final = {200: "The signed mark of the log"}
+_MARK: Final = {200: "The signed position up to which the log is stored"}
 _ONE: Final = {200: Response("The microcontroller", RegisteredDevice)}
 _ALL: Final = {200: Response("The microcontrollers", RegisteredDevices)}
-_ROTATION: Final = {200: Response("The rotation is under way", KeyRotation)}
+_ROTATION: Final = {200: Response("The rotation is in progress", KeyRotation)}
 _OFFERED: Final = {200: Response("The release", OfferedRelease)}
 _GONE: Final = {204: Response("It is removed")}
 _FILES: Final = Body(SignedRelease, max_bytes=2 * FILES_BYTES)
@@ -147,11 +147,11 @@ _route: Final = partial(
 _put: Final = partial(_route, "PUT", problems=(NotFound, AlreadyExists))
 
 ROUTES: Final[tuple[Route[Any], ...]] = (
-    _device_route("hello", "Ask how far the log of a microcontroller is stored", _MARK),
+    _device_route("hello", "Get the position up to which a microcontroller's log is stored", _MARK),
     _device_route(
         "events",
         "Store records of a microcontroller",
-        _MARK | {409: "The signed mark, which they contradict"},
+        _MARK | {409: "The signed position of the log, which the records contradict"},
     ),
     _device_route("file", "Get a part of a release", {200: "The signed part"}),
     _route("GET", _DEVICES, listing, NoQuery, "admin", "List microcontrollers", _ALL),

@@ -1,4 +1,4 @@
-"""Serves the sources of the client for microcontrollers to MicroPython's installer `mip`. They need no token."""
+"""Serves the source files of the microcontroller client to MicroPython's installer `mip`. No token is needed."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ _PACKAGE: Final = "shoal_mp"
 
 
 async def package(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Answer with the list of files. Their URLs are relative to that of the list."""
+    """Respond with the list of files. Their URLs are relative to that of the list."""
     urls = [(f"{_PACKAGE}/{name}", name) for name in await asyncio.to_thread(_sources)]
     return call.respond({"v": 1, "version": shoal.__version__, "urls": urls})
 
 
 async def source(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Answer with one file."""
+    """Respond with one file."""
     content = (await asyncio.to_thread(_sources)).get(call.ids["file"])
     if content is None:
         raise NotFound("there is no such file, see /mip/package.json for those that exist")

@@ -1,7 +1,7 @@
 """Routes that append events to one stream, or to several at once.
 
-This is the path whose speed matters most: `check_json` validates the body in one pass, a typed decoder reads it but
-leaves payloads as the bytes that were sent, and the journal stores these bytes.
+This is the hottest path. `check_json` validates the body in one pass, a typed decoder leaves the payloads as the
+bytes that were sent, and the journal stores these bytes.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ E = TypeVar("E")
 """The type of an event in a request: SentEvent in JSON, SentValue in CBOR."""
 
 _ARRAY_DEPTH: Final = 2
-"""How many levels of JSON surround a payload in `[event]`; one more in `{"events": [event]}`, three in `/append`."""
+"""The nesting depth of a payload in `[event]`. `{"events": [event]}` adds one level, and `/append` adds three."""
 
 _CONFLICTS: Final = (
     WrongExpectedVersion,
@@ -76,7 +76,7 @@ SentTime = Annotated[
         examples=["2026-12-12T18:00:00+01:00"],
     ),
 ]
-_Tags = Annotated[list[Text], Meta(description="Words by which events can be found. Their order is kept.")]
+_Tags = Annotated[list[Text], Meta(description="Labels by which events can be found. Their order is kept.")]
 
 
 class SentEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, gc=False):
@@ -191,14 +191,14 @@ async def append(call: Call, query: AppendQuery) -> web.StreamResponse:
     if new:
         headers["Location"] = f"{call.request.raw_path.partition('?')[0]}/{appended.first_version}"
     skipped = appended.skipped if skip_known else UNSET
-    answer = responses.Appended(
+    result = responses.Appended(
         stream_id, appended.first_version, version, appended.position, appended.duplicate, skipped
     )
     if call.media != JSON:
         return call.respond(
-            answer, status=201 if new else 200, headers=headers | {"Content-Type": call.media}
+            result, status=201 if new else 200, headers=headers | {"Content-Type": call.media}
         )
-    return Reply(201 if new else 200, _encode(answer), headers)
+    return Reply(201 if new else 200, _encode(result), headers)
 
 
 async def append_many(call: Call, query: AppendManyQuery) -> web.StreamResponse:
@@ -254,7 +254,7 @@ def _writes(
 
 
 def _read_events(raw: bytes, content_type: str | None, limits: Limits) -> tuple[SentEvents[Any], str]:
-    """Decode a body that is an object or a list of events. Returns also the JSON pointer to the events in it."""
+    """Decode a body that is an object or a list of events. Also returns the JSON pointer to the events."""
     if negotiation.body_type(content_type) == CBOR:
         value = decode_cbor(raw, bodies.deeper(limits, _ARRAY_DEPTH + 1))
         if isinstance(value, list):
@@ -419,7 +419,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         {
             201: Response("The events are stored durably", responses.Appended, headers=("ETag", "Location")),
             200: Response(
-                "Nothing new was stored: an earlier request had, or there were no events",
+                "Nothing new was stored: the events were already stored, or the request had none",
                 responses.Appended,
                 headers=("ETag",),
             ),
@@ -438,7 +438,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         {
             201: Response("The events are stored durably", responses.AppendedToMany),
             200: Response(
-                "Nothing new was stored: an earlier request had, or there were no events",
+                "Nothing new was stored: the events were already stored, or the request had none",
                 responses.AppendedToMany,
             ),
         },

@@ -25,7 +25,7 @@ _READ_MEDIA: Final = (*negotiation.PLAIN, negotiation.SSE)
 class EventsRead(ReadQuery, frozen=True, kw_only=True):
     """Returns events of all streams in the order of their positions, beginning after the position `after`.
 
-    Streams of the store itself, whose ids begin with `$`, are included only with `system`, or if `stream_pattern`
+    System streams, whose ids begin with `$`, are included only with `system`, or if `stream_pattern`
     begins with `$`.
     """
 
@@ -72,7 +72,7 @@ class QueryItems(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     items: Annotated[list[Item], Meta(min_length=1)]
 
     def as_query(self, limits: Limits, pointer: str) -> Query:
-        """The query as the store takes it. Raises InvalidRequest."""
+        """Convert the query to the store's type. Raises InvalidRequest."""
         query = Query(tuple(QueryItem(tuple(item.types), tuple(item.tags)) for item in self.items))
         check_query(query, limits, pointer)
         return query
@@ -86,7 +86,7 @@ class SentQuery(QueryItems, frozen=True, forbid_unknown_fields=True):
 
 
 async def read(call: Call, query: EventsRead) -> web.StreamResponse:
-    """Answer with a page of events in the order of positions, or with a live tail."""
+    """Respond with a page of events in the order of positions, or with a live tail."""
     resumed = await sse.last_event_id(call)
     asked = EventFilter(
         types=query.types or (),
@@ -118,7 +118,7 @@ def _confined(call: Call, selection: EventFilter) -> EventFilter:
 
 
 def _check(selection: EventFilter, limits: Limits) -> None:
-    """As `check_filter`, but naming query parameters instead of JSON pointers. Raises InvalidRequest."""
+    """Like `check_filter`, but errors name query parameters instead of JSON pointers. Raises InvalidRequest."""
     try:
         check_filter(selection, limits)
     except InvalidRequest as error:
@@ -128,7 +128,7 @@ def _check(selection: EventFilter, limits: Limits) -> None:
 
 
 async def query_events(call: Call, query: QueryRead) -> web.StreamResponse:
-    """Answer with the events that a query selects, in the order of positions."""
+    """Respond with the events that a query selects, in the order of positions."""
     limits = call.context.limits
     sent = await call.decoded(SentQuery, limits)
     asked = EventFilter(
@@ -146,7 +146,7 @@ async def query_events(call: Call, query: QueryRead) -> web.StreamResponse:
 
 
 async def find(call: Call, query: EventById) -> web.StreamResponse:
-    """Answer with the event that has an id."""
+    """Respond with the event that has the given id."""
     event_id = call.ids["event_id"]
     check_event_id(event_id, call.context.limits)
     if query.stream is not None:

@@ -42,12 +42,12 @@ async def put(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
-    """Answer with a policy, and what it would remove now."""
+    """Respond with a policy, and what it would remove now."""
     return call.respond_with_data(await call.store.retention.get(call.ids["name"]))
 
 
 async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
-    """Answer with all policies."""
+    """Respond with all policies."""
     return call.respond_with_data(PolicyList(await call.store.retention.list()))
 
 
@@ -81,7 +81,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         _PLAN,
         Body(SentPolicy),
         all_streams=True,
-        by_leader=True,  # it is the leader's clock that decides whether age counts
+        by_leader=True,  # the leader's clock decides whether age limits apply
     ),
     Route(
         "GET",

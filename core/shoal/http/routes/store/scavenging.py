@@ -25,17 +25,17 @@ _Before = Annotated[
     ),
 ]
 EVENTS_AT_ONCE: Final = 100_000
-"""The most events that one request about many streams removes, so that it is answered in time."""
+"""The maximum number of events that one request removes from many streams, so that the request does not time out."""
 HIDDEN: Final = "(subscriptions that the token may not use)"
-"""Stands for their names in `held_by`. Without it, events would stay and the response would give no reason."""
+"""Replaces hidden subscription names in `held_by`, so that the response still explains why events were kept."""
 
 
 class SentRemoval(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Which of a stream's oldest events to remove: those before a version, before a time, or all but the last ones.
 
     If several of these are given, an event is removed only if all of them allow it. The last event of a stream is never
-    removed. Unless `require_snapshot` is false, a snapshot must include the removed events. With a `limit`, at most so
-    many events are removed, and the answer says how many are `left`.
+    removed. Unless `require_snapshot` is false, a snapshot must include the removed events. With a `limit`, only that
+    many events are removed, and the response says how many are `left`.
     """
 
     before_version: Version | None = None
@@ -54,7 +54,7 @@ class SentRemoval(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Matching(msgspec.Struct, frozen=True, kw_only=True):
     """Removes the oldest events of all streams that match `pattern`.
 
-    One request handles a limited number of streams. If `next` in the answer is not null, send the request again with
+    One request handles a limited number of streams. If `next` in the response is not null, send the request again with
     that value as `from`.
     """
 
@@ -89,7 +89,7 @@ async def scavenge_matching(call: Call, query: Matching) -> web.StreamResponse:
 
 
 async def _without_other_names(call: Call, results: list[Scavenged]) -> list[Scavenged]:
-    """The results with `HIDDEN` in `held_by`, once, in place of the subscriptions that the token may not use."""
+    """Replace the subscriptions in `held_by` that the token may not use with a single `HIDDEN`."""
     if not call.access.patterns or not any(each.held_by for each in results):
         return results
     own = await own_names(call)

@@ -1,4 +1,4 @@
-"""Routes that look into events: a numeric field over time, and the events that share an id in their metadata."""
+"""Routes that search inside events: for a numeric field over time, and for an id in the metadata."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ Field = Annotated[
 ]
 PointLimit = Annotated[
     int,
-    Meta(ge=1, le=MAX_VERSION, description=f"The number of intervals; more than {MAX_POINTS} are not made."),
+    Meta(ge=1, le=MAX_VERSION, description=f"The number of intervals, which is capped at {MAX_POINTS}."),
 ]
 
 
@@ -36,8 +36,8 @@ class SeriesRead(ReadQuery, frozen=True, kw_only=True):
 
     `true` and `false` count as 1 and 0, and a decimal number in a string as that number.
 
-    `from` and `until` default to the times of the first and the last event. For events that are summaries, `min_field`
-    and `max_field` say where their minimum and maximum are.
+    `from` and `until` default to the times of the first and the last event. For events that summarise several values,
+    `min_field` and `max_field` name the fields with the minimum and the maximum.
     """
 
     field: Field
@@ -51,7 +51,7 @@ class SeriesRead(ReadQuery, frozen=True, kw_only=True):
 
 
 class SeriesPoint(msgspec.Struct, frozen=True):
-    """The values of `count` events in the interval that begins at `time`, which is `epoch_us` in microseconds."""
+    """The values of the `count` events in one interval. It starts at `time`, or `epoch_us` in microseconds."""
 
     time: str
     epoch_us: int
@@ -62,10 +62,10 @@ class SeriesPoint(msgspec.Struct, frozen=True):
 
 
 class SeriesPoints(msgspec.Struct, frozen=True):
-    """The intervals that have values. If `sampled`, there was too much to read, and they describe only a sample.
+    """The intervals that have values. If `sampled` is true, there were too many events, and only a sample was read.
 
-    If there are events but none has a number in the field, `events_without_value` is their number, and `numeric_fields`
-    lists some fields in which the last of them has one. For a time without events, both are left out.
+    If no event in the range has a number in the field, `events_without_value` is the number of events, and
+    `numeric_fields` lists some numeric fields of the last event. Both are left out if the range has no events.
     """
 
     points: list[SeriesPoint]
@@ -89,7 +89,7 @@ class RelatedRead(ReadQuery, frozen=True, kw_only=True):
 
 
 async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
-    """Answer with a numeric field over time."""
+    """Respond with a numeric field over time."""
     checked = _checked(query, call.context.limits)
     if query.stream is not None:
         call.access.check(query.stream)
@@ -104,7 +104,7 @@ async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
 
 
 def _checked(query: SeriesRead, limits: Limits) -> SeriesQuery:
-    """The query as the store takes it. Raises InvalidRequest."""
+    """Validate the query and convert it to the store's type. Raises InvalidRequest."""
     if query.type is None and query.stream is None:
         raise InvalidRequest("say which events to read: add type=..., stream=... or both", pointer="type")
     if query.type is not None:
@@ -122,7 +122,7 @@ def _checked(query: SeriesRead, limits: Limits) -> SeriesQuery:
 
 
 async def related(call: Call, query: RelatedRead) -> web.StreamResponse:
-    """Answer with a page of the events that have an id in their metadata."""
+    """Respond with a page of the events that have an id in their metadata."""
     ids = {"correlation_id": query.correlation_id, "causation_id": query.causation_id}
     given = [Relation(key, value) for key, value in ids.items() if value is not None]
     if len(given) != 1:

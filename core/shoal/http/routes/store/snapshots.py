@@ -21,7 +21,7 @@ from shoal.model.machine.commands import SaveSnapshot
 from shoal.model.machine.payload import check_writable_stream_id, encode_metadata, encode_value
 from shoal.types import CBOR, Limits
 
-_MOST_VERSIONS = 1000
+_MAX_VERSIONS = 1000
 _Payloads = tuple[bytes, str | None, bytes | None, str | None]
 
 
@@ -33,7 +33,7 @@ class SentSnapshot(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SentState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """As SentSnapshot, in CBOR."""
+    """The CBOR form of SentSnapshot."""
 
     data: Any
     metadata: dict[str, Any] | None = None
@@ -65,7 +65,7 @@ def _payloads(raw: bytes, content_type: str | None, limits: Limits) -> _Payloads
 
 
 async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
-    """Answer with all snapshots, sorted by version. Raises InvalidRequest if they are too large for one answer."""
+    """Respond with all snapshots, sorted by version. Raises InvalidRequest if they exceed the page size."""
     _refuse_more_than_a_page(await call.store.snapshots.sizes(call.stream_id), call.context.limits)
     saved = await call.store.snapshots.list(call.stream_id, consistency="local")
     return call.respond_with_data(
@@ -74,42 +74,42 @@ async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
 
 
 def _refuse_more_than_a_page(sizes: Mapping[int, int], limits: Limits) -> None:
-    """Raises InvalidRequest if the snapshots are too large for one answer.
+    """Raises InvalidRequest if the snapshots are too large for one response.
 
-    This list has no pages, and a client would take a truncated list for a complete one. The check uses the sizes only,
+    This list has no pages, and a truncated list would look complete to a client. The check uses only the sizes,
     because all snapshots of a stream together may not fit into the board's memory.
     """
     size = sum(sizes.values())
     if size > limits.page_bytes and len(sizes) > 1:
         raise InvalidRequest(
-            f"the snapshots have {size} bytes together, an answer holds {limits.page_bytes}: read them one by one, "
-            "at /snapshots/{version}, or the latest",
+            f"the snapshots have {size} bytes together, but the limit is {limits.page_bytes}: read them one by one "
+            "at /snapshots/{version}, or read /snapshots/latest",
             limit=limits.page_bytes,
-            versions=list(sizes)[:_MOST_VERSIONS],
+            versions=list(sizes)[:_MAX_VERSIONS],
             count=len(sizes),
         )
 
 
 async def latest(call: Call, query: ReadQuery) -> web.StreamResponse:
-    """Answer with the snapshot that has the highest version."""
+    """Respond with the snapshot that has the highest version."""
     saved = await call.store.snapshots.load(call.stream_id, consistency="local")
     return call.respond_with_data(event_json.snapshot(saved, call.media))
 
 
 async def load(call: Call, query: ReadQuery) -> web.StreamResponse:
-    """Answer with the snapshot of exactly this version."""
+    """Respond with the snapshot of exactly this version."""
     saved = await call.store.snapshots.load_at(call.stream_id, call.version, consistency="local")
     return call.respond_with_data(event_json.snapshot(saved, call.media))
 
 
 async def delete_all(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Delete all snapshots of the stream. Succeeds also if there are none."""
+    """Delete all snapshots of the stream. Also succeeds if there are none."""
     await call.store.snapshots.delete(call.stream_id)
     return web.Response(status=204)
 
 
 async def delete(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Delete one snapshot. Succeeds also if it does not exist."""
+    """Delete one snapshot. Also succeeds if it does not exist."""
     await call.store.snapshots.delete_at(call.stream_id, call.version)
     return web.Response(status=204)
 

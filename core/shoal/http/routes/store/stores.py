@@ -26,7 +26,7 @@ async def show(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def create(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Create a store. Succeeds also if it exists."""
+    """Create a store. Also succeeds if it exists."""
     context, name = call.context, call.store_name
     if await call.body():
         raise InvalidRequest("a store is created without a body", pointer="")
@@ -36,7 +36,7 @@ async def create(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def drop(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Drop a store with all its events. Succeeds also if it does not exist."""
+    """Drop a store with all its events. Also succeeds if it does not exist."""
     with suppress(NotFound):
         await call.context.node.drop_store(call.store_name)
     return web.Response(status=204)

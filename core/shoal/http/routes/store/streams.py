@@ -34,7 +34,9 @@ from shoal.types import MAX_VERSION, Direction, EventFilter, StreamInfo, Streams
 _READ_MEDIA: Final = (*negotiation.PLAIN, negotiation.NDJSON, negotiation.SSE)
 _MISSING: Final = (StreamNotFound, StreamTombstoned)
 _CONDITIONS: Final = (preconditions.MATCH, preconditions.NONE_MATCH)
-_SAME: Final = Response("The stream is still at a version that `If-None-Match` names", headers=("ETag",))
+_NOT_MODIFIED: Final = Response(
+    "The stream is still at a version that `If-None-Match` names", headers=("ETag",)
+)
 
 
 class StreamRead(ReadQuery, frozen=True, kw_only=True):
@@ -59,7 +61,7 @@ class VersionAt(ReadQuery, frozen=True, kw_only=True):
 class StreamListing(ReadQuery, frozen=True, kw_only=True):
     """Returns streams in the order of their ids, beginning after the id `after`.
 
-    Streams of the store itself, whose ids begin with `$`, are included only with `system`, or if `prefix` or `pattern`
+    System streams, whose ids begin with `$`, are included only with `system`, or if `prefix` or `pattern`
     begins with `$`.
     """
 
@@ -73,7 +75,7 @@ class StreamListing(ReadQuery, frozen=True, kw_only=True):
 class Deletion(msgspec.Struct, frozen=True, kw_only=True):
     """Deletes all events of the stream. A later append creates it again and continues its version numbers.
 
-    With `hard` the stream is deleted for ever: nothing can be appended to it again. The expected version can be given
+    With `hard`, the stream is deleted permanently and can never be appended to. The expected version can be given
     here or in a header.
     """
 
@@ -96,19 +98,19 @@ class Folding(ReadQuery, frozen=True, kw_only=True):
 
 
 async def read(call: Call, query: StreamRead) -> web.StreamResponse:
-    """Answer with a page as one document, with events as NDJSON, or with a live tail, as `Accept` says."""
+    """Respond with a page as one document, with NDJSON, or with a live tail, depending on `Accept`."""
     resumed = await sse.last_event_id(call)
     since, until = with_plus(query.since), with_plus(query.until)
     if call.media == negotiation.SSE:
         sse.check_live(query.direction, query.limit)
-        preconditions.check_known(call.request, ())  # a live answer has no ETag
-        # A stream that does not exist yet may be tailed. One that was deleted for ever is refused here, while the
-        # answer can still have an error status.
-        with suppress(StreamNotFound):  # beginning after the last version, this reads no event
+        preconditions.check_known(call.request, ())  # a live response has no ETag
+        # A stream that does not exist yet may be tailed. One that was deleted permanently is refused here, while the
+        # response can still have an error status.
+        with suppress(StreamNotFound):  # starts after the last version, so no event is read
             await call.store.streams.read_page(call.stream_id, MAX_VERSION, 1, consistency="local")
         selection = EventFilter(system=True, since=since, until=until)
         return await sse.tail_stream(call, selection, query.from_ or 0, resumed)
-    if (same := await _same(call)) is not None:
+    if (same := await _not_modified(call)) is not None:
         return same
     limit = call.page_limit(query.limit)
     if call.media == negotiation.NDJSON:
@@ -129,8 +131,8 @@ async def read(call: Call, query: StreamRead) -> web.StreamResponse:
     return call.respond_with_data(responses.stream_page(page, call.media), headers=headers)
 
 
-async def _same(call: Call) -> web.Response | None:
-    """304 if the client has the current version, otherwise None. Raises WrongExpectedVersion, InvalidRequest."""
+async def _not_modified(call: Call) -> web.Response | None:
+    """Returns 304 if the client has the current version, or None. Raises WrongExpectedVersion, InvalidRequest."""
     if not preconditions.given(call.request):
         return None
     version = await call.store.streams.get_version(call.stream_id, consistency="local")
@@ -157,12 +159,12 @@ async def version_at(call: Call, query: VersionAt) -> web.StreamResponse:
 
 
 async def head(call: Call, query: ReadQuery) -> web.StreamResponse:
-    """Answer with the version of the stream as its ETag."""
-    if (same := await _same(call)) is not None:
+    """Respond with the version of the stream as its ETag."""
+    if (same := await _not_modified(call)) is not None:
         return same
     version = await call.store.streams.get_version(call.stream_id, consistency="local")
     if version < 0:
-        # Raises the error that fits: the stream does not exist, or was deleted for ever.
+        # Raises the error that fits: the stream does not exist, or was deleted permanently.
         await call.store.streams.read_page(call.stream_id, None, 1, consistency="local")
     return web.Response(headers=_head_of(call, version))
 
@@ -207,7 +209,7 @@ def _listed(call: Call, query: StreamListing) -> str | None:
 
 
 async def delete(call: Call, query: Deletion) -> web.StreamResponse:
-    """Delete the stream. Succeeds also if it does not exist."""
+    """Delete the stream. Also succeeds if it does not exist."""
     expected = preconditions.one_expectation(query.expected_version, preconditions.expected_by_header(call))
     await call.store.streams.delete(call.stream_id, hard=query.hard, expected_version=expected)
     return web.Response(status=204)
@@ -245,7 +247,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "Read a stream, or follow it live with `Accept: text/event-stream`",
         {
             200: Response("A page of the stream", responses.StreamEvents, _READ_MEDIA, ("ETag", "Link")),
-            304: _SAME,
+            304: _NOT_MODIFIED,
         },
         problems=_MISSING,
         headers=(*_CONDITIONS, "Last-Event-ID"),
@@ -267,7 +269,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         ReadQuery,
         "read",
         "Get the version of a stream from the header `ETag`",
-        {200: Response("The stream exists", headers=("ETag",)), 304: _SAME},
+        {200: Response("The stream exists", headers=("ETag",)), 304: _NOT_MODIFIED},
         problems=_MISSING,
         headers=_CONDITIONS,
     ),

@@ -1,4 +1,4 @@
-"""Routes of subscriptions: create and change them, deliver events, acknowledge them, and deal with parked ones.
+"""Routes of subscriptions: create and change them, deliver events, acknowledge them, and manage parked events.
 
 A token that is limited to some streams may use subscriptions of the type `stream` to these streams, and no others.
 """
@@ -40,14 +40,14 @@ Handler = Callable[[Call, Q], Awaitable[web.StreamResponse]]
 
 
 async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
-    """Answer with all subscriptions that the token may use."""
+    """Respond with all subscriptions that the token may use."""
     found = await call.store.subscriptions.list()
     own = [bodies.stored(each) for each in found if _is_own(call.access, each.type, each.selector)]
     return call.respond_with_data(bodies.SubscriptionList(own))
 
 
 async def all_stats(call: Call, query: ReadQuery) -> web.StreamResponse:
-    """Answer with the progress of all subscriptions that the token may use."""
+    """Respond with the progress of all subscriptions that the token may use."""
     subscriptions, own = call.store.subscriptions, await own_names(call)
     return call.respond_with_data(
         AllStats([each for each in await subscriptions.all_stats() if each.name in own])
@@ -55,7 +55,7 @@ async def all_stats(call: Call, query: ReadQuery) -> web.StreamResponse:
 
 
 async def create(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Create a subscription. Succeeds also if it exists with the same definition."""
+    """Create a subscription. Also succeeds if it exists with the same definition."""
     sent = await call.decoded(bodies.SentSubscription, call.context.limits)
     _check_own(call.access, sent.type, sent.selector)
     try:
@@ -94,30 +94,29 @@ async def pull(call: Call, query: NoQuery) -> web.StreamResponse:
     """Lease events to a consumer. Stops waiting for events when the client disconnects."""
     sent = await call.decoded(bodies.SentPull, call.context.limits)
     sent.check(call.context.limits)
-    return await _hand_over(call, await _lease(call, sent))
+    return await _respond_with_leases(call, await _lease(call, sent))
 
 
 async def _lease(call: Call, sent: bodies.SentPull) -> list[Delivered]:
-    """The leased events, or none if the server shuts down while waiting. Raises as `cancellation.run` does."""
+    """Lease events, or none if the server shuts down first. Raises the errors of `cancellation.run`."""
     count = call.page_limit(sent.count)
 
-    async def pulled() -> list[
-        Delivered
-    ]:  # one coroutine, so that nothing can change between the check and the pull
+    # The check and the pull are in one coroutine, so that nothing can change between them.
+    async def pulled() -> list[Delivered]:
         return await (await _own(call)).pull(call.subscription, count, sent.wait_ms, sent.consumer)
 
     return await cancellation.run(call, pulled(), []) if sent.wait_ms else await pulled()
 
 
-async def _hand_over(call: Call, events: list[Delivered]) -> web.StreamResponse:
-    """The answer with the leased events. If it certainly did not reach the client, the leases are given back.
+async def _respond_with_leases(call: Call, events: list[Delivered]) -> web.StreamResponse:
+    """Respond with the leased events. If the response certainly did not reach the client, release the leases.
 
     The events are then delivered again at once. Raises ConnectionError, TooBusy.
     """
     leases = [event.lease for event in events]
     try:
         if call.gone:
-            raise ConnectionResetError("the client left before its answer")
+            raise ConnectionResetError("the client disconnected before its response")
         response = call.respond_with_data(
             bodies.DeliveredEvents([bodies.delivered(event, call.media) for event in events])
         )
@@ -135,7 +134,7 @@ async def push(call: Call, query: bodies.Push) -> web.StreamResponse:
     """Push events to a consumer as they are stored, each with a lease."""
     bodies.check_consumer(query.consumer, call.context.limits, "consumer")
     subscriptions = await _own(call)
-    await subscriptions.get(call.subscription)  # raises NotFound while the answer can still have a status
+    await subscriptions.get(call.subscription)  # raises NotFound while the response can still have a status
     pushed = subscriptions.push(call.subscription, query.consumer, query.prefetch, _check_of(call))
     return await sse.push(call, pushed)
 
@@ -176,7 +175,7 @@ async def extend(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def keep_alive(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Wait, with the answer, while the consumer runs. If its connection ends before, the consumer counts as gone."""
+    """Hold the request open while the consumer runs. If the connection closes early, the consumer is dead."""
     sent = await call.decoded(bodies.SentKeepAlive, call.context.limits)
     bodies.check_consumer(sent.consumer, call.context.limits)
     attending = (await _own(call)).keep_alive(call.subscription, sent.consumer, sent.wait_ms)
@@ -184,7 +183,7 @@ async def keep_alive(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def leave(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Give back all leases of a consumer. Succeeds also if the consumer is not known."""
+    """Release all leases of a consumer. Also succeeds if the consumer is not known."""
     sent = await call.decoded(bodies.SentLeave, call.context.limits)
     bodies.check_consumer(sent.consumer, call.context.limits)
     await (await _own(call)).leave(call.subscription, sent.consumer)
@@ -192,7 +191,7 @@ async def leave(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def parked(call: Call, query: bodies.ParkedRead) -> web.StreamResponse:
-    """Answer with parked events in the order of positions."""
+    """Respond with parked events in the order of positions."""
     page = await (await _own(call)).parked_page(call.subscription, query.after, call.page_limit(query.limit))
     return call.respond_with_data(bodies.parked_page(page, call.media))
 
@@ -208,7 +207,7 @@ async def replay(call: Call, query: bodies.Replay) -> web.StreamResponse:
 
 
 async def skip(call: Call, query: bodies.Skip) -> web.StreamResponse:
-    """Settle parked events without delivering them. Those that are being delivered again are left to consumers."""
+    """Settle parked events without delivering them. Events that are being replayed are not affected."""
     if await call.body():
         raise InvalidRequest("a skip takes no body; name one event with ?position=", pointer="")
     skipped = await call.store.subscriptions.skip_parked(
@@ -226,7 +225,7 @@ async def reset(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def stats(call: Call, query: ReadQuery) -> web.StreamResponse:
-    """Answer with the progress of a subscription and its consumers."""
+    """Respond with the progress of a subscription and its consumers."""
     return call.respond_with_data(await (await _own(call)).stats(call.subscription))
 
 
@@ -259,8 +258,8 @@ def _check_of(call: Call) -> SubscriptionCheck | None:
 async def _own(call: Call) -> LocalSubscriptions:
     """The store's subscriptions, if the token may use the one that the path names. Raises Forbidden, NotFound.
 
-    To be called right before the subscription is used, with the whole body already read: in the meantime it could be
-    deleted, and created again with a definition that the token does not grant.
+    Call this right before using the subscription, after the whole body was read. Otherwise the subscription could be
+    deleted in between, and created again with a definition that the token does not grant.
     """
     subscriptions, check = call.store.subscriptions, _check_of(call)
     if check is not None:
@@ -282,14 +281,14 @@ def _route(
     query: type[Q],
     role: Role,
     summary: str,
-    answer: Response,
+    response: Response,
     body: Any = None,
     problems: tuple[type[ShoalError], ...] = (NotFound,),
     *,
     by_leader: bool = False,
 ) -> Route[Q]:
     """A route of one existing subscription."""
-    status = 204 if answer.body is None else 200
+    status = 204 if response.body is None else 200
     sent = None if body is None else Body(body)
     return Route(
         method,
@@ -298,7 +297,7 @@ def _route(
         query,
         role,
         summary,
-        {status: answer},
+        {status: response},
         sent,
         problems,
         by_leader=by_leader,
@@ -309,13 +308,22 @@ def _call(
     below: str,
     handler: Handler[NoQuery],
     summary: str,
-    answer: Response,
+    response: Response,
     body: Any,
     *problems: type[ShoalError],
 ) -> Route[NoQuery]:
-    """A request of a consumer, which only the leader can answer because it keeps the leases."""
+    """A request of a consumer, which only the leader can handle because it keeps the leases."""
     return _route(
-        "POST", below, handler, NoQuery, "read", summary, answer, body, (NotFound, *problems), by_leader=True
+        "POST",
+        below,
+        handler,
+        NoQuery,
+        "read",
+        summary,
+        response,
+        body,
+        (NotFound, *problems),
+        by_leader=True,
     )
 
 
@@ -413,14 +421,14 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
     _call(
         "/attend",
         keep_alive,
-        "Show that a consumer is running, so that its end is noticed at once",
+        "Keep a consumer alive, so that its exit is detected immediately",
         Response("The connection lasted for `wait_ms`", Attended),
         bodies.SentKeepAlive,
     ),
     _call(
         "/leave",
         leave,
-        "Give back all events that a consumer has not acknowledged",
+        "Release all events that a consumer has not acknowledged",
         Response("The events will be delivered again"),
         bodies.SentLeave,
     ),

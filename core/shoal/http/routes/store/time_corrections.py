@@ -51,7 +51,7 @@ class CorrectionList(msgspec.Struct, frozen=True):
 
 
 async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Answer with all corrections."""
+    """Respond with all corrections."""
     found = [ShownCorrection(*msgspec.structs.astuple(each)) for each in call.store.corrections.all]
     return call.respond(CorrectionList(found))
 
@@ -65,7 +65,7 @@ async def add(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def remove(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Remove a correction. Succeeds also if it does not exist."""
+    """Remove a correction. Also succeeds if it does not exist."""
     correction = call.ids["correction"]
     if not re.fullmatch(_ID_PATTERN, correction):
         raise InvalidRequest(
