@@ -81,7 +81,7 @@ async def board():
 
 async def test_an_admin_manages_the_board_through_the_store(board: Board) -> None:
     paths = board.paths
-    assert "agent does not answer" in await board.shoal("device", "status", code=5)
+    assert "agent does not respond" in await board.shoal("device", "status", code=5)
     assert "agent does not report" in (await board.get("/v1/health"))["problems"][0]
     publish(paths, problems=("No network.",))
     await asyncio.to_thread(append_log, paths, "store", b"hello \x1b[2J\n")

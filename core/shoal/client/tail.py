@@ -88,7 +88,7 @@ class RemoteTail:
     def _take(self, message: Message) -> Event | CaughtUp | None:
         """The event or CaughtUp in a message; None if it has nothing new."""
         if message.event == "caught-up":
-            position = wire.decode(message.data, wire.CaughtUpAnswer).position
+            position = wire.decode(message.data, wire.CaughtUpMessage).position
             self._position = max(self._position, position)
             if self._caught_up:
                 return None

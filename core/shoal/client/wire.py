@@ -170,7 +170,7 @@ class FoldedAnswer(msgspec.Struct):
     state: Raw
 
 
-class CaughtUpAnswer(msgspec.Struct):
+class CaughtUpMessage(msgspec.Struct):
     """The message that an event stream sends after all stored events."""
 
     position: int

@@ -98,7 +98,7 @@ async def test_a_refused_certificate_names_the_remedy(tmp_path: Path) -> None:
 async def test_an_address_with_the_wrong_scheme_says_so(tmp_path: Path) -> None:
     tls_dir = await keys(tmp_path)
     for settings, scheme, wrong in (
-        ({"tls_dir": str(tls_dir)}, "http:", "does it serve HTTP, not HTTPS"),
+        ({"tls_dir": str(tls_dir)}, "http:", "is this its HTTP port"),
         ({"http.tls": "certificate"}, "https:", "does it serve HTTPS"),
     ):
         async with running_board(tmp_path / "data", settings) as board:

@@ -159,7 +159,7 @@ async def test_status_asks_the_members_and_sees_two_leaders(tmp_path: Path) -> N
 
 async def test_status_of_nobody_is_unreachable() -> None:
     result = await shoal("cluster", "status", "--url", "http://127.0.0.1:9", code=5)
-    assert "no answer from http://127.0.0.1:9" in result.stderr
+    assert "no response from http://127.0.0.1:9" in result.stderr
 
 
 @pytest.mark.parametrize(

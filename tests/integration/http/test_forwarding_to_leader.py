@@ -310,7 +310,7 @@ async def test_nothing_is_passed_on_to_who_is_not_the_leader(
         monkeypatch.setattr(follower.node, "where", lambda host=host, port=port: ("n1", f"{host}:{port}"))
         refused = await follower.board.call("POST", f"{ONE}/pull", {"wait_ms": 0})
         assert (refused.status, refused.code, refused.json["outcome"]) == (503, "no-leader", "not-applied")
-        assert "somebody else" in refused.json["detail"]
+        assert "which is expected at that address" in refused.json["detail"]
         server.close()
         await server.wait_closed()
     await until(lambda: heard == [b"", b""])

@@ -239,7 +239,7 @@ async def test_the_first_answer_counts_whoever_gives_it(clients):
 async def test_what_must_not_run_twice_waits_for_its_board_and_for_no_other(clients):
     async with ScriptedBoard(say_nothing) as paused, ScriptedBoard(answer(None, 204)) as sound:
         store = clients.connect(paused, sound, attempt_ms=5, timeout_ms=60)
-        with pytest.raises(OutcomeUnknown, match="did not answer within 30 ms"):
+        with pytest.raises(OutcomeUnknown, match="did not respond within 30 ms"):
             await store.streams.delete("s")
         assert (len(paused.seen), len(sound.seen)) == (1, 0)
 

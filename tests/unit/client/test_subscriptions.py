@@ -373,9 +373,9 @@ async def test_what_was_not_there_to_delete_is_not_found(clients, before):
 async def test_a_long_poll_lives_longer_than_a_call(clients):
     async with ScriptedBoard(say_nothing) as board:
         subscriptions = clients.connect(board, timeout_ms=30, retry=RetryPolicy(attempts=1))
-        with pytest.raises(Timeout, match="did not answer within 80 ms"):
+        with pytest.raises(Timeout, match="did not respond within 80 ms"):
             await subscriptions.pull("sub", wait_ms=50)
-        with pytest.raises(Timeout, match="did not answer within 30 ms"):
+        with pytest.raises(Timeout, match="did not respond within 30 ms"):
             await subscriptions.pull("sub")
 
 

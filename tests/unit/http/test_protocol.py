@@ -311,7 +311,7 @@ def test_health_is_as_bad_as_its_worst_part(tmp_path: Any) -> None:
         (
             lambda: params.parse(Matching, ""),
             "pattern",
-            "the parameter 'pattern' is missing: add pattern=... to the query of the address",
+            "the parameter 'pattern' is missing: add pattern=... to the query string",
         ),
         (
             lambda: bodies.convert({}, SentPolicy),

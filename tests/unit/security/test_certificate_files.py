@@ -37,7 +37,7 @@ def test_an_authority_is_read_however_it_is_saved(authority: Path, tmp_path: Pat
 @pytest.mark.parametrize("text", ["", "nothing\n"])
 def test_a_file_without_authorities_does_not_mean_those_of_the_machine(tmp_path: Path, text: str) -> None:
     (tmp_path / "ca.pem").write_text(text)
-    with pytest.raises(ConfigError, match="no certificates"):
+    with pytest.raises(ConfigError, match="no PEM certificates"):
         trusting(tmp_path / "ca.pem")
 
 

@@ -44,6 +44,7 @@ from shoal.model.machine.payload import (
     propose,
     refuse_repeated_ids,
 )
+from shoal.store.common.checks import check_event_count, check_writes
 from shoal.types import (
     ANY_VERSION,
     CBOR,
@@ -314,34 +315,16 @@ def _write(
 
 
 def _check_writes(sent: _Writes, limits: Limits, access: Access) -> None:
-    if len(sent.writes) > limits.writes_per_append:
-        raise BodyTooLarge(
-            f"{len(sent.writes)} writes in one append, {limits.writes_per_append} are allowed",
-            pointer="/writes",
-        )
-    total = sum(len(write.events) for write in _parts(sent))
-    if total > limits.events_per_append:
-        raise BodyTooLarge(
-            f"{total} events in one append, {limits.events_per_append} are allowed", pointer="/writes"
-        )
-    seen: set[str] = set()
-    for index, write in enumerate(_parts(sent)):
-        pointer = f"/writes/{index}/stream_id"
-        check_writable_stream_id(write.stream_id, limits, pointer)
+    parts = _parts(sent)
+    check_writes([write.stream_id for write in parts], sum(len(write.events) for write in parts), limits)
+    for index, write in enumerate(parts):
+        check_writable_stream_id(write.stream_id, limits, f"/writes/{index}/stream_id")
         access.check(write.stream_id)
-        if write.stream_id in seen:
-            raise InvalidRequest(
-                f"the stream {write.stream_id!r} is in two writes, make them one", pointer=pointer
-            )
-        seen.add(write.stream_id)
 
 
 def _propose_all(sent: _Sent, limits: Limits, ids: EventIds, pointer: str) -> list[ProposedEvent]:
     """The validated events. In errors, the JSON pointer begins with `pointer` and the index of the event."""
-    if len(sent) > limits.events_per_append:
-        raise BodyTooLarge(
-            f"{len(sent)} events in one append, {limits.events_per_append} are allowed", pointer=pointer
-        )
+    check_event_count(len(sent), limits, pointer)
     proposed: list[ProposedEvent] = []
     try:
         for event, new_id in zip(sent, ids.take(len(sent)), strict=True):
