@@ -14,10 +14,10 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import Raw
 
+from shoal import response_json
 from shoal.base.ids import unpack
 from shoal.client.selections import BOUNDLESS
 from shoal.errors import InternalError, InvalidRequest
-from shoal.model import response_json
 from shoal.model.event_json import ReadEvent, ReadSnapshot, microseconds
 from shoal.model.machine.commands import ProposedEvent, Write
 from shoal.model.machine.payload import encode_value, exact_value

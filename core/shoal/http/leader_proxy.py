@@ -143,7 +143,7 @@ class LeaderProxy:
         finally:
             copying.cancel()
             moved.cancel()
-            # Retrieves the results, or asyncio would log an error that nobody handled.
+            # Retrieve the results, because asyncio logs an exception that is never retrieved.
             await asyncio.gather(copying, moved, return_exceptions=True)
         if call.request.writer.output_size > 0:
             raise ConnectionResetError("the node is not the leader any more")

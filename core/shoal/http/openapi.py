@@ -250,8 +250,8 @@ def _query_parameter(name: str, schema: dict[str, Any], limits: Limits) -> dict[
 
 
 def _header_parameter(route: Route[Any], name: str) -> dict[str, Any]:
-    asks = name == NONE_MATCH and route.method in READS
-    description, schema = _CACHED_ETAGS if asks else _HEADERS[name]
+    validates = name == NONE_MATCH and route.method in READS
+    description, schema = _CACHED_ETAGS if validates else _HEADERS[name]
     return {"name": name, "in": "header", "description": description, "schema": schema}
 
 

@@ -151,9 +151,8 @@ async def _deliver(
         if sends_end:
             writer.require_whole()
             await response.write(b"event: end\ndata: %b\n\n" % problems.encode(error))
-        elif not isinstance(
-            error, NotFound
-        ):  # the store was dropped, which the client learns on reconnecting
+        # NotFound means that the store was dropped, which the client learns when it reconnects.
+        elif not isinstance(error, NotFound):
             raise
 
 

@@ -21,7 +21,7 @@ from shoal.errors import Forbidden
 _HOST: Final = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^:\[\]]+)(:[0-9]*)?")
 _OWN: Final = frozenset({"same-origin", "none"})
 """Values of `Sec-Fetch-Site` for pages of the node itself, and for an address that the user typed."""
-_ASKED: Final = "Access-Control-Request-Method"
+_REQUEST_METHOD: Final = "Access-Control-Request-Method"
 _EXPOSED: Final = "ETag, Link, Location, Retry-After, Shoal-History, Shoal-Node, Shoal-Position, Shoal-Role"
 _PREFLIGHT_S: Final = 600
 
@@ -66,10 +66,14 @@ class Browsers:
 
     def preflight(self, request: web.BaseRequest) -> web.Response | None:
         """The response to a CORS preflight request from an allowed origin; None for any other request."""
-        asked = request.headers.get(_ASKED)
-        if request.method != "OPTIONS" or asked is None or request.headers.get("Origin") not in self._origins:
+        requested = request.headers.get(_REQUEST_METHOD)
+        if (
+            request.method != "OPTIONS"
+            or requested is None
+            or request.headers.get("Origin") not in self._origins
+        ):
             return None
-        headers = {"Access-Control-Allow-Methods": asked, "Access-Control-Max-Age": str(_PREFLIGHT_S)}
+        headers = {"Access-Control-Allow-Methods": requested, "Access-Control-Max-Age": str(_PREFLIGHT_S)}
         if wanted := request.headers.get("Access-Control-Request-Headers"):
             headers["Access-Control-Allow-Headers"] = wanted
         return web.Response(status=204, headers=headers)

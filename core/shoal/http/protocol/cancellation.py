@@ -54,7 +54,7 @@ async def run(call: Call, work: Coroutine[Any, Any, T], otherwise: T) -> T:
             await asyncio.wait({task, *ending}, return_when=asyncio.FIRST_COMPLETED)
         finally:
             task.cancel()
-            # Retrieves the result, or asyncio would log an error that nobody handled.
+            # Retrieve the result, because asyncio logs an exception that is never retrieved.
             await asyncio.gather(task, return_exceptions=True)
     if not task.cancelled():  # it may have finished before it was cancelled, and its result must not be lost
         return task.result()

@@ -418,9 +418,9 @@ class Call:
         """The version in the path."""
         return int(self.ids["version"])
 
-    def page_limit(self, asked: int | None) -> int:
+    def page_limit(self, requested: int | None) -> int:
         """The number of items for a page: the requested one or the default, and at most the configured one."""
-        return min(DEFAULT_PAGE if asked is None else asked, self.context.limits.page_events)
+        return min(DEFAULT_PAGE if requested is None else requested, self.context.limits.page_events)
 
     async def check_bounds(self, bounds: Mapping[str, Moment | None]) -> None:
         """Raise InvalidRequest for timestamps in the wrong unit.

@@ -88,7 +88,7 @@ class SentQuery(QueryItems, frozen=True, forbid_unknown_fields=True):
 async def read(call: Call, query: EventsRead) -> web.StreamResponse:
     """Respond with a page of events in the order of positions, or with a live tail."""
     resumed = await sse.last_event_id(call)
-    asked = EventFilter(
+    requested = EventFilter(
         types=query.types or (),
         tags=query.tags or (),
         tags_match=query.tags_match,
@@ -97,7 +97,7 @@ async def read(call: Call, query: EventsRead) -> web.StreamResponse:
         since=with_plus(query.since),
         until=with_plus(query.until),
     )
-    selection = _confined(call, asked)
+    selection = _confined(call, requested)
     if call.media == negotiation.SSE:
         sse.check_live(query.direction, query.limit)
         return await sse.tail_all(call, selection, (query.after or 0) if resumed is None else resumed)
@@ -131,13 +131,13 @@ async def query_events(call: Call, query: QueryRead) -> web.StreamResponse:
     """Respond with the events that a query selects, in the order of positions."""
     limits = call.context.limits
     sent = await call.decoded(SentQuery, limits)
-    asked = EventFilter(
+    requested = EventFilter(
         query=sent.as_query(limits, ""),
         stream_pattern=query.stream_pattern,
         since=with_plus(query.since),
         until=with_plus(query.until),
     )
-    selection = _confined(call, asked)
+    selection = _confined(call, requested)
     await call.store.require_reached(sent.after, "/after")
     page = await call.store.streams.read_events(
         selection, sent.after, call.page_limit(sent.limit), consistency="local"

@@ -82,9 +82,9 @@ async def scavenge_matching(call: Call, query: Matching) -> web.StreamResponse:
         )
     sent = await call.decoded(SentRemoval, call.context.limits)
     await call.check_bounds({"before": sent.before})
-    asked = msgspec.structs.asdict(sent)
-    asked["limit"] = min(sent.limit or EVENTS_AT_ONCE, EVENTS_AT_ONCE)
-    done = await call.store.streams.scavenge_matching(query.pattern, query.from_, **asked)
+    requested = msgspec.structs.asdict(sent)
+    requested["limit"] = min(sent.limit or EVENTS_AT_ONCE, EVENTS_AT_ONCE)
+    done = await call.store.streams.scavenge_matching(query.pattern, query.from_, **requested)
     return call.respond(msgspec.structs.replace(done, streams=await _without_other_names(call, done.streams)))
 
 

@@ -30,7 +30,7 @@ from shoal.http.protocol.context import Call
 from shoal.http.protocol.pacing import Paced
 from shoal.http.protocol.params import NoQuery, ReadQuery
 from shoal.http.protocol.routing import Body, Q, Response, Route
-from shoal.model.response_json import AllStats, Attended, Checkpoint, Replayed, Skipped
+from shoal.response_json import AllStats, Attended, Checkpoint, Replayed, Skipped
 from shoal.security.tokens import Role
 from shoal.store.api import SubscriptionCheck
 from shoal.store.subscriptions.subscriptions import LocalSubscriptions
