@@ -1,1 +1,4 @@
-"""The pure part: commands and their codec, the state machine that decides, payloads, aggregates."""
+"""The rules of the store as pure code: commands, the state machine, payloads, reads, time and delivery.
+
+Nothing here performs I/O or reads a clock, so every node computes the same result from the same input.
+"""

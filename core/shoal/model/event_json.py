@@ -1,7 +1,7 @@
 """The JSON shape of events and snapshots: as the server writes it, the client reads it, and commands print it.
 
-In a JSON answer, a JSON payload has exactly the bytes that were stored, and any other payload is base64. In a CBOR
-answer, JSON and CBOR payloads are decoded into CBOR values, and any other payload is a byte string.
+In a JSON response, a JSON payload has exactly the bytes that were stored, and any other payload is base64. In a CBOR
+response, JSON and CBOR payloads are decoded into CBOR values, and any other payload is a byte string.
 
 The client has its own structs for the same fields, because their types tell msgspec to leave payloads undecoded.
 """
@@ -69,12 +69,12 @@ E = TypeVar("E", bound=RecordedEvent)
 
 
 def event(recorded: Event, media: str) -> RecordedEvent:
-    """An event for an answer in `media`."""
+    """An event for a response in `media`."""
     return event_as(RecordedEvent, recorded, media)
 
 
 def event_as(shape: type[E], recorded: Event, media: str, **more: Any) -> E:
-    """An event for an answer in `media`, as the subclass `shape`, whose own fields are in `more`."""
+    """An event for a response in `media`, as the subclass `shape`, whose own fields are in `more`."""
     data, data_base64 = _payload(recorded.data_raw, recorded.content_type, media)
     metadata, metadata_base64 = _metadata(recorded, media)
     tags: Any = recorded.tags
@@ -101,7 +101,7 @@ def event_as(shape: type[E], recorded: Event, media: str, **more: Any) -> E:
 
 
 def snapshot(saved: Snapshot, media: str) -> SavedSnapshot:
-    """A snapshot for an answer in `media`."""
+    """A snapshot for a response in `media`."""
     data, data_base64 = _payload(saved.data_raw, saved.content_type, media)
     metadata, metadata_base64 = _metadata(saved, media)
     return SavedSnapshot(
@@ -145,7 +145,7 @@ EventT = TypeVar("EventT", bound=Event)
 
 
 class ReadPayload(msgspec.Struct, kw_only=True):
-    """Data and metadata of an event or snapshot in an answer."""
+    """Data and metadata of an event or snapshot in a response."""
 
     data: Raw = Raw(b"")
     data_base64: bytes | None = None
@@ -167,7 +167,7 @@ class ReadPayload(msgspec.Struct, kw_only=True):
 
 
 class ReadEvent(ReadPayload):
-    """An event in an answer."""
+    """An event in a response."""
 
     stream_id: str
     version: int
@@ -176,11 +176,11 @@ class ReadEvent(ReadPayload):
     event_type: str
     epoch_us: int
     clock_time: datetime | None = None
-    """Missing in answers of the first release."""
+    """Missing in responses of the first release."""
     tags: Raw = _EMPTY_LIST
 
     def event(self) -> Event:
-        """The event, its data still bytes."""
+        """Convert to an `Event`, without decoding the payload."""
         return self._as(Event)
 
     def _as(self, kind: type[EventT], **more: Any) -> EventT:
@@ -205,19 +205,19 @@ class ReadEvent(ReadPayload):
 
 
 class ReadSnapshot(ReadPayload):
-    """A snapshot in an answer."""
+    """A snapshot in a response."""
 
     stream_id: str
     version: int
     epoch_us: int
 
     def snapshot(self) -> Snapshot:
-        """The snapshot, its data still bytes."""
+        """Convert to a `Snapshot`, without decoding the payload."""
         return Snapshot(self.stream_id, self.version, self.epoch_us, *self.raw())
 
 
 def microseconds(time: datetime) -> int:
-    """A time in an answer, in microseconds since 1970."""
+    """Convert a timestamp from a response to microseconds since 1970."""
     return (time - _EPOCH) // _MICROSECOND
 
 
@@ -229,7 +229,7 @@ def _stored(content_type: str) -> str | None:
 
 
 def event_fields(event: Event) -> dict[str, Any]:
-    """An event as commands print it. Unlike in an answer, CBOR is decoded and `clock_time` is always present."""
+    """An event as commands print it. Unlike in a response, CBOR is decoded and `clock_time` is always present."""
     return {
         "stream_id": event.stream_id,
         "version": event.version,

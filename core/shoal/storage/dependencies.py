@@ -14,10 +14,10 @@ from shoal.system.hardware import read_serials
 
 
 class Workers(Protocol):
-    """Makes the threads a node runs on; tests give one that runs everything in place."""
+    """Creates a node's worker threads. Tests pass a factory whose workers run jobs inline."""
 
     def __call__(self, name: str, threads: int) -> Worker:
-        """A worker of that many threads."""
+        """Return a worker with the given number of threads."""
 
 
 class Dependencies:

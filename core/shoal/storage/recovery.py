@@ -6,8 +6,8 @@ reserve                   blocks kept for when the disk is full
 journal/0000000000000001.seg ...  spare
 db/CURRENT                name of the generation in use
 db/g1/catalog.db  main-2.db ...   (a store's own `data_dir` holds its file instead)
-db/g2/                    a generation that a raft_snapshot is bringing
-db/INSTALL                what is left to do to put it in the other's place
+db/g2/                    a generation that is being received as a Raft snapshot
+db/INSTALL                intent record for switching to that generation
 db/quarantine-1/          a damaged generation, kept for inspection
 """
 
@@ -64,7 +64,7 @@ class Lock:
         except OSError as error:
             raise ConfigError(
                 "data_dir",
-                f"{data_dir} cannot be used: {error.strerror}; choose another --data-dir, or mend its permissions",
+                f"{data_dir} cannot be used: {error.strerror}; choose another --data-dir, or fix its permissions",
             ) from error
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -79,12 +79,12 @@ class Lock:
         own(self)
 
     def close(self) -> None:
-        """Give the directory up, also where a process that was started meanwhile still has the file open."""
+        """Release the lock, even if a child process still has the file open."""
         fcntl.flock(self._fd, fcntl.LOCK_UN)
         self._let_go()
 
     def inherited(self) -> None:
-        """See shoal.base.processes. A child with the file open would keep the lock after this process was killed."""
+        """Close the file in a forked child, which would otherwise keep the lock after its parent was killed."""
         if self._fd >= 0:
             self._let_go()
 
@@ -107,7 +107,7 @@ class Opened(msgspec.Struct):
     witness: bool = False
     rebuilding: bool = False
     last_event_us: int = 0
-    """When the last event happened, as far as is known; 0 without any."""
+    """The best known time of the last event, or 0 if there are no events."""
 
     @property
     def applied(self) -> int | None:
@@ -118,7 +118,7 @@ class Opened(msgspec.Struct):
 def recover(config: Config, means: Dependencies, places: Places, reserve: Reserve) -> Opened:
     """Open a node's data directory, releasing the reserve if the disk is too full otherwise.
 
-    Raises as `open_storage`, and DiskFull.
+    Raises the errors of `open_storage`, and DiskFull.
     """
     storage = config.storage
     attempt = partial(
@@ -166,7 +166,7 @@ def open_storage(
     store_directory: Callable[[str], Path | None] = lambda _: None,
     other_directories: Sequence[Path] = (),
 ) -> Opened:
-    """Recover everything in `data_dir`. Raises StorageError and its children, each naming what to do."""
+    """Recover everything in `data_dir`. Raises StorageError or a subclass, with a message that says what to do."""
     notes: list[str] = []
     places = Places(data_dir, store_directory, other_directories)
     install = pending_install(files, places)
@@ -185,18 +185,20 @@ def open_storage(
     if (directory / DIVERGED).exists():
         _set_aside(files, places, generation)
         notes.append(
-            f"{directory} was not what the leader had; it was set aside, and comes anew from the leader"
+            f"{directory} differed from the leader's data; it was set aside and is copied again from the leader"
         )
     witness = _is_witness(journal)
     if witness:  # any databases date from before the node learned that it is a witness
         _remove_databases(files, [directory, *places.others(generation)])
     try:
-        _remove_cut_copy(files, places, generation, journal)  # first: it may have taken the last of the room
+        # First, because the copy may have filled the disk.
+        _remove_cut_copy(files, places, generation, journal)
         understood(journal.configuration.feature_level)
         if install is not None:
             complete(files, places, journal, install)
-            notes.append(f"a raft_snapshot up to entry {install.index} was being installed; that is done now")
-        rebuilding = (places.root / HOLLOW).exists()  # not before: a copy that is complete now makes it whole
+            notes.append(f"the interrupted install of a Raft snapshot up to entry {install.index} was completed")
+        # Check only now, because the install above may have finished the rebuild.
+        rebuilding = (places.root / HOLLOW).exists()
         engine = open_databases(files, journal, places, generation, settings, bare=witness or rebuilding)
     except DatabaseCorrupt as error:
         rebuilding = journal.first_index != 1
@@ -207,14 +209,14 @@ def open_storage(
             _quarantine_all(files, places, generation)
         elif _others_have_all(journal):
             notes.append(
-                f"the database was damaged ({error.detail}); it was set aside, and comes anew from the leader"
+                f"the database was damaged ({error.detail}); it was set aside and is copied again from the leader"
             )
             _set_aside(files, places, generation)
         else:
             journal.close()
             raise DatabaseCorrupt(
                 f"{error.detail}. The journal no longer holds everything, so it cannot be rebuilt: "
-                "restore the data directory from a backup, or remove this board and add it again"
+                "restore the data directory from a backup, or remove this node and add it again"
             ) from error
         engine = open_databases(files, journal, places, generation, settings, bare=rebuilding)
     except BaseException:
@@ -226,7 +228,7 @@ def open_storage(
 
 
 def _remove_cut_copy(files: Files, places: Places, generation: str, journal: Journal) -> None:
-    """Remove a local copy that was interrupted by a shutdown. A transfer from another board is resumed instead."""
+    """Remove a local copy that was interrupted by a shutdown. A transfer from another node is resumed instead."""
     later = next_generation(generation)
     directory = places.directory(later)
     if _is_alone(journal) or not (directory / CATALOG).exists():
@@ -235,13 +237,13 @@ def _remove_cut_copy(files: Files, places: Places, generation: str, journal: Jou
 
 
 def _notes_of_level(journal: Journal, engine: Engine) -> list[str]:
-    """What to say of data that is not at the latest feature level."""
+    """Return the messages for the operator if the data is not at the latest feature level."""
     level = journal.configuration.feature_level
     if level == LATEST_LEVEL or journal.last_index == 0:
         return []
     if engine.file_level > level:  # the files are marked before the level is proposed
         back = "the confirmation of the last update was interrupted, and the release before this one can no longer"
-        return [f"{back} open the data of this board: run `shoal cluster confirm` again"]
+        return [f"{back} open the data of this node: run `shoal cluster confirm` again"]
     back = f"the data is at feature level {level}, so the release before this one can open it again"
     return [f"{back}; when the update has proved itself, confirm it with `shoal cluster confirm`"]
 
@@ -267,9 +269,9 @@ def _remove_databases(files: Files, directories: Sequence[Path]) -> None:
 def open_databases(
     files: Files, journal: Journal, places: Places, generation: str, settings: Settings, *, bare: bool
 ) -> Engine:
-    """Open a generation and apply what the journal has beyond it. Raises StorageError.
+    """Open a generation and replay the journal entries that it lacks. Raises StorageError.
 
-    `bare`: nothing is applied, whatever is in the journal.
+    With `bare`, the journal is not replayed.
     """
     directory = places.directory(generation)
     suspect = (directory / SUSPECT).exists()
@@ -282,14 +284,15 @@ def open_databases(
             remove_strays(files, engine, places.others(generation))
     except BaseException as error:
         engine.close()
-        if is_corrupt(error) or isinstance(error, apsw.ConstraintError):  # it holds what it says it does not
+        # A constraint error means that the database holds rows from after its recorded last entry.
+        if is_corrupt(error) or isinstance(error, apsw.ConstraintError):
             raise DatabaseCorrupt(f"{directory}: {error}") from error
         raise
     return engine
 
 
 def _catch_up(journal: Journal, engine: Engine, directory: Path, *, suspect: bool) -> None:
-    """Check the databases, and apply what the journal has beyond them."""
+    """Check the databases, and replay the journal entries that they lack."""
     engine.quick_check(everything=suspect)
     (directory / SUSPECT).unlink(missing_ok=True)
     if engine.newest_applied > journal.last_index:
@@ -303,7 +306,7 @@ def _catch_up(journal: Journal, engine: Engine, directory: Path, *, suspect: boo
             f"{engine.oldest_applied}; restore the data directory as a whole"
         )
     through = _committed(journal, engine)
-    # First, since the replay may be interrupted, and an earlier release must not go on with it by its own rules.
+    # Mark the files first, so that an earlier release cannot continue an interrupted replay by its own rules.
     engine.raise_file_level(level_at(journal.configurations, through))
     records = journal.read(engine.oldest_applied)
     level = level_at(journal.configurations, engine.oldest_applied)
@@ -312,7 +315,7 @@ def _catch_up(journal: Journal, engine: Engine, directory: Path, *, suspect: boo
 
 
 def _committed(journal: Journal, engine: Engine) -> int:
-    """The last entry known to be committed: the last in a database or, on a single board, in the journal.
+    """The last entry known to be committed: the last in a database or, on a single node, in the journal.
 
     In a cluster, later entries wait until the leader reports them as committed.
     """
@@ -320,13 +323,13 @@ def _committed(journal: Journal, engine: Engine) -> int:
 
 
 def _is_alone(journal: Journal) -> bool:
-    """Whether this board is the only one that votes."""
+    """Whether this node is the only voter."""
     voters = [(m.node_id, m.incarnation) for m in journal.configuration.members if m.voter]
     return voters == [(journal.identity.node_id, journal.identity.incarnation)]
 
 
 def _set_aside(files: Files, places: Places, generation: str) -> None:
-    """Quarantine diverged databases, after recording that the board has none until a copy is installed."""
+    """Quarantine diverged databases, after recording that the node has none until a copy is installed."""
     write_whole(files, places.root / HOLLOW, b"")
     _quarantine_all(files, places, generation)
 
@@ -337,7 +340,7 @@ def _quarantine_all(files: Files, places: Places, generation: str) -> None:
 
 
 def _quarantine(files: Files, directory: Path) -> None:
-    """Set a directory of databases aside beside itself, and make an empty one in its place."""
+    """Rename a database directory to `quarantine-<n>`, and create an empty one in its place."""
     root = directory.parent
     taken = files.names(root)
     number = next(n for n in range(1, len(taken) + 2) if f"quarantine-{n}" not in taken)
@@ -362,10 +365,10 @@ def explained(error: BaseException, directory: Path) -> BaseException:
     if isinstance(error, ShoalError | OSError):
         return error
     if is_disk_full(error):
-        return DiskFull("the disk is full, and no reserve is left to give: free some space, then start again")
+        return DiskFull("the disk is full, and the reserve is used up: free some space, then start again")
     if is_corrupt(error):
         return DatabaseCorrupt(f"{directory}: {error}. Restart the node: it rebuilds the file if it can")
     if isinstance(error, apsw.Error):
         return StorageError(f"{directory}: {error}")
-    _log.critical("a defect in shoal ends the node; please report it with this", exc_info=error)
+    _log.critical("a defect in shoal stops the node; please report it with this traceback", exc_info=error)
     return StorageError(f"a defect in shoal ended the node, please report it with its log: {error!r}")

@@ -55,7 +55,7 @@ def verify(data_dir: Path, *, progress: Progress = _nobody) -> Verification:
             _verify_journal(data_dir / "journal", _applied(directory, stores), found)
         else:
             found.notes.append(
-                "a raft_snapshot was being installed: the next start finishes that, verify it then"
+                "a Raft snapshot was being installed: start the node to finish that, then verify again"
             )
         for name, created_index in stores:
             path = directory / f"{name}-{created_index}.db"
@@ -72,7 +72,7 @@ def verify(data_dir: Path, *, progress: Progress = _nobody) -> Verification:
 
 
 def _verify_catalogue(path: Path, found: Verification) -> list[tuple[str, int]]:
-    """The stores and the entries that created them, verified."""
+    """Verify the catalogue. Returns the name and the creating entry of each store."""
     try:
         connection = open_connection(path, cache_bytes=64 * 1024, read_only=True)
         with closing(connection):
@@ -83,7 +83,7 @@ def _verify_catalogue(path: Path, found: Verification) -> list[tuple[str, int]]:
             )
             kept = connection.execute("SELECT value FROM meta WHERE key=?", (STORES_DIGEST,)).fetchone()
             if kept is not None and kept[0] != row_digest(stores):
-                found.add("the catalogue", "the stores in it are not those that were made")
+                found.add("the catalogue", "the list of stores does not match its digest")
             return stores
     except (*_UNREADABLE, ValueError, TypeError) as error:  # a damaged value is no longer a number
         found.add(str(path), f"it cannot be read: {error}")
@@ -91,7 +91,7 @@ def _verify_catalogue(path: Path, found: Verification) -> list[tuple[str, int]]:
 
 
 def _applied(directory: Path, stores: list[tuple[str, int]]) -> list[int]:
-    """The last entry each database has, as far as it can be read."""
+    """Return the last applied entry of each readable database."""
     applied = []
     for path, begins_after in (
         (directory / CATALOG, 0),
@@ -117,8 +117,8 @@ def verify_file(
 ) -> None:
     """Verify one store's file on a connection of its own, adding to `found`.
 
-    While a node is `running`, SQLite checks its own pages in small files only: it is one long read, which would
-    keep the WAL from being cut.
+    While the node is `running`, SQLite's integrity check runs only on small files, because such a long read would
+    prevent WAL truncation.
     """
     try:
         connection = open_connection(path, cache_bytes=8 * 1024 * 1024, vfs=vfs, read_only=True)
@@ -139,7 +139,7 @@ def verify_file(
 
 
 def _verify_journal(directory: Path, applied: list[int], found: Verification) -> None:
-    """Each segment, that each follows the one before, and that together they go with the databases."""
+    """Verify each segment, the links between segments, and that the journal's range matches the databases."""
     files = RealFiles()
     names = [name for name in files.names(directory) if name.endswith(SUFFIX)] if directory.exists() else []
     known = len(found.problems)
@@ -173,10 +173,10 @@ def _verify_journal(directory: Path, applied: list[int], found: Verification) ->
 def _tell_of_the_end(path: Path, read: Scan, found: Verification) -> None:
     missing = read.head.size - path.stat().st_size
     if missing > 0:
-        found.add(str(path), f"it is {missing:,} bytes shorter than it was made: something cut it")
+        found.add(str(path), f"it is {missing:,} bytes shorter than when it was created: it was truncated")
     if read.torn:
         found.notes.append(
-            f"{path}: its last record, at byte {read.end}, was not written whole; the next start cuts it off"
+            f"{path}: its last record, at byte {read.end}, is incomplete; the next start cuts it off"
         )
 
 

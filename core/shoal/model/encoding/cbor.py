@@ -1,10 +1,12 @@
 """A strict reader of CBOR, which accepts byte strings and what has an equivalent in JSON.
 
-cbor2 cannot do this: it turns tags into dates and shared references before they can be refused, takes the last of two
-equal keys, and has no limit of depth. Refused are tags other than those of large integers and decimals, undefined and
-other simple values, infinities and NaN, keys that are not text, repeated keys, indefinite lengths, and bytes after the
-item. Integers and lengths need not be in their shortest form. A declared length is compared with the remaining bytes
-before memory is allocated for it.
+cbor2 is not used, because it cannot limit the number of maps and arrays while it decodes: a few megabytes of empty
+arrays would exhaust the memory of a board before they could be counted. It also interprets every tag that it knows,
+such as dates and shared references, unless each one is overridden.
+
+This reader refuses tags other than those of large integers and decimals, undefined and other simple values, infinities
+and NaN, keys that are not text, repeated keys, indefinite lengths, and bytes after the item. Integers and lengths need
+not be in their shortest form. A declared length is compared with the remaining bytes before memory is allocated for it.
 """
 
 from __future__ import annotations
@@ -33,13 +35,13 @@ _PAIR = 0x82
 _GREATEST_EXPONENT = 1_000_000_000
 _SMALL = bytes(range(24))
 _MANY, _MOST = 16, 64 * 1024
-"""After how many small numbers in a row the reader looks for more of them at once, and how far ahead at most."""
+"""The number of consecutive small integers that starts a bulk read, and the largest size of such a read."""
 _LITERALS = {20: False, 21: True, 22: None}
 _FLOATS = {25: (">e", 2), 26: (">f", 4), 27: (">d", 8)}
 
 
 class _Refused(ValueError):
-    """The bytes are not what `decode_cbor` accepts. The text says why."""
+    """The bytes are not accepted by `decode_cbor`. The message gives the reason."""
 
 
 def decode_cbor(raw: bytes, limits: Limits, pointer: str = "") -> Any:
@@ -49,7 +51,7 @@ def decode_cbor(raw: bytes, limits: Limits, pointer: str = "") -> Any:
         value = reader.item(limits.depth)
         if reader.at == len(raw):
             return value
-        reason = "bytes behind the item"
+        reason = "bytes after the item"
     except _Refused as error:
         reason = str(error)
     except IndexError:
@@ -112,9 +114,9 @@ class _Reader:
         if tag == _DECIMAL:
             return self._decimal()
         if tag not in (_POSITIVE, _NEGATIVE):
-            raise _Refused(f"tag {tag}: of all tags only those of large integers and decimals are taken")
+            raise _Refused(f"tag {tag}: only the tags of large integers and decimals are accepted")
         if self.raw[self.at] >> 5 != _BYTES:
-            raise _Refused("a large integer that is no byte string")
+            raise _Refused("a large integer that is not a byte string")
         number = int.from_bytes(self.item(0), "big")
         if tag == _NEGATIVE:
             number = -1 - number
@@ -124,11 +126,11 @@ class _Reader:
 
     def _decimal(self) -> Decimal:
         if self.raw[self.at] != _PAIR:
-            raise _Refused("a decimal that is no pair of integers")
+            raise _Refused("a decimal that is not a pair of integers")
         self.at += 1
         exponent, digits = self.item(0), self.item(0)
         if type(exponent) is not int or type(digits) is not int:
-            raise _Refused("a decimal that is no pair of integers")
+            raise _Refused("a decimal that is not a pair of integers")
         if abs(exponent) > _GREATEST_EXPONENT:
             raise _Refused("a decimal whose exponent is out of range")
         number = Decimal(f"{digits}E{exponent}")

@@ -71,9 +71,7 @@ def _canonical(raw: bytes, content_type: str | None, exact: bool) -> _Canonical:
 def _plain(value: Any, exact: bool) -> Any:  # noqa: FBT001 - as above
     if type(value) is Decimal:
         if not exact:
-            raise ValueError(
-                "the first release does not read it, and all that decide together must find the same"
-            )
+            raise ValueError("the first release cannot read decimals, and all nodes must decide alike")
         value = plain_number(value)
         if type(value) is Decimal:
             return msgspec.msgpack.Ext(_EXACT, str(value).encode())

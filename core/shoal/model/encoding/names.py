@@ -52,7 +52,7 @@ def check_tags(value: Any, limits: Limits, pointer: str = "tags") -> None:
             f"{pointer} holds {len(value)} tags, {limits.tags_per_event} are allowed", pointer=pointer
         )
     for index, tag in enumerate(value):
-        if not _is_ascii_name(tag, limits.tag_bytes):  # most tags are, and need no pointer for an error
+        if not _is_ascii_name(tag, limits.tag_bytes):  # the fast path, which avoids building a pointer
             check_text(tag, limits.tag_bytes, f"{pointer}/{index}")
 
 

@@ -31,7 +31,7 @@ _FLAT = _EXACT | {float}
 _CONTAINERS = frozenset({dict, list, tuple})
 _unreadable = re.compile(rb"-[0-9]{%d}" % MAX_DIGITS).search
 """Finds what may be a number that Python writes but the JSON reader refuses."""
-_UNREADABLE = "a number has more digits than can be read again"
+_UNREADABLE = "a number has more digits than can be read back"
 _DICT = frozenset({dict})
 _encode = msgspec.json.Encoder(decimal_format="number").encode
 _encode_lines = msgspec.json.Encoder().encode_lines
@@ -174,7 +174,7 @@ def _encode_rich(value: Any, limits: Limits, pointer: str) -> tuple[bytes, str |
         raise InvalidRequest("nested too deeply", pointer=pointer) from None
     if not plain.binary:
         return _encode_json(value, pointer), None
-    import cbor2  # rarely needed, and it would take memory on an idle board
+    import cbor2  # rarely needed, and it would take memory in an idle node
 
     return cbor2.dumps(value, canonical=True), CBOR
 

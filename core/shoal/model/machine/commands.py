@@ -26,11 +26,11 @@ CODEC_VERSION = 1
 if TYPE_CHECKING:
     EventId = bytes | str
 else:
-    EventId = Any  # msgspec decodes no union of bytes and str by type, but msgpack itself tells them apart
+    EventId = Any  # msgspec cannot decode a union of bytes and str, but msgpack distinguishes them
 
 
 class ProposedEvent(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """An event with checked and encoded payloads: all that is stored of it except for its place and time.
+    """An event with checked and encoded payloads. It has every stored field except version, position and time.
 
     `event_id` is 16 bytes for a UUID in canonical form, else text. `own_id` says that the caller gave the id, so stored
     events must be searched for it. A content type of None means application/json.
@@ -279,7 +279,7 @@ class ResetSubscription(
 class ChangeTokens(
     msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=13
 ):
-    """Add access tokens on all boards, and revoke others by id. From feature level 2 on."""
+    """Add access tokens on all nodes, and revoke others by id. From feature level 2 on."""
 
     made: list[Token]
     revoked: list[str]
@@ -297,7 +297,7 @@ CatalogCommand = CreateStore | DropStore | ChangeTokens
 class ExtendLeases(
     msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=15
 ):
-    """Tell every board which events consumers have extended, for the case that it leads next.
+    """Replicate which events consumers have extended their leases on, so that the next leader knows them.
 
     From feature level 2 on.
     """
@@ -311,7 +311,7 @@ class ExtendLeases(
 class CutStream(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=16):
     """Remove the events of a stream before a version. The event of that version stays. From feature level 2 on.
 
-    `removed` tells conditions what the removed events may have matched. The proposer computes it from the events.
+    `removed` describes the removed events for append conditions. The proposer computes it from the events.
     """
 
     store: str
@@ -323,7 +323,7 @@ class CutStream(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 class CorrectTimes(
     msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=17
 ):
-    """Correct when the events in a range of positions happened, or take the correction with the id `back` away.
+    """Correct the times of the events in a range of positions, or undo the correction whose id is `back`.
 
     From feature level 2 on.
     """
@@ -386,7 +386,7 @@ Command = (
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Says that the command at index `place` of an entry came from another node, where it has this number."""
+    """Identifies a forwarded command: its index `place` in the entry, the sending node, and its `number` there."""
 
     place: int
     node_id: str
@@ -405,8 +405,8 @@ class StateDigest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 class Proposal(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """One entry: commands in order, and two times of the leader in microseconds (shoal.model.time.event_time).
 
-    `clock_us` orders events, `reading_us` says what time it is as far as is known. The first release put its unchecked
-    clock into `reading_us`. `origins` names the commands that other nodes passed on to the leader. `digest` has no
+    `clock_us` orders events, and `reading_us` is the best known wall-clock time. The first release put its unchecked
+    clock into `reading_us`. `origins` identifies the commands that other nodes forwarded to the leader. `digest` has no
     influence on decisions.
     """
 

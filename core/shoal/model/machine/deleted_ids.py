@@ -1,7 +1,7 @@
 """How long the ids of removed events are remembered, so that a late retry does not store the events again.
 
-All boards must forget an id at the same log entry. So the limits use the event time and a count of ids, which are the
-same on every board. Neither ever decreases, so a forgotten id can be removed from the database.
+All nodes must forget an id at the same log entry. So the limits use the event time and a count of ids, which are the
+same on every node. Neither ever decreases, so a forgotten id can be removed from the database.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ KNOWN_IDS: Final = 500_000
 class Deletion(msgspec.Struct, frozen=True, gc=False):
     """The last soft delete of a stream, or the last removal of its beginning.
 
-    `total` is the number of ids that removed events of the whole store had left until then, including those of this
-    deletion. An id that is still remembered at a second deletion of its stream counts twice. `known_from` is the
-    version of the first event whose id was remembered then.
+    `total` is the store's running count of remembered ids, including those of this deletion. An id that is still
+    remembered when its stream is deleted again counts twice. `known_from` is the version of the first event whose id
+    was remembered at the time of the deletion.
 
     The other fields are set if only the beginning was removed. `life_from` is the first version after the last delete
     of the stream. `uncounted` is the total before the first remembered id was counted. The ids may have been added in

@@ -15,7 +15,7 @@ from shoal.types import Appended, AppendedMany
 def duplicate_of(
     writes: list[Write], stored: list[StoredIds], actual_of: Callable[[str], int], level: int
 ) -> AppendedMany | None:
-    """The first answer again if all events are stored, or None if none is. Raises EventIdReused in all other cases.
+    """Return the original result if all events are stored, or None if none is. Otherwise raises EventIdReused.
 
     `actual_of` returns the version of a stream that users see.
     """
@@ -49,7 +49,7 @@ def _nothing_written(write: Write, actual: int, position: int) -> Appended:
 
 
 def _same_again(write: Write, found: StoredIds, level: int) -> Appended:
-    """The first answer again, if the stored events follow each other and are equal. Raises EventIdReused."""
+    """Return the original result if the stored events are consecutive and equal. Otherwise raises EventIdReused."""
     first = found[0]
     exact = level >= DIGITS_COMPARED
     for offset, (event, stored) in enumerate(zip(write.events, found, strict=True)):

@@ -21,28 +21,28 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
     2: (
         (
             "An append that repeats the event id of a deleted event is refused with event-deleted. Before, it was "
-            "answered as a duplicate, and nothing was stored."
+            "treated as a duplicate, and nothing was stored."
         ),
         (
-            "The boards of a cluster share their access tokens: what one has, all have, and what is revoked on one, no "
-            "board lets in. Before, each board had its own."
+            "The nodes of a cluster share their access tokens: a token that is created or revoked on one node is "
+            "created or revoked on all. Before, each node had its own tokens."
         ),
-        "An append with reuse_ids stores deleted events anew.",
+        "An append with reuse_ids can store deleted events again.",
         "The events of a deleted stream are removed from the disk. Their ids are kept for 30 days.",
-        "event-id-reused names the event that is there, when others of the append are not.",
+        "If only some events of an append are already stored, event-id-reused names one of the stored events.",
         (
-            "Two events of one id are different when their numbers differ only in digits that a double does not hold: "
-            "the second is refused with event-id-reused. Before, it counted as a duplicate, and was not stored."
+            "Two events with the same id differ even if their numbers differ only beyond double precision, so the "
+            "second is refused with event-id-reused. Before, it counted as a duplicate and was not stored."
         ),
-        "A subscription's selector keeps all digits of its numbers, and is compared with all of them.",
+        "A subscription's selector stores and compares numbers at full precision.",
         (
-            "A cluster remembers which events consumers have extended: they keep them when another board leads. "
-            "Before, it could deliver these at once to somebody else."
+            "A lease that a consumer has extended survives a change of leader. Before, the new leader could deliver "
+            "the event to another consumer immediately."
         ),
-        "The beginning of a stream can be removed: once (`shoal scavenge`), or by itself (`shoal retention`).",
-        "`shoal cluster time` can correct when events happened whose clock was wrong.",
-        "An event may say itself when it happened (`occurred_at`), such as one that is imported.",
-        "Reads with `since` and `until` find their events without looking at all of them.",
+        "Old events of a stream can be removed on demand (`shoal scavenge`) or automatically (`shoal retention`).",
+        "`shoal cluster time` can correct the times of events that were recorded while a clock was wrong.",
+        "An event can carry its own timestamp (`occurred_at`), for example when it is imported.",
+        "Reads with `since` and `until` use a time index instead of scanning all events.",
         "Microcontrollers can be registered and send their events (`shoal mp`).",
     ),
     3: (
@@ -64,10 +64,10 @@ OWN_TIMES: Final = 2
 """From this level on, an event can have an `occurred_at`."""
 
 EXTENSIONS_SHARED: Final = 2
-"""From this level on, the leader tells the other boards which events consumers have extended."""
+"""From this level on, the leader replicates lease extensions to the other nodes."""
 
 DELETED_IDS_REFUSED: Final = 2
-"""From this level on, an append with the id of a deleted event is refused; before, it was answered as a duplicate."""
+"""From this level on, an append with the id of a deleted event is refused; before, it was treated as a duplicate."""
 
 DIGITS_COMPARED: Final = 2
 """From this level on, two events differ if their numbers differ in digits that a double does not hold."""

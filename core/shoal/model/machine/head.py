@@ -24,7 +24,7 @@ class Head(msgspec.Struct, frozen=True, gc=False):
     deletion: Deletion | None = None
 
     @property
-    def live(self) -> bool:
+    Whether the stream has readable events.
         """Whether it has events that can be read."""
         return self.visible_from <= self.version and not self.tombstoned
 
@@ -46,7 +46,7 @@ class Head(msgspec.Struct, frozen=True, gc=False):
 
 
 def heads_in_turn(writes: Iterable[Write], heads: Iterable[Head | None]) -> Iterator[Head]:
-    """The head that each write finds if a stream is written several times. `heads` are those before all writes."""
+    """Yield the head before each write, where a stream may be written repeatedly. `heads` are the initial heads."""
     moved: dict[str, Head] = {}
     for write, before in zip(writes, heads, strict=True):
         head = moved.get(write.stream_id) or before or Head(NO_STREAM)

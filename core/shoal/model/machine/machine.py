@@ -1,8 +1,8 @@
 """The deterministic state machine of a store: it decides a command from the command itself and the stored state.
 
 Nothing here reads a clock, a file or a random number, so the same entries in the same order give the same decisions on
-every member and after every restart. What a decision needs to know about the store, it asks a `View`. The caller reads
-that data while the entry is being made durable.
+every member and after every restart. A decision reads the stored state through a `View`. The caller fetches that data
+while the entry is being made durable.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ from shoal.types import (
 
 
 class View(Protocol):
-    """What a decision may ask about the store, as it is after the previous command."""
+    """The stored state that a decision can read, as of the previous command."""
 
     def head(self, stream_id: str) -> Head | None:
         """The stream, or None if it never existed."""
@@ -88,7 +88,7 @@ class View(Protocol):
 
 
 class StoreState(msgspec.Struct):
-    """The replicated state of a store: last position, last event time, and how many ids deleted events have left.
+    """The replicated state of a store: its last position, last event time, and running count of deleted ids.
 
     It also holds the corrections of event times and the retention policies, which no decision about events depends on.
     """
@@ -199,7 +199,7 @@ def simple_changes(changes: Iterable[Change]) -> Iterator[Change]:
 
 
 class Decision(msgspec.Struct, frozen=True, gc=False):
-    """The change that an accepted command makes in the store, or None, and the answer to its caller."""
+    """The change that an accepted command makes in the store, or None, and the result for its caller."""
 
     change: Change | None
     result: AppendedMany | SubscriptionResult | None
@@ -219,7 +219,7 @@ def decide(
 ) -> Decision:
     """Decide one command, and update `state` if it is accepted. Raises ShoalError if it is refused.
 
-    `level` is the feature level that was in force at the command's entry. The entry is decided by its rules for ever.
+    `level` is the feature level that was active at the command's entry. Its rules apply on every replay too.
     """
     if isinstance(command, AppendAndSave):
         return _append_and_save(state, view, command, clock_us, reading_us)
@@ -282,7 +282,7 @@ def _append(
             duplicate = duplicate_of(writes, stored, lambda stream_id: _actual(view.head(stream_id)), level)
         if duplicate is not None:
             return Decision(None, duplicate)
-    for write, head in zip(writes, heads):  # noqa: B905 - made together, and `strict` costs
+    for write, head in zip(writes, heads):  # noqa: B905 - equal lengths; `strict` is slow
         if write.expected_version != ANY_VERSION:
             _check_version(write, head)
     if command.condition is not None:
@@ -328,7 +328,7 @@ def _record(
     results: list[Appended] = []
     position = state.position
     time_us = happened_us(reading_us, epoch_us)
-    for write, head in zip(writes, heads):  # noqa: B905 - made together, and `strict` costs
+    for write, head in zip(writes, heads):  # noqa: B905 - equal lengths; `strict` is slow
         stream_id = write.stream_id
         if not write.events:
             actual = NO_STREAM if head is None else head.actual
@@ -395,9 +395,9 @@ def _free_deleted_ids(
 ) -> list[tuple[str, bytes | str]]:
     """Remove the ids that may be used again from `stored`, and return them. Raises EventDeleted for one that may not.
 
-    A repeated event that was deleted is no duplicate, because the caller would not find it; and storing it again could
-    undo the delete because of a late retry. So its id is refused until it is forgotten, unless the caller names the
-    last deletion of the stream in `reuse_ids`.
+    A repeat of a deleted event is not a duplicate, because the caller could not read the event. Storing it again would
+    let a late retry undo the delete. Its id is therefore refused until it expires, unless the caller names the stream's
+    last deletion in `reuse_ids`.
 
     Ids of events that were removed from the beginning of a stream stay in `stored`: repeating these is an ordinary
     duplicate.
@@ -485,9 +485,9 @@ def _cut(state: StoreState, view: View, command: CutStream, clock_us: int) -> De
 def _save_snapshot(state: StoreState, view: View, command: SaveSnapshot, clock_us: int) -> Decision:
     """Decide whether a snapshot is kept.
 
-    It may be of a stream or version that does not exist yet, but not of a deleted one.
+    The snapshot may be of a stream or version that does not exist yet, but not of a deleted one.
 
-    It gets the time of the store, which all later events exceed. So it can always be told whether the event at its
+    It gets the store's current time, which all later events exceed. The times therefore show whether the event at its
     version was stored before the snapshot.
     """
     head = view.head(command.stream_id)

@@ -157,18 +157,18 @@ def _prepare_alike(
     encoded = encode_flat([event.data for event in plain])
     if encoded is None or max(map(len, encoded), default=0) > limits.event_bytes:
         return None
-    checked_type: object = encoded  # a value that is no event's type
+    checked_type: object = encoded  # a sentinel that cannot be an event type
     try:
         for event in plain:
             if event.event_type is not checked_type:
                 check_event_type(event.event_type, limits)
                 checked_type = event.event_type
     except InvalidRequest:
-        return None  # `prepare` will find the event again, and say what is wrong with it
+        return None  # `prepare` will report the invalid event
     new_ids = ids.take(len(events))
     return [
         ProposedEvent(new_id, False, event.event_type, data)  # noqa: FBT003
-        for new_id, event, data in zip(new_ids, plain, encoded)  # noqa: B905 - made together, and `strict` costs
+        for new_id, event, data in zip(new_ids, plain, encoded)  # noqa: B905 - equal lengths; `strict` is slow
     ]
 
 

@@ -26,7 +26,7 @@ class Removed(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
     tags: dict[str, int] = {}
 
     def last_of(self, kind: Kind, name: str) -> int:
-        """Has the meaning of LastOf."""
+        """Return the last removed position for an event type, a tag or any event, or 0."""
         if kind == "any":
             return self.position
         return (self.types if kind == "type" else self.tags).get(name, 0)

@@ -15,7 +15,7 @@ from shoal.types import MAX_VERSION, Limits, RetentionPlan, RetentionPolicy, Sna
 MOST: Final = 100
 """The highest number of policies in one store."""
 KEPT_AFTER_SNAPSHOT: Final = 10_000
-"""How many events may follow a snapshot that still keeps them. One that nobody renews must not fill the disk."""
+"""A snapshot protects at most this many later events from removal, so that a stale snapshot cannot fill the disk."""
 
 _LIMITS: Final = ("max_age_ms", "max_count", "max_bytes")
 
@@ -64,7 +64,7 @@ def with_conflicts(plan: RetentionPlan, policies: Sequence[RetentionPolicy]) -> 
 
 
 def end_behind_snapshot(latest: Snapshot | None, first: int, end: int, last: int) -> int:
-    """The first version to keep of those from `first` to `last`, if age or count would remove all before `end`.
+    """Return the first version to keep in a stream of versions `first` to `last`, if the limits would keep from `end`.
 
     The events after a recent snapshot stay, because the stream could never be aggregated again without them.
     """

@@ -1,7 +1,7 @@
-"""The access tokens that all boards of a cluster share, as replicated state.
+"""The access tokens that all nodes of a cluster share, as replicated state.
 
-Every board also writes them to its own `tokens.json` and checks callers by that file alone, so access does not depend
-on a leader. This module has the shared state, and the rules for merging it with the file of a board.
+Every node also writes them to its own `tokens.json` and checks callers by that file alone, so access does not depend
+on a leader. This module has the shared state, and the rules for merging it with the file of a node.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from shoal.security.token_record import TokenRecord
 from shoal.security.tokens import Shared, Token
 
 SHARED_SINCE: Final = 2
-"""From this feature level on, boards share their tokens. Before, each board has its own."""
+"""From this feature level on, nodes share their tokens. At earlier levels, each node has its own."""
 TOKENS_BYTES_MAX: Final = 256 * 1024
-"""The limit for all shared tokens together, which is about a thousand. All boards must use the same limit."""
+"""The limit for all shared tokens together, which is about a thousand. All nodes must use the same limit."""
 REVOKED_MAX: Final = 2_048
-"""How many revoked tokens are remembered. All boards must use the same limit."""
+"""How many revoked tokens are remembered. All nodes must use the same limit."""
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -28,7 +28,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 class SharedTokens(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The shared tokens after entry `index`, or 0 if there was no change yet.
 
-    `revoked` has the ids of tokens that must never be valid again, the latest last. A board that was offline may still
+    `revoked` has the ids of tokens that must never be valid again, the latest last. A node that was offline may still
     have them.
     """
 
@@ -70,9 +70,9 @@ def fitting(tokens: Collection[Token], new: Sequence[Token]) -> list[Token]:
 def merge(
     held: Sequence[Token] | None, before: TokenRecord, shared: SharedTokens, waits_for: tuple[str, ...] = ()
 ) -> Shared:
-    """Merge the token file of a board with the shared state. `held` is what the file has now, None if there is no file.
+    """Merge the token file of a node with the shared state. `held` is what the file has now, None if there is no file.
 
-    A token that was in the file `before` and is missing now was revoked on this board. If the whole file is missing,
+    A token that was in the file `before` and is missing now was revoked on this node. If the whole file is missing,
     that revokes nothing, except for changes that the cluster did not know yet.
     """
     here = {token.id for token in held or ()}

@@ -32,5 +32,5 @@ def proposed_bytes(event: ProposedEvent) -> int:
 
 
 def entry_bytes(writes: Sequence[Write]) -> int:
-    """The exact size of an append in the journal and between boards. This is slow, so use it for large appends only."""
+    """The exact size of an append in the journal and between nodes. This is slow, so use it for large appends only."""
     return len(encode(Proposal(0, 0, [Append("", list(writes))])))

@@ -1,4 +1,4 @@
-"""Event ids that a store holds, and digests that tell whether two events with the same id are equal."""
+"""Event ids that a store holds, and digests that show whether two events with the same id are equal."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Folding events into a state, with the rules of the reference's aggregator.
+"""Folds the data of events into a state.
 
 A field of an event is added to the state if it is a `Sum`, and replaces the value there if it is an `Overwrite` or has
 no tag. Folding keeps the tags, so that more events can be folded into the result; `finalize` removes them. States and
@@ -69,8 +69,8 @@ def aggregate(
 ) -> dict[str, Any]:
     """Fold `events` into the snapshot's data, and remove the tags if `finalize` is true.
 
-    `initial_state` is used only without a snapshot. A snapshot whose data is no mapping counts as an empty state. For
-    `exact` see `foldl`. The options may also be given in the mapping `options`, as in the reference.
+    `initial_state` is used only without a snapshot. A snapshot whose data is not a mapping counts as an empty state.
+    `exact` is described in `foldl`. The keyword arguments may also be given in the mapping `options`.
     """
     if options:
         return aggregate(
@@ -91,7 +91,7 @@ _finalize = finalize  # `aggregate` has a parameter of that name
 def _added(state: Mapping[str, Any], name: str, new: Sum, *, exact: bool) -> Sum:
     current = state.get(name)
     if type(current) is Sum and type(current.value) is int and type(new.value) is int:
-        # A fast path: the code below gives the same in three times the time.
+        # A fast path: the general code below gives the same result but takes three times as long.
         return Sum(current.value + new.value)
     if not is_number(new.value):
         return new

@@ -10,7 +10,7 @@ def check_reached(position: int, head: int, pointer: str) -> None:
     if position > head:
         raise InvalidRequest(
             f"position {position} is after the store's last one, {head}. If it was given by this store, the store has "
-            "been restored to an earlier state since: read again from the beginning, or from what you know",
+            "been restored to an earlier state since: read again from the beginning, or from a known position",
             pointer=pointer,
             head=head,
         )

@@ -99,7 +99,7 @@ def _of_types(item: QueryItem, types: tuple[str, ...]) -> QueryItem | None:
 def check_query(query: Any, limits: Limits, pointer: str = "query") -> Query:
     """Check a query. Returns it with tuples in place of lists, and without repeated items.
 
-    Raises InvalidRequest if it is no Query, has no items or too many, or has a type or tag that no event can have.
+    Raises InvalidRequest if it is not a Query, has no items or too many, or has a type or tag that no event can have.
     """
     if not isinstance(query, Query):
         raise InvalidRequest(f"{pointer} must be a Query, not {type(query).__name__}", pointer=pointer)

@@ -18,7 +18,7 @@ def spread(ranges: Sequence[range], weights: Sequence[int], count: int) -> list[
     for keys, weight in zip(ranges, weights, strict=True):
         share = min(len(keys), -(-count * weight // total))
         for part in range(share):
-            # With a fixed step, a sample of boards that append in turn could consist of one board only.
+            # With a fixed step, a sample of devices that append in turn could consist of one device only.
             offset = len(found) * _GOLDEN_RATIO % 1
             found.append(keys[int((part + offset) * len(keys) / share)])
     return found

@@ -41,7 +41,7 @@ class Fields(NamedTuple):
 
 
 class SeriesQuery(NamedTuple):
-    """Asks for at most `points` intervals. At least one of `event_type` and `stream_id` is given."""
+    """A request for a series of at most `points` intervals. At least one of `event_type` and `stream_id` is given."""
 
     event_type: str | None
     stream_id: str | None
@@ -86,9 +86,10 @@ class Summary(NamedTuple):
 
 
 class Series(NamedTuple):
-    """The intervals that have values, by their start and in order. `sampled`: not all events were read.
+    """The intervals that have values, ordered by their start. `sampled` means that not all events were read.
 
-    If there are no points, `events_without_value` were read, and the last of them has numbers in `numeric_fields`.
+    If there are no points, `events_without_value` counts the events read, and `numeric_fields` lists the numeric fields
+    of the last one.
     """
 
     points: dict[int, Summary]
@@ -191,7 +192,7 @@ def number_in(value: Any) -> float | None:
     """The finite number that a value counts as in series and alarms, or None.
 
     True and false are 1 and 0. A string counts if it is a decimal number in ASCII, with optional white space around
-    it. "NaN" and "inf" are no readings, and the comma in "1,500" means different things in different countries.
+    it. "NaN" and "inf" are not readings, and the comma in "1,500" means different things in different countries.
     """
     if isinstance(value, bool):
         return float(value)

@@ -14,8 +14,6 @@ import msgspec
 from shoal.errors import InvalidRequest
 
 CORRECTIONS_MAX: Final = 64
-_CLOCK: Final = 11
-"""The index in a row (shoal.model.rows.Row) of the time that the clocks gave to the event."""
 SHIFT_US_MAX: Final = 100 * 366 * 86_400_000_000
 
 
@@ -39,14 +37,14 @@ def with_correction(known: Corrections, new: Correction, head: int) -> Correctio
         raise InvalidRequest(f"there is another correction {new.id!r}", pointer="/id")
     if not 1 <= new.first <= new.last <= head:
         raise InvalidRequest(
-            f"positions {new.first} to {new.last} are no stretch of events: the last event is at {head}",
+            f"positions {new.first} to {new.last} are not a valid range of events: the last event is at {head}",
             pointer="/from_position",
         )
     if not 0 < abs(new.shift_us) <= SHIFT_US_MAX:
-        raise InvalidRequest("a shift is not zero, and at most 100 years", pointer="/shift_us")
+        raise InvalidRequest("the shift must be nonzero and at most 100 years", pointer="/shift_us")
     if len(known) >= CORRECTIONS_MAX:
         raise InvalidRequest(
-            f"a store has at most {CORRECTIONS_MAX} corrections: take one back that is not needed",
+            f"a store has at most {CORRECTIONS_MAX} corrections: undo one that is not needed",
             limit=CORRECTIONS_MAX,
         )
     return (*known, new)

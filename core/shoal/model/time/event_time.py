@@ -1,16 +1,16 @@
-"""The time of events: the wall clock if it is believable, otherwise the time that has passed since the last event.
+"""The time of events: the wall clock if it is trusted, otherwise the time that has passed since the last event.
 
 A board may start in 1970, in the year of its image, or in 2106, and a clock may be wrong for an hour. So an event has
 two times. `epoch_us` gives the order and never decreases, whatever any clock did. The entry and the event also store
 when the event happened, as far as is known (`reading_us`); this may go back when a clock is corrected.
 
-- A reading is **believed** if it lies between the build date and 20 years after it, and
+- A reading is **trusted** if it lies between the build date and 20 years after it, and
   - its quality is `ntp`; synchronised time replaces every earlier assumption, or
-  - its quality is `rtc`, it is not before the last event, and it agrees within 24 hours with the first believed reading
+  - its quality is `rtc`, it is not before the last event, and it agrees within 24 hours with the first trusted reading
   of this process plus the monotonic time since. So many small jumps cannot add up to more than 24 hours.
 - After any other reading, time advances by the monotonic time that has passed, and by at most one second more in all.
 The second is not granted for each event, because a thousand appends in a second would then gain a thousand seconds.
-- In an empty store there is no last event. An unbelieved reading within the 20 years is used then, because nothing
+- In an empty store there is no last event. An untrusted reading within the 20 years is used then, because nothing
 better is known and it is right in most containers. Otherwise the time is the build date.
 - `epoch_us` does not follow a jump of more than 24 hours ahead within one boot, because it could never come back. It
 does so when synchronised time replaces that of a hardware clock, which without a battery has the time of the last
@@ -59,10 +59,10 @@ def capped_us(time_us: int, arrived_us: int, now_us: int | None, trusted_since_u
 
 
 class Known(NamedTuple):
-    """What `judge` remembers. Offsets are epoch minus monotonic time, in microseconds.
+    """The state that `evaluate_reading` keeps between readings. Offsets are epoch minus monotonic time, in microseconds.
 
-    `anchor` is the offset of the first believed reading, or of the first `synchronised` one if there was any. `ceiling`
-    is the offset of the latest time that an unbelieved reading may lead to. Both are None before the first reading.
+    `anchor` is the offset of the first trusted reading, or of the first `synchronised` one if there was any. `ceiling`
+    is the offset of the latest time that an untrusted reading may lead to. Both are None before the first reading.
     """
 
     anchor: int | None = None
@@ -79,7 +79,7 @@ class Times(NamedTuple):
 
 
 def judge(known: Known, reading: WallReading, monotonic_ms: int, last_us: int) -> tuple[int, Known, bool]:
-    """The current time, what to remember, and whether the reading was believed.
+    """Return the current time, the new state, and whether the reading is trusted.
 
     `last_us` is when the last event happened, as far as is known, or 0 in an empty store.
     """
@@ -95,7 +95,7 @@ def judge(known: Known, reading: WallReading, monotonic_ms: int, last_us: int) -
     reached = last_us - now_us
     if known.ceiling is None:
         ceiling = reached + SLACK_US
-    else:  # synchronised time, once known, counts more than the times that other boards gave to events
+    else:  # once known, synchronised time takes precedence over event times from other nodes
         ceiling = known.ceiling if known.synchronised else max(known.ceiling, reached)
     time_us = now_us + min(max(offset, ceiling - SLACK_US), ceiling)
     return time_us, known._replace(ceiling=ceiling), False
@@ -128,17 +128,17 @@ def disagreement(times: Times, reading_us: int, latest_us: int) -> Disagreement 
 
 
 class EventTime:
-    """Applies `judge` to each reading of one process, and keeps its state."""
+    """Applies `evaluate_reading` to each reading of one process, and keeps its state."""
 
     def __init__(self) -> None:
         self._known = Known()
         self.believed = False
-        """Whether the last reading was believed."""
+        """Whether the last reading was trusted."""
         self.disagreement: Disagreement | None = None
-        """What was wrong with the clock at the last entry that this board proposed."""
+        """What was wrong with the clock at the last entry that this node proposed."""
 
     def stamp(self, reading: WallReading, monotonic_ms: int, last_us: int) -> Times:
-        """The times for events that are appended now; `last_us` is as in `judge`.
+        """The times for events that are appended now; `last_us` is as in `evaluate_reading`.
 
         Both may be earlier than those of previous events. The state machine makes sure that `epoch_us` increases.
         """
@@ -148,7 +148,7 @@ class EventTime:
         return Times(time_us, steady_us if jumped else time_us)
 
     def allow(self, reading: WallReading, monotonic_ms: int) -> None:
-        """Accept this reading on the word of an operator, however far it jumped, and judge later readings by it."""
+        """Trust this reading because an operator confirmed it, and evaluate later readings against it."""
         offset = reading.epoch_us - monotonic_ms * 1000
         latest_us = max(self._known.latest_us, reading.epoch_us + LIFE_US)
         self._known = Known(offset, synchronised=True, ceiling=offset + SLACK_US, latest_us=latest_us)

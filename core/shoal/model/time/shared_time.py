@@ -1,13 +1,13 @@
-"""How boards of a cluster share the time, and which time a board uses.
+"""How the nodes of a cluster share the time, and which time a node uses.
 
-A board whose own clock is synchronised uses that clock. Any other board uses the time of
+A node whose own clock is synchronised uses that clock. Any other node uses the first of these that applies:
 
-1. boards that are synchronised now. It takes the median, so that one wrong clock among three has no effect;
-2. a person who told a board the time, if that was later than what this board knows;
-3. boards that were synchronised before, if this board does not know the time yet.
+1. The median time of the nodes that are synchronised now, so that one wrong clock among three has no effect.
+2. A time that an operator set on any node, if it was set more recently than this node's time was confirmed.
+3. The time of nodes that were synchronised earlier, if this node has no time yet.
 
-A known time is kept as an offset to the monotonic clock, which never jumps. It names the board that it comes from and
-counts the boards that passed it on, so a board does not mistake its own time for that of another.
+A known time is kept as an offset from the monotonic clock, which never jumps. It records its origin and the number of
+nodes that forwarded it, so that a node does not mistake its own time for that of another.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from shoal.base.clock import BUILD_EPOCH_US
 from shoal.model.time.event_time import LAST_US
 
 LIVE_MS: Final = 10_000
-"""A board counts as synchronised if it was so within this time. Boards are asked every second."""
+"""A node counts as synchronised for this long after it last was. Nodes are polled every second."""
 HOPS_MAX: Final = 8
 TRIP_MS_MAX: Final = 2_000
-"""An answer that took longer is too inexact."""
+"""A response that took longer than this is too imprecise to use."""
 READING_US: Final = 10_000
 """How much two correct clocks may seem to differ, in addition to half of the round trip."""
 LATER_MS: Final = 5_000
-"""A time that was told replaces another one only if it is newer by this. Ages are measured by several clocks."""
+"""A time set by an operator replaces another only if it is this much newer, since different clocks measure the ages."""
 
 
 SHOWN_US_MAX: Final = 253_370_764_800_000_000
@@ -40,11 +40,11 @@ SOURCES: Final[Mapping[str, TimeSource]] = {each: each for each in get_args(Time
 
 
 class TimeMessage(msgspec.Struct, frozen=True, array_like=True):
-    """What a board says about its time. New fields must be added at the end.
+    """A node's report of its time. New fields must be added at the end.
 
-    `source` is as in `BoardTime`. `known_by` is the board that the time comes from, which has it by NTP or because a
-    person `told` it; empty if there is none. `age_s` is how long that board has relied on its own clock since, and
-    `hops` is how many boards have passed the time on.
+    `source` is as in `BoardTime`. `known_by` is the node where the time originated, or empty if there is none. That
+    node got the time from NTP or, if `told` is set, from an operator. `age_s` is how long that node has relied on its
+    own clock since then, and `hops` is how many nodes have forwarded the time.
     """
 
     time_us: int
@@ -56,11 +56,11 @@ class TimeMessage(msgspec.Struct, frozen=True, array_like=True):
 
 
 class BoardTime(msgspec.Struct, frozen=True):
-    """The time of a board, as far as another one knows.
+    """The time of a node, as estimated by another node.
 
-    `source` is `ntp` if its clock is synchronised, `peer` if it has the time from the board `known_by`, `told` if a
-    person told it the time, and `held` if its clock was synchronised before. With `rtc` it has only a hardware clock,
-    and with `unknown` not even that.
+    `source` is `ntp` if the node's clock is synchronised, `peer` if the time comes from the node `known_by`, `told` if
+    an operator set it, and `held` if the clock was synchronised earlier. It is `rtc` if the node has only a hardware
+    clock, and `unknown` otherwise.
     """
 
     time_us: int
@@ -69,10 +69,10 @@ class BoardTime(msgspec.Struct, frozen=True):
 
 
 class KnownTime(NamedTuple):
-    """A time that can be used: its offset from this board's monotonic clock, and its origin as in TimeMessage.
+    """A time that can be used: its offset from this node's monotonic clock, and its origin as in TimeMessage.
 
-    `since_ms` is when the board that it comes from was last known to be right, and `error_us` is how wrong the offset
-    may be.
+    `since_ms` is when the originating node's clock was last known to be right. `error_us` is the uncertainty of the
+    offset.
     """
 
     offset_us: int
@@ -89,7 +89,7 @@ def is_plausible(time_us: int) -> bool:
 
 
 def known_from(word: TimeMessage, trip_ms: int, now_ms: int) -> KnownTime | None:
-    """The time from an answer that took `trip_ms`, or None if it cannot be used."""
+    """The time from a response that took `trip_ms`, or None if it cannot be used."""
     if not word.known_by or not is_plausible(word.time_us) or trip_ms > TRIP_MS_MAX:
         return None
     if word.age_s < 0 or not 0 <= word.hops < HOPS_MAX:
@@ -106,10 +106,10 @@ def known_from(word: TimeMessage, trip_ms: int, now_ms: int) -> KnownTime | None
 
 
 def choose(known: KnownTime | None, heard: Iterable[KnownTime], own_id: str, now_ms: int) -> KnownTime | None:
-    """The time that a board without a synchronised clock uses. `known` is what it used before.
+    """Choose the time for a node without a synchronised clock. `known` is the time that it used before.
 
-    If other boards return its own time to it, that counts only if the board has lost it since, for example by a
-    restart.
+    A time that originated on this node and comes back from others counts only if this node has since lost it, for
+    example in a restart.
     """
     others = [each for each in heard if known is None or each.known_by != own_id]
     live = [each for each in others if not each.told and now_ms - each.since_ms < LIVE_MS]
@@ -120,15 +120,15 @@ def choose(known: KnownTime | None, heard: Iterable[KnownTime], own_id: str, now
         return latest if latest is None or latest.told else _middle([e for e in others if not e.told])
     if latest is not None and latest.told and latest.since_ms > known.since_ms + LATER_MS:
         return latest
-    # The board that passed it on repeats it, which is a little more exact than this board's own clock.
+    # An update from the node that forwarded the time is slightly more precise than this node's own clock.
     same = [e for e in others if (e.known_by, e.told, e.hops) == (known.known_by, known.told, known.hops)]
     return _steady(known, same[0]) if same else known
 
 
 def _middle(each: Iterable[KnownTime], before: KnownTime | None = None) -> KnownTime:
-    """The median of the times, with one for each board that they come from. Of two it is the earlier.
+    """Return the median of the times, counting each originating node once. Of two middle values, it is the earlier.
 
-    The board whose time was used `before` is preferred while the median agrees with it.
+    The node whose time was used `before` is preferred while the median agrees with it.
     """
     nearest: dict[str, KnownTime] = {}
     for one in sorted(each, key=lambda one: one.hops):

@@ -27,7 +27,7 @@ _Amount = Annotated[int, Meta(ge=0)]
 class Observed(msgspec.Struct, frozen=True):
     """The clock showed `wall_us` when it had been synchronised for `steady_ms` in total.
 
-    `gaps_us` has the recent periods in which it was not watched, by the `steady_ms` from which they count.
+    `gaps_us` has the recent periods in which the node was stopped, keyed by the `steady_ms` at which they expire.
     """
 
     wall_us: _Amount
@@ -65,7 +65,7 @@ def waiting_reason(clock: ClockState) -> str | None:
 
 
 class SteadyTime:
-    """Watches the clock. `observe` must be called regularly. `observed` is what the previous process knew."""
+    """Monitors the clock. Call `observe` regularly. `observed` is the state saved by the previous process."""
 
     def __init__(self, observed: Observed | None = None) -> None:
         self.observed = observed

@@ -94,7 +94,7 @@ def _of_datetime(value: datetime) -> int:
 
 
 def occurred(value: Any, pointer: str) -> int:
-    """As `moment`, for the time of a new event: a number that looks like seconds or milliseconds is refused."""
+    """Like `moment`, but for a new event, so a number that looks like seconds or milliseconds is refused."""
     time_us = moment(value, pointer)
     if _looks_like_other_unit(time_us):
         raise wrong_unit(time_us, pointer)
@@ -122,7 +122,7 @@ def wrong_unit(number: int, pointer: str) -> InvalidRequest:
 
 
 def as_sent(time_us: int) -> int | str:
-    """A result of `moment` for a request. A node takes it as it would take the value that the caller gave."""
+    """Convert a result of `moment` for a request, so that the node interprets it like the caller's original value."""
     return timestamp(time_us) if isinstance(time_us, Exact) else time_us
 
 

@@ -9,18 +9,18 @@ from pathlib import Path
 from typing import Final
 
 _BLOCK_BYTES: Final = 4096
-"""What O_DIRECT reads at once on every disk."""
+"""A read size that satisfies the alignment of O_DIRECT on every disk."""
 
 
 def read_past_cache(journal: Path) -> None:
-    """Read a block of a journal segment from the disk itself, if the file system can. Blocks. Raises OSError."""
+    """Read one journal block, bypassing the page cache if the file system allows it. Blocks, and raises OSError."""
     segment = min(journal.glob("*.seg"), default=None)
     if segment is None:
         return
     try:
         descriptor = os.open(segment, os.O_RDONLY | os.O_CLOEXEC | getattr(os, "O_DIRECT", 0))
     except OSError as error:
-        if error.errno == errno.EINVAL:  # such as tmpfs, behind which there is no disk
+        if error.errno == errno.EINVAL:  # for example tmpfs, which has no disk
             return
         raise
     try:

@@ -1,7 +1,7 @@
-"""The file operations the journal needs, as a port: every call that can fail or be cut by power.
+"""File operations behind an interface, the limit on open files, and a check that the disk responds.
 
-`RealFiles` is the operating system; `shoal.testing.power_cut` records the same calls beside SQLite's
-in one log, drops, tears and reorders what was not synced, and lets tests reopen every image.
+`RealFiles` calls the operating system. The power cut tests use another implementation, which records every call and
+then drops, tears and reorders the writes that were not synced.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final, Protocol
 from shoal.system.ownership import give_to_owner, make_directories
 
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
-"""What the operating system says where there is no room: on the disk, or in the user's quota."""
+"""The error numbers for a full disk and for an exhausted user quota."""
 
 
 class Files(Protocol):
@@ -27,7 +27,7 @@ class Files(Protocol):
         """Open an existing file for reading and writing."""
 
     def close(self, fd: int) -> None:
-        """Close a descriptor; syncs nothing."""
+        """Close a descriptor without syncing the file."""
 
     def write(self, fd: int, data: bytes, offset: int) -> None:
         """Write all of `data` at `offset`."""
@@ -36,7 +36,7 @@ class Files(Protocol):
         """Reserve blocks for the first `size` bytes; new bytes read as zero. Fails with one of `NO_SPACE`."""
 
     def truncate(self, fd: int, size: int) -> None:
-        """Cut or extend (with zeros) to `size` bytes."""
+        """Truncate the file to `size` bytes, or extend it with zeros."""
 
     def sync_data(self, fd: int) -> None:
         """Make the file's bytes and size durable (fdatasync)."""
@@ -54,23 +54,23 @@ class Files(Protocol):
         """Remove an empty directory."""
 
     def mkdir(self, path: Path) -> None:
-        """Create a directory and its parents; fine when it is there."""
+        """Create a directory and its parents, unless they exist."""
 
     def names(self, path: Path) -> list[str]:
-        """Names in a directory, sorted."""
+        """Return the sorted names in a directory."""
 
     def read(self, path: Path) -> bytes:
-        """A whole file; what is allocated at its end but was never written may be left out."""
+        """Read a whole file. Trailing bytes that were allocated but never written may be omitted."""
 
     def size(self, path: Path) -> int:
-        """Bytes of a file, allocated ones included."""
+        """Return the size of a file, including preallocated bytes."""
 
     def free_bytes(self, path: Path) -> int:
-        """Bytes an unprivileged process may still allocate on the file system of `path`."""
+        """Return how many bytes an unprivileged process can still allocate on the file system of `path`."""
 
 
 class RealFiles:
-    """The operating system."""
+    """Implements `Files` with system calls."""
 
     def create(self, path: Path) -> int:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
@@ -135,7 +135,7 @@ class RealFiles:
 
 
 def make_directory(files: Files, path: Path) -> None:
-    """Make a directory and its parents, with their names durable: what is synced in it is there after a power cut."""
+    """Create a directory and its parents, and sync their entries so that they survive a power cut."""
     if not path.exists():
         make_directory(files, path.parent)
         files.mkdir(path)
@@ -143,7 +143,7 @@ def make_directory(files: Files, path: Path) -> None:
 
 
 def _written_bytes(fd: int) -> int:
-    """End of the last data in a file: a preallocated journal segment is mostly a hole, which need not be read."""
+    """Return the offset at which a file's data ends. The rest of a preallocated segment is a hole and is not read."""
     end = 0
     while True:
         try:
@@ -151,7 +151,7 @@ def _written_bytes(fd: int) -> int:
         except OSError as error:
             if error.errno == errno.ENXIO:
                 return end
-            if error.errno == errno.EINVAL:  # a file system that knows no holes
+            if error.errno == errno.EINVAL:  # the file system does not support SEEK_DATA
                 return os.fstat(fd).st_size
             raise
         end = os.lseek(fd, start, os.SEEK_HOLE)

@@ -1,4 +1,4 @@
-"""Maintains the disk reserve and the spare segment, and refuses appends while there is no reserve."""
+"""Free disk space: detects a full disk, maintains the reserve, and refuses appends while there is no reserve."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from shoal.storage.disk.reserve import Reserve
 from shoal.storage.disk.workers import Worker
 
 RETRY_S = 2.0
-"""How often a full disk is looked at."""
+"""The interval between checks of a full disk."""
 
 _log = logging.getLogger(__name__)
 
@@ -45,15 +45,15 @@ class FreeSpace:
         self._closed = False
         self._timer: asyncio.TimerHandle | None = None
         self.full: DiskFull | None = None
-        """Why appends are refused, None while they are not."""
+        """The reason why appends are refused, or None while they are accepted."""
         wanted = wanted_bytes * 3 // 2 or needed_bytes
         self._why = DiskFull(
-            f"the disk is full: once {wanted:,} bytes are free at {data_dir}, appends go on by themselves"
+            f"the disk is full: once {wanted:,} bytes are free at {data_dir}, appends resume automatically"
         )
 
     @property
     def appends_need_bytes(self) -> int:
-        """What others must leave free beside the reserve, so that appends go on; nothing while they are refused."""
+        """The free space that appends need in addition to the reserve. It is 0 while appends are refused."""
         return 0 if self.full is not None else self._wanted_bytes // 2 + 2 * self._needed_bytes
 
     def keep(self) -> None:
@@ -67,13 +67,13 @@ class FreeSpace:
         self._loop.call_soon_threadsafe(self.none)
 
     def none(self) -> None:
-        """There is no room now."""
+        """Refuse appends because the disk is full, and schedule the next check."""
         if self._closed:
             return
         if self.full is None:
             self.full = self._why
             self._refuse(self.full)
-            _log.warning("%s; until then they are refused, reads and deletes go on", self.full)
+            _log.warning("%s; until then they are refused, but reads and deletes still work", self.full)
         if self._timer is None:
             self._timer = self._loop.call_later(RETRY_S, self.keep)
 
@@ -96,4 +96,4 @@ class FreeSpace:
         elif self.full is not None:
             self.full = None
             self._refuse(None)
-            _log.info("the disk has room again: appends go on")
+            _log.info("the disk has free space again: appends resume")

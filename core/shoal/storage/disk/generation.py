@@ -27,12 +27,12 @@ _GENERATION = re.compile("g[0-9]+")
 
 
 class Places(msgspec.Struct, frozen=True):
-    """Where a data directory keeps its databases; `store_directory` gives None for a store without its own."""
+    """The directories of a node's databases. `store_directory` returns None for a store that uses the default."""
 
     data_dir: Path
     store_directory: Callable[[str], Path | None] = lambda _: None
     other_directories: Sequence[Path] = ()
-    """The stores' own directories, as far as the settings name them."""
+    """The directories that the configuration assigns to individual stores."""
 
     @property
     def root(self) -> Path:
@@ -69,7 +69,7 @@ def _under(own: Path, generation: str) -> Path:
 
 
 def current_generation(files: Files, places: Places) -> str:
-    """The generation in use, made on first start. Raises StorageError when CURRENT does not name one."""
+    """Return the generation in use, creating it at the first start. Raises StorageError if CURRENT is invalid."""
     root = places.root
     files.mkdir(root)
     if CURRENT not in files.names(root):
@@ -88,7 +88,7 @@ def current_generation(files: Files, places: Places) -> str:
 
 
 def require_whole(name: str, data_dir: Path) -> None:
-    """Raises StorageError where CURRENT says that a backup is being restored."""
+    """Raise StorageError if `name`, the content of CURRENT, shows that a restore is incomplete."""
     if name.startswith(RESTORING):
         raise StorageError(
             f"{data_dir} does not hold all of its backup yet: run the same `shoal restore` once more"
@@ -96,7 +96,7 @@ def require_whole(name: str, data_dir: Path) -> None:
 
 
 def next_generation(name: str) -> str:
-    """The one built beside generation `name`."""
+    """Return the name of the generation that follows `name`."""
     return f"g{int(name[1:]) + 1}"
 
 

@@ -11,12 +11,12 @@ from shoal.storage.disk.files import NO_SPACE
 
 
 def is_disk_full(error: BaseException, connections: Iterable[apsw.Connection] = ()) -> bool:
-    """Whether the file system had no room.
+    """Whether the error was caused by a full disk or an exhausted quota.
 
-    SQLite reports a quota as an ordinary I/O error; only the connection that met it, among `connections`, knows better.
+    SQLite reports an exhausted quota as an ordinary I/O error, so the errno of each of `connections` is checked.
     """
     if isinstance(error, apsw.IOError):
-        if getattr(error, "extendedresult", 0) == apsw.SQLITE_IOERR_SHMSIZE:  # of the index beside the WAL
+        if getattr(error, "extendedresult", 0) == apsw.SQLITE_IOERR_SHMSIZE:  # the WAL index could not grow
             return True
         return any(connection.system_errno in NO_SPACE for connection in connections)
     return isinstance(error, apsw.FullError | DiskFull) or (

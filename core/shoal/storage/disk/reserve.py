@@ -28,16 +28,16 @@ class Reserve:
 
     @property
     def held(self) -> bool:
-        """Whether the blocks are set aside now."""
+        """Whether the reserve file exists."""
         return NAME in self._files.names(self._directory)
 
     @property
     def free_bytes(self) -> int:
-        """What may still be written on its disk."""
+        """The free space on the disk that holds the reserve."""
         return self._files.free_bytes(self._directory)
 
     def hold(self) -> bool:
-        """Set the blocks aside if the disk has room for them and `floor_bytes`. Returns whether they are."""
+        """Allocate the reserve if `floor_bytes` stay free afterwards. Returns whether the reserve is held."""
         with self._lock:
             return self._hold()
 
@@ -59,7 +59,7 @@ class Reserve:
         return True
 
     def release(self) -> None:
-        """Give the blocks back to the file system."""
+        """Delete the reserve file to free its space."""
         with self._lock:
             if self.held:
                 self._files.unlink(self._directory / NAME)

@@ -21,7 +21,7 @@ Done = Callable[[Any], None]
 
 
 class Submits(Protocol):
-    """Takes jobs to run off the loop; `done` gets the result, or the exception, on the loop."""
+    """Runs jobs outside the event loop. `done` is called on the loop with the result or the exception."""
 
     def submit(self, job: Job, done: Done) -> None: ...
 
@@ -33,7 +33,7 @@ class Worker(Protocol):
         """Run `job` off the loop; `done` gets its result, or the exception it raised, on the loop."""
 
     def close(self) -> None:
-        """Run what is queued, then stop. Blocks until the threads have ended; as a job of its own, it is the last."""
+        """Run the queued jobs, then wait for the threads to exit. When called from a job, that job is the last one."""
 
 
 class ThreadWorker:
@@ -48,7 +48,7 @@ class ThreadWorker:
         self._queue: queue.SimpleQueue[tuple[Job, Done | None] | None] = queue.SimpleQueue()
 
     def submit(self, job: Job, done: Done | None = None) -> None:
-        """See Worker. A job without `done` must not raise: it has nobody to tell."""
+        """Queue a job. A job without `done` must not raise, because nothing would receive the exception."""
         self._queue.put((job, done))
         if len(self._threads) < self._limit and self._queue.qsize() > self._idle:
             thread = threading.Thread(target=self._work, name=self._name, daemon=True)
@@ -66,7 +66,7 @@ class ThreadWorker:
             job, done = item
             try:
                 result = job()
-            except BaseException as error:  # noqa: BLE001 - handed to whoever waits
+            except BaseException as error:  # noqa: BLE001 - passed to the callback
                 result = error
             if done is not None:
                 self._call_back(done, result)
@@ -75,11 +75,11 @@ class ThreadWorker:
     def _call_back(self, done: Done, result: Any) -> None:
         try:
             self._loop.call_soon_threadsafe(done, result)
-        except RuntimeError:  # the loop is closed: nobody waits any more
+        except RuntimeError:  # the loop is closed, so no caller is waiting
             return
 
     def close(self) -> None:
-        """See Worker."""
+        """Run the queued jobs, then wait for the threads to exit."""
         threads, self._threads = self._threads, []
         for _ in threads:
             self._queue.put(None)

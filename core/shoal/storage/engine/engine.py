@@ -41,13 +41,13 @@ from shoal.types import MAX_VERSION
 
 CATALOG = "catalog.db"
 STORES_DIGEST = "stores_digest"
-"""Key in the catalogue's meta table of the digest over its stores."""
+"""The key in the catalogue's meta table that holds the digest of the list of stores."""
 CHECKPOINT_BYTES = 16 * 1024 * 1024
 CHECKED_BYTES = 16 * 1024 * 1024
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """When the open transaction is committed, and what SQLite may hold."""
+    """The thresholds for committing the open transaction, and SQLite's cache and WAL limits."""
 
     commit_rows: int
     commit_bytes: int
@@ -69,7 +69,7 @@ class Report(msgspec.Struct, frozen=True):
 
 
 class _Dropped(NamedTuple):
-    """The file of a dropped store, and up to where it is durable."""
+    """The file of a dropped store, and the last entry that is durable in that file."""
 
     path: Path
     durable_index: int
@@ -100,19 +100,19 @@ class Engine:
             vfs=settings.vfs,
         )
         self.file_level = level_of_catalog(self.catalog.schema)
-        """Only releases that understand this feature level open the files. Never below the level in force."""
+        """The feature level that a release must support to open the files. It is never below the active level."""
         self.stores: dict[str, StoreDb] = {}
         self._dropped: list[_Dropped] = []
         self.notes: list[str] = []
-        """Messages for the operator about what opening found and repairs."""
+        """Messages for the operator about problems that were found and repaired at startup."""
         try:
             self._check_identity(self.catalog)
             self.created = self._read_created()
             if self.catalog.meta.get(STORES_DIGEST, self._stores_digest()) != self._stores_digest():
-                raise DatabaseCorrupt(f"{self.catalog.path}: the stores in it are not those that were made")
+                raise DatabaseCorrupt(f"{self.catalog.path}: the list of stores does not match its digest")
             for name in self.created:
                 if not self.path_of(name).exists():
-                    self.notes.append(f"{self.path_of(name)} was missing; it is made again from the journal")
+                    self.notes.append(f"{self.path_of(name)} was missing; it is rebuilt from the journal")
                 self.stores[name] = self._open_store(name)
         except BaseException:
             self.close()
@@ -127,12 +127,12 @@ class Engine:
 
     @property
     def is_new(self) -> bool:
-        """Whether no store was ever created. Any thread may ask."""
+        """Whether no store was ever created. Safe to read from any thread."""
         return STORES_DIGEST not in self.catalog.meta
 
     @property
     def shared_tokens(self) -> SharedTokens:
-        """The access tokens that the cluster has agreed on by the last applied entry. Any thread may ask."""
+        """The cluster's access tokens as of the last applied entry. Safe to read from any thread."""
         return decode_shared(self.catalog.meta.get(TOKENS))
 
     def _read_created(self) -> dict[str, int]:
@@ -174,7 +174,7 @@ class Engine:
         return self.file_of(name, self.created[name])
 
     def file_of(self, name: str, created_index: int) -> Path:
-        """The file of a store that entry `created_index` created. Any thread may ask."""
+        """The file of a store that entry `created_index` created. Safe to call from any thread."""
         return self._store_directory(name) / store_file(name, created_index)
 
     # -- recovery --------------------------------------------------------------------------------
@@ -195,9 +195,9 @@ class Engine:
         return min(database.applied_index for database in self._databases())
 
     def quick_check(self, *, everything: bool) -> None:
-        """Have SQLite look at every page of small files, or of all. Raises DatabaseCorrupt.
+        """Run SQLite's quick check on the small files, or on all with `everything`. Raises DatabaseCorrupt.
 
-        A large file is not read whole at each start: a board must be up again at once.
+        Large files are normally skipped, because a node must restart quickly.
         """
         for database in self._databases():
             if not everything and database.path.stat().st_size > CHECKED_BYTES:
@@ -207,9 +207,9 @@ class Engine:
                     raise DatabaseCorrupt(f"{database.path}: {line}")
 
     def replay(self, records: Iterable[Record], level: int = FIRST_LEVEL) -> int:
-        """Apply entries again that no commit holds, deciding each as it was decided then. Returns how many.
+        """Reapply uncommitted entries with the same decisions as originally. Returns the number of entries.
 
-        `level` is the feature level in force before the first of them. Raises StorageError where one is missing.
+        `level` is the active feature level before the first entry. Raises StorageError if an entry is missing.
         """
         count = 0
         for record in records:
@@ -266,7 +266,7 @@ class Engine:
     # -- applying --------------------------------------------------------------------------------
 
     def apply(self, entries: Sequence[ApplyEntry]) -> None:
-        """Put decided entries into the open transaction; what they change in a store goes in together."""
+        """Apply decided entries in the open transaction, batching the changes for each store."""
         together: dict[str, StoreChanges] = {}
         for entry in entries:
             if entry.configuration is not None:
@@ -292,10 +292,11 @@ class Engine:
         self.bytes_pending += sum(entry.size for entry in entries)
 
     def raise_file_level(self, level: int) -> None:
-        """Mark the files so that releases which do not understand `level` refuse them; durable when it returns.
+        """Durably mark the files so that releases which do not support `level` refuse to open them.
 
-        The leader does this before it proposes the level: a release that decided entries of that level by its own rules
-        would come to another state. The catalogue is first: a start marks the stores that a power cut has left out.
+        The leader does this before it proposes the level, because an older release would decide the new entries by its
+        own rules and reach a different state. The catalogue is marked first. After a power cut, the next start marks
+        the remaining stores.
         """
         if level <= self.file_level:
             return
@@ -308,7 +309,7 @@ class Engine:
     def _apply_together(self, together: dict[str, StoreChanges]) -> None:
         for part in together.values():
             store = self.stores.get(part.store)
-            if store is not None:  # else dropped by the entry that changed it
+            if store is not None:  # otherwise the same entry also dropped the store
                 self._apply_changes(store, part.changes, part.state)
         together.clear()
 
@@ -348,13 +349,13 @@ class Engine:
 
     @property
     def commit_due(self) -> bool:
-        """Whether the open transaction has grown to a limit."""
+        """Whether the open transaction has reached its row or byte limit."""
         return (
             self.rows_pending >= self.settings.commit_rows or self.bytes_pending >= self.settings.commit_bytes
         )
 
     def commit(self) -> Report:
-        """Commit every open transaction; move WALs that have grown into their files."""
+        """Commit every open transaction, and checkpoint the WALs that have grown large."""
         self._put_identity()
         for store in self.stores.values():
             if store.reclaiming:
@@ -374,7 +375,7 @@ class Engine:
         return self.report()
 
     def _remove_dropped(self) -> None:
-        """Remove the files of dropped stores, once it is durable that they are: until then a start may need them."""
+        """Remove the files of dropped stores once the drop is durable. Until then, a restart may need the files."""
         if self._dropped and self.catalog.wal_checkpoint():
             for dropped in self._dropped:
                 remove_database(self._files, dropped.path)
@@ -420,14 +421,14 @@ class Engine:
             store.flush()
 
     def make_durable(self) -> Report:
-        """Commit, and bring everything into the files, so that the journal can be shortened."""
+        """Commit and checkpoint all databases, so that the journal can be truncated."""
         self.commit()
         for database in self._databases():
             database.wal_checkpoint()
         return self.report()
 
     def rollback(self) -> None:
-        """Back to the last commit everywhere: the caller replays the journal from `oldest_applied`."""
+        """Roll back all databases to their last commit. The caller then replays the journal from `oldest_applied`."""
         self.catalog.rollback()
         self.created = self._read_created()
         known = {self.path_of(name) for name in self.created}
@@ -444,16 +445,16 @@ class Engine:
         self.rows_pending = self.bytes_pending = 0
 
     def move_to(self, copy: Engine) -> None:
-        """Go on with a copy of the databases that has all that was committed here; those here are closed."""
+        """Switch to a copy that contains everything committed here, and close the current databases."""
         replaced = self._databases()
         self.directory, self._store_directory = copy.directory, copy._store_directory
         self.catalog = copy.catalog
-        self.stores.update(copy.stores)  # in place: readers look for their store in it
+        self.stores.update(copy.stores)  # updated in place, because readers share this dict
         for database in replaced:
             database.close_replaced()
 
     def fetch(self, needs: Iterable[Need]) -> dict[str, ReadSet]:
-        """Read sets from the writer's own connections: uncommitted rows included."""
+        """Fetch read sets through the writer's connections, which also see uncommitted rows."""
         return {
             need.store: fetch_one(self.stores[need.store].connection, need)
             for need in needs
@@ -461,7 +462,7 @@ class Engine:
         }
 
     def close(self) -> None:
-        """Close all files; open transactions are rolled back, the journal has what was in them. Safe to call twice."""
+        """Close all files and roll back open transactions, whose entries stay in the journal. Safe to call twice."""
         if not self._closed:
             self._closed = True
             for store in self.stores.values():
@@ -470,14 +471,14 @@ class Engine:
 
 
 def remove_database(files: Files, path: Path) -> None:
-    """Remove a database with what SQLite keeps beside it."""
+    """Remove a database with its WAL and shared memory files."""
     for each in (path.with_name(path.name + suffix) for suffix in ("", "-wal", "-shm")):
-        with suppress(FileNotFoundError):  # SQLite removes what is beside a file with its last connection
+        with suppress(FileNotFoundError):  # SQLite removes both when the last connection closes
             files.unlink(each)
 
 
 def store_file(name: str, created_index: int) -> str:
-    """Name of a store's file; the number of the entry that created it keeps a dropped store's file apart."""
+    """Return a store's file name. The index of the creating entry distinguishes stores that reuse a name."""
     return f"{name}-{created_index}.db"
 
 

@@ -13,12 +13,12 @@ from shoal.storage.tables.database import open_connection
 
 
 def remove_strays(files: Files, engine: Engine, others: Iterable[Path] = ()) -> list[Path]:
-    """Remove the orphaned files and return their paths.
+    """Remove the store files that the catalogue does not list, and return their paths.
 
-    Such a store was dropped shortly before the node ended. Or it was created shortly before a power cut, which the
-    catalogue had not committed yet: then the leader sends its entries again, and they must not find a file that holds
-    their events already. `others` are the directories that stores have of their own; files of another node in them are
-    left alone.
+    Such a store was either dropped shortly before the node stopped, or created shortly before a power cut and not yet
+    committed in the catalogue. In the second case the leader resends its entries, which must not find a file that
+    already holds their events. `others` are the separate directories of stores. Files in them that belong to another
+    node are kept.
     """
     elsewhere = (path for directory in others for path in directory.glob("*-*.db"))
     found = {

@@ -44,7 +44,7 @@ LONG_STEPS = 4_000_000
 
 
 class _Running:
-    """A query under way: its connection while it runs, so that `expire` interrupts it and no later one."""
+    """A query in flight. It holds the connection only while it runs, so `expire` cannot interrupt a later query."""
 
     __slots__ = ("_connection", "_lock", "expired")
 
@@ -54,19 +54,19 @@ class _Running:
         self.expired = False
 
     def begin(self, connection: apsw.Connection | None) -> None:
-        """The query runs from now on, on this connection if that may be interrupted."""
+        """Mark the query as started. `connection` is None if it must not be interrupted."""
         with self._lock:
             self._connection = connection
             if self.expired:
-                raise apsw.InterruptError("it waited for a reader until its time was over")
+                raise apsw.InterruptError("the query timed out while waiting for a reader")
 
     def end(self) -> None:
-        """The query is over."""
+        """Mark the query as finished."""
         with self._lock:
             self._connection = None
 
     def expire(self) -> None:
-        """End the query, now or when it begins."""
+        """Interrupt the query if it is running, or make it fail when it starts."""
         with self._lock:
             self.expired = True
             if self._connection is not None:
@@ -74,7 +74,7 @@ class _Running:
 
 
 class StoreReaders:
-    """Read connections of one store, made by the threads that use them. See shoal.store.common.ports.Reader."""
+    """The read connections of one store, opened on demand. Implements `shoal.store.common.ports.Reader`."""
 
     def __init__(
         self,
@@ -106,7 +106,7 @@ class StoreReaders:
     # -- the port --------------------------------------------------------------------------------
 
     async def run(self, query: Callable[..., T], *arguments: Any) -> T:
-        """See shoal.store.common.ports.Reader."""
+        """Run a query on a read connection, which sees committed data. The query may run twice. Raises Timeout."""
         async with self._in_time() as running:
             if self._heavy.locked():
                 async with self._slots:
@@ -121,14 +121,14 @@ class StoreReaders:
     async def run_briefly(
         self, worker: Submits, budget_ms: int, query: Callable[..., T], *arguments: Any
     ) -> T:
-        """As `run`, on a thread of `worker`. Raises apsw.InterruptError once it has run for `budget_ms`."""
+        """Like `run`, but on a thread of `worker`. Raises apsw.InterruptError after `budget_ms`."""
         async with self._in_time() as running:
             return await self._await(
                 worker, partial(self._read, running, query, arguments, budget_ms=budget_ms)
             )
 
     async def run_on_writer(self, query: Callable[..., T], *arguments: Any) -> T:
-        """See shoal.store.common.ports.Reader."""
+        """Run a query on the writer's connection, which also sees uncommitted data. Raises Timeout."""
         async with self._in_time() as running:
             return await self._await(self._writer, partial(self._read_on_writer, running, query, arguments))
 
@@ -169,7 +169,7 @@ class StoreReaders:
             raise self._gone()
 
     def _gone(self) -> ShoalError:
-        """Why nothing can be read any more."""
+        """Return the error for a read of a store that was dropped or closed."""
         if self._store() is None:
             return NotFound("the store was dropped")
         return ShuttingDown("the store is closed")
@@ -216,9 +216,8 @@ class StoreReaders:
         store = self._store()
         if store is None:
             raise self._gone()
-        connection = (
-            store.connection
-        )  # what was kept back is written: only the read itself may be interrupted
+        # This flushes buffered rows, which must happen before the query can be interrupted.
+        connection = store.connection
         # Only the progress handler ends this read. An interrupt from another thread could hit the next write.
         running.begin(None)
         with _limited(connection, running):
@@ -242,14 +241,14 @@ class StoreReaders:
         connection.close()
 
     def move(self, path: Path) -> None:
-        """Read from this file from now on, which holds all that was committed; reads under way end with the old one."""
+        """Switch reads to a new file that holds all committed data. Reads in flight finish on the old file."""
         with self._lock:
             self._path, idle, self._idle = path, self._idle, []
         for connection in idle:
             connection.close()
 
     def fetch(self, need: Need) -> ReadSet:
-        """A read set from what is committed; runs on a reader thread."""
+        """Fetch a read set from committed data. Runs on a reader thread."""
         connection, idle = self._take()
         try:
             with _one_snapshot(connection):
@@ -258,7 +257,7 @@ class StoreReaders:
             self._give(connection, idle)
 
     def close(self) -> None:
-        """Close the connections, those in use when their read is over."""
+        """Close the idle connections now, and the others when their reads finish."""
         with self._lock:
             self._closed = True
             for connection in self._idle:
@@ -268,7 +267,7 @@ class StoreReaders:
 
 @contextmanager
 def _limited(connection: apsw.Connection, running: _Running, budget_ms: int | None = None) -> Iterator[None]:
-    """Statements inside end once nobody waits for them, or when they have run for `budget_ms` together.
+    """Interrupt the enclosed statements when the caller stops waiting, or after `budget_ms` in total.
 
     `expire` alone is not enough: SQLite forgets an interrupt that comes while no statement runs.
     """
@@ -284,7 +283,7 @@ def _limited(connection: apsw.Connection, running: _Running, budget_ms: int | No
 
 @contextmanager
 def _one_snapshot(connection: apsw.Connection) -> Iterator[None]:
-    """All statements inside see the same commit."""
+    """Run the enclosed statements in one read transaction, so that they all see the same commit."""
     connection.execute("BEGIN")
     try:
         yield
@@ -305,7 +304,7 @@ class _EngineFetch(Protocol):
 
 
 class ReadSetFetcher:
-    """See shoal.store.common.ports.Fetcher. User reads are never queued on the threads of `pool` or `conditions`.
+    """Fetches the data that decisions need. User reads never queue on the threads of `pool` or `conditions`.
 
     A condition is evaluated on the single thread of `conditions` for at most `BRIEF_MS`. A slower one moves
     to the store's readers like any expensive read, so that quick conditions do not wait behind it.
@@ -329,7 +328,7 @@ class ReadSetFetcher:
     def fetch(
         self, needs: Sequence[Need], done: Callable[[dict[str, ReadSet] | BaseException], None]
     ) -> None:
-        """See shoal.store.common.ports.Fetcher."""
+        """Fetch the read sets on a worker thread, and call `done` on the event loop with the result or the error."""
         if any(need.store not in self._readers for need in needs):
             self._writer.submit(lambda: self._engine.fetch(needs), done)
         else:
@@ -338,7 +337,7 @@ class ReadSetFetcher:
             )
 
     async def first_match(self, search: Search) -> Hit | None:
-        """See shoal.store.common.ports.Fetcher."""
+        """Find the first committed event that matches a condition's query. Raises NotFound or Timeout."""
         readers = self._readers.get(search.store)
         if readers is None:
             raise NotFound(f"store {search.store!r} does not exist", store=search.store)

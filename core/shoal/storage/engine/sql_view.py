@@ -48,7 +48,7 @@ def _revision(connection: apsw.Connection, document_id: str) -> int:
 
 
 def fetch_one(connection: apsw.Connection, need: Need) -> ReadSet:
-    """One store's read set from one connection, in one snapshot of the file."""
+    """Fetch one store's read set. The caller ensures that the connection sees a single snapshot of the file."""
     found = ReadSet()
     for stream_id in need.heads:
         found.heads[stream_id] = queries.head(connection, stream_id)

@@ -111,7 +111,7 @@ class StoreDb:
 
     @property
     def state(self) -> StoreState:
-        """Last position and event time given, as stored."""
+        """The store's replicated state, as recorded in the meta table."""
         meta = self.db.meta
         return StoreState(
             int(meta.get("position", 0)),
@@ -123,14 +123,14 @@ class StoreDb:
 
     @property
     def last_event_us(self) -> int:
-        """When the last event happened, as far as is known; 0 in an empty store."""
+        """The best known time of the last event, or 0 in an empty store."""
         try:
             return queries.last_event_us(self.db.connection) or self.state.epoch_us
-        except apsw.CorruptError:  # whoever reads or writes events meets the damage, and has it repaired
+        except apsw.CorruptError:  # the next read or write of events reports the damage
             return self.state.epoch_us
 
     def subscription(self, name: str) -> SubscriptionState | None:
-        """A subscription as applied, written already or not."""
+        """Return a subscription's applied state, even if its row has not been flushed yet."""
         return self._subscriptions.states.get(name)
 
     def subscriptions(self) -> dict[str, SubscriptionState]:
@@ -139,13 +139,13 @@ class StoreDb:
 
     @property
     def parked_counts(self) -> dict[str, int]:
-        """How many events each subscription has parked, as applied (none: not in it). Any thread may look."""
+        """The number of parked events for each subscription that has any. Safe to read from any thread."""
         return self._subscriptions.parked_counts
 
     # -- applying --------------------------------------------------------------------------------
 
     def apply(self, changes: Iterable[Change], state: StoreState) -> None:
-        """Put changes into the open transaction; `state` is that after them."""
+        """Apply changes in the open transaction. `state` is the store's state after the changes."""
         self.db.begin()
         self.db.meta |= {"position": state.position, "epoch_us": state.epoch_us}
         if state.deleted_ids:  # never at feature level 1
@@ -153,7 +153,7 @@ class StoreDb:
         appended: list[RowsAppended] = []
         for change in simple_changes(changes):
             if isinstance(change, RowsAppended):
-                appended.append(change)  # neighbours go in together: many small appends cost one statement
+                appended.append(change)  # consecutive appends are batched into one statement
                 continue
             self._append(appended)
             appended = []
@@ -176,7 +176,7 @@ class StoreDb:
         self._append(appended)
 
     def commit(self, index: int, term: int) -> None:
-        """Commit what is open; `index` is the last entry applied to any store."""
+        """Commit the open transaction. `index` is the last entry applied to any store."""
         self.db.begin()
         self.flush()
         self.lacks_blocks = add_blocks(self.db.connection, self.state.position)
@@ -216,7 +216,7 @@ class StoreDb:
         return self.db.connection
 
     def rollback(self) -> None:
-        """Drop what is open, and what was remembered of it."""
+        """Roll back the open transaction, and clear the caches and buffers."""
         self.db.rollback()
         for kept in (
             self._streams,
@@ -270,7 +270,7 @@ class StoreDb:
         for change in changes:
             reading = change.reading_us
             own += change.own
-            for row, own_id in zip(change.rows, change.own):  # noqa: B905 - made together, and `strict` costs
+            for row, own_id in zip(change.rows, change.own):  # noqa: B905 - equal lengths; `strict` is slow
                 stream_id = row[0]
                 chain = chains[stream_id] = link(chains[stream_id], row[:11], own_id, reading, row[12])
                 links.append(chain)
@@ -323,7 +323,7 @@ class StoreDb:
             self._begin_to_reclaim(number, head)
 
     def _put_head(self, stream_id: str, head: Head) -> tuple[int, bytes]:
-        """Write the head of a stream of which events are gone; its number and chain value."""
+        """Write the head of a stream that has lost events. Returns the stream's number and chain value."""
         self.flush()
         number, chain = self._stream(stream_id, head)
         digest = stream_digest(stream_id, head.version, head.visible_from, head.tombstoned, chain)
@@ -337,7 +337,7 @@ class StoreDb:
     def _begin_to_reclaim(self, number: int, head: Head) -> None:
         if self._reclaim_from(number, head):
             self.db.connection.execute("INSERT OR IGNORE INTO reclaim VALUES (?)", (number,))
-            self.reclaiming = True  # a small stream is gone at once, and needs no commit of its own
+            self.reclaiming = True  # only a large stream needs further commits
 
     def _cut(self, change: StreamCut) -> None:
         head = change.head
@@ -359,7 +359,7 @@ class StoreDb:
         self._begin_to_reclaim(number, head)
 
     def _free(self, ids: Iterable[tuple[str, bytes | str]]) -> None:
-        """Remove what is left of deleted events whose ids come again."""
+        """Remove the remaining rows of deleted events whose ids are being reused."""
         for stream_id, event_id in ids:
             number = self._one("SELECT id FROM stream WHERE name=?", stream_id)
             forget_id(self.db.connection, number, event_id)
@@ -379,7 +379,7 @@ class StoreDb:
             self.db.connection.execute("DELETE FROM reclaim WHERE stream=?", (number,))
 
     def _reclaim_from(self, number: int, head: Head | None) -> bool:
-        """Remove some of a stream's deleted events, and of one deleted for ever its ids; whether more may be left."""
+        """Remove a batch of deleted events, or of a tombstoned stream's ids. Returns whether more may remain."""
         if head is None:
             return False
         count, last = self.db.connection.execute(
@@ -477,5 +477,5 @@ class StoreDb:
 
 
 def is_corrupt(error: BaseException) -> bool:
-    """Whether SQLite says that the file itself is damaged."""
+    """Whether the error means that the database file is damaged."""
     return isinstance(error, apsw.CorruptError | apsw.NotADBError | DatabaseCorrupt)

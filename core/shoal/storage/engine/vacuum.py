@@ -12,25 +12,25 @@ from shoal.storage.engine.store_db import RECLAIM_ROWS
 from shoal.storage.tables.database import Database
 
 IDLE_WAL_BYTES = 2 * 1024 * 1024
-"""What SQLite's log of a database may keep while nothing is written."""
+"""The largest WAL that an idle database may keep."""
 
 
 def is_unfinished(engine: Engine) -> bool:
-    """Whether further commits are to remove rows of deleted streams, give pages back to the disk, or note times."""
+    """Whether further commits are needed to remove deleted rows, release free pages or extend the time index."""
     return any(
         store.reclaiming or store.db.shrinking or store.lacks_blocks for store in engine.stores.values()
     )
 
 
 def falls_behind(engine: Engine) -> bool:
-    """Whether so many rows came since the last step that the files would grow during a longer pause."""
+    """Whether so many rows arrived since the last vacuum step that a longer pause would let the files grow."""
     return engine.rows_pending >= RECLAIM_ROWS // 2 and any(
         store.reclaiming for store in engine.stores.values()
     )
 
 
 def frees_much(engine: Engine) -> bool:
-    """Whether a commit now would begin to give room back, or go on with it."""
+    """Whether a commit would now start or continue releasing disk space."""
     return any(store.reclaiming or store.db.has_much_free for store in engine.stores.values())
 
 

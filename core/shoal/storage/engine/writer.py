@@ -24,17 +24,17 @@ ROW_BYTES = 1024
 STEP_PAUSE_S = 0.05
 """The pause between two steps that remove deleted rows or release their space."""
 BUSY_FACTOR = 6
-"""The pause is this much longer while entries come, because each step competes with the journal for the disk."""
+"""The pause is this much longer while entries arrive, because each step competes with the journal for the disk."""
 QUIET_S = 30.0
-"""After this long without an applied entry the WALs are truncated; otherwise they would keep their space for ever."""
+"""After this long without an applied entry, the WALs are truncated. Otherwise they would never shrink."""
 
 
 class Writer:
-    """Owns the writer thread's queue. See shoal.store.common.ports.Applier.
+    """Owns the writer thread's queue. Implements `shoal.store.common.ports.Applier`.
 
-    `committed` gets a report on the loop after each commit, `resumed` is called there when a large
-    backlog has gone down, `failed` when the databases cannot go on, `full` when the disk filled up and the
-    journal was replayed with the reserve's room.
+    The callbacks run on the event loop. `committed` receives a report after each commit. `resumed` is called when a
+    large backlog has drained, `failed` when the databases cannot continue, and `full` when the disk filled up and the
+    reserve was released.
     """
 
     def __init__(
@@ -76,7 +76,7 @@ class Writer:
         return self._taken - self._done
 
     def apply(self, entries: Sequence[ApplyEntry]) -> None:
-        """See shoal.store.common.ports.Applier."""
+        """Queue decided entries for the writer thread, and start the commit timer."""
         rows = sum(map(_rows_of, entries))
         self._taken += rows
         self._last_index = entries[-1].index
@@ -85,7 +85,7 @@ class Writer:
         self._worker.submit(partial(self._apply, entries, rows))
 
     def commit(self) -> None:
-        """Commit soon, on the writer's thread."""
+        """Queue a commit on the writer thread."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -93,15 +93,15 @@ class Writer:
             self._worker.submit(self._commit)
 
     def make_durable(self, done: Callable[[Report], None]) -> None:
-        """Commit soon and bring everything into the files, so that the journal can be shortened."""
+        """Queue a commit and a checkpoint, so that the journal can be truncated."""
         self._worker.submit(partial(self._make_durable, done))
 
     async def commit_and(self, job: Callable[[], object]) -> None:
-        """Commit, then run `job` on the writer's thread before anything else is applied; raises as the job."""
+        """Commit, then run `job` on the writer thread before anything else is applied. Raises what `job` raises."""
         await run_job(self._worker, partial(self._commit_and, job))
 
     async def raise_file_level(self, level: int) -> None:
-        """See Engine.raise_file_level. Raises DiskFull, StorageError when the databases have failed."""
+        """Durably mark the files with a feature level. Raises DiskFull, or StorageError after a database failure."""
         await run_job(self._worker, partial(self._raise_file_level, level))
 
     def submit(self, job: Callable[[], object], done: Callable[[Any], None]) -> None:
@@ -109,7 +109,7 @@ class Writer:
         self._worker.submit(partial(self._read, job), done)
 
     def stop(self) -> None:
-        """Take the timer down; nothing is committed from now on."""
+        """Cancel the timers, so that no further commit is scheduled."""
         self._stopped = True
         for timer in (self._timer, self._tidying):
             if timer is not None:
@@ -161,7 +161,7 @@ class Writer:
             self._guarded(partial(self._engine.raise_file_level, level), self._engine.applied_index)
         if self._unless_broken(lambda: self._engine.file_level) != level:
             raise DiskFull(
-                "the disk has no room for a change of the databases: free some space, then try again"
+                "the disk has no space to upgrade the databases: free some space, then try again"
             )
 
     def _read(self, job: Callable[[], object]) -> object:
@@ -182,13 +182,13 @@ class Writer:
         """
         try:
             job()
-        except Exception as error:  # noqa: BLE001 - told to the node, which ends
+        except Exception as error:  # noqa: BLE001 - reported to the node, which stops
             if not is_disk_full(error, self._engine.connections):
                 self._break(error)
                 return False
             try:
                 self._replay(index)
-            except Exception as again:  # noqa: BLE001 - told to the node, which ends
+            except Exception as again:  # noqa: BLE001 - reported to the node, which stops
                 self._break(again)
                 return False
         return True
@@ -229,7 +229,7 @@ class Writer:
     # -- on the loop -----------------------------------------------------------------------------
 
     def _later(self, pause_s: float, step: Callable[[], None]) -> None:
-        """Tidy up after a pause. There is one timer for that, and the earlier time counts."""
+        """Schedule a vacuum step after a pause. If a step is already scheduled, the earlier one is kept."""
         if self._tidying is not None:
             if self._tidying.when() <= self._loop.time() + pause_s:
                 return
@@ -260,6 +260,6 @@ def _deletes(entry: ApplyEntry) -> bool:
 
 
 def _rows_of(entry: ApplyEntry) -> int:
-    """Rows of an entry, or how many small ones would take as much memory."""
+    """Return an entry's weight in the backlog: its row count, or its size in `ROW_BYTES` if that is greater."""
     rows = sum(len(getattr(change, "rows", ())) for part in entry.stores for change in part.changes)
     return max(rows, entry.size // ROW_BYTES)

@@ -1,7 +1,7 @@
-"""The journal: the Raft log in preallocated segments. What it has synced is what the store promised.
+"""The journal: the Raft log in preallocated segments. An event is acknowledged only after it is synced here.
 
-One thread at a time calls it (the journal's own). `append_records` returns only when the records are durable;
-a failed sync is never retried, because the kernel may have dropped the pages: the node must end.
+Only one thread at a time may call the journal. `append_records` returns once the records are durable. A failed sync is
+never retried, because the kernel may have dropped the pages, so the node must stop.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class _Segment(msgspec.Struct):
     last_index: int
     end: int
     lowest: int = NO_INDEX
-    """Of its entries: where it begins to replace those of segments before it, if it does."""
+    """The lowest entry index in this segment. Entries of earlier segments from this index on are superseded."""
 
 
 class JournalStats(msgspec.Struct):
@@ -58,7 +58,7 @@ class JournalStats(msgspec.Struct):
 
 
 class Journal:
-    """Open with `open_journal`; the attributes say what the log holds."""
+    """The Raft log on disk. Create it with `open_journal`. Its attributes describe the current log."""
 
     def __init__(
         self,
@@ -86,27 +86,27 @@ class Journal:
         self.last_term = 0
         self.hard_state = HardState()
         self.configurations: list[tuple[int, Configuration]] = []
-        """(index, configuration) of those in the log, the one before its first entry included."""
+        """The (index, configuration) pairs in the log, starting with the one in effect before the first entry."""
         self.terms: list[tuple[int, int]] = []
         """(first index, term) of each run of entries of one term."""
         self.previous_term = 0
         """Term of the entry before `first_index`."""
         self.stats = JournalStats()
         self.notes: list[str] = []
-        """What opening found and mended, as sentences for the operator."""
+        """Messages for the operator about problems that were found and repaired at startup."""
 
     # -- reading ---------------------------------------------------------------------------------
 
     def read(self, after: int) -> Iterator[Record]:
-        """Entries above `after`, in order, each index once, as the log stands now; read segment by segment."""
+        """Iterate in order over the current entries with an index above `after`, reading one segment at a time."""
         unread, self._unread = self._unread, None
-        segments = tuple(self._segments)  # at once: another thread may drop the first ones
+        segments = tuple(self._segments)  # copied, because another thread may drop segments
         return self._read(after, [*map(msgspec.structs.replace, segments)], unread)
 
     def _read(
         self, after: int, segments: Sequence[_Segment], unread: Sequence[Record] | None
     ) -> Iterator[Record]:
-        """Of segments as they were: what is behind their ends may be half written just now."""
+        """Read from a snapshot of the segment list. Bytes after each recorded end may be partly written."""
         for place, segment in enumerate(segments):
             current = segment is segments[-1]
             if segment.last_index <= after and not current:
@@ -118,7 +118,7 @@ class Journal:
             yield from (r for r in standing(records) if after < r.index < replaced_from)
 
     def term_at(self, index: int) -> int | None:
-        """Term of an entry that is here, or of the one just before the first; None for any other."""
+        """Return the term of an entry in the log or of the entry just before the log, otherwise None."""
         if not self.first_index - 1 <= index <= self.last_index:
             return None
         runs = bisect_right(self.terms, index, key=lambda run: run[0])
@@ -126,32 +126,32 @@ class Journal:
 
     @property
     def configuration(self) -> Configuration:
-        """The last one in the log."""
+        """The latest configuration in the log."""
         return self.configurations[-1][1] if self.configurations else Configuration()
 
     @property
     def configuration_index(self) -> int:
-        """The entry that holds it."""
+        """The index of the entry that holds the latest configuration."""
         return self.configurations[-1][0] if self.configurations else 0
 
     def fits(self, payload_bytes: int, records: int = 1) -> bool:
-        """Whether records with payloads of so many bytes in all need no further segment. May be asked on any thread."""
+        """Whether records with this total payload size fit in the current segment. Safe to call from any thread."""
         need = payload_bytes + records * (RECORD_OVERHEAD + ALIGNMENT)
         return self._segments[-1].end + need <= self._capacity
 
     @property
     def segment_count(self) -> int:
-        """Segments on disk, the spare not counted."""
+        """The number of segments on disk, excluding the spare."""
         return len(self._segments)
 
     # -- appending -------------------------------------------------------------------------------
 
     def append_records(self, records: Sequence[NewRecord], *, use_reserve: bool = False) -> int:
-        """Append and make durable, as one batch; returns the nanoseconds the sync took.
+        """Append records as one batch and sync them. Returns the duration of the sync in nanoseconds.
 
-        Raises DiskFull (nothing was written) or OSError (the node must end).
+        Raises DiskFull (nothing was written) or OSError (the node must stop).
 
-        A record of an entry whose index is not above the last one replaces the log from there on.
+        An entry whose index is already in the log replaces the existing entry and discards all later ones.
         """
         self._unread = None
         need = sum(record_bytes(len(payload)) for _, _, _, payload in records)
@@ -184,7 +184,7 @@ class Journal:
         return elapsed_ns
 
     def reserve_space(self, payload_bytes: int, *, use_reserve: bool = False) -> None:
-        """Begin the next segment if a record of so many bytes does not fit. Raises DiskFull (nothing was written)."""
+        """Start a new segment if a record of this size does not fit. Raises DiskFull (nothing was written)."""
         if not self.fits(payload_bytes):
             self._roll(record_bytes(payload_bytes), use_reserve=use_reserve)
 
@@ -204,7 +204,7 @@ class Journal:
             self.hard_state = msgspec.msgpack.decode(payload, type=HardState)
 
     def _forget_from(self, index: int) -> None:
-        """The log is replaced from `index` on."""
+        """Forget the terms and configurations from `index` on, because those entries are being replaced."""
         while self.terms and self.terms[-1][0] >= index:
             self.terms.pop()
         while self.configurations and self.configurations[-1][0] >= index:
@@ -214,21 +214,21 @@ class Journal:
     # -- segments --------------------------------------------------------------------------------
 
     def prepare_spare(self) -> None:
-        """Allocate the next segment ahead of need, if there is none and the disk has room.
+        """Preallocate the next segment, unless it exists or the disk has too little free space.
 
-        The one call that may run beside the others, on another thread.
+        This is the only method that may run on another thread, concurrently with the others.
         """
         with self._spare_lock:
             self._segment_files.prepare_spare(self._segment_bytes, self.floor_bytes)
 
     def needs_spare(self) -> bool:
-        """Whether the current segment is half full: time to prepare the next."""
+        """Whether the current segment is half full, so that the next one should be prepared."""
         return self._segments[-1].end * 2 > self._capacity
 
     def drop_through(self, index: int) -> int:
-        """Remove segments whose entries all have an index of at most `index`. Returns how many went.
+        """Remove segments whose entries all have an index of at most `index`. Returns their number.
 
-        The caller knows that the database holds those entries durably.
+        The caller must ensure that those entries are durable in the databases.
         """
         dropped = 0
         while len(self._segments) > 1 and self._segments[0].last_index <= index:
@@ -246,21 +246,21 @@ class Journal:
         return len(self._segments) > 1 and self._segments[0].last_index <= index
 
     def surplus_through(self, segments: int) -> int:
-        """The last entry of the segments that are more than so many; 0 when there are none."""
+        """Return the last entry that must be dropped to keep at most `segments` segments, or 0 if there is none."""
         return self._segments[-segments - 1].last_index if len(self._segments) > segments else 0
 
-    # -- a raft_snapshot instead of entries ------------------------------------------------------
+    # -- installing a Raft snapshot --------------------------------------------------------------
 
     def has_space_to_reset(self) -> bool:
-        """Whether `reset_to` will find its segment; sets the spare aside for it."""
+        """Try to allocate the spare segment that `reset_to` needs, and return whether it exists."""
         self.prepare_spare()
         return self._segment_files.has_spare()
 
     def reset_to(self, index: int, term: int, configuration: Configuration, configuration_index: int) -> None:
-        """Begin after an entry that the databases hold durably; entries that follow it stay (Raft, fig. 13, rule 6).
+        """Restart the log after an entry that is durable in the databases (Raft paper, figure 13, rule 6).
 
-        The hard state stays too. May be repeated after a power cut at any place in it. Raises DiskFull (nothing
-        changed) or OSError (the node must end).
+        The hard state is kept, and so are later entries if the log contains that entry. The call is safe to repeat
+        after a power cut. Raises DiskFull (nothing changed) or OSError (the node must stop).
         """
         if self.term_at(index) != term:
             self._replace(index, term, configuration, configuration_index)
@@ -270,7 +270,7 @@ class Journal:
         self.drop_through(index)
 
     def _replace(self, index: int, term: int, configuration: Configuration, configuration_index: int) -> None:
-        """Start a segment whose head says that the log begins after `index`; those before it hold nothing now."""
+        """Start a segment whose header says that the log begins after `index`, which makes older segments stale."""
         head = msgspec.structs.replace(
             self._next_head(self._segment_bytes),
             first_index=index + 1,
@@ -286,7 +286,7 @@ class Journal:
         self._segments.append(started)
 
     def _remove_stale(self) -> None:
-        """Remove the segments that a reset left behind, oldest first, so that what is left follows on."""
+        """Remove the stale segments after a reset, oldest first, so that the remaining ones stay consecutive."""
         while self._stale:
             self._remove(self._stale.pop(0))
 
@@ -360,7 +360,7 @@ class Journal:
             self.notes += self._segment_files.repair_end(path, self._fd, found)
 
     def _begin_at(self, head: SegmentHead) -> None:
-        """The log begins with this segment; those known before it are to be removed."""
+        """Make this segment the start of the log, and mark all earlier segments for removal."""
         self._stale += self._segments
         self._segments.clear()
         self.first_index = head.first_index
@@ -372,7 +372,7 @@ class Journal:
 
 
 def head_resets(head: SegmentHead, last_index: int, last_term: int) -> bool:
-    """Whether a segment begins elsewhere than the entries before it end: a raft_snapshot came between (`reset_to`)."""
+    """Whether a segment does not continue the previous entries, because a Raft snapshot reset the log (`reset_to`)."""
     return (head.first_index - 1, head.last_term) != (last_index, last_term)
 
 
@@ -385,10 +385,10 @@ def open_journal(
     floor_bytes: int,
     may_create: bool,
 ) -> Journal:
-    """Open the journal, cutting a torn tail, or create an empty one (when `may_create`).
+    """Open the journal and truncate a torn tail, or create an empty journal if `may_create` is set.
 
-    Raises JournalCorrupt when a record that had been durable is damaged or missing, StorageError when
-    there is no journal and none may be made (the database beside it holds data).
+    Raises JournalCorrupt if a durable record is damaged or missing. Raises StorageError if there is no journal and
+    `may_create` is false, which means that the databases hold data.
     """
     files.mkdir(directory)
     files.sync_dir(directory.parent)
@@ -402,10 +402,10 @@ def open_journal(
                 "Restore the data directory from a backup"
             )
         journal.identity = new_identity()
-        journal._start_segment(journal._next_head(segment_bytes), spare=False)  # noqa: SLF001 - the maker of the class
+        journal._start_segment(journal._next_head(segment_bytes), spare=False)  # noqa: SLF001 - the class's factory
         return journal
     for path in paths:
         last = path == paths[-1]
-        journal._adopt(path, segment_files.check(path, last=last), last=last)  # noqa: SLF001 - the maker of the class
-    journal._remove_stale()  # noqa: SLF001 - the maker of the class
+        journal._adopt(path, segment_files.check(path, last=last), last=last)  # noqa: SLF001 - the class's factory
+    journal._remove_stale()  # noqa: SLF001 - the class's factory
     return journal

@@ -1,4 +1,4 @@
-"""The bytes of a journal segment: header and records, and how a damaged one is judged. Pure.
+"""The binary format of a journal segment, and how damage is classified. This module does no I/O.
 
 A segment is a header block of 4,096 bytes, then records, each starting on a multiple of 8:
 
@@ -13,9 +13,8 @@ A segment is a header block of 4,096 bytes, then records, each starting on a mul
     48      8     checksum        xxh3 of the payload, seeded with xxh3 of the 48 bytes above, seeded with the salt
     56      n     payload, padded with zeros to a multiple of 8
 
-The salt is the header's checksum: nobody who can only append events can forge a record. A record that
-does not verify is a *torn tail* if nothing after it proves that it had once been durable, and
-*corruption* if a later valid record says so by `synced_to`.
+The salt is the header's checksum, so a client cannot forge a record inside an event. An invalid record is *corruption*
+if the `synced_to` of a later valid record proves that it was once durable. Otherwise it is a *torn tail*.
 """
 
 from __future__ import annotations
@@ -75,14 +74,14 @@ class Record(msgspec.Struct, frozen=True, gc=False):
 
 
 class SegmentError(ValueError):
-    """The header of a segment does not verify."""
+    """The header of a segment is invalid."""
 
 
 class Scan(msgspec.Struct, frozen=True):
-    """What a segment holds: its good records, where they end, and what was wrong there.
+    """The result of scanning a segment: its valid records, where they end, and any damage after them.
 
-    `torn` says that bytes after `end` were written but never made durable; `corrupt_at` is the offset
-    of a record that had been durable and no longer verifies (None: none). `salt` is that of the segment's records.
+    `torn` means that bytes after `end` were written but never made durable. `corrupt_at` is the offset of a record that
+    was durable and is now invalid, or None. `salt` seeds the checksums of the segment's records.
     """
 
     head: SegmentHead
@@ -143,7 +142,7 @@ def encode_record(
 
 
 def _record_at(data: memoryview, offset: int, salt: int) -> tuple[Record, int] | None:
-    """The record at `offset` and the chain value it claims, or None if it does not verify."""
+    """Return the record at `offset` and its stored chain value, or None if the record is invalid."""
     if offset + RECORD_OVERHEAD > len(data) or data[offset : offset + 4] != RECORD_MAGIC:
         return None
     _, length, index, term, synced_to, chain, kind = RECORD_HEAD.unpack_from(data, offset)
@@ -160,7 +159,7 @@ def _record_at(data: memoryview, offset: int, salt: int) -> tuple[Record, int] |
 
 
 def _valid_after(data: bytes, offset: int, salt: int) -> Iterator[Record]:
-    """Every record after `offset` that verifies by itself."""
+    """Yield every record after `offset` that has a valid checksum, ignoring the chain."""
     view = memoryview(data)
     at = data.find(RECORD_MAGIC, offset)
     while at != -1:
@@ -175,7 +174,7 @@ def _valid_after(data: bytes, offset: int, salt: int) -> Iterator[Record]:
 def scan(data: bytes, *, last: bool) -> Scan:
     """Read a whole segment; zeros at the end of the file may be left out.
 
-    `last` is false for one that a later segment follows: all of it was durable.
+    `last` is false if a later segment exists, which proves that all of this segment was durable.
 
     Raises SegmentError when the header is damaged.
     """

@@ -1,4 +1,4 @@
-"""The files of the journal: creates, reads, repairs and removes segments so that a power cut may come at any moment.
+"""The files of the journal: creates, reads, repairs and removes segments so that a power cut is safe at any time.
 
 Their format is in `shoal.storage.journal.segment`, and what their records mean for the log in
 `shoal.storage.journal.journal`.
@@ -23,7 +23,7 @@ from shoal.storage.journal.segment import (
 
 SUFFIX = ".seg"
 SPARE = "spare"
-DISK_FULL = "the disk is full: free some space, then appends go on by themselves"
+DISK_FULL = "the disk is full: free some space, then appends resume automatically"
 
 
 class SegmentFiles:
@@ -57,18 +57,18 @@ class SegmentFiles:
         return found.records
 
     def repair_end(self, path: Path, fd: int, found: Scan) -> list[str]:
-        """Cut a torn record off the last segment, and restore its size. Returns sentences for the operator."""
+        """Truncate a torn record from the last segment and restore its size. Returns messages for the operator."""
         notes: list[str] = []
         missing = found.head.size - self._files.size(path)
         if missing > 0:
             notes.append(
-                f"{path} is {missing:,} bytes shorter than it was made, and a power cut does not shorten it: "
+                f"{path} is {missing:,} bytes shorter than when it was created, which a power cut cannot cause: "
                 "acknowledged events may be missing, compare with a backup"
             )
         if found.torn:
             notes.append(
-                f"the last record of {path}, at byte {found.end}, was not written whole and was cut off; "
-                "after a power cut that is one whose sender had no answer yet"
+                f"the last record of {path}, at byte {found.end}, was incomplete and was cut off; "
+                "after a power cut this is expected, and the write had not been acknowledged"
             )
         if missing > 0 or found.torn:
             self._files.truncate(fd, found.end)
@@ -77,7 +77,7 @@ class SegmentFiles:
         return notes
 
     def has_space(self, size: int) -> bool:
-        """Whether so many bytes are free on the disk."""
+        """Whether the disk has `size` bytes free."""
         return self._files.free_bytes(self._directory) >= size
 
     def has_spare(self) -> bool:
@@ -102,7 +102,7 @@ class SegmentFiles:
     def create(self, head: SegmentHead, *, spare: bool) -> tuple[Path, int, int]:
         """Create a segment durably, from the spare if `spare` is set. Returns its path, open descriptor and salt.
 
-        Raises DiskFull (there is no new segment) or OSError (the node must end).
+        Raises DiskFull (there is no new segment) or OSError (the node must stop).
         """
         size = head.size
         temporary = self._directory / SPARE
@@ -128,12 +128,12 @@ class SegmentFiles:
     def remove(self, path: Path) -> None:
         """Remove a segment durably."""
         self._files.unlink(path)
-        self._files.sync_dir(self._directory)  # each by itself: a gap must not survive a power cut
+        self._files.sync_dir(self._directory)  # after each removal, so that a power cut leaves no gap
 
 
 @contextmanager
 def _full_named() -> Iterator[None]:
-    """Raises DiskFull where the file system has no room; other errors of it pass."""
+    """Convert an out-of-space OSError to DiskFull. Other errors propagate unchanged."""
     try:
         yield
     except OSError as error:

@@ -1,4 +1,7 @@
-"""Translates a read's filter to SQL. One index range drives each statement, whatever the size of the store."""
+"""Translates a read's filter to SQL. One index range drives each statement, whatever the size of the store.
+
+The SQL fragments refer to an event as `e`, its stream as `s` and its type as `t`.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,7 @@ def happened_in(connection: apsw.Connection, span: Span | None) -> tuple[str, tu
 
 
 def all_branches(connection: apsw.Connection, selection: EventFilter) -> list[Branch]:
-    """What `_branches` gives for each item, without repetitions; one over all events when every event matches."""
+    """Return the distinct branches of all query items, or a single full scan if every event matches."""
     items = items_of(selection)
     if items is None:
         return [(EVERYTHING, ())]
@@ -79,9 +82,9 @@ def _branches(connection: apsw.Connection, item: QueryItem) -> list[Branch]:
 
 
 def _having_tags(driver: str, tags: Sequence[int]) -> tuple[str, str, tuple[int, ...]]:
-    """Joins, and a condition after them, for events that carry all of `tags`; arguments in that order.
+    """Return the joins, the condition and their arguments that select events with all of `tags`.
 
-    The rarest are joined, one look-up each; the rest is counted, because SQLite joins at most 64 tables.
+    The rarest tags are joined, with one lookup each. The others are counted, because SQLite joins at most 64 tables.
     """
     joined, counted = tags[:_JOINED_TAGS], tags[_JOINED_TAGS:]
     joins = "".join(
@@ -101,7 +104,7 @@ def _marks(values: Sequence[object]) -> str:
 
 
 def _numbers(connection: apsw.Connection, table: str, names: Sequence[str]) -> list[tuple[int, int]]:
-    """(number, events) of each name the store knows."""
+    """Return the id and the event count of each name that exists in the store."""
     found: list[tuple[int, int]] = []
     for name in dict.fromkeys(names):
         row = connection.execute(f"SELECT id, events FROM {table} WHERE name=?", (name,)).fetchone()  # noqa: S608
@@ -118,7 +121,7 @@ def select(
     selection: EventFilter,
     bounds: Bounds,
 ) -> tuple[str, tuple[Any, ...]]:
-    """One statement over a branch, bounded by position and by what may be read."""
+    """Build the statement for one branch, limited to the position bounds and to readable events."""
     driver = "a.position" if source.startswith("tagged") else "e.position"
     sql = f"SELECT {columns} FROM {source} AND {driver} BETWEEN ? AND ? AND {READABLE}"  # noqa: S608
     extra: tuple[Any, ...] = (bounds.low, bounds.high)
@@ -136,9 +139,9 @@ def select(
 
 
 def version_after(connection: apsw.Connection, stream_id: str, position: int) -> int | None:
-    """Version of the stream's first event past a position, or its next one; None for an unknown stream.
+    """Return the stream's first version after a position, or else its next version. None for an unknown stream.
 
-    By bisection: versions grow with positions.
+    This is a binary search, since versions grow with positions.
     """
     found = connection.execute("SELECT id, version FROM stream WHERE name = ?", (stream_id,)).fetchone()
     if found is None:
@@ -172,7 +175,7 @@ def glob_literal(text: str) -> str:
 
 
 def glob(pattern: str) -> str:
-    """Our wildcards (`*`, `?`) as GLOB, in which `[` is special too."""
+    """Convert a pattern with the wildcards `*` and `?` to a GLOB pattern, in which `[` must be escaped."""
     return pattern.replace("[", "[[]")
 
 

@@ -20,7 +20,7 @@ _NOT_HIDDEN = (
 def matching_positions(
     connection: apsw.Connection, selector: Selector, bounds: Bounds, hidden: Mapping[str, int]
 ) -> list[int]:
-    """See shoal.store.common.ports.Queries."""
+    """Return the first positions that a selector matches, without reading payloads. `hidden` is as in `first_match`."""
     if (stream_id := selector.stream_id) is None:
         deleted = (json.dumps(hidden),) * 2
         statements = [

@@ -50,15 +50,15 @@ from shoal.store.common.pages import take
 from shoal.store.common.ports import Bounds, Hit, Removable
 from shoal.types import MAX_VERSION, EventFilter, Query, Snapshot, StreamInfo
 
-_SIZE = (  # as shoal.model.machine.sizes.row_bytes, but for the stream's name
+_SIZE = (  # like row_bytes, but without the stream's name
     f"{EVENT_ROW_BYTES} + length(e.event_id) + length(t.name) + length(e.data) + "
     "ifnull(length(e.metadata), 0) + ifnull(length(e.tags), 0)"
 )
 _SNAPSHOT = "n.stream, n.version, n.epoch_us, n.data, n.content_type, n.metadata, n.metadata_type"
 FIRST_RANGE = 4_096
-"""Positions that `first_match` looks at first."""
+"""The number of positions in the first range that `first_match` searches."""
 SCAN_ROWS = 20_000
-"""Rows looked at per page when only a stream pattern selects: `next` moves on past them."""
+"""The number of rows scanned per page when the only filter is a stream pattern. `next` then points past them."""
 SCOPED_POSITIONS = 100_000
 """Positions searched per page for types or tags in some streams, because the indexes also list those of all others.
 
@@ -78,7 +78,7 @@ def head(connection: apsw.Connection, stream_id: str) -> Head | None:
 
 
 def last_event_us(connection: apsw.Connection) -> int | None:
-    """When the event at the last position was recorded, as far as is known; None without events."""
+    """Return the best known time at which the last event was recorded, or None if there are no events."""
     row = connection.execute(
         f"SELECT {CLOCK_US} FROM event e ORDER BY e.position DESC LIMIT 1"  # noqa: S608 - a constant
     ).fetchone()
@@ -88,7 +88,7 @@ def last_event_us(connection: apsw.Connection) -> int | None:
 def stored_ids(
     connection: apsw.Connection, stream_id: str, event_ids: Sequence[bytes | str]
 ) -> dict[bytes | str, StoredId]:
-    """Which of the ids the stream holds, and which were those of events that were removed with it."""
+    """Look up event ids in a stream, including the remembered ids of removed events."""
     stream = connection.execute("SELECT id, visible_from FROM stream WHERE name=?", (stream_id,)).fetchone()
     if stream is None:
         return {}
@@ -158,7 +158,7 @@ def stream_rows_within(
 
 
 def removable(connection: apsw.Connection, stream_id: str, low: int, high: int) -> Removable:
-    """What is to be known of the events with versions `low` to `high` before they are removed."""
+    """Return the total size and the last positions, by type and tag, of the events with versions `low` to `high`."""
     chosen = "e.stream = (SELECT id FROM stream WHERE name = ?) AND e.version BETWEEN ? AND ?"
     arguments = (stream_id, low, high)
     types: list[tuple[str, int, int]] = [
@@ -181,7 +181,7 @@ def removable(connection: apsw.Connection, stream_id: str, low: int, high: int) 
 
 
 def event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> tuple[list[Row], int]:
-    """Readable events that match, in position order, and the last position that was looked at, in that order."""
+    """Return the matching readable events in the requested order, and the last position that was scanned."""
     span = span_of(selection)
     if span is not None:
         return read_within(connection, span, bounds, partial(_event_rows, connection, selection))
@@ -257,7 +257,10 @@ def first_match(
 def removed_match(
     connection: apsw.Connection, query: Query, after: int, more: Removed = NOTHING_REMOVED
 ) -> int | None:
-    """See shoal.model.machine.machine.View; `more` is what is not in the file."""
+    """Return the last position above `after` at which the query may match a removed event, or None.
+
+    `more` describes removals that are not in the file yet.
+    """
     if not has_deletions(connection):
         return None
     position = last_match(
@@ -282,7 +285,7 @@ def _first_in(
         )
         best = next((Hit(*row) for row in rows if row[2] >= hidden.get(row[1], 0)), best)
         if best is not None:
-            bounds = bounds._replace(high=best.position - 1)  # only an earlier one is of interest now
+            bounds = bounds._replace(high=best.position - 1)  # only an earlier match can be better
     return best
 
 
@@ -345,7 +348,7 @@ def snapshots(
 
 
 def snapshot_sizes(connection: apsw.Connection, stream_id: str) -> dict[int, int]:
-    """The bytes of each usable snapshot, by version, ascending; none of them is read for it."""
+    """Return the size of each usable snapshot by ascending version, without reading the payloads."""
     found = head(connection, stream_id)
     if found is not None and not found.live:
         return {}
@@ -358,9 +361,9 @@ def snapshot_sizes(connection: apsw.Connection, stream_id: str) -> dict[int, int
 
 
 def covering_snapshot(connection: apsw.Connection, stream_id: str, last: int) -> Snapshot | None:
-    """The latest snapshot of at most version `last` that was saved when the event of its version was there.
+    """Return the latest snapshot up to version `last` that was saved after the event of its version.
 
-    An event is later than all snapshots saved before it (`model.machine`).
+    The state machine gives each event a later time than all snapshots saved before it, so the times show the order.
     """
     found = head(connection, stream_id)
     if found is None or not found.live:
@@ -395,14 +398,14 @@ def parked_rows(
 def parked_positions(
     connection: apsw.Connection, name: str, after: int, count: int, through: int = MAX_VERSION
 ) -> list[int]:
-    """The positions of `parked_in_range`."""
+    """Return the keys of `parked_in_range` as a list."""
     return [*parked_in_range(connection, name, after, through, count)]
 
 
 def parked_in_range(
     connection: apsw.Connection, name: str, after: int, through: int, count: int
 ) -> dict[int, str]:
-    """The streams, by ascending position, of what a subscription has parked in a range and is not being replayed."""
+    """Map the positions of a subscription's parked events in a range to their streams, except for those in replay."""
     rows = connection.execute(
         "SELECT position, stream FROM parked WHERE subscription = ? AND position > ? AND position <= ? "
         "AND NOT replaying ORDER BY position LIMIT ?",
@@ -422,7 +425,7 @@ def parked_before(connection: apsw.Connection, name: str, position: int) -> int 
 
 
 def replaying(connection: apsw.Connection, name: str, after: int, count: int) -> list[tuple[int, str, int]]:
-    """(position, stream, failures) of what a subscription has parked after `after` and that is being replayed."""
+    """Return (position, stream, failures) for the subscription's parked events after `after` that are in replay."""
     rows: list[tuple[int, str, int]] = [
         *connection.execute(
             "SELECT position, stream, attempts FROM parked INDEXED BY parked_replaying "
@@ -452,9 +455,9 @@ def parked_streams(connection: apsw.Connection, name: str) -> dict[str, int]:
 def events_at(
     connection: apsw.Connection, positions: Iterable[int], max_bytes: int
 ) -> tuple[list[Row], int | None]:
-    """Those of the events at `positions` that can be read, ascending, and the last one looked at (None: all were).
+    """Return the readable events at `positions` in ascending order, and the last position read if the page is full.
 
-    Beyond `max_bytes` no more are read; at least one is.
+    Reading stops after `max_bytes`, but includes at least one event. The position is None if all events were read.
     """
     # A cross join keeps the order of the list; SQLite would copy the rows into a table to sort them.
     rows = connection.execute(

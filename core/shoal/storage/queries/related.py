@@ -25,7 +25,7 @@ _IN_SCOPE: Final = f"(:globs = '[]' OR (SELECT {in_scope(':globs')} FROM stream 
 def related_rows(
     connection: apsw.Connection, view: ScanView, relation: Relation, bounds: Bounds
 ) -> tuple[list[Row], int]:
-    """See shoal.store.common.ports.Queries."""
+    """Return one page of the events with a given metadata value, and the last position that was scanned."""
     bounds = _limited(connection, view, bounds)
     stored = _likely_rows(connection, view, relation, bounds)
     in_tail = [row for row in view.tail if bounds.low <= row[2] <= bounds.high]
@@ -51,7 +51,7 @@ def _limited(connection: apsw.Connection, view: ScanView, bounds: Bounds) -> Bou
 def _likely_rows(
     connection: apsw.Connection, view: ScanView, relation: Relation, bounds: Bounds
 ) -> Iterable[Row]:
-    """The stored rows that may be related. Of CBOR, SQLite can tell only whether it contains the value somewhere."""
+    """Return the stored rows that may be related. For CBOR, SQLite can only check that the value occurs somewhere."""
     rows: Iterable[Row] = connection.execute(
         f"SELECT s.name, {fields(connection)} FROM event e NOT INDEXED {JOINS} WHERE {_WITH_METADATA} "  # noqa: S608 - constants
         f"AND CASE WHEN NOT {_IN_SCOPE} THEN 0 "

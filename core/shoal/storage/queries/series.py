@@ -1,4 +1,4 @@
-"""Computes a series. SQLite extracts and groups the values of JSON; Python does so for CBOR and the tail in memory."""
+"""Computes a series. SQLite extracts and groups JSON values. Python handles CBOR and the in-memory tail."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class _Events(NamedTuple):
 
 
 def series(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> Series:
-    """See shoal.store.common.ports.Queries."""
+    """Compute a numeric field over time, from a sample if the events exceed the row or byte limit."""
     positions, sampled = candidates(connection, view, query)
     condition, arguments = matching(connection, view, query)
     arguments["positions"] = json.dumps(positions)
@@ -60,7 +60,7 @@ def series(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> S
 
 
 def _explained(connection: apsw.Connection, events: _Events, view: ScanView, empty: Series) -> Series:
-    """A series without points, with what tells a wrong field from a time without events."""
+    """Add hints to an empty series, so that the caller can distinguish a wrong field from a range without events."""
     sql = f"SELECT count(*), max(e.position) FROM {events.source}"  # noqa: S608 - constants
     count, position = connection.execute(sql, events.arguments).get
     sql = "SELECT data, content_type FROM event WHERE position = ?"
@@ -71,7 +71,7 @@ def _explained(connection: apsw.Connection, events: _Events, view: ScanView, emp
 
 
 def _span(connection: apsw.Connection, events: _Events, view: ScanView, query: SeriesQuery) -> Span:
-    """The requested time. An end that was left out is the time of the first or the last event."""
+    """Return the requested time range. A missing bound defaults to the time of the first or the last event."""
     times = [time for time in (query.since_us, query.until_us) if time is not None]
     if len(times) < 2:
         sql = f"SELECT min({events.time}), max({events.time}) FROM {events.source}"  # noqa: S608 - constants
@@ -83,7 +83,7 @@ def _span(connection: apsw.Connection, events: _Events, view: ScanView, query: S
 def _decoded(
     connection: apsw.Connection, events: _Events, view: ScanView, fields: Fields
 ) -> Iterator[Summary]:
-    """A summary for each event that SQLite cannot look into."""
+    """Yield a summary for each event that SQLite cannot decode: CBOR events and those in the in-memory tail."""
     stored = connection.execute(
         f"SELECT e.data, e.content_type, {events.time}, e.position FROM {events.source} "  # noqa: S608 - constants
         f"AND e.content_type = '{CBOR}'",
@@ -140,13 +140,13 @@ def _json_steps(step: str) -> tuple[str, ...]:
 
 
 def _text_at(paths: dict[str, str]) -> str:
-    """SQL for the JSON text at the one of the paths that an event's data has."""
+    """Return SQL for the JSON text at the first of the paths that exists in an event's data."""
     tried = ", ".join(f"nullif(CAST(e.data AS TEXT) -> :{name}, 'null')" for name in paths)
     return f"coalesce({tried}, NULL)" if paths else "NULL"
 
 
 def _number_in(text: str) -> str:
-    """SQL for what `number_at` makes of a JSON text, which is plain or `{"$sum": n}`. NULL if that is no number."""
+    """Return SQL that converts a JSON text, plain or `{"$sum": n}`, like `number_at`. It is NULL for other values."""
     summed = f"({text} -> '$.$sum')"
     number = (
         f"CASE WHEN {text} < '{{' THEN {_digits(text)} "
@@ -163,7 +163,7 @@ def _digits(text: str) -> str:
         "AND word NOT GLOB '*[^0-9.eE+-]*' AND word NOT GLOB '*[^eE][+-]*' "
         "AND word NOT GLOB '*[.eE]*.*' AND word NOT GLOB '*[eE]*[eE]*'"
     )
-    # The first character tells the kind of a JSON text much faster than json_type(). GLOB would stop at a NUL.
+    # The first character identifies the type of a JSON text much faster than json_type(). GLOB would stop at a NUL.
     return (
         f"CASE WHEN {text} BETWEEN '-' AND ':' THEN {text} WHEN {text} = 'true' THEN 1 WHEN {text} = 'false' THEN 0 "  # noqa: S608 - constants
         f"WHEN {text} < '#' AND length({text} ->> '$') <= {NUMBER_CHARACTERS} AND NOT instr({text}, '\\u0000') THEN "

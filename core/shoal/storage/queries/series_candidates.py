@@ -24,11 +24,11 @@ from shoal.store.common.ports import ScanView
 EXACT_ROWS: Final = 100_000
 EXACT_BYTES: Final = 128 * 1024 * 1024
 SURVEY_ROWS: Final = 2_000
-"""The rows of a sample that are spread over the index. Their times show where the others have to be."""
+"""The number of rows sampled evenly over the index. Their times determine where the other rows are sampled."""
 SAMPLE_ROWS: Final = 6_000
 SAMPLE_BYTES: Final = 32 * 1024 * 1024
 STRETCHES: Final = 256
-"""How many stretches of clock blocks are told apart. All positions before them count as one more."""
+"""The maximum number of separate position ranges from the time index. All earlier positions form one more range."""
 
 LISTED: Final = "json_each(:positions) j CROSS JOIN event e ON e.position = j.value"
 
@@ -99,9 +99,8 @@ def _index_parts(
         number = scalar(connection, "SELECT id FROM stream WHERE name = :name", name=query.stream_id)
         versions = [_versions(connection, query.stream_id, positions) for positions in ranges]
         parts.append(_IndexPart("stream", number, "version", [*filter(None, versions)]))
-        if (
-            only and query.only_sample
-        ):  # skipping the other streams in the type index may be what took too long
+        # Skipping the other streams in the type index may be what made the full query too slow.
+        if only and query.only_sample:
             return parts
     if query.event_type is not None:
         number = scalar(connection, "SELECT id FROM type WHERE name = :name", name=query.event_type)
@@ -133,7 +132,7 @@ def _cost(connection: apsw.Connection, positions: Sequence[int]) -> int:
 
 
 def _sample(connection: apsw.Connection, part: _IndexPart, span: Span) -> list[int]:
-    """Positions that are spread over the index, and more between them where much of the span has passed."""
+    """Sample positions evenly over the index, then add more in the gaps that cover much of the time span."""
     sql = (
         f"SELECT min({part.key}) FROM event INDEXED BY event_by_{part.column} "  # noqa: S608 - constants
         f"WHERE {part.column} = :number AND {part.key} >= :low{part.only}"

@@ -14,7 +14,7 @@ from shoal.store.common.ports import Scope
 
 
 class OwnStreams(NamedTuple):
-    """The SQL that limits the table `event` to some streams, and how many readable events these have."""
+    """The streams in a token's scope: an SQL condition on the table `event`, and their number of readable events."""
 
     condition: str
     events: int
@@ -22,9 +22,9 @@ class OwnStreams(NamedTuple):
     def positions(
         self, connection: apsw.Connection, event_type: str | None, ranges: Sequence[range]
     ) -> list[int]:
-        """The positions of their events of a type, from the first to the last of the descending `ranges`.
+        """Return the positions of these streams' events of a type, within the outer bounds of `ranges`, descending.
 
-        The work depends only on the number of their own events.
+        The cost depends only on the number of events in these streams.
         """
         if not ranges or not self.events:
             return []

@@ -35,11 +35,11 @@ def require_safe_sqlite(version: str = "") -> None:
 class Database:
     """A SQLite file with a lazily committed transaction: `begin` when something is written, `commit` later.
 
-    `applied_index` and `applied_term` name the last entry whose effects are committed in it; they are
-    written in the transaction of those effects. `durable_index` is that of the last commit known to be
-    synced. `begins_after` is the last entry that cannot concern the file: a store created by entry 54 needs
-    nothing older, even if the power went before its first commit. `schema` is the number of migrations that the
-    file gets at least (None: all). Used by one thread at a time.
+    `applied_index` and `applied_term` identify the last entry whose effects are committed, and are written in the same
+    transaction as those effects. `durable_index` is the last entry known to be synced. `begins_after` is the last entry
+    that cannot affect the file: a store created by entry 54 needs nothing older, even if power failed before its first
+    commit. `schema` is the minimum number of migrations to apply, or None for all. Use a database from one thread at a
+    time.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class Database:
         self.durable_index = 0
         self._open = False
         self.shrinking = False
-        """Whether more free pages are to be given back to the disk."""
+        """Whether more free pages remain to be released to the file system."""
         self.shrunk = False
         """Whether pages were released but the file is not shorter yet. A complete `wal_checkpoint` truncates it."""
         self.free_bytes = 0
@@ -76,7 +76,7 @@ class Database:
             self.migrate(schema)
             self._load_meta()
             self.can_shrink = self.connection.pragma("auto_vacuum") != 0
-            """Whether free pages can be given back; not in files of the first release."""
+            """Whether free pages can be released. Files created by the first release do not support that."""
             self._measure()
             self.shrinking = self.can_shrink and self.surplus_pages > LEAST_PAGES
         except BaseException as error:
@@ -91,13 +91,13 @@ class Database:
         return int(self.connection.pragma("user_version"))
 
     def migrate(self, schema: int | None) -> None:
-        """Give the file that many migrations (None: all), if it has fewer. Nothing may be open."""
+        """Apply migrations up to number `schema`, or all for None. No transaction may be open."""
         migrate(self.connection, self._migrations, self.path.name, schema)
 
     def migrate_durably(self, schema: int) -> None:
-        """As `migrate`, and synced when it returns, whoever reads the file meanwhile.
+        """Like `migrate`, but sync the change before returning, even while readers are active.
 
-        A checkpoint would not do: while a long read holds it up, it may sync nothing.
+        A checkpoint is not enough, because it may sync nothing while a long read blocks it.
         """
         self.connection.execute("PRAGMA synchronous=FULL")
         try:
@@ -117,7 +117,7 @@ class Database:
         self.meta.update(values)
 
     def commit(self, index: int, term: int) -> None:
-        """Commit what is open, with the last applied entry in the same transaction."""
+        """Commit the open transaction, and record the last applied entry in it."""
         self.begin()
         if index > self.applied_index:
             self.put_meta(applied_index=index, applied_term=term)
@@ -128,9 +128,9 @@ class Database:
         self._measure()
 
     def rollback(self) -> None:
-        """Drop what is open: the file is as the last commit left it."""
+        """Roll back to the last commit."""
         if self._open:
-            if self.connection.in_transaction:  # SQLite ends some failed ones by itself
+            if self.connection.in_transaction:  # SQLite rolls back automatically after some errors
                 self.connection.execute("ROLLBACK")
             self._open = False
         self._load_meta()
@@ -138,7 +138,7 @@ class Database:
     def _load_meta(self) -> None:
         self.meta = dict(self.connection.execute("SELECT key, value FROM meta"))
         if self.meta and self.meta.get("digest") != self._digest():
-            raise DatabaseCorrupt(f"{self.path}: the table of what was applied is not what was stored")
+            raise DatabaseCorrupt(f"{self.path}: the meta table does not match its digest")
         self.applied_index = max(int(self.meta.get("applied_index", 0)), self._begins_after)
         self.applied_term = int(self.meta.get("applied_term", 0))
 
@@ -153,7 +153,7 @@ class Database:
         self.size_bytes, self.free_bytes = pages * size, free * size
 
     def give_back(self) -> None:
-        """Take some free pages out of the file, in the open transaction, if there are more than it will soon need."""
+        """Release a batch of free pages in the open transaction, if the file has more than it will soon need."""
         surplus = self.surplus_pages
         if surplus > (0 if self.shrinking else LEAST_PAGES) and self.can_shrink:
             self.begin()
@@ -173,14 +173,14 @@ class Database:
 
     @property
     def surplus_pages(self) -> int:
-        """Free pages beyond those that are kept for rows to come, as of now."""
+        """The current number of free pages beyond those that are kept for future rows."""
         pages, free = (int(self.connection.pragma(name)) for name in ("page_count", "freelist_count"))
         return free - (pages - free) // KEPT_SHARE
 
     # -- SQLite's log ----------------------------------------------------------------------------
 
     def wal_checkpoint(self) -> bool:
-        """Move the WAL into the file without waiting for readers; true if all of it is there and synced."""
+        """Checkpoint the WAL without waiting for readers. Returns whether all of it was copied and synced."""
         frames, moved = self.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
         if frames != moved:
             return False
@@ -192,7 +192,7 @@ class Database:
         try:
             self.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
         except apsw.BusyError:
-            return  # a reader is still in it: the next round tries again
+            return  # a reader still uses the WAL; a later commit retries
         self._all_moved()
 
     def _all_moved(self) -> None:
@@ -207,12 +207,12 @@ class Database:
             return 0
 
     def close_replaced(self) -> None:
-        """Close a file that another one has replaced: nothing needs to be moved into it any more."""
+        """Close a file that has been replaced, skipping the usual checkpoint."""
         self.connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
         self.close()
 
     def close(self) -> None:
-        """Roll back what is open and close."""
+        """Roll back any open transaction and close the file."""
         if self.connection.in_transaction:
             self.connection.execute("ROLLBACK")
         self._open = False
@@ -220,14 +220,14 @@ class Database:
 
 
 def meta_digest(meta: dict[str, Any]) -> bytes:
-    """Digest of the table of what was applied, kept in it under `digest`."""
+    """Return the digest of the meta table, which is stored in that table under the key `digest`."""
     return row_digest(sorted((key, value) for key, value in meta.items() if key != "digest"))
 
 
 def open_connection(
     path: Path, *, cache_bytes: int, vfs: str | None = None, read_only: bool = False
 ) -> apsw.Connection:
-    """A connection with this project's settings. `read_only` ones never write nor checkpoint."""
+    """Open a connection with shoal's settings. A `read_only` connection never writes or checkpoints."""
     flags = apsw.SQLITE_OPEN_READONLY if read_only else apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE
     if vfs is None and not read_only:
         prepare_file(path)

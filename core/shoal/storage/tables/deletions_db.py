@@ -27,20 +27,20 @@ NO_DELETIONS: Final = "(SELECT NULL AS stream, NULL AS version, NULL AS chain WH
 DELETION_COLUMNS: Final = "epoch_us, total, known_from, life_from, uncounted"
 """The fields of a Deletion, in their order."""
 FORGET_IDS: Final = 5_000
-"""Ids removed at once."""
+"""The number of ids removed in one step."""
 _BATCH_IDS: Final = 50
-"""Ids inserted at once. The event loop gets the GIL during such a statement; that for a single row is too short."""
+"""The number of ids per INSERT. The event loop runs during each statement, and a single row would be too brief."""
 _FOR_EVER: Final = 2**62
 _SHORT_BYTES: Final = 16
 
 
 def deletion_table(connection: apsw.Connection) -> str:
-    """The table of deletions, for a statement: in a file that has none, an empty one."""
+    """Return the table of deletions for use in SQL, or an empty subquery if the file lacks that table."""
     return "deletion" if has_deletions(connection) else NO_DELETIONS
 
 
 def has_deletions(connection: apsw.Connection) -> bool:
-    """Whether the file has the tables."""
+    """Whether the file has the tables for deletions."""
     return schema_of(connection) >= SINCE
 
 
@@ -56,7 +56,7 @@ def deletion_of(connection: apsw.Connection, stream: int) -> Deletion | None:
 
 
 def removed_event(connection: apsw.Connection, stream: int, event_id: bytes | str) -> StoredId | None:
-    """What is known of an event of that id that was removed."""
+    """Return the remembered details of a removed event, or None."""
     if not has_deletions(connection):
         return None
     found = connection.execute(
@@ -77,7 +77,7 @@ def _short(event_id: bytes | str) -> bytes | str:
 def keep_deletion(
     connection: apsw.Connection, stream: int, version: int, chain: bytes, deletion: Deletion
 ) -> None:
-    """Keep the deletion of a stream up to a version, with the chain value of its event."""
+    """Record that a stream was deleted up to `version`. `chain` is the chain value of the event at that version."""
     fields = (
         stream,
         version,
@@ -96,7 +96,7 @@ def keep_deletion(
 def keep_ids(
     connection: apsw.Connection, stream: int, head: Head | None, state: StoreState, through: int
 ) -> None:
-    """Keep the ids of the events up to a version, which are about to be removed, as far as they are known."""
+    """Record the unexpired ids of the events up to version `through`, which are about to be removed."""
     known_from, life_from = 0, None
     if head is not None and head.deletion is not None:
         known_from = head.deletion.first_known(head.visible_from, state.epoch_us, state.deleted_ids)
@@ -133,8 +133,8 @@ def keep_ids(
 def forget_id(connection: apsw.Connection, stream: int, event_id: bytes | str) -> None:
     """Forget a deleted event's id, because another event now uses it.
 
-    The first time in a stream that was deleted at feature level 1, this is recorded, since it has gaps from
-    then on.
+    A stream that was deleted at feature level 1 has no deletion row. It gets one here, because its stored versions have
+    gaps from now on.
     """
     connection.execute("DELETE FROM deleted_id WHERE stream = ? AND event_id = ?", (stream, _short(event_id)))
     if deletion_of(connection, stream) is None:
@@ -158,7 +158,7 @@ def forget_deletion(connection: apsw.Connection, stream: int) -> bool:
 
 
 def _forget_ids_of(connection: apsw.Connection, stream: int, before: int = _FOR_EVER) -> bool:
-    """Remove some ids of events before a version; whether more may be left."""
+    """Remove a batch of ids of events before a version. Returns whether more may remain."""
     connection.execute(
         "DELETE FROM deleted_id WHERE stream = ?1 AND event_id IN "
         "(SELECT event_id FROM deleted_id WHERE stream = ?1 AND version < ?2 LIMIT ?3)",
@@ -192,7 +192,7 @@ def forget_oldest(connection: apsw.Connection, state: StoreState) -> bool:
 
 
 def keep_removed(connection: apsw.Connection, removed: Removed) -> None:
-    """Keep what conditions must know of events that are removed."""
+    """Record the last removed positions, which append conditions need."""
     lasts = [("any", "", removed.position)]
     lasts += [("type", name, position) for name, position in removed.types.items()]
     lasts += [("tag", name, position) for name, position in removed.tags.items()]
@@ -204,7 +204,7 @@ def keep_removed(connection: apsw.Connection, removed: Removed) -> None:
 
 
 def last_removed(connection: apsw.Connection, kind: Kind, name: str) -> int:
-    """See shoal.model.machine.removed_positions.LastOf."""
+    """Return the last removed position for an event type, a tag or any event (with an empty name), or 0."""
     found = connection.execute(
         "SELECT position FROM removed WHERE kind = ? AND name = ?", (kind, name)
     ).fetchone()

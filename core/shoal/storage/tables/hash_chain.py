@@ -24,7 +24,7 @@ def link(
     reading_us: int,
     occurred_us: int | None = None,
 ) -> bytes:
-    """Chain value of an event: SHA-256 over the value before and everything stored of the event."""
+    """Return an event's chain value: the SHA-256 of the previous value and all stored fields of the event."""
     if occurred_us is None:  # as in files that have no such column
         return sha256(previous + _encode((row, own_id, reading_us))).digest()
     return sha256(previous + _encode((row, own_id, reading_us, occurred_us))).digest()

@@ -24,7 +24,7 @@ from shoal.types import Limits
 MOST_BYTES: Final = 512 * 1024 * 1024
 """The largest append or snapshot. It leaves space in a row for escaped names and tags under any configuration."""
 ROW_BYTES: Final = 999_000_000
-"""What the payloads of a row may have: the rest of the row is small."""
+"""The limit for the payloads of one row. The other columns are small."""
 
 Payload = TypeVar("Payload", ProposedEvent, SaveSnapshot)
 Keep = Callable[[bytes], bytes]
@@ -41,11 +41,11 @@ def storable(limits: Limits) -> Limits:
 
 
 def notes_of(limits: Limits) -> list[str]:
-    """Sentences for the operator about limits that are set too high."""
+    """Return messages for the operator about limits that are set too high."""
     if storable(limits) == limits:
         return []
     return [
-        f"limits.body_bytes and limits.event_bytes count up to {MOST_BYTES:,}: the database cannot hold what is larger"
+        f"limits.body_bytes and limits.event_bytes are capped at {MOST_BYTES:,}: the database cannot hold larger values"
     ]
 
 

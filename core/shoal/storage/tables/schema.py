@@ -130,14 +130,18 @@ STORE_MIGRATIONS: tuple[str, ...] = (
     ALTER TABLE event ADD COLUMN occurred_us INTEGER
     """,
 )
-"""`digest` columns cover the other columns of their row (shoal.storage.tables.hash_chain), `stream.chain` is the chain
-value of its last event, `reclaim` lists deleted streams with rows left. Of a subscription, `selector` and `options` are
-JSON, `settled` and `attempts` msgpack. `deletion` has the last version that was deleted of a stream, or removed from
-its beginning, the chain value of its event, and how long the ids in `deleted_id` are known
-(shoal.model.machine.deleted_ids). `removed` is what conditions must know of events that were removed
-(shoal.model.machine.removed_positions). `stream_size` has the bytes of each 1,024 versions of a stream
-(shoal.storage.tables.sizes_db). `clock_block` says when the events of a block of positions happened
-(shoal.storage.tables.time_index), `occurred_us` when its sender says that an event did.
+"""The migrations of a store's file.
+
+- A `digest` column covers the other columns of its row (shoal.storage.tables.hash_chain).
+- `stream.chain` is the chain value of the stream's last event.
+- `reclaim` lists the deleted streams that still have rows.
+- In `subscription`, `selector` and `options` are JSON, and `settled` and `attempts` are msgpack.
+- `deletion` has a stream's last deleted or removed version and the chain value of that event. It also determines how
+  long the ids in `deleted_id` are remembered (shoal.model.machine.deleted_ids).
+- `removed` has the last removed positions, which append conditions need (shoal.model.machine.removed_positions).
+- `stream_size` has the size of each block of 1,024 versions of a stream (shoal.storage.tables.sizes_db).
+- `clock_block` has the time range of each block of positions (shoal.storage.tables.time_index).
+- `event.occurred_us` is the time that the sender gave to the event.
 """
 
 SUBSCRIPTIONS_SINCE = 2
@@ -173,7 +177,7 @@ SCHEMAS: Final[Mapping[int, Schemas]] = {1: Schemas(1, 2), 2: Schemas(2, 4), 3: 
 
 
 def schema_of(connection: apsw.Connection) -> int:
-    """How many migrations the file has. Many reads ask, and a statement is kept prepared, unlike `pragma()`."""
+    """Return the file's migration count. Many reads need it, so this uses a cached statement instead of `pragma()`."""
     (number,) = connection.execute("PRAGMA user_version").fetchone() or (0,)
     return int(number)
 

@@ -27,7 +27,7 @@ def add_sizes(connection: apsw.Connection, more: Mapping[tuple[int, int], int]) 
 
 
 def forget_sizes(connection: apsw.Connection, stream: int, before_version: int) -> None:
-    """The events before a version are gone."""
+    """Remove the sums of the blocks that end before `before_version`."""
     if has_deletions(connection):
         connection.execute(
             "DELETE FROM stream_size WHERE stream = ? AND block < ?", (stream, before_version // BLOCK)
@@ -42,7 +42,7 @@ def surplus(
     max_bytes: int | None,
     before_version: int = 0,
 ) -> Surplus:
-    """See shoal.store.common.ports.Queries."""
+    """Find the stream's oldest events that precede a time or a version, or exceed the count or the size to keep."""
     found = connection.execute(
         "SELECT id, version, visible_from FROM stream WHERE name = ? AND tombstoned = 0 AND version >= visible_from",
         (stream_id,),
@@ -63,7 +63,7 @@ def surplus(
 
 
 def _first_since(connection: apsw.Connection, stream: int, low: int, high: int, since_us: int) -> int:
-    """The first version from `low` to `high` that is not older; by bisection, since order times grow with versions."""
+    """Find the first version from `low` to `high` with `epoch_us` >= `since_us`, by binary search."""
     while low < high:
         middle = (low + high) // 2
         epochs: list[tuple[int]] = [
@@ -94,12 +94,12 @@ class _Sizes:
         self._average = _average(connection) if lacks else 0.0
 
     def _of_one(self, block: int) -> float:
-        """The bytes of an event of that block."""
+        """Return the average size of an event in a block."""
         size = self._sums.get(block)
         return self._average if size is None else size / (min(self._last + 1 - block * BLOCK, BLOCK))
 
     def last_within(self, max_bytes: int) -> int:
-        """The first version of the last events that have at most so many bytes together."""
+        """Return the lowest version from which the rest of the stream fits in `max_bytes`."""
         left = float(max_bytes)
         for block in reversed(self._blocks):
             begin, end = max(self._first, block * BLOCK), min(self._last + 1, (block + 1) * BLOCK)

@@ -44,7 +44,7 @@ _decode_attempts = msgspec.msgpack.Decoder(tuple[tuple[int, int], ...]).decode
 
 
 class SubscriptionsDb:
-    """The subscriptions of one store. Changes go into the open transaction; one thread at a time."""
+    """The subscriptions of one store. Changes go into the open transaction. Use it from one thread at a time."""
 
     def __init__(self, db: Database) -> None:
         self._db = db
@@ -54,7 +54,7 @@ class SubscriptionsDb:
         self.load()
 
     def load(self) -> None:
-        """Read everything again, forgetting what is not written. Raises DatabaseCorrupt for a changed row."""
+        """Reload all subscriptions, discarding unflushed changes. Raises DatabaseCorrupt for a damaged row."""
         execute = self._db.connection.execute
         self._unwritten.clear()
         try:
@@ -75,7 +75,7 @@ class SubscriptionsDb:
     def apply(self, change: SubscriptionChange) -> None:
         """Put a change into the open transaction; a subscription's row waits for `flush`.
 
-        What cannot be read any more is not parked: a delete of its stream came first.
+        An event whose stream was deleted in the meantime is not parked.
         """
         if isinstance(change, SubscriptionDeleted):
             self._delete(change.name)
@@ -93,7 +93,7 @@ class SubscriptionsDb:
             self._replay(name, change.replay)
 
     def forget_stream(self, stream_id: str, through: int = MAX_VERSION) -> None:
-        """Remove what subscriptions have parked of a stream up to a position, where its events are removed."""
+        """Remove a stream's parked events up to a position from all subscriptions, because the events are removed."""
         if self.parked_counts:
             rows = self._db.connection.execute(
                 "DELETE FROM parked WHERE stream = ? AND position <= ? RETURNING subscription",
@@ -173,7 +173,7 @@ def row_of(state: SubscriptionState) -> tuple[Any, ...]:
 
 
 def state_of(row: Sequence[Any]) -> SubscriptionState:
-    """The inverse of `row_of`. Raises MsgspecError for what is no subscription."""
+    """The inverse of `row_of`. Raises MsgspecError if the row is not a valid subscription."""
     (
         name,
         life,

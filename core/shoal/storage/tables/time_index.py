@@ -1,4 +1,4 @@
-"""A block range index on event times, which answers `since` and `until` without an index entry per event.
+"""A block range index on event times, which serves `since` and `until` without an index entry per event.
 
 Clock times mostly grow with positions and rarely jump. The table `clock_block` therefore stores the lowest
 and highest clock time of each block of 1,024 positions, and a read scans only the blocks that can match. A
@@ -44,7 +44,7 @@ def _corrected(time_us: str, shift_us: str, first: str, last: str) -> str:
 
 
 CLOCK_US: Final = _corrected(f"({_READING_US})", "c.value ->> 3", "e.position", "e.position")
-"""When an event happened, as far as the boards know today."""
+"""SQL for the time of an event according to the nodes' clocks, with the current corrections applied."""
 HAPPENED_US: Final = f"coalesce(e.occurred_us, {CLOCK_US})"
 """The time given by the sender, or otherwise `CLOCK_US`. Valid only for files that have the column."""
 
@@ -62,7 +62,7 @@ COMPARED_BLOCKS: Final = (
     f"SELECT b.*, (SELECT min({_RECORDED_US}) {_OF_BLOCK}), (SELECT max({_RECORDED_US}) {_OF_BLOCK}) "  # noqa: S608
     "FROM clock_block b WHERE b.block > ? ORDER BY b.block LIMIT 10"
 )
-"""Some blocks after a given one, with the times that were recorded of their events."""
+"""Selects the next blocks after a given one, each with its indexed and its actual time range."""
 
 
 class Stretch(NamedTuple):
@@ -93,7 +93,7 @@ def add_blocks(connection: apsw.Connection, position: int) -> bool:
 
 
 def lacks_blocks(connection: apsw.Connection, position: int) -> bool:
-    """Whether blocks are missing that are full."""
+    """Whether any full block is missing from the index."""
     if not has_times(connection):
         return False
     known = _known(connection)
@@ -101,12 +101,12 @@ def lacks_blocks(connection: apsw.Connection, position: int) -> bool:
 
 
 def has_times(connection: apsw.Connection) -> bool:
-    """Whether the file has the table and the column."""
+    """Whether the file has the table `clock_block` and the column `occurred_us`."""
     return schema_of(connection) >= SINCE
 
 
 def _known(connection: apsw.Connection) -> tuple[int, int] | None:
-    """The first and the last block in the table, which has all between them."""
+    """Return the first and the last indexed block. All blocks between them are indexed too."""
     first, last = connection.execute(
         "SELECT (SELECT min(block) FROM clock_block), (SELECT max(block) FROM clock_block)"
     ).fetchone() or (None, None)
@@ -147,7 +147,7 @@ def read_within(
 def stretches(
     connection: apsw.Connection, span: Span, low: int, high: int, *, backward: bool
 ) -> Iterator[Stretch]:
-    """Where among positions `low` to `high` events of the time `span` can be, in the order asked for."""
+    """Yield the ranges within positions `low` to `high` that may have events in `span`, in the requested order."""
     known = _known(connection) if has_times(connection) else None
     if known is None:
         yield from _between(low, high)
@@ -166,7 +166,7 @@ def _between(low: int, high: int) -> list[Stretch]:
 def _of_blocks(
     connection: apsw.Connection, span: Span, low: int, high: int, *, backward: bool
 ) -> Iterator[Stretch]:
-    """Like `stretches`, for positions whose blocks are indexed. Blocks that match completely are merged."""
+    """Like `candidate_ranges`, for positions whose blocks are indexed. Blocks that match completely are merged."""
     order = "DESC" if backward else "ASC"
     sql = f"SELECT block, {_LIES_IN} FROM clock_block WHERE block BETWEEN :first AND :last AND "  # noqa: S608
     first, last = low // BLOCK, high // BLOCK

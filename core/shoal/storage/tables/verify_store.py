@@ -32,7 +32,7 @@ _DAMAGED_VALUE = (UnicodeDecodeError, msgspec.MsgspecError, TypeError, ValueErro
 
 
 class Problem(msgspec.Struct, frozen=True):
-    """Something that is not as it was stored: where, and what."""
+    """The location and description of damage that verification found."""
 
     where: str
     what: str
@@ -54,7 +54,7 @@ class Verification(msgspec.Struct):
 
     @property
     def ok(self) -> bool:
-        """Whether everything was as stored."""
+        """Whether no problem was found."""
         return not self.problems
 
     def take_in(self, part: Verification) -> None:
@@ -68,7 +68,7 @@ class Verification(msgspec.Struct):
             self.add(problem.where, problem.what)
 
     def add(self, where: str, what: str) -> None:
-        """Note a problem."""
+        """Record a problem, unless MAX_PROBLEMS have been recorded."""
         if len(self.problems) < MAX_PROBLEMS:
             self.problems.append(Problem(where, what))
 
@@ -110,7 +110,7 @@ class StoreVerifier:
             try:
                 part()
             except _DAMAGED_VALUE as error:
-                found.add(self._where, f"a stored value is not of its kind: {error}")
+                found.add(self._where, f"a stored value has the wrong type: {error}")
 
     @contextmanager
     def _snapshot(self) -> Iterator[Callable[..., Any]]:
@@ -122,7 +122,7 @@ class StoreVerifier:
             self._connection.execute("ROLLBACK")
 
     def _slices(self, sql: str, first: tuple[Any, ...], keys: int) -> Iterator[list[tuple[Any, ...]]]:
-        """Rows of `sql` in slices; its first parameters are the last row's first `keys` columns, then a limit."""
+        """Yield the rows of `sql` in slices. Its parameters are the previous row's first `keys` columns and a limit."""
         after = first
         while True:
             with self._snapshot() as execute:
@@ -202,7 +202,7 @@ class StoreVerifier:
                 for _, name, kept, real in rows:
                     if kept != real:
                         place = f"{self._where}, {table} {name!r}"
-                        self._found.add(place, f"{real} events carry it, {kept} were counted")
+                        self._found.add(place, f"{real} events have it, but the stored count is {kept}")
 
     def _positions(self) -> None:
         with self._snapshot() as execute:
@@ -214,7 +214,7 @@ class StoreVerifier:
         if last > head or (last < head and not removable):
             self._found.add(self._where, f"the last event is at position {last}, the head says {head}")
         if removable:
-            return  # the removed events' positions are gone with them
+            return  # removed events leave gaps in the positions
         expected = 0
         sql = "SELECT position FROM event WHERE position > ? ORDER BY position LIMIT ?"
         for rows in self._slices(sql, (0,), 1):
@@ -252,7 +252,7 @@ class StoreVerifier:
                 base,
             ) in rows:
                 if tombstoned or (deleted is not None and version <= deleted):
-                    continue  # it waits to be removed; nobody can read it
+                    continue  # the event is unreadable and awaits removal
                 if stream != number:
                     number, previous, expected = stream, GENESIS, 0
                 if deleted is not None and expected <= deleted:
@@ -277,7 +277,7 @@ class StoreVerifier:
             for block, *known, first, last in rows:
                 if first is not None and (None in known or not known[0] <= first <= last <= known[1]):
                     place = f"{self._where}, positions from {block * BLOCK} on"
-                    self._found.add(place, "events there happened at other times than was noted")
+                    self._found.add(place, "the time index does not agree with the events")
 
     def _sum_tags(self, position: int, tags: Iterable[str]) -> None:
         if position <= self._head:
@@ -301,7 +301,7 @@ class StoreVerifier:
     def _find_wrong_tags(self) -> None:
         """Compare the pairs one by one in both directions.
 
-        Tombstoned streams may be partly removed, equally in both.
+        A tombstoned stream may be partly removed, but its events and its index entries are removed together.
         """
         events = "SELECT e.position, e.tags FROM event e WHERE e.position > ? AND e.tags IS NOT NULL ORDER BY 1 LIMIT ?"
         for rows in self._slices(events, (0,), 1):
@@ -379,7 +379,7 @@ class StoreVerifier:
 
 
 def check_structure(connection: apsw.Connection, where: str, found: Verification, schema: int) -> None:
-    """What SQLite finds in its own pages, and whether this release knows the schema."""
+    """Run SQLite's integrity check, and check that this release supports the schema."""
     for (line,) in connection.execute("PRAGMA integrity_check(100)"):
         if line != "ok":
             found.add(where, f"SQLite: {line}")
@@ -389,11 +389,11 @@ def check_structure(connection: apsw.Connection, where: str, found: Verification
 
 
 def check_meta(connection: apsw.Connection, where: str, found: Verification) -> None:
-    """The digest over the table of what was applied."""
+    """Check the digest of the meta table."""
     meta = dict(connection.execute("SELECT key, value FROM meta"))
     digest = meta.pop("digest", None)
     if meta and digest != row_digest(sorted(meta.items())):
-        found.add(where, "the table of what was applied is not what was stored")
+        found.add(where, "the meta table does not match its digest")
 
 
 def _head(connection: apsw.Connection) -> int:

@@ -42,7 +42,7 @@ T = TypeVar("T")
 class BackupHead(msgspec.Struct, frozen=True, array_like=True):
     """The header of a backup file.
 
-    `history` distinguishes boards or clusters whose positions cannot be compared. `base` is the digest of the
+    `history` distinguishes nodes or clusters whose positions cannot be compared. `base` is the digest of the
     file that an incremental backup continues, and `base_name` is that file's name. Both are empty in a full
     backup.
     """
@@ -62,7 +62,7 @@ class Foot(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Since(msgspec.Struct, frozen=True, array_like=True):
-    """The starting point of an incremental backup, which the client sends to the board."""
+    """The starting point of an incremental backup, which the client sends to the node."""
 
     history: str
     base: bytes
@@ -100,21 +100,21 @@ def decode_since(text: str) -> Since:
 
 
 class BackupWriter:
-    """Makes the parts of one file, in order: `head`, `chunk` any number of times, `foot`."""
+    """Encodes the parts of one backup file. Call `head`, then `chunk` any number of times, then `foot`."""
 
     def __init__(self) -> None:
         self._sum = sha256()
 
     def head(self, head: BackupHead) -> bytes:
-        """What the file begins with."""
+        """Encode the start of the file."""
         return self._counted(_LEAD.pack(MAGIC, FORMAT) + _framed(msgspec.msgpack.encode(head)))
 
     def chunk(self, chunk: bytes) -> bytes:
-        """A chunk of the transfer."""
+        """Encode one chunk of the transfer."""
         return self._counted(_framed(chunk))
 
     def foot(self, foot: Foot) -> bytes:
-        """What the file ends with."""
+        """Encode the end of the file, including its digest."""
         end = self._counted(_LENGTH.pack(0) + _framed(msgspec.msgpack.encode(foot)))
         return end + self._sum.digest()
 
@@ -132,7 +132,7 @@ class TrailingDigest:
         """The last bytes received. At the end of the file they are the digest."""
 
     def update(self, piece: bytes) -> None:
-        """Take the next piece."""
+        """Add the next piece of the file."""
         held = self.value + piece
         self._sum.update(held[:-DIGEST_BYTES])
         self.value = held[-DIGEST_BYTES:]
@@ -150,7 +150,7 @@ def _framed(content: bytes) -> bytes:
 class BackupFile:
     """A backup file that is complete and undamaged. The constructor reads the whole file to verify that.
 
-    `progress` is told the number of bytes read after each piece. Raises InvalidRequest if the file is not a
+    `progress` is called with the number of bytes read after each piece. Raises InvalidRequest if the file is not a
     backup and StorageError if it is damaged or from a later release; both name the file. May also raise
     OSError.
     """
@@ -177,13 +177,13 @@ class BackupFile:
 
     @property
     def since(self) -> Since:
-        """What a board is told of this file when it makes an increment on top of it."""
+        """The starting point that a node needs to make an incremental backup on top of this file."""
         name = self.path.name[:NAME_CHARACTERS]
         return Since(self.head.history, self.digest, name, self.foot.index, self.foot.stores)
 
     def _require_known(self, lead: bytes) -> None:
         if len(lead) < _LEAD.size or not lead.startswith(MAGIC):
-            raise InvalidRequest(f"{self.path} is no backup made by `shoal backup`", pointer="FILE")
+            raise InvalidRequest(f"{self.path} is not a backup made by `shoal backup`", pointer="FILE")
         _, version = _LEAD.unpack(lead)
         if version != FORMAT:
             raise StorageError(
@@ -221,13 +221,13 @@ class BackupFile:
 
     def _damaged(self) -> StorageError:
         return StorageError(
-            f"{self.path} is damaged, or was not copied whole: its content does not have the digest that it ends with. "
+            f"{self.path} is damaged, or was not copied completely: its content does not match its digest. "
             "Use another copy of it"
         )
 
 
 def require_chain(files: Sequence[BackupFile]) -> None:
-    """Raises InvalidRequest unless a whole backup comes first and each other file continues the one before it."""
+    """Raise InvalidRequest unless the first file is a full backup and each later file continues the previous one."""
     given = {file.digest: file for file in files}
     before = b""
     for file in files:

@@ -1,11 +1,12 @@
 """The wire format of a Raft snapshot: its chunks, and how both sides read rows. This module opens no files.
 
 A chunk is `SRSC`, its number (u32), a checksum (u64), then the msgpack of one of the structures below. The
-checksum is xxh3 of the body, seeded with xxh3 of number and magic, seeded with the checksum of the chunk before:
-one that is changed, cut, left out or out of order does not verify. Little-endian. In order:
+checksum is xxh3 of the body, seeded with xxh3 of the magic and the number, seeded with the previous chunk's checksum.
+That detects a chunk that is changed, truncated, missing or out of order. Numbers are little-endian. The chunks are sent
+in this order:
 
-    Manifest                          what will come; chunk 0
-    Events ...                        by store and position, while the sender goes on
+    Manifest                          chunk 0, which announces the transfer
+    Events ...                        by store and position, while the sender keeps working
     State                             everything from here on is as of one entry
     Events ... Rows ... TableEnd ...  per store the later events, then each other table
     Rows ... TableEnd ...             the catalogue's tables (store "")
@@ -122,7 +123,7 @@ class TableEnd(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class End(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Everything has come; `digest` covers what State and TableEnd said."""
+    """The last chunk of a transfer. `digest` covers the TransferState and all TableEnd chunks."""
 
     digest: bytes
 
@@ -140,7 +141,7 @@ class ChunkWriter:
         self._before = 0
 
     def write(self, body: Body) -> bytes:
-        """The next chunk."""
+        """Encode the next chunk."""
         content = _encode(body)
         lead = _LEAD.pack(MAGIC, self._number)
         self._before = xxh3_64(content, xxh3_64(lead, self._before))
@@ -149,21 +150,21 @@ class ChunkWriter:
 
 
 class ChunkReader:
-    """Takes the chunks of a transfer, each only once and only in order; chunk 0 begins a new one."""
+    """Decodes the chunks of a transfer, and rejects repeated or reordered ones. Chunk 0 starts a new transfer."""
 
     def __init__(self) -> None:
         self._number = 0
         self._before = 0
 
     def read(self, chunk: bytes) -> Body:
-        """What the chunk says. Raises TransferRefused."""
+        """Verify and decode a chunk. Raises TransferRefused."""
         if len(chunk) < HEAD_BYTES or chunk[:4] != MAGIC:
-            raise refused("it is no chunk")
+            raise refused("the data is not a chunk")
         _, number = _LEAD.unpack_from(chunk)
         (checksum,) = _SUM.unpack_from(chunk, _LEAD.size)
         before = self._before if number else 0
         if number not in (0, self._number):
-            raise refused(f"chunk {number} came where chunk {self._number} must come")
+            raise refused(f"chunk {number} arrived, but chunk {self._number} was expected")
         content = memoryview(chunk)[HEAD_BYTES:]
         if xxh3_64(content, xxh3_64(chunk[: _LEAD.size], before)) != checksum:
             raise refused(f"chunk {number} is damaged")
@@ -178,9 +179,9 @@ class ChunkReader:
 
 
 def refused(why: str) -> TransferRefused:
-    """An error that says that the transfer may be asked for again."""
+    """Return the error for a transfer that was refused and can be requested again."""
     return TransferRefused(
-        f"the raft_snapshot was refused: {why}; what is here is as it was, ask for it again from the cursor"
+        f"the Raft snapshot was refused: {why}; the local data is unchanged, request it again from the cursor"
     )
 
 
@@ -226,7 +227,7 @@ def columns(connection: apsw.Connection, table: str) -> int:
 def rows_of(
     connection: apsw.Connection, table: str, without: Sequence[str] = IDENTITY_KEYS
 ) -> Iterator[tuple[Any, ...]]:
-    """All rows of a table in the order of its key; of a meta table without those keys."""
+    """Yield all rows of a table in key order. For the meta table, the keys in `without` are omitted."""
     keys = connection.execute("SELECT name FROM pragma_table_info(?) WHERE pk > 0 ORDER BY pk", (table,))
     order = ", ".join(f'"{name}"' for (name,) in keys) or "rowid"
     if table != "meta":
@@ -244,7 +245,7 @@ class TableDigest:
         self._sum = sha256()
 
     def add(self, encoded: bytes) -> None:
-        """One more row, as `encode_row` has it."""
+        """Add a row that was encoded with `encode_row`."""
         self._sum.update(encoded)
 
     @property
@@ -254,7 +255,7 @@ class TableDigest:
 
 
 def digest_of(connection: apsw.Connection, table: str) -> bytes:
-    """Digest of a table as it lies in the file."""
+    """Return the digest of a table's stored rows."""
     digest = TableDigest()
     for row in rows_of(connection, table):
         digest.add(_encode(row))
@@ -262,5 +263,5 @@ def digest_of(connection: apsw.Connection, table: str) -> bytes:
 
 
 def whole_digest(state: TransferState, ends: Sequence[TableEnd]) -> bytes:
-    """Digest over everything that is as of `state`; the chains in the stream tables cover the events."""
+    """Return the digest of the state at one entry. Events are covered by the chain values in the stream tables."""
     return sha256(_encode((state, tuple(ends)))).digest()

@@ -83,7 +83,7 @@ class Compaction:
             self._gave_way = True
 
     async def close(self) -> None:
-        """End what is under way."""
+        """Stop a copy that is in progress, and wait for it to end."""
         self._stopping = True
         if self._again is not None:
             self._again.cancel()
@@ -96,10 +96,10 @@ class Compaction:
             async with self._undisturbed:
                 await self._copy(worker)
         except CopyStopped as reason:
-            _log.info("deleted events keep their room for now, the databases are copied later: %s", reason)
+            _log.info("compaction is postponed, so deleted events still take up disk space: %s", reason)
             if not self._stopping:
                 self._again = self._loop.call_later(AGAIN_S, self._try_again)
-        except Exception as error:  # noqa: BLE001 - told to the node, which ends
+        except Exception as error:  # noqa: BLE001 - reported to the node, which stops
             self._failed(error)
         finally:
             self._task = None
@@ -120,7 +120,7 @@ class Compaction:
             await run_job(worker, copy.make)
             await self._writer.commit_and(partial(copy.take_over, self._readers))
             await run_job(worker, copy.remove_old)
-            _log.info("the databases were copied to files that give room back to the disk")
+            _log.info("the databases were copied to files that can release free space")
         finally:
             await run_job(worker, copy.close)
             self._next_generation.release()

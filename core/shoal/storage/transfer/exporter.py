@@ -100,7 +100,7 @@ class Exporter:
         return self._manifest
 
     def events(self) -> Iterator[bytes]:
-        """The manifest, then what is committed of the events, in reads of one chunk each."""
+        """Yield the manifest, then the committed events. Each chunk is read in its own transaction."""
         manifest = self.manifest
         yield self._writer.write(manifest)
         sent = CAUGHT_UP_EVENTS + 1
@@ -112,13 +112,13 @@ class Exporter:
                     yield chunk
 
     def hold(self) -> None:
-        """Hold the state just committed for `rest`; on the writer's thread, where nothing is applied meanwhile.
+        """Pin the state that was just committed, for `rest`. Must run on the writer thread, so nothing is applied.
 
-        Raises StorageError when a database was not committed, TooBusy when its tables are not those of the manifest.
+        Raises StorageError if a database is not committed, and TooBusy if the schemas differ from the manifest's.
         """
         engine = self._engine
         if engine.oldest_committed != engine.applied_index:
-            raise StorageError("commit first: the databases are not of one entry")
+            raise StorageError("commit first: the databases are not all at the same entry")
         if SCHEMAS[engine.file_level] != self.manifest.schemas:
             raise TooBusy("a later feature level was confirmed while the databases were read: begin again")
         stores = tuple(StoreAt(name, index) for name, index in sorted(engine.created.items()))
@@ -233,8 +233,8 @@ class Exporter:
         if wal.exists() and wal.stat().st_size > limit:
             self.close()
             raise TooBusy(
-                f"{path.name} has grown by more than {limit:,} bytes while a raft_snapshot of it was read; "
-                "the receiver goes on from its cursor"
+                f"{path.name} has grown by more than {limit:,} bytes while a Raft snapshot of it was read; "
+                "the receiver resumes from its cursor"
             )
 
     def _configuration(self, meta: dict[str, Any]) -> tuple[Configuration, int]:
@@ -248,7 +248,7 @@ class Exporter:
         return configuration, int(meta["configuration_index"])
 
     def _file(self, store: StoreAt) -> Path:
-        """The file that is held, which may not be the one in use any more."""
+        """Return the store's pinned file, which compaction may have replaced, or else its current file."""
         return self._held_files.get(store.key) or self._engine.file_of(*store.key)
 
     def _connection(self, path: Path) -> apsw.Connection:
@@ -264,7 +264,7 @@ class Exporter:
 
 
 def _without_secrets(row: tuple[Any, ...]) -> tuple[Any, ...]:
-    """A row of the table of snapshots; that of a private one without its metadata."""
+    """Return a row of the snapshot table, without its metadata if the snapshot is a private document."""
     stream_id, *kept, _metadata, _metadata_type, _digest = row
     if not stream_id.startswith(PRIVATE_PREFIX):
         return row
@@ -273,7 +273,7 @@ def _without_secrets(row: tuple[Any, ...]) -> tuple[Any, ...]:
 
 
 def _packed(found: Iterable[tuple[Any, ...]]) -> tuple[tuple[Any, ...] | None, list[msgspec.Raw]]:
-    """Rows for one chunk, encoded, and the last of them."""
+    """Encode as many rows as fit in one chunk. Returns the last row and the encoded rows."""
     rows: list[msgspec.Raw] = []
     size = 0
     row = None

@@ -77,11 +77,11 @@ class Importer:
 
     @property
     def complete(self) -> bool:
-        """Whether everything has come: time to `finish`."""
+        """Whether the whole transfer has arrived, so that `finish` can be called."""
         return self._complete
 
     def close(self) -> None:
-        """Stop; what is committed stays for another importer to go on with."""
+        """Close the files. The committed data is kept, so that another importer can resume."""
         self._state, self._complete = None, False
         self._building.close()
 
@@ -141,13 +141,13 @@ class Importer:
                 raise refused(f"a row does not fit: {error}") from error
             raise
         except (TypeError, ValueError, OverflowError) as error:
-            raise refused(f"a row is none: {error}") from error
+            raise refused(f"a row is invalid: {error}") from error
 
     def _full(self, needed: str = "") -> DiskFull:
         free = self._files.free_bytes(self._places.root)
         return DiskFull(
-            f"the disk has no room for a copy of the leader's databases: {needed or f'{free:,} bytes are free'}; "
-            "free some space, then the copying goes on by itself"
+            f"the disk has no space for a copy of the leader's databases: {needed or f'{free:,} bytes are free'}; "
+            "free some space, then the copying resumes automatically"
         )
 
     def _begin(self, manifest: Manifest) -> None:
@@ -159,7 +159,7 @@ class Importer:
             )
         if manifest.cluster_id not in ("", self._identity.cluster_id):
             raise TransferRefused(
-                f"node {manifest.node_id} is of cluster {manifest.cluster_id}, this one of "
+                f"node {manifest.node_id} belongs to cluster {manifest.cluster_id}, but this node belongs to "
                 f"{self._identity.cluster_id}: correct the addresses of the peers"
             )
         for directory, missing in self._building.missing_bytes(manifest).items():
@@ -194,14 +194,14 @@ class Importer:
         wanted = [(name, table) for name in names for table in self._building.database(name).tables]
         told = [(each.store, each.table) for each in self._ends]
         if sorted(told) != sorted(wanted) or end.digest != whole_digest(state, self._ends):
-            raise refused("what has come is not all that was to come")
+            raise refused("the received tables are incomplete")
         if self._building.catalog.stores() != sorted(store.key for store in state.stores):
-            raise refused("the stores in the catalogue are not those that came")
+            raise refused("the stores in the catalogue are not those that were received")
         self._complete = True
 
     def _require_state(self) -> TransferState:
         if self._state is None or self._complete:
-            raise refused("rows came where none are due")
+            raise refused("rows arrived out of sequence")
         return self._state
 
     # -- the end ---------------------------------------------------------------------------------
@@ -216,7 +216,7 @@ class Importer:
         state = self._require_complete()
         if state.index < journal.first_index - 1:
             raise TransferRefused(
-                f"the raft_snapshot is of entry {state.index}, and the journal begins at {journal.first_index}: "
+                f"the Raft snapshot is at entry {state.index}, and the journal begins at {journal.first_index}: "
                 "ask for a newer one"
             )
         if not journal.has_space_to_reset():
@@ -256,7 +256,7 @@ class Importer:
         return self._state
 
     def _verify(self, state: TransferState) -> None:
-        """The chains in the stream tables cover each event. A copy that is not right is begun anew."""
+        """Verify every event against the hash chains. A copy that fails is removed, so the transfer starts over."""
         found = Verification()
         building = self._building
         for store in building.stores.values():
@@ -269,7 +269,7 @@ class Importer:
         if not found.ok:
             self.abandon()
             problem = found.problems[0]
-            raise refused(f"the copy is not right, and was removed: {problem.where}: {problem.what}")
+            raise refused(f"the copy failed verification and was removed: {problem.where}: {problem.what}")
 
 
 def understands(manifest: Manifest) -> bool:

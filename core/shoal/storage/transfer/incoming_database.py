@@ -44,7 +44,7 @@ class Incoming:
 
     @property
     def schema(self) -> int:
-        """Migrations that the file has."""
+        """The number of migrations applied to the file."""
         return int(self.connection.pragma("user_version"))
 
     @property
@@ -60,7 +60,7 @@ class Incoming:
             self.connection.execute(f'DELETE FROM "{table}"')  # noqa: S608 - names of our own schema
 
     def insert(self, table: str, rows: Sequence[Any]) -> None:
-        """Put rows in. Raises TransferRefused for those that do not fit."""
+        """Insert rows. Raises TransferRefused if the table or the number of columns is wrong."""
         if table not in self.tables:
             raise refused(f"there is no table {table!r} to be filled")
         self._check(table, rows)
@@ -69,7 +69,7 @@ class Incoming:
     def _check(self, table: str, rows: Sequence[Any]) -> None:
         width = self._columns[table]
         if any(not isinstance(row, list | tuple) or len(row) != width for row in rows):
-            raise refused(f"a row of table {table!r} has not the columns it must have")
+            raise refused(f"a row of table {table!r} has the wrong number of columns")
 
     def _insert(self, table: str, rows: Sequence[Any]) -> None:
         self._begin()
@@ -99,7 +99,7 @@ class Incoming:
         return dict(self.connection.execute("SELECT key, value FROM meta"))
 
     def verify(self, found: Verification) -> None:
-        """Look at every row, adding to `found`."""
+        """Verify the file, and add any problems to `found`."""
         check_meta(self.connection, self.path.name, found)
 
     def _begin(self) -> None:
@@ -107,7 +107,7 @@ class Incoming:
             self.connection.execute("BEGIN IMMEDIATE")
 
     def commit(self) -> None:
-        """Commit what is open; move a WAL that has grown into the file."""
+        """Commit the open transaction, and checkpoint the WAL if it has grown large."""
         if self.connection.in_transaction:
             self.connection.execute("COMMIT")
         wal = self.path.with_name(self.path.name + "-wal")
@@ -115,7 +115,7 @@ class Incoming:
             self.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
 
     def rollback(self) -> None:
-        """Forget what is open."""
+        """Roll back the open transaction, if there is one."""
         if self.connection.in_transaction:
             self.connection.execute("ROLLBACK")
 
@@ -125,13 +125,13 @@ class Incoming:
         self.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
 
     def close(self) -> None:
-        """Close the file; what is open is rolled back."""
+        """Roll back any open transaction and close the file."""
         self.rollback()
         self.connection.close()
 
 
 class IncomingCatalog(Incoming):
-    """The catalogue. While it is built it names the stores whose files have been begun."""
+    """The incoming catalogue. During the transfer, it lists the stores whose files have been created."""
 
     def stores(self) -> list[tuple[str, int]]:
         """Names and creating entries of the stores, sorted."""
@@ -141,13 +141,13 @@ class IncomingCatalog(Incoming):
         )
 
     def add_store(self, name: str, created_index: int) -> None:
-        """A store's file is begun."""
+        """Record durably that a store's file has been created."""
         self._begin()
         self.connection.execute("INSERT OR REPLACE INTO store VALUES (?, ?)", (name, created_index))
         self.make_durable()
 
     def remove_store(self, name: str, created_index: int) -> None:
-        """A store's file is about to go."""
+        """Remove a store from the list durably, before its file is deleted."""
         self._begin()
         self.connection.execute(
             "DELETE FROM store WHERE name = ? AND created_index = ?", (name, created_index)
@@ -168,7 +168,7 @@ class IncomingStore(Incoming):
         return (0, b"") if row is None else (int(row[0]), mark_of(row))
 
     def begin_after(self, after: int) -> None:
-        """The next event comes after this position: the last one, or 0 to begin anew."""
+        """Expect the next event after position `after`, which is the last stored position, or 0 to start over."""
         self._last = self.last()[0]
         if after == 0 and self._last:
             self._begin()
@@ -177,12 +177,12 @@ class IncomingStore(Incoming):
         self._require(after)
 
     def append(self, after: int, rows: Sequence[Any]) -> None:
-        """Put events in, which come after position `after`. Raises TransferRefused."""
+        """Insert the events that follow position `after`. Raises TransferRefused."""
         self._require(after)
         self._check("event", rows)
         for row in rows:
             if row[0] <= after:
-                raise refused(f"position {row[0]!r} came after position {after}")
+                raise refused(f"position {row[0]!r} arrived after position {after}")
             after = row[0]
         self._insert("event", rows)
         self._last = after
@@ -233,7 +233,7 @@ class IncomingStore(Incoming):
                 self._begin()
 
     def verify(self, found: Verification) -> None:
-        """See Incoming: chains, digests, tags and counts."""
+        """Verify the chains, digests, tags and counts, and add any problems to `found`."""
         StoreVerifier(self.connection, self.path.name, found, lambda: None).verify(structure=False)
 
     def _index_tags(self) -> None:

@@ -65,7 +65,7 @@ class Building:
         return self._catalog
 
     def begin(self, manifest: Manifest) -> None:
-        """Make the files that are not there, and go on with the others."""
+        """Create the missing files, and prepare the existing ones for resuming."""
         catalog_schema, store_schema = manifest.schemas
         if self._catalog is not None:
             self._catalog.rollback()
@@ -87,11 +87,11 @@ class Building:
         return IncomingCatalog(self.directory / CATALOG, CATALOG_MIGRATIONS[:schema], vfs=self._vfs)
 
     def open_store(self, key: StoreKey, schema: int) -> IncomingStore:
-        """A store's file, made with that many migrations if it is not there. Raises TransferRefused for a bad name."""
+        """Return a store's file, creating it with `schema` migrations if needed. Raises TransferRefused if invalid."""
         found = self.stores.get(key)
         if found is None:
             if not valid_store_name(key[0]) or key[1] < 1:
-                raise refused(f"{key[0]!r} is no name of a store")
+                raise refused(f"{key[0]!r} is not a valid store name")
             path = self.path_of(key)
             self._files.mkdir(path.parent)
             found = IncomingStore(path, STORE_MIGRATIONS[:schema], vfs=self._vfs)
@@ -101,7 +101,7 @@ class Building:
         return found
 
     def remove_store(self, key: StoreKey) -> None:
-        """A store was dropped meanwhile."""
+        """Remove a store that was dropped during the transfer."""
         path = self.path_of(key)
         self.catalog.remove_store(*key)
         self.stores.pop(key).close()
@@ -134,7 +134,7 @@ class Building:
         return [StoreAt(*key, *store.last()) for key, store in sorted(self.stores.items())]
 
     def commit_stores(self) -> None:
-        """Commit the stores; the catalogue is committed when all of it has come."""
+        """Commit the stores. The catalogue is committed only when it is complete."""
         for store in self.stores.values():
             store.commit()
 
@@ -172,7 +172,7 @@ class Building:
                 self._files.sync_dir(each)
 
     def old_stores(self) -> list[StoreKey]:
-        """The stores of the generation in use, which is closed, and those whose creation it had not committed."""
+        """Return the stores of the replaced generation, including any whose creation it had not committed."""
         path = self._places.directory(self.replaces) / CATALOG
         if not path.exists():
             return []
@@ -189,7 +189,7 @@ class Building:
             empty(self._files, directory)
 
     def close(self) -> None:
-        """Close the files; what is committed stays."""
+        """Close the files. The committed data is kept."""
         for store in self.stores.values():
             store.close()
         self.stores.clear()

@@ -21,7 +21,7 @@ from shoal.storage.journal.journal import Journal
 
 INSTALL = "INSTALL"
 HOLLOW = "HOLLOW"
-"""The databases were set aside, and the board has none until a copy of the leader's is installed."""
+"""A marker file: the databases were quarantined, and the node has none until it installs a copy of the leader's."""
 
 
 class Install(msgspec.Struct, frozen=True, array_like=True):
@@ -48,7 +48,7 @@ def write_intent(files: Files, places: Places, install: Install) -> None:
 
 
 def pending_install(files: Files, places: Places) -> Install | None:
-    """An install that was begun and is not over."""
+    """Return the intent record of an unfinished install, or None."""
     path = places.root / INSTALL
     if not path.exists():
         return None
@@ -57,7 +57,7 @@ def pending_install(files: Files, places: Places) -> Install | None:
     except msgspec.MsgspecError as error:
         raise StorageError(
             f"{path} is damaged ({error}): restore the data directory from a backup, "
-            "or remove this board and add it again"
+            "or remove this node and add it again"
         ) from error
 
 
@@ -85,14 +85,14 @@ def remove_replaced(files: Files, places: Places, install: Install) -> None:
 
 
 def empty(files: Files, directory: Path) -> None:
-    """Remove all files of a directory that is ours alone."""
+    """Remove all files from a directory that only this node uses."""
     if directory.exists():
         for name in files.names(directory):
             files.unlink(directory / name)
 
 
 def _remove_database(files: Files, path: Path) -> None:
-    """Remove a database with what SQLite keeps beside it, and its directory when that is empty."""
+    """Remove a database with its WAL and shared memory files, and its directory if that is then empty."""
     if not path.parent.exists():
         return
     names = files.names(path.parent)

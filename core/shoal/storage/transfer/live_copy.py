@@ -32,7 +32,7 @@ ROUNDS = 20
 
 
 class CopyStopped(Exception):
-    """The copy cannot be made now; says why."""
+    """The copy cannot be made now. The message gives the reason."""
 
 
 class Copy:
@@ -64,7 +64,7 @@ class Copy:
         self._stores: dict[str, int] = {}
 
     def begin(self) -> None:
-        """From now on the journal keeps what the copy will lack."""
+        """Plan the copy, and make the journal keep the entries that the copy will lack."""
         after = self._engine.applied_index
         self._stores = dict(self._engine.created)
         replaces = current_generation(self._files, self._places)
@@ -82,10 +82,10 @@ class Copy:
         )
         self._engine.copied_after = after
 
-    # -- beside the writer -----------------------------------------------------------------------
+    # -- on a worker thread ----------------------------------------------------------------------
 
     def make(self) -> None:
-        """Copy all files, make them durable, and apply what has come meanwhile."""
+        """Copy all files, make them durable, and replay the entries that arrived in the meantime."""
         with self._or_stopped():
             self._make()
 
@@ -116,7 +116,7 @@ class Copy:
             if engine.applied_index - self._copied.applied_index <= LAST_ENTRIES:
                 return
             self._apply_again(self._copied)
-        raise CopyStopped("too much is appended")
+        raise CopyStopped("the write load is too high")
 
     def _require_room(self, files: Mapping[Path, Path]) -> None:
         needed: dict[int, int] = {}
@@ -136,9 +136,8 @@ class Copy:
         vfs = self._engine.settings.vfs
         with closing(open_connection(source, cache_bytes=CACHE_BYTES, vfs=vfs, read_only=True)) as connection:
             if connection.pragma("auto_vacuum") == 0:
-                connection.execute(
-                    "PRAGMA auto_vacuum=INCREMENTAL"
-                )  # of the copy; a newer file hands its own on
+                # This applies to the copy. A copy of a newer file inherits the setting.
+                connection.execute("PRAGMA auto_vacuum=INCREMENTAL")
             connection.set_progress_handler(lambda: self._why_not(source) is not None, STEPS)
             try:
                 connection.execute("VACUUM INTO ?", (str(target),))
@@ -146,7 +145,7 @@ class Copy:
                 raise CopyStopped(self._why_not(source) or "it was interrupted") from error
             except (apsw.Error, OSError) as error:
                 if is_disk_full(error, [connection]):
-                    raise CopyStopped("the disk has no room for it") from error
+                    raise CopyStopped("the disk has no space for the copy") from error
                 raise
         self._sync(target)
 
@@ -161,20 +160,20 @@ class Copy:
         """The reason to stop copying, if any. A file's WAL cannot be truncated while the file is being read."""
         wal = source.with_name(source.name + "-wal")
         if self._stopping():
-            return "the node is closing, or gets the databases of another"
+            return "the node is closing, or is receiving a Raft snapshot"
         if wal.exists() and wal.stat().st_size > self._engine.settings.wal_limit_bytes // 2:
-            return "too much is appended"
+            return "the write load is too high"
         if self._files.free_bytes(source.parent) < self._spared_bytes // 2:
-            return "the disk fills up"
+            return "the disk is almost full"
         return None
 
     def _apply_again(self, copied: Engine) -> None:
-        """Apply what the databases in use have and the copy lacks."""
+        """Replay the entries that the live databases have and the copy lacks."""
         after, through = copied.oldest_applied, self._engine.applied_index
 
         def wanted(record: Record) -> bool:
             if self._stopping():
-                raise CopyStopped("the node is closing, or gets the databases of another")
+                raise CopyStopped("the node is closing, or is receiving a Raft snapshot")
             return record.index <= through
 
         records: Iterator[Record] = takewhile(wanted, self._journal.read(after))
@@ -184,10 +183,10 @@ class Copy:
     # -- changing over ---------------------------------------------------------------------------
 
     def take_over(self, readers: Mapping[str, StoreReaders]) -> None:
-        """Use the copy from now on, for reads too."""
+        """Switch the writer and the readers to the copy."""
         engine, copied = self._engine, self._copied
         if copied is None:
-            raise CopyStopped("it was not made")
+            raise CopyStopped("the copy was not made")
         self._require_same_stores()
         with self._or_stopped():
             copied.raise_file_level(engine.file_level)
@@ -200,12 +199,13 @@ class Copy:
             each.move(engine.path_of(name))
 
     def remove_old(self) -> None:
-        """Remove the files that nobody uses any more.
+        """Remove the files of the replaced generation.
 
         Until `db/INSTALL` is removed too, a restart replays the entries after the copy, so the journal keeps
         them.
         """
-        install, self._install = self._planned, None  # what is in use now must not be removed, whatever fails
+        # Forget the plan first, so that `close` cannot remove the live copy if this fails.
+        install, self._install = self._planned, None
         remove_replaced(self._files, self._places, install)
         self._engine.copied_after = MAX_VERSION
 
@@ -229,11 +229,11 @@ class Copy:
             self._require_same_stores()
             if not is_disk_full(error, connections):
                 raise
-            raise CopyStopped("the disk has no room for it") from error
+            raise CopyStopped("the disk has no space for the copy") from error
 
     def _require_same_stores(self) -> None:
         if self._engine.created != self._stores:
-            raise CopyStopped("stores were made or dropped meanwhile")
+            raise CopyStopped("stores were created or dropped meanwhile")
 
     def _clear(self) -> None:
         generation = self._planned.generation
@@ -242,11 +242,11 @@ class Copy:
 
     @property
     def _has_word(self) -> bool:
-        """Whether the copy is what the next start uses."""
+        """Whether the intent record exists, so that the next start will use the copy."""
         return INSTALL in self._files.names(self._places.root)
 
     @property
     def _planned(self) -> Install:
         if self._install is None:
-            raise CopyStopped("it was not begun")
+            raise CopyStopped("the copy was not started")
         return self._install

@@ -13,7 +13,10 @@ from shoal.storage.transfer.chunk_format import ChunkReader, Manifest
 
 
 class ManifestOnly:
-    """Takes the place of an Importer whose transfer is complete."""
+    """Replaces `Importer` on a witness, which needs no databases, only the new start of its journal.
+
+    The entries that the witness skips are missing only on the witness; see docs/design/consensus.md.
+    """
 
     def __init__(self, manifest: Manifest) -> None:
         self._manifest = manifest
@@ -26,14 +29,14 @@ class ManifestOnly:
         """
         told = self._manifest
         if told.index < journal.first_index or journal.term_at(told.index) == told.term:
-            raise TransferRefused(f"entry {told.index} has come meanwhile: the journal stays as it is")
+            raise TransferRefused(f"entry {told.index} has arrived meanwhile: the journal stays as it is")
         if not journal.has_space_to_reset():
             raise DiskFull(DISK_FULL)
         journal.reset_to(told.index, told.term, told.configuration, told.configuration_index)
         return told.index, told.term
 
     def close(self) -> None:
-        """Nothing is open."""
+        """Do nothing, because a witness opens no files for a transfer."""
 
 
 def for_a_witness(chunk: bytes, cluster_id: str | None, own: Own) -> ManifestOnly | None:
