@@ -1,18 +1,5 @@
-"""Creates the identity of a board with a new data directory."""
+"""Moved to `shoal.storage.recovery`."""
 
-from __future__ import annotations
+from shoal.storage.recovery import new_identity
 
-import platform
-from collections.abc import Callable
-
-from shoal.config import Config
-from shoal.storage.journal.segment import Identity
-
-
-def new_identity(config: Config, draw: Callable[[int], bytes]) -> Identity:
-    """Use the configured names or generate some, with a new incarnation. `draw` supplies random bytes."""
-    return Identity(
-        config.cluster_id or draw(8).hex(),
-        config.node_id or f"{platform.node() or 'node'}-{draw(3).hex()}",
-        draw(16),
-    )
+__all__ = ["new_identity"]

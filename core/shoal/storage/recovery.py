@@ -16,9 +16,12 @@ from __future__ import annotations
 import fcntl
 import logging
 import os
-from collections.abc import Callable, Sequence
+import platform
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import apsw
 import msgspec
@@ -30,15 +33,13 @@ from shoal.model.machine.feature_levels import LATEST_LEVEL, understood
 from shoal.raft.log import level_at
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import Files, RealFiles, make_directory
+from shoal.storage.disk.free_space import Reserve, is_disk_full
 from shoal.storage.disk.generation import Places, current_generation, next_generation, write_whole
-from shoal.storage.disk.no_room import is_disk_full
-from shoal.storage.disk.reserve import Reserve
-from shoal.storage.engine.engine import CATALOG, Engine, Settings, open_engine
-from shoal.storage.engine.orphans import remove_strays
+from shoal.storage.engine.engine import CATALOG, Engine, Settings, open_engine, remove_database
 from shoal.storage.engine.store_db import is_corrupt
 from shoal.storage.journal.journal import Journal, open_journal
 from shoal.storage.journal.segment import Identity
-from shoal.storage.new_identity import new_identity
+from shoal.storage.tables.database import open_connection
 from shoal.storage.transfer.install import HOLLOW, complete, empty, pending_install
 from shoal.system.ownership import prepare_file
 
@@ -81,14 +82,14 @@ class Lock:
     def close(self) -> None:
         """Release the lock, even if a child process still has the file open."""
         fcntl.flock(self._fd, fcntl.LOCK_UN)
-        self._let_go()
+        self._close_file()
 
     def inherited(self) -> None:
         """Close the file in a forked child, which would otherwise keep the lock after its parent was killed."""
         if self._fd >= 0:
-            self._let_go()
+            self._close_file()
 
-    def _let_go(self) -> None:
+    def _close_file(self) -> None:
         _locked_here.discard(self._path)
         fd, self._fd = self._fd, -1
         os.close(fd)
@@ -115,7 +116,7 @@ class Opened(msgspec.Struct):
         return None if self.witness or self.rebuilding else self.engine.applied_index
 
 
-def recover(config: Config, means: Dependencies, places: Places, reserve: Reserve) -> Opened:
+def recover(config: Config, dependencies: Dependencies, places: Places, reserve: Reserve) -> Opened:
     """Open a node's data directory, releasing the reserve if the disk is too full otherwise.
 
     Raises the errors of `open_storage`, and DiskFull.
@@ -123,16 +124,16 @@ def recover(config: Config, means: Dependencies, places: Places, reserve: Reserv
     storage = config.storage
     attempt = partial(
         open_storage,
-        means.files,
+        dependencies.files,
         config.data_dir,
         Settings(
             storage.commit_rows,
             storage.commit_bytes,
             storage.cache_bytes,
             storage.wal_limit_bytes,
-            means.vfs,
+            dependencies.vfs,
         ),
-        partial(new_identity, config, means.entropy),
+        partial(new_identity, config, dependencies.entropy),
         segment_bytes=storage.segment_bytes,
         floor_bytes=reserve.floor_bytes,
         store_directory=places.store_directory,
@@ -149,7 +150,7 @@ def recover(config: Config, means: Dependencies, places: Places, reserve: Reserv
     except Exception as error:
         if not is_disk_full(error):
             raise
-        free = means.files.free_bytes(config.data_dir)
+        free = dependencies.files.free_bytes(config.data_dir)
         raise DiskFull(
             f"{config.data_dir}: {free:,} bytes are free, too few to start; free some space, then start again"
         ) from error
@@ -192,11 +193,13 @@ def open_storage(
         _remove_databases(files, [directory, *places.others(generation)])
     try:
         # First, because the copy may have filled the disk.
-        _remove_cut_copy(files, places, generation, journal)
+        _remove_interrupted_copy(files, places, generation, journal)
         understood(journal.configuration.feature_level)
         if install is not None:
             complete(files, places, journal, install)
-            notes.append(f"the interrupted install of a Raft snapshot up to entry {install.index} was completed")
+            notes.append(
+                f"the interrupted install of a Raft snapshot up to entry {install.index} was completed"
+            )
         # Check only now, because the install above may have finished the rebuild.
         rebuilding = (places.root / HOLLOW).exists()
         engine = open_databases(files, journal, places, generation, settings, bare=witness or rebuilding)
@@ -227,7 +230,7 @@ def open_storage(
     return Opened(journal, engine, notes, witness=witness, rebuilding=rebuilding, last_event_us=last_event_us)
 
 
-def _remove_cut_copy(files: Files, places: Places, generation: str, journal: Journal) -> None:
+def _remove_interrupted_copy(files: Files, places: Places, generation: str, journal: Journal) -> None:
     """Remove a local copy that was interrupted by a shutdown. A transfer from another node is resumed instead."""
     later = next_generation(generation)
     directory = places.directory(later)
@@ -372,3 +375,41 @@ def explained(error: BaseException, directory: Path) -> BaseException:
         return StorageError(f"{directory}: {error}")
     _log.critical("a defect in shoal stops the node; please report it with this traceback", exc_info=error)
     return StorageError(f"a defect in shoal ended the node, please report it with its log: {error!r}")
+
+
+def new_identity(config: Config, entropy: Callable[[int], bytes]) -> Identity:
+    """Create the identity of a new data directory, generating any id that is not configured."""
+    return Identity(
+        config.cluster_id or entropy(8).hex(),
+        config.node_id or f"{platform.node() or 'node'}-{entropy(3).hex()}",
+        entropy(16),
+    )
+
+
+def remove_strays(files: Files, engine: Engine, others: Iterable[Path] = ()) -> list[Path]:
+    """Remove the store files that the catalogue does not list, and return their paths.
+
+    Such a store was either dropped shortly before the node stopped, or created shortly before a power cut and not yet
+    committed in the catalogue. In the second case the leader resends its entries, which must not find a file that
+    already holds their events. `others` are the separate directories of stores. Files in them that belong to another
+    node are kept.
+    """
+    elsewhere = (path for directory in others for path in directory.glob("*-*.db"))
+    found = {
+        *engine.directory.glob("*-*.db"),
+        *(path for path in elsewhere if engine.is_own(_meta_of(path, engine.settings.vfs))),
+    }
+    strays = sorted(found - {engine.path_of(name) for name in engine.created})
+    if not strays or not engine.catalog.wal_checkpoint():
+        return []
+    for path in strays:
+        remove_database(files, path)
+    return strays
+
+
+def _meta_of(path: Path, vfs: str | None) -> dict[str, Any]:
+    """The `meta` table of a database; empty for one that was never committed."""
+    with closing(open_connection(path, cache_bytes=0, vfs=vfs, read_only=True)) as connection:
+        if connection.execute("SELECT 1 FROM sqlite_schema WHERE name = 'meta'").fetchone() is None:
+            return {}
+        return dict(connection.execute("SELECT key, value FROM meta"))

@@ -34,11 +34,11 @@ Progress = Callable[[str, int], None]
 _UNREADABLE = (apsw.CorruptError, apsw.NotADBError, apsw.CantOpenError)
 
 
-def _nobody(_what: str, _count: int) -> None:
+def _ignore_progress(_what: str, _count: int) -> None:
     """Ignore progress."""
 
 
-def verify(data_dir: Path, *, progress: Progress = _nobody) -> Verification:
+def verify(data_dir: Path, *, progress: Progress = _ignore_progress) -> Verification:
     """Verify a data directory that no process uses. Raises DataDirLocked, StorageError."""
     current = data_dir / "db" / CURRENT
     if not current.exists():
@@ -111,7 +111,7 @@ def verify_file(
     name: str,
     found: Verification,
     *,
-    progress: Progress = _nobody,
+    progress: Progress = _ignore_progress,
     vfs: str | None = None,
     running: bool = False,
 ) -> None:
@@ -162,7 +162,7 @@ def _verify_journal(directory: Path, applied: list[int], found: Verification) ->
             read.head.chain,
         ):
             found.add(str(path), "it does not follow the segment before: one is missing")
-        _tell_of_the_end(path, read, found)
+        _check_segment_end(path, read, found)
         first_index = first_index or read.head.first_index
         last_index = max([read.head.first_index - 1, *(each.index for each in read.records)])
         before = read if read.corrupt_at is None else None
@@ -170,7 +170,7 @@ def _verify_journal(directory: Path, applied: list[int], found: Verification) ->
         _compare(directory, (first_index, last_index), applied, found)
 
 
-def _tell_of_the_end(path: Path, read: Scan, found: Verification) -> None:
+def _check_segment_end(path: Path, read: Scan, found: Verification) -> None:
     missing = read.head.size - path.stat().st_size
     if missing > 0:
         found.add(str(path), f"it is {missing:,} bytes shorter than when it was created: it was truncated")

@@ -24,8 +24,8 @@ class Head(msgspec.Struct, frozen=True, gc=False):
     deletion: Deletion | None = None
 
     @property
-    Whether the stream has readable events.
-        """Whether it has events that can be read."""
+    def live(self) -> bool:
+        """Whether the stream has readable events."""
         return self.visible_from <= self.version and not self.tombstoned
 
     @property

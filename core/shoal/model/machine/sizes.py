@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from shoal.model.machine.commands import Append, Proposal, ProposedEvent, Write, encode
-from shoal.model.rows import Row
+from shoal.model.rows import DATA, EVENT_ID, EVENT_TYPE, METADATA, STREAM_ID, TAGS, Row
 
 EVENT_ROW_BYTES = 130
 """Bytes that the database needs for an event in addition to its content, for indexes, times and the hash chain."""
@@ -13,11 +13,11 @@ EVENT_ROW_BYTES = 130
 
 def row_bytes(row: Row) -> int:
     """The size of a recorded event: data, metadata, tags, id, type and stream."""
-    size = len(row[0]) + len(row[3]) + len(row[4]) + len(row[6])
-    if row[8] is not None:
-        size += len(row[8])
-    if row[10] is not None:
-        size += len(row[10])
+    size = len(row[STREAM_ID]) + len(row[EVENT_ID]) + len(row[EVENT_TYPE]) + len(row[DATA])
+    if row[METADATA] is not None:
+        size += len(row[METADATA])
+    if row[TAGS] is not None:
+        size += len(row[TAGS])
     return size
 
 

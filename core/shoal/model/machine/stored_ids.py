@@ -10,6 +10,18 @@ import msgspec
 
 from shoal.model.machine.commands import ProposedEvent
 from shoal.model.machine.payload import content_digest
+from shoal.model.rows import (
+    CLOCK_US,
+    CONTENT_TYPE,
+    DATA,
+    EVENT_TYPE,
+    METADATA,
+    METADATA_TYPE,
+    OCCURRED_US,
+    POSITION,
+    TAGS,
+    VERSION,
+)
 
 encode_tags = msgspec.json.encode
 decode_tags = msgspec.json.Decoder(list[str]).decode
@@ -52,14 +64,22 @@ def digest_of(event: ProposedEvent, *, exact: bool) -> bytes:
 
 def stored_id_of(row: Sequence[Any]) -> StoredId:
     """The id and the digests of a stored row."""
-    tags = None if row[10] is None else decode_tags(row[10])
-    content = (row[4], row[6], row[7], row[8], row[9], tags, row[12])
+    tags = None if row[TAGS] is None else decode_tags(row[TAGS])
+    content = (
+        row[EVENT_TYPE],
+        row[DATA],
+        row[CONTENT_TYPE],
+        row[METADATA],
+        row[METADATA_TYPE],
+        tags,
+        row[OCCURRED_US],
+    )
     return StoredId(
-        row[1],
-        row[2],
+        row[VERSION],
+        row[POSITION],
         content_digest(*content, exact=False),
         content_digest(*content, exact=True),
-        stored_digest((row[4], *row[6:11], row[12])),
+        stored_digest((row[EVENT_TYPE], *row[DATA:CLOCK_US], row[OCCURRED_US])),
     )
 
 

@@ -268,3 +268,14 @@ def _all_tags(tags: Sequence[str]) -> Matches:
 def _stream_pattern(pattern: str) -> Matches:
     matches = compile_wildcard(pattern)
     return lambda stream_id, _event_type, _tags: matches(stream_id)
+
+
+def check_reached(position: int, head: int, pointer: str) -> None:
+    """Raise InvalidRequest if the position is after `head`, the last position of the store."""
+    if position > head:
+        raise InvalidRequest(
+            f"position {position} is after the store's last one, {head}. If it was given by this store, the store has "
+            "been restored to an earlier state since: read again from the beginning, or from a known position",
+            pointer=pointer,
+            head=head,
+        )

@@ -12,6 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from shoal.errors import InvalidRequest
+from shoal.model.rows import CLOCK_US, POSITION
 
 CORRECTIONS_MAX: Final = 64
 SHIFT_US_MAX: Final = 100 * 366 * 86_400_000_000
@@ -64,9 +65,9 @@ def corrected_rows(
     rows: Iterable[tuple[Any, ...]], before: Corrections, after: Corrections
 ) -> list[tuple[Any, ...]]:
     """Rows of events in memory with their times changed from the corrections `before` to those `after`."""
-    shifts = ((row, shift_us_at(after, row[2]) - shift_us_at(before, row[2])) for row in rows)
+    shifts = ((row, shift_us_at(after, row[POSITION]) - shift_us_at(before, row[POSITION])) for row in rows)
     return [
-        (*row[:_CLOCK], row[_CLOCK] + shift_us, *row[_CLOCK + 1 :]) if shift_us else row
+        (*row[:CLOCK_US], row[CLOCK_US] + shift_us, *row[CLOCK_US + 1 :]) if shift_us else row
         for row, shift_us in shifts
     ]
 

@@ -59,7 +59,7 @@ def capped_us(time_us: int, arrived_us: int, now_us: int | None, trusted_since_u
 
 
 class Known(NamedTuple):
-    """The state that `evaluate_reading` keeps between readings. Offsets are epoch minus monotonic time, in microseconds.
+    """The state that is kept between clock readings. Offsets are epoch minus monotonic time, in microseconds.
 
     `anchor` is the offset of the first trusted reading, or of the first `synchronised` one if there was any. `ceiling`
     is the offset of the latest time that an untrusted reading may lead to. Both are None before the first reading.
@@ -85,7 +85,7 @@ def judge(known: Known, reading: WallReading, monotonic_ms: int, last_us: int) -
     """
     now_us = monotonic_ms * 1000
     offset = reading.epoch_us - now_us
-    if _believed(known, reading, offset, last_us):
+    if _is_trusted(known, reading, offset, last_us):
         if known.anchor is None or (reading.quality == "ntp" and not known.synchronised):
             known = known._replace(anchor=offset, synchronised=reading.quality == "ntp")
         return reading.epoch_us, known._replace(ceiling=offset + SLACK_US), True
@@ -105,7 +105,7 @@ def _plausible(known: Known, epoch_us: int) -> bool:
     return BUILD_EPOCH_US <= epoch_us <= known.latest_us
 
 
-def _believed(known: Known, reading: WallReading, offset: int, last_us: int) -> bool:
+def _is_trusted(known: Known, reading: WallReading, offset: int, last_us: int) -> bool:
     if reading.quality == "unknown" or not _plausible(known, reading.epoch_us):
         return False
     if reading.quality == "ntp":

@@ -88,30 +88,32 @@ def is_plausible(time_us: int) -> bool:
     return BUILD_EPOCH_US <= time_us <= LAST_US
 
 
-def known_from(word: TimeMessage, trip_ms: int, now_ms: int) -> KnownTime | None:
+def known_from(message: TimeMessage, trip_ms: int, now_ms: int) -> KnownTime | None:
     """The time from a response that took `trip_ms`, or None if it cannot be used."""
-    if not word.known_by or not is_plausible(word.time_us) or trip_ms > TRIP_MS_MAX:
+    if not message.known_by or not is_plausible(message.time_us) or trip_ms > TRIP_MS_MAX:
         return None
-    if word.age_s < 0 or not 0 <= word.hops < HOPS_MAX:
+    if message.age_s < 0 or not 0 <= message.hops < HOPS_MAX:
         return None
     half_us = trip_ms * 500
     return KnownTime(
-        word.time_us + half_us - now_ms * 1000,
-        word.known_by,
-        word.told,
-        now_ms - word.age_s * 1000,
-        word.hops + 1,
+        message.time_us + half_us - now_ms * 1000,
+        message.known_by,
+        message.told,
+        now_ms - message.age_s * 1000,
+        message.hops + 1,
         half_us + READING_US,
     )
 
 
-def choose(known: KnownTime | None, heard: Iterable[KnownTime], own_id: str, now_ms: int) -> KnownTime | None:
+def choose(
+    known: KnownTime | None, received: Iterable[KnownTime], own_id: str, now_ms: int
+) -> KnownTime | None:
     """Choose the time for a node without a synchronised clock. `known` is the time that it used before.
 
     A time that originated on this node and comes back from others counts only if this node has since lost it, for
     example in a restart.
     """
-    others = [each for each in heard if known is None or each.known_by != own_id]
+    others = [each for each in received if known is None or each.known_by != own_id]
     live = [each for each in others if not each.told and now_ms - each.since_ms < LIVE_MS]
     if live:
         return _steady(known, _middle(live, known))

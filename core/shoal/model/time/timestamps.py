@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NamedTuple
 
 from shoal.errors import InvalidRequest
+from shoal.model.rows import CLOCK_US, OCCURRED_US
 from shoal.types import EventFilter, timestamp
 
 EARLIEST_US: Final = -62_135_596_800_000_000
@@ -55,7 +56,7 @@ ALWAYS: Final = Span()
 
 def happened(row: Sequence[Any]) -> int:
     """When a recorded event (shoal.model.rows.Row) happened, as far as is known: `Event.clock_us`."""
-    at: int = row[11] if row[12] is None else row[12]
+    at: int = row[CLOCK_US] if row[OCCURRED_US] is None else row[OCCURRED_US]
     return at
 
 
@@ -94,7 +95,7 @@ def _of_datetime(value: datetime) -> int:
 
 
 def occurred(value: Any, pointer: str) -> int:
-    """Like `moment`, but for a new event, so a number that looks like seconds or milliseconds is refused."""
+    """Like `parse_timestamp`, but for a new event, so a number that looks like seconds or milliseconds is refused."""
     time_us = moment(value, pointer)
     if _looks_like_other_unit(time_us):
         raise wrong_unit(time_us, pointer)
@@ -106,7 +107,7 @@ def _looks_like_other_unit(time_us: int) -> bool:
 
 
 def is_doubtful_bound(time_us: int) -> bool:
-    """Whether a result of `moment` was given as a number, and makes sense as a bound only for events of 1970."""
+    """Whether a parsed timestamp was given as a number, and makes sense as a bound only for events of 1970."""
     return _looks_like_other_unit(time_us) or (0 < time_us < YEAR_US and not isinstance(time_us, Exact))
 
 
@@ -122,7 +123,7 @@ def wrong_unit(number: int, pointer: str) -> InvalidRequest:
 
 
 def as_sent(time_us: int) -> int | str:
-    """Convert a result of `moment` for a request, so that the node interprets it like the caller's original value."""
+    """Convert a parsed timestamp for a request, so that the node interprets it like the caller's original value."""
     return timestamp(time_us) if isinstance(time_us, Exact) else time_us
 
 

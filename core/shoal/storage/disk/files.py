@@ -7,7 +7,10 @@ then drops, tears and reorders the writes that were not synced.
 from __future__ import annotations
 
 import errno
+import mmap
 import os
+import resource
+import sys
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -155,3 +158,52 @@ def _written_bytes(fd: int) -> int:
                 return os.fstat(fd).st_size
             raise
         end = os.lseek(fd, start, os.SEEK_HOLE)
+
+
+_BLOCK_BYTES: Final = 4096
+"""A read size that satisfies the alignment of O_DIRECT on every disk."""
+
+
+def read_past_cache(journal: Path) -> None:
+    """Check that the disk responds, by reading one journal block past the page cache. Blocks, and raises OSError.
+
+    The check only reads, because writing wears out flash.
+    """
+    segment = min(journal.glob("*.seg"), default=None)
+    if segment is None:
+        return
+    try:
+        descriptor = os.open(segment, os.O_RDONLY | os.O_CLOEXEC | getattr(os, "O_DIRECT", 0))
+    except OSError as error:
+        if error.errno == errno.EINVAL:  # for example tmpfs, which has no disk
+            return
+        raise
+    try:
+        with mmap.mmap(-1, _BLOCK_BYTES) as aligned:
+            os.preadv(descriptor, [aligned], 0)
+    finally:
+        os.close(descriptor)
+
+
+# -- the limit on open files -----------------------------------------------------------------------
+
+FILES_A_STORE: Final = 3
+"""A store needs its database and SQLite's two auxiliary files."""
+OTHER_FILES: Final = 64
+"""The files that a node needs apart from stores and connections, with a margin."""
+
+
+def allow_files(count: int) -> int:
+    """Raise this process's limit to `count` files, as far as permitted. Returns the resulting limit."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft == resource.RLIM_INFINITY or soft >= count:
+        return count
+    most = count if hard == resource.RLIM_INFINITY else min(count, hard)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
+    return most
+
+
+def stores_that_fit() -> int:
+    """Return how many stores can be open at once. This limits their number, because a start opens all of them."""
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return sys.maxsize if soft == resource.RLIM_INFINITY else max(0, soft - OTHER_FILES) // FILES_A_STORE

@@ -192,14 +192,14 @@ class Engine:
     @property
     def oldest_committed(self) -> int:
         """The last entry that every database has committed."""
-        return min(database.applied_index for database in self._databases())
+        return min(database.applied_index for database in self.databases())
 
     def quick_check(self, *, everything: bool) -> None:
         """Run SQLite's quick check on the small files, or on all with `everything`. Raises DatabaseCorrupt.
 
         Large files are normally skipped, because a node must restart quickly.
         """
-        for database in self._databases():
+        for database in self.databases():
             if not everything and database.path.stat().st_size > CHECKED_BYTES:
                 continue
             for (line,) in database.connection.execute("PRAGMA quick_check(1)"):
@@ -361,13 +361,13 @@ class Engine:
             if store.reclaiming:
                 store.reclaim()
             if not store.reclaiming:
-                store.db.give_back()
+                store.db.release_free_pages()
             store.commit(self.applied_index, self.applied_term)
         self.catalog.commit(self.applied_index, self.applied_term)
         self.rows_pending = self.bytes_pending = 0
         self.commits += 1
         self._remove_dropped()
-        for database in self._databases():
+        for database in self.databases():
             if database.wal_bytes() >= CHECKPOINT_BYTES or (database.shrunk and not database.shrinking):
                 database.wal_checkpoint()
             if database.wal_bytes() >= self.settings.wal_limit_bytes:
@@ -382,7 +382,7 @@ class Engine:
             self._dropped.clear()
 
     def _put_identity(self) -> None:
-        for database in self._databases():
+        for database in self.databases():
             if database.meta.get("incarnation") is None:
                 database.begin()
                 database.put_meta(
@@ -394,13 +394,14 @@ class Engine:
         self.catalog.begin()
         self.catalog.put_meta(configuration=configuration, configuration_index=index)
 
-    def _databases(self) -> list[Database]:
+    def databases(self) -> list[Database]:
+        """Return the catalogue and the databases of all stores."""
         return [self.catalog, *(store.db for store in self.stores.values())]
 
     @property
     def connections(self) -> list[apsw.Connection]:
         """The writer's connections."""
-        return [database.connection for database in self._databases()]
+        return [database.connection for database in self.databases()]
 
     def report(self) -> Report:
         """Report how far the databases have committed."""
@@ -409,10 +410,10 @@ class Engine:
             {name: store.state.position for name, store in self.stores.items()},
             min(
                 self.copied_after,
-                *(database.durable_index for database in self._databases()),
+                *(database.durable_index for database in self.databases()),
                 *(dropped.durable_index for dropped in self._dropped),
             ),
-            sum(d.free_bytes for d in self._databases() if d.path.parent == self.directory),
+            sum(d.free_bytes for d in self.databases() if d.path.parent == self.directory),
         )
 
     def flush(self) -> None:
@@ -423,7 +424,7 @@ class Engine:
     def make_durable(self) -> Report:
         """Commit and checkpoint all databases, so that the journal can be truncated."""
         self.commit()
-        for database in self._databases():
+        for database in self.databases():
             database.wal_checkpoint()
         return self.report()
 
@@ -446,7 +447,7 @@ class Engine:
 
     def move_to(self, copy: Engine) -> None:
         """Switch to a copy that contains everything committed here, and close the current databases."""
-        replaced = self._databases()
+        replaced = self.databases()
         self.directory, self._store_directory = copy.directory, copy._store_directory
         self.catalog = copy.catalog
         self.stores.update(copy.stores)  # updated in place, because readers share this dict

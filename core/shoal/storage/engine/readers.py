@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar, TypeVarTuple
 
 import apsw
 
@@ -32,6 +32,7 @@ from shoal.storage.tables.database import open_connection
 from shoal.store.common.ports import Bounds, Hit, Need, ReadSet, Search
 
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 READER_CACHE_BYTES = 512 * 1024
 HEAVY_READS = 3
 """The least number of slots for heavy reads. It exceeds `CONCURRENT_SCANS`, so that scans never take them all."""
@@ -105,7 +106,7 @@ class StoreReaders:
 
     # -- the port --------------------------------------------------------------------------------
 
-    async def run(self, query: Callable[..., T], *arguments: Any) -> T:
+    async def run(self, query: Callable[[Any, *Ts], T], *arguments: *Ts) -> T:
         """Run a query on a read connection, which sees committed data. The query may run twice. Raises Timeout."""
         async with self._in_time() as running:
             if self._heavy.locked():
@@ -119,7 +120,7 @@ class StoreReaders:
                 return await self._await(self._pool, partial(self._read, running, query, arguments))
 
     async def run_briefly(
-        self, worker: Submits, budget_ms: int, query: Callable[..., T], *arguments: Any
+        self, worker: Submits, budget_ms: int, query: Callable[[Any, *Ts], T], *arguments: *Ts
     ) -> T:
         """Like `run`, but on a thread of `worker`. Raises apsw.InterruptError after `budget_ms`."""
         async with self._in_time() as running:
@@ -127,7 +128,7 @@ class StoreReaders:
                 worker, partial(self._read, running, query, arguments, budget_ms=budget_ms)
             )
 
-    async def run_on_writer(self, query: Callable[..., T], *arguments: Any) -> T:
+    async def run_on_writer(self, query: Callable[[Any, *Ts], T], *arguments: *Ts) -> T:
         """Run a query on the writer's connection, which also sees uncommitted data. Raises Timeout."""
         async with self._in_time() as running:
             return await self._await(self._writer, partial(self._read_on_writer, running, query, arguments))

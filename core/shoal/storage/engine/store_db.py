@@ -33,7 +33,7 @@ from shoal.model.machine.machine import (
 from shoal.model.machine.sizes import EVENT_ROW_BYTES, row_bytes
 from shoal.model.machine.stored_ids import decode_tags
 from shoal.model.machine.subscriptions import SubscriptionChanged, SubscriptionDeleted, SubscriptionState
-from shoal.model.rows import Row
+from shoal.model.rows import CLOCK_US, EPOCH_US, OCCURRED_US, POSITION, STREAM_ID, TAGS, VERSION, Row
 from shoal.model.time.corrections import decode_corrections, encode_corrections
 from shoal.storage.queries import queries
 from shoal.storage.tables.database import Database
@@ -245,12 +245,12 @@ class StoreDb:
             while len(rows) - start >= size:
                 execute(sql, tuple(flatten.from_iterable(rows[start : start + size])))
                 start += size
-        own_times = [(row[12], row[2]) for row in appended if row[12] is not None]
+        own_times = [(row[OCCURRED_US], row[POSITION]) for row in appended if row[OCCURRED_US] is not None]
         if own_times:  # never at feature level 1, whose files have no such column
             self.db.connection.executemany("UPDATE event SET occurred_us=? WHERE position=?", own_times)
         self._index_tags(appended)
         for row in appended:
-            place = self._streams[row[0]][0], row[1] // BLOCK
+            place = self._streams[row[STREAM_ID]][0], row[VERSION] // BLOCK
             self._sizes[place] = self._sizes.get(place, 0) + row_bytes(row) + EVENT_ROW_BYTES
         self.rows_inserted += len(rows)
 
@@ -271,10 +271,12 @@ class StoreDb:
             reading = change.reading_us
             own += change.own
             for row, own_id in zip(change.rows, change.own):  # noqa: B905 - equal lengths; `strict` is slow
-                stream_id = row[0]
-                chain = chains[stream_id] = link(chains[stream_id], row[:11], own_id, reading, row[12])
+                stream_id = row[STREAM_ID]
+                chain = chains[stream_id] = link(
+                    chains[stream_id], row[:CLOCK_US], own_id, reading, row[OCCURRED_US]
+                )
                 links.append(chain)
-                readings.append(None if reading == row[5] else reading)
+                readings.append(None if reading == row[EPOCH_US] else reading)
         names, versions, positions, ids, types, epochs, *payloads, tags, _, _ = zip(*rows, strict=True)
         kinds = {name: self._type(name) for name in dict.fromkeys(types)}
         for name, count in Counter(types).items():
@@ -303,10 +305,10 @@ class StoreDb:
         pairs: list[tuple[int, int]] = []
         counts = self._tag_counts
         for row in rows:
-            if row[10] is not None:
-                for name in dict.fromkeys(decode_tags(row[10])):
+            if row[TAGS] is not None:
+                for name in dict.fromkeys(decode_tags(row[TAGS])):
                     tag = self._tag(name)
-                    pairs.append((tag, row[2]))
+                    pairs.append((tag, row[POSITION]))
                     counts[tag] = counts.get(tag, 0) + 1
         if pairs:
             self.db.connection.executemany("INSERT INTO tagged VALUES (?,?)", pairs)
@@ -446,8 +448,9 @@ class StoreDb:
         if len(self._streams) >= _CACHED_NAMES:
             self.flush()
             self._streams.clear()
-        self._streams[stream_id] = (found[0], found[1])
-        return self._streams[stream_id]
+        number, chain = found
+        self._streams[stream_id] = number, chain
+        return number, chain
 
     def _type(self, name: str) -> int:
         return self._number(self._types, "type", name)

@@ -1,4 +1,9 @@
-"""The writer's queue, which applies decided entries to SQLite in the background and commits when due."""
+"""The writer's queue, which applies decided entries to SQLite in the background and commits when due.
+
+The writer also vacuums: it returns the disk space of deleted rows and of WALs to the file system in small steps. Each
+commit first removes some rows of deleted streams (`StoreDb.reclaim`), and later releases the freed pages
+(`Database.release_free_pages`). After a period without appends, the WALs are truncated too.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +17,10 @@ from shoal import telemetry
 from shoal.errors import DiskFull, StorageError
 from shoal.model.machine.machine import StreamCut, StreamDeleted
 from shoal.raft.log import level_at
-from shoal.storage.disk.no_room import is_disk_full
+from shoal.storage.disk.free_space import is_disk_full
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.engine.engine import Engine, Report
-from shoal.storage.engine.vacuum import empty_logs, falls_behind, frees_much, has_long_logs, is_unfinished
+from shoal.storage.engine.store_db import RECLAIM_ROWS
 from shoal.storage.journal.journal import Journal
 from shoal.store.common.ports import ApplyEntry
 
@@ -62,13 +67,13 @@ class Writer:
         self._release_reserve = release_reserve
         self._taken = 0
         self._last_index = 0
-        self._tidied_index = 0
+        self._vacuumed_index = 0
         self._done = 0
         self._timer: asyncio.TimerHandle | None = None
         self._tidying: asyncio.TimerHandle | None = None
         self._broken: BaseException | None = None
         self._stopped = False
-        worker.submit(self._go_on_tidying)  # resume the work of the previous process
+        worker.submit(self._continue_vacuum)  # resume the work of the previous process
 
     @property
     def backlog(self) -> int:
@@ -130,7 +135,7 @@ class Writer:
             self._commit()
         elif falls_behind(self._engine) or (any(map(_deletes, entries)) and frees_much(self._engine)):
             # the space may be needed now
-            self._call(partial(self._later, STEP_PAUSE_S, self.commit))
+            self._call(partial(self._schedule_vacuum, STEP_PAUSE_S, self.commit))
 
     def _commit(self) -> None:
         if self._broken is not None:
@@ -145,7 +150,7 @@ class Writer:
             {"store_id": "*"},
         )
         self._call(partial(self._on_committed, self._engine.report()))
-        self._go_on_tidying()
+        self._continue_vacuum()
 
     def _make_durable(self, done: Callable[[Report], None]) -> None:
         if self._broken is None and self._guarded(self._engine.make_durable, self._engine.applied_index):
@@ -160,9 +165,7 @@ class Writer:
         if self._broken is None:
             self._guarded(partial(self._engine.raise_file_level, level), self._engine.applied_index)
         if self._unless_broken(lambda: self._engine.file_level) != level:
-            raise DiskFull(
-                "the disk has no space to upgrade the databases: free some space, then try again"
-            )
+            raise DiskFull("the disk has no space to upgrade the databases: free some space, then try again")
 
     def _read(self, job: Callable[[], object]) -> object:
         """Run a read after flushing the buffered rows, and handle a full disk during that flush."""
@@ -211,40 +214,44 @@ class Writer:
     def _call(self, callback: Callable[[], object]) -> None:
         self._loop.call_soon_threadsafe(callback)
 
-    def _go_on_tidying(self) -> None:
-        pause_s = STEP_PAUSE_S * (1 if self._tidied_index == self._last_index else BUSY_FACTOR)
-        self._tidied_index = self._last_index
+    def _continue_vacuum(self) -> None:
+        pause_s = STEP_PAUSE_S * (1 if self._vacuumed_index == self._last_index else BUSY_FACTOR)
+        self._vacuumed_index = self._last_index
         if is_unfinished(self._engine):
-            self._call(partial(self._later, pause_s, self.commit))
-        elif has_long_logs(self._engine):
-            self._call(partial(self._later, QUIET_S, partial(self._empty_logs_if_quiet, self._last_index)))
+            self._call(partial(self._schedule_vacuum, pause_s, self.commit))
+        elif has_large_wals(self._engine):
+            self._call(
+                partial(
+                    self._schedule_vacuum, QUIET_S, partial(self._truncate_wals_if_quiet, self._last_index)
+                )
+            )
 
-    def _empty_logs(self) -> None:
+    def _truncate_wals(self) -> None:
         if self._broken is None and self._guarded(
-            partial(empty_logs, self._engine), self._engine.applied_index
+            partial(truncate_wals, self._engine), self._engine.applied_index
         ):
             self._call(partial(self._on_committed, self._engine.report()))
-            self._go_on_tidying()
+            self._continue_vacuum()
 
     # -- on the loop -----------------------------------------------------------------------------
 
-    def _later(self, pause_s: float, step: Callable[[], None]) -> None:
+    def _schedule_vacuum(self, pause_s: float, step: Callable[[], None]) -> None:
         """Schedule a vacuum step after a pause. If a step is already scheduled, the earlier one is kept."""
         if self._tidying is not None:
             if self._tidying.when() <= self._loop.time() + pause_s:
                 return
             self._tidying.cancel()
-        self._tidying = None if self._stopped else self._loop.call_later(pause_s, self._tidy, step)
+        self._tidying = None if self._stopped else self._loop.call_later(pause_s, self._run_vacuum_step, step)
 
-    def _tidy(self, step: Callable[[], None]) -> None:
+    def _run_vacuum_step(self, step: Callable[[], None]) -> None:
         self._tidying = None
         step()
 
-    def _empty_logs_if_quiet(self, index: int) -> None:
+    def _truncate_wals_if_quiet(self, index: int) -> None:
         if self._last_index == index:
-            self._worker.submit(self._empty_logs)
+            self._worker.submit(self._truncate_wals)
         else:
-            self._later(QUIET_S, partial(self._empty_logs_if_quiet, self._last_index))
+            self._schedule_vacuum(QUIET_S, partial(self._truncate_wals_if_quiet, self._last_index))
 
     def _on_committed(self, report: Report) -> None:
         if self._timer is not None and report.index >= self._last_index:
@@ -263,3 +270,40 @@ def _rows_of(entry: ApplyEntry) -> int:
     """Return an entry's weight in the backlog: its row count, or its size in `ROW_BYTES` if that is greater."""
     rows = sum(len(getattr(change, "rows", ())) for part in entry.stores for change in part.changes)
     return max(rows, entry.size // ROW_BYTES)
+
+
+# -- vacuum ----------------------------------------------------------------------------------------
+
+IDLE_WAL_BYTES = 2 * 1024 * 1024
+"""The largest WAL that an idle database may keep."""
+
+
+def is_unfinished(engine: Engine) -> bool:
+    """Whether further commits are needed to remove deleted rows, release free pages or extend the time index."""
+    return any(
+        store.reclaiming or store.db.shrinking or store.lacks_blocks for store in engine.stores.values()
+    )
+
+
+def falls_behind(engine: Engine) -> bool:
+    """Whether so many rows arrived since the last vacuum step that a longer pause would let the files grow."""
+    return engine.rows_pending >= RECLAIM_ROWS // 2 and any(
+        store.reclaiming for store in engine.stores.values()
+    )
+
+
+def frees_much(engine: Engine) -> bool:
+    """Whether a commit would now start or continue releasing disk space."""
+    return any(store.reclaiming or store.db.has_much_free for store in engine.stores.values())
+
+
+def has_large_wals(engine: Engine) -> bool:
+    """Whether a WAL, or a database file that a checkpoint would truncate, occupies unneeded space."""
+    return any(database.shrunk or database.wal_bytes() > IDLE_WAL_BYTES for database in engine.databases())
+
+
+def truncate_wals(engine: Engine) -> None:
+    """Commit, checkpoint and truncate the WALs."""
+    engine.commit()
+    for database in engine.databases():
+        database.shrink_wal()

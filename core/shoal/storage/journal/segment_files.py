@@ -89,7 +89,7 @@ class SegmentFiles:
         path = self._directory / SPARE
         if self.has_spare() or not self.has_space(size + floor_bytes):
             return
-        with suppress(DiskFull), _full_named():
+        with suppress(DiskFull), _as_disk_full():
             fd = self._files.create(path)
             try:
                 self._files.allocate(fd, size)
@@ -108,12 +108,12 @@ class SegmentFiles:
         temporary = self._directory / SPARE
         if not spare and self.has_spare():
             self._files.unlink(temporary)
-        with _full_named():
+        with _as_disk_full():
             fd = self._files.open(temporary) if spare else self._files.create(temporary)
         block, salt = encode_head(head)
         path = self._directory / f"{head.sequence:016d}{SUFFIX}"
         try:
-            with _full_named():
+            with _as_disk_full():
                 self._files.allocate(fd, size)
                 self._files.write(fd, block, 0)
         except DiskFull:
@@ -132,7 +132,7 @@ class SegmentFiles:
 
 
 @contextmanager
-def _full_named() -> Iterator[None]:
+def _as_disk_full() -> Iterator[None]:
     """Convert an out-of-space OSError to DiskFull. Other errors propagate unchanged."""
     try:
         yield

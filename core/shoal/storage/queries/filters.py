@@ -7,16 +7,16 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import Any, Final
 
 import apsw
 
 from shoal.model.reads.query import items_of, scope_of
-from shoal.model.rows import Row
+from shoal.model.rows import POSITION, Row
 from shoal.model.time.timestamps import Span, span_of
 from shoal.storage.tables.time_index import CLOCK_US, HAPPENED_US, has_times
 from shoal.store.common.pages import take
-from shoal.store.common.ports import Bounds
+from shoal.store.common.ports import Bounds, ScanView
 from shoal.types import EventFilter, QueryItem
 
 READABLE = "e.version >= s.visible_from AND s.tombstoned = 0"
@@ -109,7 +109,8 @@ def _numbers(connection: apsw.Connection, table: str, names: Sequence[str]) -> l
     for name in dict.fromkeys(names):
         row = connection.execute(f"SELECT id, events FROM {table} WHERE name=?", (name,)).fetchone()  # noqa: S608
         if row is not None:
-            found.append((row[0], row[1]))
+            number, events = row
+            found.append((number, events))
     return found
 
 
@@ -154,10 +155,11 @@ def version_after(connection: apsw.Connection, stream_id: str, position: int) ->
             "SELECT version, position FROM event WHERE stream = ? AND version >= ? ORDER BY version LIMIT 1",
             (number, middle),
         ).fetchone()
-        if row is None or row[1] > position:
+        version, found_at = row or (None, None)
+        if version is None or found_at > position:
             high = middle
         else:
-            low = row[0] + 1
+            low = version + 1
     return low
 
 
@@ -165,7 +167,7 @@ def page_of(rows: Iterable[Any], bounds: Bounds) -> tuple[list[Row], int]:
     """One page of rows, and the position up to which the page is complete."""
     taken, full = take(rows, bounds.max_bytes)
     if full or len(taken) == bounds.limit:
-        return taken, taken[-1][2]
+        return taken, taken[-1][POSITION]
     return taken, bounds.low if bounds.direction == "backward" else bounds.high
 
 
@@ -187,3 +189,36 @@ def globs(patterns: Iterable[str]) -> str:
 def in_scope(parameter: str) -> str:
     """SQL for whether the stream `s` matches one of the patterns in a parameter."""
     return f"EXISTS (SELECT 1 FROM json_each({parameter}) WHERE s.name GLOB value)"  # noqa: S608 - constants
+
+
+# -- shared by the reads that scan payloads --------------------------------------------------------
+
+COST: Final = (
+    "(length(e.data) * iif(e.content_type IS NULL, 1, 8) "
+    "+ ifnull(length(e.metadata), 0) * iif(e.metadata_type IS NULL, 1, 8))"
+)
+"""The work of reading an event, in bytes of JSON. Other payloads count more, because Python has to decode CBOR.
+
+SQLite computes this from the header of a row, without reading the payloads."""
+
+VISIBLE: Final = (
+    f"{READABLE} AND (:system OR substr(s.name, 1, 1) <> '$') "  # noqa: S608 - constants
+    f"AND (:globs = '[]' OR {in_scope(':globs')}) "
+    "AND (s.name NOT IN (SELECT key FROM json_each(:hidden)) "
+    "OR e.version >= (SELECT value FROM json_each(:hidden) WHERE key = s.name))"
+)
+"""The event is not deleted, and the caller may see its stream."""
+
+
+def visible_arguments(view: ScanView) -> dict[str, Any]:
+    """The arguments of `VISIBLE`."""
+    return {
+        "system": view.scope.system,
+        "globs": globs(view.scope.patterns),
+        "hidden": json.dumps(view.hidden),
+    }
+
+
+def scalar(connection: apsw.Connection, sql: str, **arguments: Any) -> Any:
+    """The only value that a statement returns, or None if it returns no row."""
+    return connection.execute(sql, arguments).get

@@ -16,12 +16,13 @@ from typing import Any
 
 import apsw
 
+from shoal.model.delivery.selectors import Selector
 from shoal.model.machine.head import Head
 from shoal.model.machine.removed_positions import NOTHING_REMOVED, Removed, last_match
 from shoal.model.machine.sizes import EVENT_ROW_BYTES
 from shoal.model.machine.stored_ids import StoredId, stored_id_of
 from shoal.model.reads.query import items_of, scope_of
-from shoal.model.rows import Row
+from shoal.model.rows import POSITION, Row
 from shoal.model.time.timestamps import Span, span_of
 from shoal.storage.queries.filters import (
     EVERYTHING,
@@ -38,9 +39,8 @@ from shoal.storage.queries.filters import (
     in_scope,
     page_of,
     select,
+    version_after,
 )
-from shoal.storage.queries.filters import version_after as version_after  # noqa: PLC0414 - a part of Queries
-from shoal.storage.queries.lag import matching_positions as matching_positions  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.related import related_rows as related_rows  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.series import series as series  # noqa: PLC0414 - a part of Queries
 from shoal.storage.tables.deletions_db import deletion_of, has_deletions, last_removed, removed_event
@@ -147,7 +147,7 @@ def stream_rows_within(
         first, last = max(low, after(part.low - 1)), min(high, after(part.high) - 1)
         rows, full = _stream_rows(connection, stream_id, first, last, part, span)
         if full or len(rows) == part.limit:
-            return rows, rows[-1][2]
+            return rows, rows[-1][POSITION]
         return rows, part.low if backward else part.high
 
     rows, reached = read_within(connection, span, bounds, read)
@@ -283,7 +283,9 @@ def _first_in(
         rows = connection.execute(
             *select(connection, "e.position, s.name, e.version", sql, arguments, selection, bounds)
         )
-        best = next((Hit(*row) for row in rows if row[2] >= hidden.get(row[1], 0)), best)
+        best = next(
+            (Hit(at, name, version) for at, name, version in rows if version >= hidden.get(name, 0)), best
+        )
         if best is not None:
             bounds = bounds._replace(high=best.position - 1)  # only an earlier match can be better
     return best
@@ -392,7 +394,8 @@ def parked_rows(
     )
     found, full = take(rows, max_bytes)
     taken: list[tuple[Any, ...]] = [*found]
-    return [(row[:-3], row[-3], row[-2], bool(row[-1])) for row in taken], full or len(taken) == count
+    parked = [(tuple(row), reason, attempts, bool(replay)) for *row, reason, attempts, replay in taken]
+    return parked, full or len(taken) == count
 
 
 def parked_positions(
@@ -466,4 +469,36 @@ def events_at(
         (json.dumps(sorted(positions)),),
     )
     found, full = take(rows, max_bytes)
-    return found, found[-1][2] if full else None
+    return found, found[-1][POSITION] if full else None
+
+
+_NOT_HIDDEN = (
+    " AND (s.name NOT IN (SELECT key FROM json_each(?)) "
+    "OR e.version >= (SELECT value FROM json_each(?) WHERE key = s.name))"
+)
+
+
+def matching_positions(
+    connection: apsw.Connection, selector: Selector, bounds: Bounds, hidden: Mapping[str, int]
+) -> list[int]:
+    """Return the first positions that a selector matches, without reading payloads. `hidden` is as in `first_match`."""
+    if (stream_id := selector.stream_id) is None:
+        deleted = (json.dumps(hidden),) * 2
+        statements = [
+            select(
+                connection, "e.position", sql + _NOT_HIDDEN, arguments + deleted, selector.selection, bounds
+            )
+            for sql, arguments in all_branches(connection, selector.selection)
+        ]
+    else:
+        sql = (
+            "SELECT e.position FROM stream s CROSS JOIN event e ON e.stream = s.id WHERE s.name = ? "
+            "AND NOT s.tombstoned AND e.version >= max(s.visible_from, ?) ORDER BY e.version LIMIT ?"
+        )
+        first = max(version_after(connection, stream_id, bounds.low - 1) or 0, hidden.get(stream_id, 0))
+        statements = [(sql, (stream_id, first, bounds.limit))]
+    found: set[int] = set()
+    for sql, arguments in statements:
+        listed = connection.execute(f"SELECT json_group_array(position) FROM ({sql})", arguments).get  # noqa: S608 - constants
+        found.update(json.loads(listed))
+    return sorted(position for position in found if position <= bounds.high)[: bounds.limit]

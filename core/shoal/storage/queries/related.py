@@ -9,9 +9,19 @@ from typing import Final
 
 import apsw
 
-from shoal.model.rows import Row
-from shoal.storage.queries.filters import JOINS, fields, globs, in_order, in_scope, page_of
-from shoal.storage.queries.scanning import COST, VISIBLE, scalar, visible_arguments
+from shoal.model.rows import METADATA, METADATA_TYPE, POSITION, Row
+from shoal.storage.queries.filters import (
+    COST,
+    JOINS,
+    VISIBLE,
+    fields,
+    globs,
+    in_order,
+    in_scope,
+    page_of,
+    scalar,
+    visible_arguments,
+)
 from shoal.store.common.ports import Bounds, Relation, ScanView
 from shoal.types import decode_payload
 
@@ -28,7 +38,7 @@ def related_rows(
     """Return one page of the events with a given metadata value, and the last position that was scanned."""
     bounds = _limited(connection, view, bounds)
     stored = _likely_rows(connection, view, relation, bounds)
-    in_tail = [row for row in view.tail if bounds.low <= row[2] <= bounds.high]
+    in_tail = [row for row in view.tail if bounds.low <= row[POSITION] <= bounds.high]
     rows = chain(reversed(in_tail), stored) if bounds.direction == "backward" else chain(stored, in_tail)
     return page_of(islice((row for row in rows if _is_related(row, relation)), bounds.limit), bounds)
 
@@ -65,5 +75,5 @@ def _likely_rows(
 
 
 def _is_related(row: Row, relation: Relation) -> bool:
-    metadata = None if row[8] is None else decode_payload(row[8], row[9])
+    metadata = None if row[METADATA] is None else decode_payload(row[METADATA], row[METADATA_TYPE])
     return isinstance(metadata, dict) and metadata.get(relation.key) == relation.value

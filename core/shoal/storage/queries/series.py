@@ -24,6 +24,7 @@ from shoal.model.reads.series import (
     numeric_fields,
     summary_of,
 )
+from shoal.model.rows import CONTENT_TYPE, DATA, POSITION
 from shoal.model.time.timestamps import Span, happened
 from shoal.storage.queries.filters import happened_at
 from shoal.storage.queries.series_candidates import LISTED, candidates, matching
@@ -64,7 +65,11 @@ def _explained(connection: apsw.Connection, events: _Events, view: ScanView, emp
     sql = f"SELECT count(*), max(e.position) FROM {events.source}"  # noqa: S608 - constants
     count, position = connection.execute(sql, events.arguments).get
     sql = "SELECT data, content_type FROM event WHERE position = ?"
-    last = view.tail[-1][6:8] if view.tail else connection.execute(sql, (position,)).fetchone()
+    last = (
+        view.tail[-1][DATA : CONTENT_TYPE + 1]
+        if view.tail
+        else connection.execute(sql, (position,)).fetchone()
+    )
     data = decode_payload(*last) if last and len(last[0]) <= SUGGESTING_BYTES else None
     names = (name for name in islice(numeric_fields(data), SUGGESTED_FIELDS) if len(name) <= FIELD_BYTES)
     return empty._replace(events_without_value=count + len(view.tail), numeric_fields=tuple(names))
@@ -89,7 +94,7 @@ def _decoded(
         f"AND e.content_type = '{CBOR}'",
         events.arguments,
     )
-    in_tail = ((row[6], row[7], happened(row), row[2]) for row in view.tail)
+    in_tail = ((row[DATA], row[CONTENT_TYPE], happened(row), row[POSITION]) for row in view.tail)
     for data, content_type, clock_us, position in chain(stored, in_tail):
         summary = summary_of(decode_payload(data, content_type), fields, clock_us, position)
         if summary is not None:

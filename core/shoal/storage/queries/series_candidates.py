@@ -12,14 +12,21 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
-from shoal.model.reads.sampling import spread, spread_over_time
-from shoal.model.reads.series import SeriesQuery
+from shoal.model.reads.series import SeriesQuery, spread, spread_over_time
 from shoal.model.time.timestamps import ALWAYS, Span
-from shoal.storage.queries.filters import JOINS, happened_at, version_after
-from shoal.storage.queries.scanning import COST, VISIBLE, scalar, visible_arguments
-from shoal.storage.queries.token_scope import own_streams
-from shoal.storage.tables.time_index import stretches
-from shoal.store.common.ports import ScanView
+from shoal.storage.queries.filters import (
+    COST,
+    JOINS,
+    VISIBLE,
+    globs,
+    happened_at,
+    in_scope,
+    scalar,
+    version_after,
+    visible_arguments,
+)
+from shoal.storage.tables.time_index import candidate_ranges
+from shoal.store.common.ports import ScanView, Scope
 
 EXACT_ROWS: Final = 100_000
 EXACT_BYTES: Final = 128 * 1024 * 1024
@@ -83,7 +90,7 @@ def candidates(connection: apsw.Connection, view: ScanView, query: SeriesQuery) 
 def _position_ranges(connection: apsw.Connection, span: Span, base: int) -> list[range]:
     """The positions up to `base` that may have events of the span, the latest range first."""
     ranges: list[range] = []
-    found = islice(stretches(connection, span, 1, base, backward=True), STRETCHES + 1)
+    found = islice(candidate_ranges(connection, span, 1, base, backward=True), STRETCHES + 1)
     for index, (low, high, _) in enumerate(found):
         stop = ranges.pop().stop if ranges and ranges[-1].start == high + 1 else high + 1
         ranges.append(range(low if index < STRETCHES else 1, stop))
@@ -169,3 +176,43 @@ def _newest(
         arguments | {"positions": json.dumps(positions), "budget": EXACT_BYTES},
     )
     return [position for (position,) in rows]
+
+
+class OwnStreams(NamedTuple):
+    """The streams in a token's scope: an SQL condition on the table `event`, and their number of readable events."""
+
+    condition: str
+    events: int
+
+    def positions(
+        self, connection: apsw.Connection, event_type: str | None, ranges: Sequence[range]
+    ) -> list[int]:
+        """Return the positions of these streams' events of a type, within the outer bounds of `ranges`, descending.
+
+        The cost depends only on the number of events in these streams.
+        """
+        if not ranges or not self.events:
+            return []
+        sql = (
+            "SELECT json_group_array(position) FROM event INDEXED BY event_by_stream "  # noqa: S608 - constants
+            f"WHERE position BETWEEN :low AND :high{self.condition} "
+            "AND (:type IS NULL OR type = (SELECT id FROM type WHERE name = :type))"
+        )
+        found = scalar(connection, sql, low=ranges[-1].start, high=ranges[0].stop - 1, type=event_type)
+        return sorted(json.loads(found), reverse=True)
+
+
+def own_streams(connection: apsw.Connection, scope: Scope, stream_id: str | None) -> OwnStreams | None:
+    """The streams in the scope, or only the one that is named. None if the scope has all streams.
+
+    A series uses them to choose its events independently of the streams outside a token's scope.
+    """
+    if not scope.patterns:
+        return None
+    named = "" if stream_id is None else "s.name = :name AND "
+    numbers, events = connection.execute(
+        "SELECT ifnull(group_concat(s.id), ''), total(s.version + 1 - s.visible_from) FROM stream s "  # noqa: S608 - constants
+        f"WHERE {named}{in_scope(':globs')}",
+        {"name": stream_id, "globs": globs(scope.patterns)},
+    ).get
+    return OwnStreams(f" AND stream IN ({numbers})", int(events))

@@ -152,7 +152,7 @@ class Database:
         size, pages, free = (int(self.connection.pragma(name)) for name in names)
         self.size_bytes, self.free_bytes = pages * size, free * size
 
-    def give_back(self) -> None:
+    def release_free_pages(self) -> None:
         """Release a batch of free pages in the open transaction, if the file has more than it will soon need."""
         surplus = self.surplus_pages
         if surplus > (0 if self.shrinking else LEAST_PAGES) and self.can_shrink:

@@ -30,7 +30,7 @@ FORGET_IDS: Final = 5_000
 """The number of ids removed in one step."""
 _BATCH_IDS: Final = 50
 """The number of ids per INSERT. The event loop runs during each statement, and a single row would be too brief."""
-_FOR_EVER: Final = 2**62
+_UNLIMITED: Final = 2**62
 _SHORT_BYTES: Final = 16
 
 
@@ -63,7 +63,10 @@ def removed_event(connection: apsw.Connection, stream: int, event_id: bytes | st
         "SELECT version, position, stored FROM deleted_id WHERE stream = ? AND event_id = ?",
         (stream, _short(event_id)),
     ).fetchone()
-    return None if found is None else StoredId(found[0], found[1] or 0, stored=found[2] or b"")
+    if found is None:
+        return None
+    version, position, stored = found
+    return StoredId(version, position or 0, stored=stored or b"")
 
 
 def _short(event_id: bytes | str) -> bytes | str:
@@ -144,7 +147,7 @@ def forget_id(connection: apsw.Connection, stream: int, event_id: bytes | str) -
             (stream,),
         ).fetchall()
         for version, chain in last:
-            keep_deletion(connection, stream, version, chain, Deletion(_FOR_EVER, _FOR_EVER, 0))
+            keep_deletion(connection, stream, version, chain, Deletion(_UNLIMITED, _UNLIMITED, 0))
 
 
 def forget_deletion(connection: apsw.Connection, stream: int) -> bool:
@@ -157,7 +160,7 @@ def forget_deletion(connection: apsw.Connection, stream: int) -> bool:
     return False
 
 
-def _forget_ids_of(connection: apsw.Connection, stream: int, before: int = _FOR_EVER) -> bool:
+def _forget_ids_of(connection: apsw.Connection, stream: int, before: int = _UNLIMITED) -> bool:
     """Remove a batch of ids of events before a version. Returns whether more may remain."""
     connection.execute(
         "DELETE FROM deleted_id WHERE stream = ?1 AND event_id IN "

@@ -69,7 +69,8 @@ class SubscriptionsDb:
     def _checked(self, row: Sequence[Any]) -> SubscriptionState:
         *fields, digest = row
         if row_digest(fields) != digest:
-            raise DatabaseCorrupt(f"{self._db.path}: subscription {row[0]!r} is not what was stored")
+            name, *_ = fields
+            raise DatabaseCorrupt(f"{self._db.path}: subscription {name!r} is not what was stored")
         return state_of(fields)
 
     def apply(self, change: SubscriptionChange) -> None:
@@ -138,7 +139,7 @@ class SubscriptionsDb:
         rows = self._db.connection.execute(sql, (name, _encode_json(positions).decode())).fetchall()
         self._db.connection.executemany(
             "UPDATE parked SET replaying = 1, digest = ? WHERE subscription = ? AND position = ?",
-            [(row_digest((*row[:-1], 1)), *row[:2]) for row in rows],
+            [(row_digest((name, position, *rest, 1)), name, position) for _, position, *rest, _ in rows],
         )
 
     def _count(self, name: str, more: int) -> None:

@@ -65,7 +65,7 @@ COMPARED_BLOCKS: Final = (
 """Selects the next blocks after a given one, each with its indexed and its actual time range."""
 
 
-class Stretch(NamedTuple):
+class PositionRange(NamedTuple):
     """Positions `low` to `high`. `whole` means that all their events lie in the requested time range."""
 
     low: int
@@ -129,8 +129,8 @@ def read_within(
     backward = bounds.direction == "backward"
     found: list[Row] = []
     left, left_bytes = SCAN_POSITIONS, bounds.max_bytes
-    for stretch in stretches(connection, span, bounds.low, bounds.high, backward=backward):
-        low, high, whole = stretch
+    for candidate in candidate_ranges(connection, span, bounds.low, bounds.high, backward=backward):
+        low, high, whole = candidate
         if not whole:
             low, high = (max(low, high - left + 1), high) if backward else (low, min(high, low + left - 1))
             left -= high - low + 1
@@ -144,9 +144,9 @@ def read_within(
     return found, bounds.low if backward else bounds.high
 
 
-def stretches(
+def candidate_ranges(
     connection: apsw.Connection, span: Span, low: int, high: int, *, backward: bool
-) -> Iterator[Stretch]:
+) -> Iterator[PositionRange]:
     """Yield the ranges within positions `low` to `high` that may have events in `span`, in the requested order."""
     known = _known(connection) if has_times(connection) else None
     if known is None:
@@ -159,13 +159,13 @@ def stretches(
         yield from part
 
 
-def _between(low: int, high: int) -> list[Stretch]:
-    return [Stretch(low, high)] if low <= high else []
+def _between(low: int, high: int) -> list[PositionRange]:
+    return [PositionRange(low, high)] if low <= high else []
 
 
 def _of_blocks(
     connection: apsw.Connection, span: Span, low: int, high: int, *, backward: bool
-) -> Iterator[Stretch]:
+) -> Iterator[PositionRange]:
     """Like `candidate_ranges`, for positions whose blocks are indexed. Blocks that match completely are merged."""
     order = "DESC" if backward else "ASC"
     sql = f"SELECT block, {_LIES_IN} FROM clock_block WHERE block BETWEEN :first AND :last AND "  # noqa: S608
@@ -175,8 +175,9 @@ def _of_blocks(
         found = connection.execute(f"{sql} {_MAY_HAVE} ORDER BY block {order} LIMIT 1", asked).fetchone()
         if found is None:
             return
-        near = far = int(found[0])
-        if found[1]:
+        block, whole = found
+        near = far = int(block)
+        if whole:
             asked |= {"last": near - 1} if backward else {"first": near + 1}
             other = connection.execute(
                 f"{sql} NOT ({_LIES_IN}) ORDER BY block {order} LIMIT 1", asked
@@ -184,5 +185,5 @@ def _of_blocks(
             end = first if backward else last
             far = end if other is None else int(other[0]) + (1 if backward else -1)
         begin, end = min(near, far), max(near, far)
-        yield Stretch(max(low, begin * BLOCK), min(high, end * BLOCK + BLOCK - 1), bool(found[1]))
+        yield PositionRange(max(low, begin * BLOCK), min(high, end * BLOCK + BLOCK - 1), bool(whole))
         first, last = (first, far - 1) if backward else (far + 1, last)

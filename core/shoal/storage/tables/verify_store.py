@@ -17,6 +17,7 @@ import msgspec
 from shoal.accel.hash import xxh3_64
 from shoal.model.machine.stored_ids import decode_tags
 from shoal.model.machine.subscriptions import SubscriptionState
+from shoal.model.rows import EPOCH_US, POSITION, TAGS
 from shoal.storage.tables.deletions_db import deletion_table, has_deletions
 from shoal.storage.tables.hash_chain import GENESIS, link, row_digest, stream_digest
 from shoal.storage.tables.schema import STORE_MIGRATIONS, SUBSCRIPTIONS_SINCE
@@ -172,9 +173,9 @@ class StoreVerifier:
             "ORDER BY kind, name LIMIT ?"
         )
         for rows in self._slices(marks, ("", ""), 2):
-            for *fields, digest in rows:
-                if row_digest(fields) != digest:
-                    place = f"{self._where}, {fields[0]} {fields[1]!r}"
+            for kind, name, position, digest in rows:
+                if row_digest((kind, name, position)) != digest:
+                    place = f"{self._where}, {kind} {name!r}"
                     self._found.add(place, "the last removed position is not what was stored")
 
     def _snapshots(self) -> None:
@@ -185,12 +186,12 @@ class StoreVerifier:
                 row = execute(sql, after).fetchone()
             if row is None:
                 return
-            *fields, digest = row
+            stream_id, version, *fields, digest = row
             self._found.snapshots += 1
-            if row_digest(tuple(fields)) != digest:
-                place = f"{self._where}, snapshot of {fields[0]!r} at {fields[1]}"
+            if row_digest((stream_id, version, *fields)) != digest:
+                place = f"{self._where}, snapshot of {stream_id!r} at {version}"
                 self._found.add(place, "it is not what was stored")
-            after = tuple(fields[:2])
+            after = (stream_id, version)
 
     def _counts(self) -> None:
         for table, counted in (
@@ -261,10 +262,10 @@ class StoreVerifier:
                 if version != expected:
                     self._found.add(place, f"version {expected} is missing before it")
                 row = (name, version, *fields)
-                reading_us = fields[3] if reading is None else reading
+                reading_us = row[EPOCH_US] if reading is None else reading
                 if link(previous, row, bool(own_id), reading_us, occurred) != chain:
                     self._found.add(place, "the event is not what was stored")
-                self._sum_tags(fields[0], _tags_of(fields[8]))
+                self._sum_tags(row[POSITION], _tags_of(row[TAGS]))
                 previous, expected = chain, version + 1
                 self._found.events += 1
 
@@ -274,8 +275,10 @@ class StoreVerifier:
         while rows:
             with self._snapshot() as execute:
                 rows = execute(COMPARED_BLOCKS, (block,)).fetchall()
-            for block, *known, first, last in rows:
-                if first is not None and (None in known or not known[0] <= first <= last <= known[1]):
+            for block, lowest, highest, first, last in rows:
+                if first is not None and (
+                    None in (lowest, highest) or not lowest <= first <= last <= highest
+                ):
                     place = f"{self._where}, positions from {block * BLOCK} on"
                     self._found.add(place, "the time index does not agree with the events")
 
@@ -368,13 +371,13 @@ class StoreVerifier:
             "WHERE (subscription, position) > (?, ?) ORDER BY subscription, position LIMIT ?"
         )
         for rows in self._slices(sql, ("", -1), 2):
-            for *fields, digest, head, owned in rows:
-                place = f"{self._where}, subscription {fields[0]!r}, parked position {fields[1]}"
-                if row_digest(fields) != digest:
+            for name, position, *fields, digest, head, owned in rows:
+                place = f"{self._where}, subscription {name!r}, parked position {position}"
+                if row_digest((name, position, *fields)) != digest:
                     self._found.add(place, "it is not what was stored")
                 if not owned:
                     self._found.add(place, "there is no such subscription")
-                if not 0 < fields[1] <= head:
+                if not 0 < position <= head:
                     self._found.add(place, f"there is no such event: the head says {head}")
 
 

@@ -20,8 +20,7 @@ from shoal.storage.disk.generation import Places
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.engine.engine import Engine
 from shoal.storage.engine.readers import StoreReaders
-from shoal.storage.engine.vacuum import is_unfinished
-from shoal.storage.engine.writer import Writer
+from shoal.storage.engine.writer import Writer, is_unfinished
 from shoal.storage.journal.journal import Journal
 from shoal.storage.tables.database import Database
 from shoal.storage.transfer.live_copy import Copy, CopyStopped
@@ -30,7 +29,7 @@ LEAST_BYTES = 1024 * 1024
 """A file with less free space than this does not trigger compaction."""
 FREE_SHARE = 4
 """At least 1 / FREE_SHARE of a file must be free."""
-AGAIN_S = 60.0
+RETRY_S = 60.0
 """The delay before a failed copy is retried."""
 
 _log = logging.getLogger("shoal.node")
@@ -47,7 +46,7 @@ class Compaction:
         journal: Journal,
         writer: Writer,
         readers: dict[str, StoreReaders],
-        room: FreeSpace,
+        free_space: FreeSpace,
         *,
         undisturbed: asyncio.Lock,
         make_worker: Callable[[], Worker],
@@ -56,20 +55,20 @@ class Compaction:
         self._engine = engine
         self._writer = writer
         self._readers = readers
-        self._room = room
+        self._free_space = free_space
         self._undisturbed = undisturbed
         self._make_worker = make_worker
         self._failed = failed
-        self._stopping = self._gave_way = False
+        self._stopping = self._stopped_for_install = False
         self._make_copy = partial(Copy, files, places, engine, journal, stopping=lambda: self._stopping)
         self._loop = asyncio.get_running_loop()
         self._task: asyncio.Task[None] | None = None
-        self._again: asyncio.TimerHandle | None = None
+        self._retry_timer: asyncio.TimerHandle | None = None
         self._next_generation = threading.Lock()
 
     def committed(self) -> None:
         """Called after a commit, which may have freed much space."""
-        if self._task is not None or self._again is not None or self._stopping:
+        if self._task is not None or self._retry_timer is not None or self._stopping:
             return
         stores = tuple(self._engine.stores.values())
         if any(_is_worth_copying(store.db) for store in stores) and not is_unfinished(self._engine):
@@ -78,15 +77,15 @@ class Compaction:
     def stop_for_install(self) -> None:
         """Stop copying, because another node's databases will be the next generation. Blocks until stopped."""
         self._stopping = True
-        if not self._gave_way:
+        if not self._stopped_for_install:
             self._next_generation.acquire()
-            self._gave_way = True
+            self._stopped_for_install = True
 
     async def close(self) -> None:
         """Stop a copy that is in progress, and wait for it to end."""
         self._stopping = True
-        if self._again is not None:
-            self._again.cancel()
+        if self._retry_timer is not None:
+            self._retry_timer.cancel()
         if self._task is not None:
             await asyncio.wait({self._task})
 
@@ -98,7 +97,7 @@ class Compaction:
         except CopyStopped as reason:
             _log.info("compaction is postponed, so deleted events still take up disk space: %s", reason)
             if not self._stopping:
-                self._again = self._loop.call_later(AGAIN_S, self._try_again)
+                self._retry_timer = self._loop.call_later(RETRY_S, self._try_again)
         except Exception as error:  # noqa: BLE001 - reported to the node, which stops
             self._failed(error)
         finally:
@@ -106,15 +105,15 @@ class Compaction:
             await asyncio.to_thread(worker.close)
 
     def _try_again(self) -> None:
-        self._again = None
+        self._retry_timer = None
         self.committed()
 
     async def _copy(self, worker: Worker) -> None:
         if not self._next_generation.acquire(blocking=False):
             return
-        if self._room.full is not None:
-            self._room.give()  # appends are refused anyway, and this is what frees space
-        copy = self._make_copy(appends_need_bytes=self._room.appends_need_bytes)
+        if self._free_space.full is not None:
+            self._free_space.give()  # appends are refused anyway, and this is what frees space
+        copy = self._make_copy(appends_need_bytes=self._free_space.appends_need_bytes)
         try:
             await self._writer.commit_and(copy.begin)
             await run_job(worker, copy.make)

@@ -139,7 +139,7 @@ class Exporter:
         for store in state.stores:
             path = self._file(store)
             for _, chunk in self._events_of(store):
-                self._look_at_wal(path)
+                self._check_wal_size(path)
                 yield chunk
             yield from self._tables(path, store.name, ends)
             self._release(path)
@@ -204,7 +204,8 @@ class Exporter:
                 last, rows = _packed(found)
             if last is None:
                 return
-            self._sent[store.key] = int(last[0])
+            position, *_ = last
+            self._sent[store.key] = int(position)
             self._marks[store.key] = mark_of(last)
             yield len(rows), self._writer.write(Events(store.name, store.created_index, after, rows))
 
@@ -222,12 +223,12 @@ class Exporter:
                     break
                 for row in rows:
                     digest.add(bytes(row))
-                self._look_at_wal(path)
+                self._check_wal_size(path)
                 yield self._writer.write(Rows(store, table, rows))
             ends.append(TableEnd(store, table, digest.value))
             yield self._writer.write(ends[-1])
 
-    def _look_at_wal(self, path: Path) -> None:
+    def _check_wal_size(self, path: Path) -> None:
         limit = self._engine.settings.wal_limit_bytes
         wal = path.with_name(path.name + "-wal")
         if wal.exists() and wal.stat().st_size > limit:

@@ -13,11 +13,13 @@ from contextlib import contextmanager
 import apsw
 
 from shoal.errors import DiskFull, TransferRefused
+from shoal.raft.state import Own
 from shoal.storage.disk.files import Files
+from shoal.storage.disk.free_space import is_disk_full
 from shoal.storage.disk.generation import Places, current_generation
-from shoal.storage.disk.no_room import is_disk_full
 from shoal.storage.journal.journal import Journal
 from shoal.storage.journal.segment import Identity
+from shoal.storage.journal.segment_files import DISK_FULL
 from shoal.storage.tables.schema import CATALOG_MIGRATIONS, STORE_MIGRATIONS
 from shoal.storage.tables.verify_store import Verification
 from shoal.storage.transfer.chunk_format import (
@@ -192,8 +194,8 @@ class Importer:
         state = self._require_state()
         names = [*(store.name for store in state.stores), CATALOG_STORE]
         wanted = [(name, table) for name in names for table in self._building.database(name).tables]
-        told = [(each.store, each.table) for each in self._ends]
-        if sorted(told) != sorted(wanted) or end.digest != whole_digest(state, self._ends):
+        received = [(each.store, each.table) for each in self._ends]
+        if sorted(received) != sorted(wanted) or end.digest != whole_digest(state, self._ends):
             raise refused("the received tables are incomplete")
         if self._building.catalog.stores() != sorted(store.key for store in state.stores):
             raise refused("the stores in the catalogue are not those that were received")
@@ -280,3 +282,45 @@ def understands(manifest: Manifest) -> bool:
         and 0 < catalog_schema <= len(CATALOG_MIGRATIONS)
         and 0 < store_schema <= len(STORE_MIGRATIONS)
     )
+
+
+class ManifestOnly:
+    """Replaces `Importer` on a witness, which needs no databases, only the new start of its journal.
+
+    The entries that the witness skips are missing only on the witness; see docs/design/consensus.md.
+    """
+
+    def __init__(self, manifest: Manifest) -> None:
+        self._manifest = manifest
+
+    def finish(self, journal: Journal) -> tuple[int, int]:
+        """Restart the journal after the manifest's entry, and return that entry's index and term.
+
+        Raises TransferRefused if the journal already holds the entry and so lacks nothing, DiskFull (nothing
+        has changed) or OSError (the node must stop).
+        """
+        manifest = self._manifest
+        if manifest.index < journal.first_index or journal.term_at(manifest.index) == manifest.term:
+            raise TransferRefused(f"entry {manifest.index} has arrived meanwhile: the journal stays as it is")
+        if not journal.has_space_to_reset():
+            raise DiskFull(DISK_FULL)
+        journal.reset_to(manifest.index, manifest.term, manifest.configuration, manifest.configuration_index)
+        return manifest.index, manifest.term
+
+    def close(self) -> None:
+        """Do nothing, because a witness opens no files for a transfer."""
+
+
+def for_a_witness(chunk: bytes, cluster_id: str | None, own: Own) -> ManifestOnly | None:
+    """The receiver for a first chunk whose configuration lists this node as a witness, otherwise None.
+
+    Raises TransferRefused if the chunk is invalid or belongs to another cluster.
+    """
+    manifest = ChunkReader().read(chunk)
+    if not isinstance(manifest, Manifest) or manifest.cluster_id != cluster_id:
+        raise TransferRefused(
+            "a copy does not begin with a manifest of this cluster: correct the addresses of the peers"
+        )
+    members = manifest.configuration.members
+    mine = next((m for m in members if (m.node_id, m.incarnation) == (own.node_id, own.incarnation)), None)
+    return ManifestOnly(manifest) if mine is not None and mine.witness else None

@@ -20,6 +20,7 @@ from shoal.storage.transfer.chunk_format import columns, digest_of, mark_of, oth
 
 CACHE_BYTES = 8 * 1024 * 1024
 SLICE_ROWS = 10_000
+_POSITION_COLUMN = 0
 
 
 class Incoming:
@@ -165,7 +166,7 @@ class IncomingStore(Incoming):
     def last(self) -> tuple[int, bytes]:
         """Position and digest of the last event."""
         row = self.connection.execute("SELECT * FROM event ORDER BY position DESC LIMIT 1").fetchone()
-        return (0, b"") if row is None else (int(row[0]), mark_of(row))
+        return (0, b"") if row is None else (int(row[_POSITION_COLUMN]), mark_of(row))
 
     def begin_after(self, after: int) -> None:
         """Expect the next event after position `after`, which is the last stored position, or 0 to start over."""
@@ -181,9 +182,10 @@ class IncomingStore(Incoming):
         self._require(after)
         self._check("event", rows)
         for row in rows:
-            if row[0] <= after:
-                raise refused(f"position {row[0]!r} arrived after position {after}")
-            after = row[0]
+            position = row[_POSITION_COLUMN]
+            if position <= after:
+                raise refused(f"position {position!r} arrived after position {after}")
+            after = position
         self._insert("event", rows)
         self._last = after
 
@@ -227,8 +229,9 @@ class IncomingStore(Incoming):
                 rows: list[Any] = execute(sql, (number, through, SLICE_ROWS)).fetchall()
                 if not rows:
                     break
-                keep_ids(self.connection, number, deleted, state, rows[-1][0])
-                execute("DELETE FROM event WHERE stream = ? AND version <= ?", (number, rows[-1][0]))
+                (last,) = rows[-1]
+                keep_ids(self.connection, number, deleted, state, last)
+                execute("DELETE FROM event WHERE stream = ? AND version <= ?", (number, last))
                 self.commit()  # limits the WAL; a crash between commits starts over
                 self._begin()
 
@@ -247,6 +250,6 @@ class IncomingStore(Incoming):
                 return
             pairs = [(numbers.get(tag), position) for position, raw in rows for tag in set(decode_tags(raw))]
             self.connection.executemany("INSERT INTO tagged VALUES (?, ?)", pairs)
-            after = rows[-1][0]
+            after, _ = rows[-1]
             self.commit()  # limits the WAL; a crash between commits starts over
             self._begin()

@@ -9,8 +9,8 @@ import apsw
 from shoal.config import valid_store_name
 from shoal.errors import StorageError
 from shoal.storage.disk.files import Files
+from shoal.storage.disk.free_space import is_disk_full
 from shoal.storage.disk.generation import Places, next_generation
-from shoal.storage.disk.no_room import is_disk_full
 from shoal.storage.engine.engine import CATALOG, CHECKPOINT_BYTES, store_file
 from shoal.storage.tables.schema import CATALOG_MIGRATIONS, STORE_MIGRATIONS
 from shoal.storage.transfer.chunk_format import CATALOG_STORE, Manifest, StoreAt, refused
@@ -18,7 +18,7 @@ from shoal.storage.transfer.incoming_database import Incoming, IncomingCatalog, 
 from shoal.storage.transfer.install import empty
 
 COMMIT_BYTES = 8 * 1024 * 1024
-ROOM_BYTES = CHECKPOINT_BYTES + COMMIT_BYTES
+HEADROOM_BYTES = CHECKPOINT_BYTES + COMMIT_BYTES
 """The space needed in addition to the databases, for the WAL of the one being written."""
 
 StoreKey = tuple[str, int]
@@ -90,8 +90,9 @@ class Building:
         """Return a store's file, creating it with `schema` migrations if needed. Raises TransferRefused if invalid."""
         found = self.stores.get(key)
         if found is None:
-            if not valid_store_name(key[0]) or key[1] < 1:
-                raise refused(f"{key[0]!r} is not a valid store name")
+            name, created_index = key
+            if not valid_store_name(name) or created_index < 1:
+                raise refused(f"{name!r} is not a valid store name")
             path = self.path_of(key)
             self._files.mkdir(path.parent)
             found = IncomingStore(path, STORE_MIGRATIONS[:schema], vfs=self._vfs)
@@ -154,7 +155,7 @@ class Building:
             directory = next(each for each in path.parents if each.exists())
             disk = disks.setdefault(directory.stat().st_dev, directory)
             here = path.stat().st_size if path.exists() else 0
-            missing[disk] = missing.get(disk, ROOM_BYTES) + max(0, size - here)
+            missing[disk] = missing.get(disk, HEADROOM_BYTES) + max(0, size - here)
         return missing
 
     def make_durable(self) -> None:

@@ -11,8 +11,8 @@ import apsw
 
 from shoal.raft.log import Configuration, level_at
 from shoal.storage.disk.files import Files, make_directory
+from shoal.storage.disk.free_space import is_disk_full
 from shoal.storage.disk.generation import Places, current_generation, next_generation, write_current
-from shoal.storage.disk.no_room import is_disk_full
 from shoal.storage.engine.engine import CATALOG, Engine, open_engine, store_file
 from shoal.storage.engine.readers import StoreReaders
 from shoal.storage.journal.journal import Journal
@@ -98,7 +98,7 @@ class Copy:
         # The catalogue is copied last, because a partial copy without one is ignored after a power cut.
         files[self._engine.catalog.path] = self._places.directory(generation) / CATALOG
         self._clear()
-        self._require_room(files)
+        self._require_space(files)
         for source, target in files.items():
             make_directory(self._files, target.parent)
             self._copy(source, target)
@@ -118,7 +118,7 @@ class Copy:
             self._apply_again(self._copied)
         raise CopyStopped("the write load is too high")
 
-    def _require_room(self, files: Mapping[Path, Path]) -> None:
+    def _require_space(self, files: Mapping[Path, Path]) -> None:
         needed: dict[int, int] = {}
         vfs = self._engine.settings.vfs
         for source, target in files.items():
@@ -138,11 +138,11 @@ class Copy:
             if connection.pragma("auto_vacuum") == 0:
                 # This applies to the copy. A copy of a newer file inherits the setting.
                 connection.execute("PRAGMA auto_vacuum=INCREMENTAL")
-            connection.set_progress_handler(lambda: self._why_not(source) is not None, STEPS)
+            connection.set_progress_handler(lambda: self._stop_reason(source) is not None, STEPS)
             try:
                 connection.execute("VACUUM INTO ?", (str(target),))
             except apsw.InterruptError as error:
-                raise CopyStopped(self._why_not(source) or "it was interrupted") from error
+                raise CopyStopped(self._stop_reason(source) or "it was interrupted") from error
             except (apsw.Error, OSError) as error:
                 if is_disk_full(error, [connection]):
                     raise CopyStopped("the disk has no space for the copy") from error
@@ -156,7 +156,7 @@ class Copy:
         finally:
             self._files.close(fd)
 
-    def _why_not(self, source: Path) -> str | None:
+    def _stop_reason(self, source: Path) -> str | None:
         """The reason to stop copying, if any. A file's WAL cannot be truncated while the file is being read."""
         wal = source.with_name(source.name + "-wal")
         if self._stopping():
@@ -213,7 +213,7 @@ class Copy:
         """Remove the copy, unless it is in use."""
         if self._copied is not None:
             self._copied.close()
-        if self._install is not None and not self._has_word:
+        if self._install is not None and not self._has_intent:
             self._engine.copied_after = MAX_VERSION
             self._clear()
 
@@ -224,7 +224,7 @@ class Copy:
             yield
         except (apsw.Error, OSError) as error:
             connections = [] if self._copied is None else self._copied.connections
-            if self._has_word:
+            if self._has_intent:
                 raise
             self._require_same_stores()
             if not is_disk_full(error, connections):
@@ -241,7 +241,7 @@ class Copy:
             empty(self._files, directory)
 
     @property
-    def _has_word(self) -> bool:
+    def _has_intent(self) -> bool:
         """Whether the intent record exists, so that the next start will use the copy."""
         return INSTALL in self._files.names(self._places.root)
 
