@@ -56,7 +56,7 @@ def target(tmp_path_factory):
 
 @given(st.binary(max_size=200))
 def test_any_bytes_are_refused_or_a_chunk(data):
-    with pytest.raises(TransferRefused, match="ask for it again"):
+    with pytest.raises(TransferRefused, match="request it again"):
         ChunkReader().read(data)
 
 
@@ -89,7 +89,7 @@ def test_a_changed_transfer_is_refused_and_the_right_one_taken_then(target, sent
             broken.insert(at, sent[at])
         case "exchange":
             broken[at], broken[at + 1] = broken[at + 1], broken[at]
-    with pytest.raises(TransferRefused, match="what is here is as it was"):
+    with pytest.raises(TransferRefused, match="the local data is unchanged"):
         feed(importer, broken)
     with pytest.raises(TransferRefused):
         importer.finish(target.journal)

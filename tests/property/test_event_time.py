@@ -6,27 +6,28 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.base.clock import BUILD_EPOCH_US, Quality, WallReading
-from shoal.model.time.event_time import JUMP_US, LIFE_US, SLACK_US, EventTime, Known, judge
+from shoal.model.time.event_time import JUMP_US, LIFETIME_US, SLACK_US, EventTime, Known, evaluate_reading
 
 readings = st.builds(
     WallReading,
-    st.integers(0, 2 * (BUILD_EPOCH_US + LIFE_US)) | st.integers(BUILD_EPOCH_US, BUILD_EPOCH_US + LIFE_US),
+    st.integers(0, 2 * (BUILD_EPOCH_US + LIFETIME_US))
+    | st.integers(BUILD_EPOCH_US, BUILD_EPOCH_US + LIFETIME_US),
     st.sampled_from(["ntp", "rtc", "unknown"]),
 )
 steps = st.lists(st.tuples(readings, st.integers(0, 10_000_000)), min_size=1, max_size=30)
 
 
-@given(steps, st.integers(0, BUILD_EPOCH_US + LIFE_US))
+@given(steps, st.integers(0, BUILD_EPOCH_US + LIFETIME_US))
 def test_time_never_leaves_the_twenty_years(history: list[tuple[WallReading, int]], last_us: int) -> None:
     """No sequence of readings carries events past build date + 20 years + the time that passed."""
     event_time, now_ms = EventTime(), 0
     for reading, passed_ms in history:
         now_ms += passed_ms
         last_us = max(last_us + 1, *event_time.stamp(reading, now_ms, last_us))
-    assert last_us <= BUILD_EPOCH_US + LIFE_US + now_ms * 1000 + SLACK_US + len(history)
+    assert last_us <= BUILD_EPOCH_US + LIFETIME_US + now_ms * 1000 + SLACK_US + len(history)
 
 
-@given(steps, st.integers(1, BUILD_EPOCH_US + LIFE_US))
+@given(steps, st.integers(1, BUILD_EPOCH_US + LIFETIME_US))
 def test_an_unknown_clock_gains_no_more_than_time_passed_and_a_second(
     history: list[tuple[WallReading, int]], last_us: int
 ) -> None:
@@ -54,13 +55,13 @@ def test_within_one_boot_the_order_stays_near_the_first_synchronised_reading(
         last_us, clock_us = event_time.stamp(reading, now_ms, last_us)
         if anchor_us is not None:
             assert clock_us - now_ms * 1000 - anchor_us <= JUMP_US
-        elif event_time.believed and reading.quality == "ntp":
+        elif event_time.trusted and reading.quality == "ntp":
             anchor_us = clock_us - now_ms * 1000
 
 
-@given(readings, st.integers(0, 10**9), st.integers(0, BUILD_EPOCH_US + LIFE_US))
+@given(readings, st.integers(0, 10**9), st.integers(0, BUILD_EPOCH_US + LIFETIME_US))
 def test_a_believed_reading_is_stamped_as_it_is(reading: WallReading, now_ms: int, last_us: int) -> None:
     """Judging never alters what it believes, and believes no `unknown`."""
-    time_us, _, believed = judge(Known(), reading, now_ms, last_us)
+    time_us, _, believed = evaluate_reading(Known(), reading, now_ms, last_us)
     unknown: Quality = "unknown"
     assert not believed or (time_us == reading.epoch_us and reading.quality != unknown)

@@ -105,7 +105,7 @@ async def test_old_files_get_smaller_while_events_are_appended_and_read(tmp_path
         live = await everything(node)
     async with opened(config) as again:
         assert await everything(again) == live
-        kinds = {each.connection.pragma("auto_vacuum") for each in again._engine._databases()}
+        kinds = {each.connection.pragma("auto_vacuum") for each in again._engine.databases()}
         assert kinds == {2}  # incremental: free pages stay until they are asked for
 
 
@@ -171,7 +171,7 @@ async def test_a_store_dropped_meanwhile_ends_only_the_copy(
 
         monkeypatch.setattr(Copy, "make", make_without_it)
         await node.store("main").streams.delete("gone", hard=True)
-        await until(node, lambda: "stores were made or dropped meanwhile" in caplog.text)
+        await until(node, lambda: "stores were created or dropped meanwhile" in caplog.text)
         await until(node, lambda: node._compaction._task is None)
         live = await everything(node)
     async with opened(config) as again:
@@ -179,7 +179,7 @@ async def test_a_store_dropped_meanwhile_ends_only_the_copy(
 
 
 @pytest.mark.parametrize(
-    "why", ["the disk has no room", "appends need the room", "too much is appended", "it closes"]
+    "why", ["the disk has no room", "appends need the room", "the write load is too high", "it closes"]
 )
 async def test_a_copy_that_cannot_be_made_leaves_all_as_it_was(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str, caplog: pytest.LogCaptureFixture
@@ -189,7 +189,7 @@ async def test_a_copy_that_cannot_be_made_leaves_all_as_it_was(
     monkeypatch.setattr(live_copy, "STEPS", 100)
     if why == "the disk has no room":
         monkeypatch.setattr(live_copy, "MARGIN_BYTES", 1 << 60)
-    elif why == "too much is appended":
+    elif why == "the write load is too high":
         monkeypatch.setattr(live_copy, "ROUNDS", 0)
     async with filled(config) as node:
         if why == "appends need the room":
@@ -197,7 +197,7 @@ async def test_a_copy_that_cannot_be_made_leaves_all_as_it_was(
         elif why == "it closes":
             node._compaction._make_copy.keywords["stopping"] = lambda: True
         await node.store("main").streams.delete("gone", hard=True)
-        await until(node, lambda: "copied later" in caplog.text)
+        await until(node, lambda: "compaction is postponed" in caplog.text)
         await until(node, lambda: node._compaction._task is None)
         assert sorted(await asyncio.to_thread(files_in, config.data_dir / "db")) == [
             "g1/catalog.db",
@@ -313,7 +313,7 @@ async def test_a_disk_that_fills_up_while_a_copy_catches_up_ends_only_the_copy(
     monkeypatch.setattr(Copy, "_apply_again", fill_up)
     async with filled(config) as node:
         await node.store("main").streams.delete("gone", hard=True)
-        await until(node, lambda: "the disk has no room for it" in caplog.text)
+        await until(node, lambda: "the disk has no space for the copy" in caplog.text)
         await until(node, lambda: node._compaction._task is None)
         await node.store("main").streams.append("new", ANY_VERSION, events(3))
         assert "g2" not in str(await asyncio.to_thread(files_in, tmp_path))

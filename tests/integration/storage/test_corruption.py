@@ -39,7 +39,7 @@ async def subscribe(store) -> None:
     """A subscription that has settled some and parked some."""
     definition = Definition("all", b"{}", "beginning")
     made = await submit(store, CreateSubscription("main", "mail", definition, SubscriptionOptions(), []))
-    parked = [Parked(at, "s0", "no answer", 3) for at in (1, 2)]
+    parked = [Parked(at, "s0", "not been acknowledged", 3) for at in (1, 2)]
     await submit(store, Settle("main", "mail", made.state.life, 9, [12], parked, [], [(11, 1)]))
 
 

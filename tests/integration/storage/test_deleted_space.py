@@ -80,7 +80,9 @@ async def test_removal_pauses_for_appends_but_keeps_up_with_many(
             await streams.append("gone", ANY_VERSION, events(1_000))
         await streams.delete("gone", hard=True)
         an_hour_away = asyncio.get_running_loop().time() + 3_000
-        await until(node, lambda: (step := node._writer._tidying) is not None and step.when() > an_hour_away)
+        await until(
+            node, lambda: (step := node._writer._vacuum_timer) is not None and step.when() > an_hour_away
+        )
         assert store.reclaiming
         await streams.append("new", ANY_VERSION, events(1_000, size=300))
         await until(node, lambda: not store.reclaiming)
@@ -121,14 +123,14 @@ async def test_each_commit_gives_back_only_a_little(tmp_path: Path) -> None:
         await fill(node)
         connection = database_of(node).connection
         sizes = []
-        give_back = database_of(node).give_back
+        release_free_pages = database_of(node).release_free_pages
 
         def watched() -> None:
             before = connection.pragma("page_count")
-            give_back()
+            release_free_pages()
             sizes.append(before - connection.pragma("page_count"))
 
-        database_of(node).give_back = watched  # type: ignore[method-assign]
+        database_of(node).release_free_pages = watched  # type: ignore[method-assign]
         await node.store("main").streams.delete("gone", hard=True)
         await until(node, lambda: sum(sizes) > 400)
         assert max(sizes) <= 260  # and with them pages that say where others are
@@ -163,7 +165,7 @@ async def test_a_full_disk_takes_events_again_once_others_were_deleted(tmp_path:
     async with opened(
         small(tmp_path, reserve_bytes=4 * SEGMENT), Dependencies(clock=FakeClock(), files=files)
     ) as node:
-        database_of(node).give_back = lambda: None  # type: ignore[method-assign] # as in a file of the first release
+        database_of(node).release_free_pages = lambda: None  # type: ignore[method-assign] # as in a file of the first release
         store = node.store("main")
         await fill(node)
         await asyncio.to_thread(node._reserve.release)

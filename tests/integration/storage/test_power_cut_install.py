@@ -16,7 +16,7 @@ import pytest
 from shoal.raft.log import HardState
 from shoal.storage.journal.journal import Journal
 from shoal.storage.transfer import importer, install
-from shoal.storage.transfer.incoming_generation import Building
+from shoal.storage.transfer.incoming_generation import IncomingGeneration
 from shoal.testing import Image, PowerCutDisk, WriteLog, build_image, images
 from shoal.testing.power_cut import scratch_root
 from shoal.testing.write_log import Mark
@@ -95,7 +95,7 @@ def test_a_start_that_finishes_an_install_may_be_cut_too(path: Path) -> None:
     assert begun > 5
 
 
-def _names_not_synced(self: Building) -> None:
+def _names_not_synced(self: IncomingGeneration) -> None:
     for database in self.databases():
         database.make_durable()
     self.close()
@@ -122,7 +122,7 @@ def test_a_broken_rule_is_found(path: Path, monkeypatch: pytest.MonkeyPatch, mut
     with monkeypatch.context() as patch:
         match mutant:
             case "names not synced":
-                patch.setattr(Building, "make_durable", _names_not_synced)
+                patch.setattr(IncomingGeneration, "make_durable", _names_not_synced)
             case "the journal before the word":
                 patch.setattr(importer, "write_intent", lambda *_: None)
                 patch.setattr(importer, "complete", _journal_first)

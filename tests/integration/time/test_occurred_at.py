@@ -106,8 +106,8 @@ async def test_a_correction_is_of_clocks_and_not_of_what_a_sender_said(tmp_path:
             "UPDATE event SET occurred_us = occurred_us + 1 WHERE occurred_us IS NOT NULL",
             "not what was stored",
         ),
-        ("UPDATE clock_block SET lowest_us = lowest_us + 1", "happened at other times"),
-        ("UPDATE clock_block SET highest_us = NULL", "happened at other times"),
+        ("UPDATE clock_block SET lowest_us = lowest_us + 1", "time index does not agree"),
+        ("UPDATE clock_block SET highest_us = NULL", "time index does not agree"),
     ],
 )
 async def test_a_changed_time_is_found(tmp_path: Path, change: str, told: str) -> None:

@@ -275,15 +275,15 @@ async def first_life(
 def eager_tidying() -> Iterator[list[int]]:
     """Each free page is given back at once, and old files are copied however little is free; gives how many went."""
     given_back: list[int] = []
-    give_back = Database.give_back
+    release_free_pages = Database.release_free_pages
 
     def counted(self: Database) -> None:
         before = self.connection.pragma("page_count")
-        give_back(self)
+        release_free_pages(self)
         given_back.append(before - self.connection.pragma("page_count"))
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Database, "give_back", counted)
+        patch.setattr(Database, "release_free_pages", counted)
         for module, name, value in (
             (database, "LEAST_PAGES", 0),
             (database, "KEPT_SHARE", 1 << 60),

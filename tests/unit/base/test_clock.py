@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from shoal.base.clock import BUILD_EPOCH_US, SystemClock, WallReading, has_hardware_clock, kernel_synchronised
-from shoal.model.time.event_time import JUMP_US, LIFE_US, SLACK_US, EventTime
+from shoal.model.time.event_time import JUMP_US, LIFETIME_US, SLACK_US, EventTime
 from shoal.testing.clock import START_US, FakeClock
 
 HOUR_US = 3_600_000_000
@@ -99,7 +99,7 @@ class TestBelieved:
         clock = FakeClock(quality=quality)  # type: ignore[arg-type]
         event_time = EventTime()
         assert stamp(event_time, clock, last_us) == START_US
-        assert event_time.believed
+        assert event_time.trusted
 
     def test_ntp_behind_the_last_event_is_still_the_time(self) -> None:
         assert stamp(EventTime(), FakeClock(LAST_US - HOUR_US), LAST_US) == LAST_US - HOUR_US
@@ -111,7 +111,7 @@ class TestBelieved:
     def test_first_ntp_after_an_unknown_clock_is_no_jump(self) -> None:
         clock, event_time = FakeClock(0, "unknown"), EventTime()
         assert stamp(event_time, clock, LAST_US) == LAST_US
-        assert not event_time.believed
+        assert not event_time.trusted
         clock.set_wall(LAST_US + 500 * HOUR_US, "ntp")
         assert stamp(event_time, clock, LAST_US) == LAST_US + 500 * HOUR_US
 
@@ -161,7 +161,7 @@ class TestNotBelieved:
         ("reading_us", "quality"),
         [
             (LAST_US + HOUR_US, "unknown"),
-            (BUILD_EPOCH_US + LIFE_US + 1, "ntp"),
+            (BUILD_EPOCH_US + LIFETIME_US + 1, "ntp"),
             (4_300_000_000_000_000, "rtc"),
         ],
     )
@@ -179,7 +179,7 @@ class TestNotBelieved:
         clock.advance(5000)
         clock.set_wall(START_US + 5_000_000 + jump_us)
         assert abs(stamp(event_time, clock, START_US) - (START_US + 5_000_000)) <= SLACK_US
-        assert not event_time.believed
+        assert not event_time.trusted
 
     def test_the_order_does_not_follow_a_jump_ahead_of_synchronised_time(self) -> None:
         """The clock may be wrong for an hour, and the order could never come back."""
@@ -201,9 +201,9 @@ class TestNotBelieved:
     def test_an_operator_may_allow_a_jump(self) -> None:
         clock, event_time = FakeClock(), EventTime()
         stamp(event_time, clock, 0)
-        clock.set_wall(BUILD_EPOCH_US + LIFE_US + HOUR_US)
+        clock.set_wall(BUILD_EPOCH_US + LIFETIME_US + HOUR_US)
         event_time.allow(clock.wall(), clock.monotonic_ms())
-        assert stamp(event_time, clock, START_US) == BUILD_EPOCH_US + LIFE_US + HOUR_US
+        assert stamp(event_time, clock, START_US) == BUILD_EPOCH_US + LIFETIME_US + HOUR_US
 
     def test_losing_synchronisation_changes_nothing_for_a_steady_clock(self) -> None:
         clock, event_time = FakeClock(), EventTime()
@@ -223,7 +223,7 @@ class TestEmptyStore:
             (START_US, START_US),
             (0, BUILD_EPOCH_US),
             (BUILD_EPOCH_US - 1, BUILD_EPOCH_US),
-            (BUILD_EPOCH_US + LIFE_US + 1, BUILD_EPOCH_US),
+            (BUILD_EPOCH_US + LIFETIME_US + 1, BUILD_EPOCH_US),
         ],
     )
     def test_an_unknown_clock_is_taken_within_reason(self, reading_us: int, expected_us: int) -> None:

@@ -28,14 +28,14 @@ from shoal.base.clock import BUILD_EPOCH_US, WallReading
 
 SLACK_US: Final = 1_000_000
 JUMP_US: Final = 86_400_000_000
-LIFE_US: Final = 20 * 365 * 86_400_000_000
+LIFETIME_US: Final = 20 * 365 * 86_400_000_000
 
 APART_US: Final = 60_000_000
 """Clocks that differ by more than this are reported."""
 
 FIRST_US: Final = 1_793_491_200_000_000
 """2026-11-01. No event is older, because shoal was first released then. Unlike the build date, this never changes."""
-LAST_US: Final = BUILD_EPOCH_US + LIFE_US
+LAST_US: Final = BUILD_EPOCH_US + LIFETIME_US
 
 
 def happened_us(reading_us: int, epoch_us: int) -> int:
@@ -78,7 +78,9 @@ class Times(NamedTuple):
     order_us: int
 
 
-def judge(known: Known, reading: WallReading, monotonic_ms: int, last_us: int) -> tuple[int, Known, bool]:
+def evaluate_reading(
+    known: Known, reading: WallReading, monotonic_ms: int, last_us: int
+) -> tuple[int, Known, bool]:
     """Return the current time, the new state, and whether the reading is trusted.
 
     `last_us` is when the last event happened, as far as is known, or 0 in an empty store.
@@ -132,7 +134,7 @@ class EventTime:
 
     def __init__(self) -> None:
         self._known = Known()
-        self.believed = False
+        self.trusted = False
         """Whether the last reading was trusted."""
         self.disagreement: Disagreement | None = None
         """What was wrong with the clock at the last entry that this node proposed."""
@@ -142,7 +144,7 @@ class EventTime:
 
         Both may be earlier than those of previous events. The state machine makes sure that `epoch_us` increases.
         """
-        time_us, self._known, self.believed = judge(self._known, reading, monotonic_ms, last_us)
+        time_us, self._known, self.trusted = evaluate_reading(self._known, reading, monotonic_ms, last_us)
         steady_us = monotonic_ms * 1000 + (self._known.anchor or 0)
         jumped = self._known.anchor is not None and time_us - steady_us > JUMP_US
         return Times(time_us, steady_us if jumped else time_us)
@@ -150,5 +152,5 @@ class EventTime:
     def allow(self, reading: WallReading, monotonic_ms: int) -> None:
         """Trust this reading because an operator confirmed it, and evaluate later readings against it."""
         offset = reading.epoch_us - monotonic_ms * 1000
-        latest_us = max(self._known.latest_us, reading.epoch_us + LIFE_US)
+        latest_us = max(self._known.latest_us, reading.epoch_us + LIFETIME_US)
         self._known = Known(offset, synchronised=True, ceiling=offset + SLACK_US, latest_us=latest_us)

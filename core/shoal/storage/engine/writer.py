@@ -70,7 +70,7 @@ class Writer:
         self._vacuumed_index = 0
         self._done = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._tidying: asyncio.TimerHandle | None = None
+        self._vacuum_timer: asyncio.TimerHandle | None = None
         self._broken: BaseException | None = None
         self._stopped = False
         worker.submit(self._continue_vacuum)  # resume the work of the previous process
@@ -116,10 +116,10 @@ class Writer:
     def stop(self) -> None:
         """Cancel the timers, so that no further commit is scheduled."""
         self._stopped = True
-        for timer in (self._timer, self._tidying):
+        for timer in (self._timer, self._vacuum_timer):
             if timer is not None:
                 timer.cancel()
-        self._timer = self._tidying = None
+        self._timer = self._vacuum_timer = None
 
     # -- on the writer's thread ------------------------------------------------------------------
 
@@ -237,14 +237,16 @@ class Writer:
 
     def _schedule_vacuum(self, pause_s: float, step: Callable[[], None]) -> None:
         """Schedule a vacuum step after a pause. If a step is already scheduled, the earlier one is kept."""
-        if self._tidying is not None:
-            if self._tidying.when() <= self._loop.time() + pause_s:
+        if self._vacuum_timer is not None:
+            if self._vacuum_timer.when() <= self._loop.time() + pause_s:
                 return
-            self._tidying.cancel()
-        self._tidying = None if self._stopped else self._loop.call_later(pause_s, self._run_vacuum_step, step)
+            self._vacuum_timer.cancel()
+        self._vacuum_timer = (
+            None if self._stopped else self._loop.call_later(pause_s, self._run_vacuum_step, step)
+        )
 
     def _run_vacuum_step(self, step: Callable[[], None]) -> None:
-        self._tidying = None
+        self._vacuum_timer = None
         step()
 
     def _truncate_wals_if_quiet(self, index: int) -> None:

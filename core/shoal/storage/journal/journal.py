@@ -26,8 +26,8 @@ from shoal.storage.journal.segment import (
     Scan,
     SegmentHead,
     encode_record,
+    live_entries,
     record_bytes,
-    standing,
 )
 from shoal.storage.journal.segment_files import DISK_FULL, SegmentFiles
 
@@ -115,7 +115,7 @@ class Journal:
             if records is None:
                 records = self._segment_files.read(segment.path, segment.end, last=current)
             replaced_from = min((later.lowest for later in segments[place + 1 :]), default=NO_INDEX)
-            yield from (r for r in standing(records) if after < r.index < replaced_from)
+            yield from (r for r in live_entries(records) if after < r.index < replaced_from)
 
     def term_at(self, index: int) -> int | None:
         """Return the term of an entry in the log or of the entry just before the log, otherwise None."""

@@ -199,7 +199,7 @@ def scan(data: bytes, *, last: bool) -> Scan:
     return Scan(head, salt, records, offset, chain, written and not corrupt, offset if corrupt else None)
 
 
-def standing(records: Iterable[Record]) -> list[Record]:
+def live_entries(records: Iterable[Record]) -> list[Record]:
     """The entries among the records that no later record overwrites."""
     entries: list[Record] = []
     for record in records:

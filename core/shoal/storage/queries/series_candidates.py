@@ -34,7 +34,7 @@ SURVEY_ROWS: Final = 2_000
 """The number of rows sampled evenly over the index. Their times determine where the other rows are sampled."""
 SAMPLE_ROWS: Final = 6_000
 SAMPLE_BYTES: Final = 32 * 1024 * 1024
-STRETCHES: Final = 256
+MAX_RANGES: Final = 256
 """The maximum number of separate position ranges from the time index. All earlier positions form one more range."""
 
 LISTED: Final = "json_each(:positions) j CROSS JOIN event e ON e.position = j.value"
@@ -90,10 +90,10 @@ def candidates(connection: apsw.Connection, view: ScanView, query: SeriesQuery) 
 def _position_ranges(connection: apsw.Connection, span: Span, base: int) -> list[range]:
     """The positions up to `base` that may have events of the span, the latest range first."""
     ranges: list[range] = []
-    found = islice(candidate_ranges(connection, span, 1, base, backward=True), STRETCHES + 1)
+    found = islice(candidate_ranges(connection, span, 1, base, backward=True), MAX_RANGES + 1)
     for index, (low, high, _) in enumerate(found):
         stop = ranges.pop().stop if ranges and ranges[-1].start == high + 1 else high + 1
-        ranges.append(range(low if index < STRETCHES else 1, stop))
+        ranges.append(range(low if index < MAX_RANGES else 1, stop))
     return ranges
 
 

@@ -37,7 +37,7 @@ from shoal.storage.transfer.chunk_format import (
     refused,
     whole_digest,
 )
-from shoal.storage.transfer.incoming_generation import COMMIT_BYTES, Building
+from shoal.storage.transfer.incoming_generation import COMMIT_BYTES, IncomingGeneration
 from shoal.storage.transfer.install import Install, complete, write_intent
 
 
@@ -63,7 +63,9 @@ class Importer:
         self._places = places
         self._identity = identity
         with self._refusing():
-            self._building = Building(files, places, replaces or current_generation(files, places), vfs=vfs)
+            self._incoming = IncomingGeneration(
+                files, places, replaces or current_generation(files, places), vfs=vfs
+            )
         self._reader = ChunkReader()
         self._store_schema = 0
         self._state: TransferState | None = None
@@ -75,7 +77,7 @@ class Importer:
     def cursor(self) -> bytes:
         """The point from which a sender resumes. Everything before it is committed. Raises DiskFull."""
         with self._refusing():
-            return encode_cursor(self._building.cursor())
+            return encode_cursor(self._incoming.cursor())
 
     @property
     def complete(self) -> bool:
@@ -85,12 +87,12 @@ class Importer:
     def close(self) -> None:
         """Close the files. The committed data is kept, so that another importer can resume."""
         self._state, self._complete = None, False
-        self._building.close()
+        self._incoming.close()
 
     def abandon(self) -> None:
         """Stop and remove the received data, because log entries from the leader are sufficient."""
         self.close()
-        self._building.abandon()
+        self._incoming.abandon()
 
     # -- taking chunks ---------------------------------------------------------------------------
 
@@ -115,19 +117,19 @@ class Importer:
             case Manifest():
                 self._begin(body)
             case Events():
-                self._building.store((body.name, body.created_index)).append(body.after, body.rows)
+                self._incoming.store((body.name, body.created_index)).append(body.after, body.rows)
             case TransferState():
                 self._begin_state(body)
             case Rows():
                 self._require_state()
-                self._building.database(body.store).insert(body.table, body.rows)
+                self._incoming.database(body.store).insert(body.table, body.rows)
             case TableEnd():
                 self._end_table(body)
             case End():
                 self._end(body)
         self._uncommitted_bytes += size
         if self._uncommitted_bytes >= COMMIT_BYTES:
-            self._building.commit_stores()
+            self._incoming.commit_stores()
             self._uncommitted_bytes = 0
 
     @contextmanager
@@ -164,40 +166,40 @@ class Importer:
                 f"node {manifest.node_id} belongs to cluster {manifest.cluster_id}, but this node belongs to "
                 f"{self._identity.cluster_id}: correct the addresses of the peers"
             )
-        for directory, missing in self._building.missing_bytes(manifest).items():
+        for directory, missing in self._incoming.missing_bytes(manifest).items():
             free = self._files.free_bytes(directory)
             if free < missing:
                 raise self._full(f"{missing:,} bytes are needed at {directory}, {free:,} are free")
         self._store_schema = manifest.schemas[1]
-        self._building.begin(manifest)
+        self._incoming.begin(manifest)
 
     def _begin_state(self, state: TransferState) -> None:
         """Prepare to receive everything but events again, and remove stores that were dropped in the meantime."""
-        building = self._building
+        incoming = self._incoming
         keys = [store.key for store in state.stores]
         if len({name for name, _ in keys}) != len(keys):
             raise refused("two stores have the same name")
-        for key in [key for key in building.stores if key not in keys]:
-            building.remove_store(key)
+        for key in [key for key in incoming.stores if key not in keys]:
+            incoming.remove_store(key)
         for key in keys:
-            building.open_store(key, self._store_schema).clear()
-        building.catalog.clear()
+            incoming.open_store(key, self._store_schema).clear()
+        incoming.catalog.clear()
         self._state, self._ends, self._complete = state, [], False
 
     def _end_table(self, end: TableEnd) -> None:
         self._require_state()
-        if self._building.database(end.store).digest_of(end.table) != end.digest:
+        if self._incoming.database(end.store).digest_of(end.table) != end.digest:
             raise refused(f"table {end.table!r} of store {end.store!r} is not what was sent")
         self._ends.append(end)
 
     def _end(self, end: End) -> None:
         state = self._require_state()
         names = [*(store.name for store in state.stores), CATALOG_STORE]
-        wanted = [(name, table) for name in names for table in self._building.database(name).tables]
+        wanted = [(name, table) for name in names for table in self._incoming.database(name).tables]
         received = [(each.store, each.table) for each in self._ends]
         if sorted(received) != sorted(wanted) or end.digest != whole_digest(state, self._ends):
             raise refused("the received tables are incomplete")
-        if self._building.catalog.stores() != sorted(store.key for store in state.stores):
+        if self._incoming.catalog.stores() != sorted(store.key for store in state.stores):
             raise refused("the stores in the catalogue are not those that were received")
         self._complete = True
 
@@ -223,17 +225,17 @@ class Importer:
             )
         if not journal.has_space_to_reset():
             raise self._full()
-        building = self._building
+        incoming = self._incoming
         with self._refusing():
-            old_stores = building.old_stores()
+            old_stores = incoming.old_stores()
         self.seal()
         install = Install(
             state.index,
             state.term,
             state.configuration,
             state.configuration_index,
-            building.generation,
-            building.replaces,
+            incoming.generation,
+            incoming.replaces,
             old_stores,
         )
         write_intent(self._files, self._places, install)
@@ -248,7 +250,7 @@ class Importer:
         state = self._require_complete()
         with self._refusing():
             self._verify(state)
-            self._building.make_durable()
+            self._incoming.make_durable()
         self.close()
         return state
 
@@ -260,10 +262,10 @@ class Importer:
     def _verify(self, state: TransferState) -> None:
         """Verify every event against the hash chains. A copy that fails is removed, so the transfer starts over."""
         found = Verification()
-        building = self._building
-        for store in building.stores.values():
+        incoming = self._incoming
+        for store in incoming.stores.values():
             store.derive()
-        for database in building.databases():
+        for database in incoming.databases():
             database.put_identity(self._identity.cluster_id, self._identity.incarnation)
             database.verify(found)
             if database.applied != (state.index, state.term):

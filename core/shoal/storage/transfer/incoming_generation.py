@@ -24,7 +24,7 @@ HEADROOM_BYTES = CHECKPOINT_BYTES + COMMIT_BYTES
 StoreKey = tuple[str, int]
 
 
-class Building:
+class IncomingGeneration:
     """The files of the generation being built.
 
     Committed events survive a crash, and the catalogue lists the files that have been started.

@@ -25,7 +25,7 @@ def test_the_longest_ints_can_be_read_again(make: Callable[[int], int]) -> None:
 def test_an_int_that_cannot_be_read_again_is_refused(make: Callable[[int], int]) -> None:
     number = make(LONGEST)
     for value in (number, {"n": number}, {"n": [number]}):
-        with pytest.raises(InvalidRequest, match="more digits than can be read again"):
+        with pytest.raises(InvalidRequest, match="more digits than can be read back"):
             encode_value(value, Limits(), "/data")
     lines = encode_flat([{"n": 1}, {"n": number}])
     assert lines is None

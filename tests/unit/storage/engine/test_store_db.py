@@ -319,5 +319,5 @@ def test_a_changed_table_of_what_was_applied_is_not_believed(tmp_path):
     store.commit(7, 1)
     store.db.connection.execute("UPDATE meta SET value = 6 WHERE key = 'applied_index'")
     store.close()
-    with pytest.raises(DatabaseCorrupt, match="what was applied"):
+    with pytest.raises(DatabaseCorrupt, match="meta table"):
         StoreDb(tmp_path / "main-1.db", cache_bytes=1 << 20)

@@ -98,7 +98,7 @@ def test_a_short_time_is_exact_with_clock_blocks_and_found_without_them(file):
 
 
 def test_positions_before_too_many_stretches_are_not_lost(file, monkeypatch):
-    monkeypatch.setattr(series_candidates, "STRETCHES", 0)
+    monkeypatch.setattr(series_candidates, "MAX_RANGES", 0)
     assert counted(queries.series(file, VIEW, ALL._replace(event_type="summary"))) == 80
 
 

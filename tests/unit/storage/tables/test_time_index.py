@@ -17,7 +17,7 @@ from shoal.storage.queries import queries
 from shoal.storage.tables import time_index
 from shoal.storage.tables.database import open_connection
 from shoal.storage.tables.schema import STORE_MIGRATIONS, migrate
-from shoal.storage.tables.time_index import BLOCK, STEP_BLOCKS, add_blocks, lacks_blocks, stretches
+from shoal.storage.tables.time_index import BLOCK, STEP_BLOCKS, add_blocks, candidate_ranges, lacks_blocks
 from shoal.store.common.ports import Bounds
 from shoal.types import EventFilter
 
@@ -147,7 +147,7 @@ def test_pages_end_even_if_versions_beyond_the_head_are_asked_for(files):
 @pytest.mark.parametrize("backward", [False, True])
 def test_only_blocks_where_the_time_can_be_are_looked_at(files, backward):
     hour = Span(happened_us(7_000), happened_us(7_600))
-    looked = list(stretches(files.known, hour, 1, EVENTS, backward=backward))
+    looked = list(candidate_ranges(files.known, hour, 1, EVENTS, backward=backward))
     blocks = {place // BLOCK for low, high, _ in looked for place in range(low, high + 1)}
     # Where it was that time, twice since the clock was set back; in 3, 4 and 8 clocks jumped; 16 is not full yet.
     assert blocks == {6, 7, 10} | {3, 4, 8} | {16}
@@ -156,7 +156,9 @@ def test_only_blocks_where_the_time_can_be_are_looked_at(files, backward):
 
 def test_blocks_that_lie_in_the_time_as_a_whole_are_one_range(files):
     span = Span(happened_us(1), happened_us(9_000))
-    whole = [stretch for stretch in stretches(files.known, span, 1, EVENTS, backward=False) if stretch.whole]
+    whole = [
+        stretch for stretch in candidate_ranges(files.known, span, 1, EVENTS, backward=False) if stretch.whole
+    ]
     assert [(low // BLOCK, high // BLOCK) for low, high, _ in whole] == [(0, 2), (5, 11)]
 
 

@@ -48,7 +48,7 @@ def test_a_file_that_was_cut_anywhere_is_refused(tmp_path):
     whole = written(tmp_path / "whole").path.read_bytes()
     for length in range(len(whole)):
         (tmp_path / "cut").write_bytes(whole[:length])
-        with pytest.raises(ShoalError, match=r"cut is (damaged, or was not copied whole|no backup)"):
+        with pytest.raises(ShoalError, match=r"cut is (damaged, or was not copied completely|not a backup)"):
             BackupFile(tmp_path / "cut")
 
 
@@ -58,7 +58,7 @@ def test_a_changed_byte_anywhere_is_found(tmp_path):
         changed = bytearray(whole)
         changed[at] ^= 0x40
         (tmp_path / "changed").write_bytes(changed)
-        with pytest.raises(ShoalError, match=r"changed is (damaged|no backup|a backup of format)"):
+        with pytest.raises(ShoalError, match=r"changed is (damaged|not a backup|a backup of format)"):
             BackupFile(tmp_path / "changed")
 
 

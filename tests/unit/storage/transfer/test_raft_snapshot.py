@@ -19,7 +19,7 @@ from shoal.storage.transfer import importer as importer_module
 from shoal.storage.transfer.chunk_format import decode_cursor
 from shoal.storage.transfer.exporter import Exporter
 from shoal.storage.transfer.incoming_database import IncomingStore
-from shoal.storage.transfer.incoming_generation import Building
+from shoal.storage.transfer.incoming_generation import IncomingGeneration
 from shoal.storage.verify import verify, verify_file
 from shoal.types import ANY_VERSION, NO_STREAM
 from tests.support.fixtures.nodes import FailingFiles, commit, events, opened, settle, small
@@ -187,7 +187,7 @@ def test_a_wal_that_grows_too_long_ends_the_transfer(tmp_path, make_target):
     next(rest)
     source.apply(append("main", "s0", 1, size=300_000))
     source.engine.commit()
-    with pytest.raises(TooBusy, match="goes on from its cursor"):
+    with pytest.raises(TooBusy, match="resumes from its cursor"):
         list(rest)
     source.close()
 
@@ -226,10 +226,10 @@ def test_a_store_that_was_dropped_meanwhile_is_not_missed_after_a_crash(source, 
     target = make_target()
     importer = target.importer()
     feed(importer, list(chunks(source))[:1])
-    stores = importer._building.stores
-    importer._building.remove_store(next(iter(stores)))
+    stores = importer._incoming.stores
+    importer._incoming.remove_store(next(iter(stores)))
     kept, _ = set(stores), importer.close()
-    assert set(target.importer()._building.stores) == kept != set()
+    assert set(target.importer()._incoming.stores) == kept != set()
 
 
 def test_another_sender_goes_on_if_it_has_the_same_events(source, make_target, tmp_path):
@@ -355,7 +355,7 @@ def test_a_disk_that_is_full_in_the_middle_is_told_though_sqlite_has_undone_all_
         patch.setattr(IncomingStore, "append", full)
         with pytest.raises(DiskFull, match="free some space"):
             feed(importer, chunks(source))
-        patch.setattr(Building, "cursor", full)
+        patch.setattr(IncomingGeneration, "cursor", full)
         with pytest.raises(DiskFull, match="free some space"):
             assert importer.cursor
     feed(importer, chunks(source, importer.cursor))
@@ -364,7 +364,9 @@ def test_a_disk_that_is_full_in_the_middle_is_told_though_sqlite_has_undone_all_
 
 def test_another_cluster_is_refused(source, tmp_path):
     target = Board(tmp_path / "t", Identity("elsewhere", "receiver", b"r" * 16))
-    with pytest.raises(TransferRefused, match="is of cluster cluster, this one of elsewhere"):
+    with pytest.raises(
+        TransferRefused, match="belongs to cluster cluster, but this node belongs to elsewhere"
+    ):
         feed(target.importer(), chunks(source))
     target.close()
 
@@ -465,11 +467,11 @@ def test_verification_of_an_install_that_was_cut_says_so(source, make_target, mo
     copy(source, target)
     target.journal.close()
     found = verify(target.places.data_dir)
-    assert any("the next start finishes that" in note for note in found.notes)
+    assert any("start the node to finish that" in note for note in found.notes)
     assert [problem for problem in found.problems if "data_dir of its own" not in problem.what] == []
     again = make_target()
     installed = (
-        f"a raft_snapshot up to entry {source.engine.applied_index} was being installed; that is done now"
+        f"the interrupted install of a Raft snapshot up to entry {source.engine.applied_index} was completed"
     )
     assert again.notes[0] == installed
     assert again.rows() == source.rows()
