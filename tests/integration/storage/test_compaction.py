@@ -341,7 +341,7 @@ async def test_the_databases_of_another_board_wait_until_a_copy_has_ended(
         async with asyncio.timeout(30):
             await making.wait()
         importer = await asyncio.to_thread(node.make_importer)
-        assert importer._building.replaces == node._engine.directory.name  # and not that of the copy
+        assert importer._incoming.replaces == node._engine.directory.name  # and not that of the copy
         await asyncio.to_thread(importer.close)
         await commit(node)
         assert (await asyncio.to_thread(node.make_importer)).cursor  # it may be asked for again

@@ -35,13 +35,13 @@ def duplicate_of(
     if fresh is not None:
         raise EventIdReused(known[0].stream_id, unpack(known[1].event_id))
     position = max(result.position for result in results.values())
-    answers = [
+    outcomes = [
         results[write.stream_id]
         if write.stream_id in results
         else _nothing_written(write, actual_of(write.stream_id), position)
         for write in writes
     ]
-    return AppendedMany(position, answers, duplicate=True)
+    return AppendedMany(position, outcomes, duplicate=True)
 
 
 def _nothing_written(write: Write, actual: int, position: int) -> Appended:

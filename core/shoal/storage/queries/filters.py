@@ -155,8 +155,8 @@ def version_after(connection: apsw.Connection, stream_id: str, position: int) ->
             "SELECT version, position FROM event WHERE stream = ? AND version >= ? ORDER BY version LIMIT 1",
             (number, middle),
         ).fetchone()
-        version, found_at = row or (None, None)
-        if version is None or found_at > position:
+        version, found_at = row or (high, position + 1)
+        if found_at > position:
             high = middle
         else:
             low = version + 1

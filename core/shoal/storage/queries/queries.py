@@ -39,12 +39,12 @@ from shoal.storage.queries.filters import (
     in_scope,
     page_of,
     select,
-    version_after,
 )
+from shoal.storage.queries.filters import version_after as version_after  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.related import related_rows as related_rows  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.series import series as series  # noqa: PLC0414 - a part of Queries
 from shoal.storage.tables.deletions_db import deletion_of, has_deletions, last_removed, removed_event
-from shoal.storage.tables.sizes_db import surplus as surplus  # noqa: PLC0414 - a part of shoal.store.common.ports.Queries
+from shoal.storage.tables.sizes_db import surplus as surplus  # noqa: PLC0414 - a part of Queries
 from shoal.storage.tables.time_index import CLOCK_US, read_within
 from shoal.store.common.pages import take
 from shoal.store.common.ports import Bounds, Hit, Removable

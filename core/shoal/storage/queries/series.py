@@ -66,7 +66,7 @@ def _explained(connection: apsw.Connection, events: _Events, view: ScanView, emp
     count, position = connection.execute(sql, events.arguments).get
     sql = "SELECT data, content_type FROM event WHERE position = ?"
     last = (
-        view.tail[-1][DATA : CONTENT_TYPE + 1]
+        (view.tail[-1][DATA], view.tail[-1][CONTENT_TYPE])
         if view.tail
         else connection.execute(sql, (position,)).fetchone()
     )
