@@ -48,10 +48,9 @@ def _run(argv: Sequence[str] | None) -> int:
         print_line(f"shoald: {error}")
         return 2
     for name in unknown_variables(os.environ):
-        print_line(f"shoald: {name} is set and means nothing to this release")
-    from shoal.server.shoald import (
-        run,
-    )  # imported late, so that --help and errors in the options are shown at once
+        print_line(f"shoald: {name} is set, but this release does not use it")
+    # Imported late, so that --help and errors in the options are shown at once.
+    from shoal.server.shoald import run
 
     return run(config)
 

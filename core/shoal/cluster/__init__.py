@@ -1,1 +1,5 @@
-"""A node as a member of a cluster: who the members are, how a cluster begins, and how a member catches up."""
+"""A node as a member of a cluster.
+
+This package forms a new cluster, changes and monitors the membership, and brings lagging or stale members up to date.
+It joins a `shoal.node` to the connections of `shoal.peers`.
+"""

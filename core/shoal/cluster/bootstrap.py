@@ -1,8 +1,8 @@
-"""Forms exactly one cluster from empty boards: a state machine without clock, disk or network.
+"""Forms exactly one cluster from empty nodes: a state machine without clock, disk or network.
 
-The board with the lowest node id is the initiator. Each board durably promises to join one exact list of members, and
+The node with the lowest node id is the initiator. Each node durably promises to join one exact list of members, and
 never another one. The cluster begins only when all members of the list have promised. Two clusters can therefore never
-share a board.
+share a node.
 
 The caller must save `to_save` durably (`save_promise`) and then call `saved`; until then `ready` returns no messages.
 Lost messages are repeated when `deadline_ms` is reached.
@@ -27,13 +27,13 @@ from shoal.raft.log import Member
 
 ASK_AGAIN_MS: Final = 1000
 STABLE_MS: Final = 3000
-"""How long the set of known boards must stay the same before the initiator asks, since they are found one by one."""
+"""How long the set of known nodes must be stable before the initiator asks for promises. Nodes appear one by one."""
 CANDIDATES_MAX: Final = 64
 OUTBOX_MAX: Final = 256
 
 
 class Candidate(msgspec.Struct, frozen=True):
-    """A board that has authenticated itself. `cluster_id` is that of its configuration or its data; it may be empty."""
+    """An authenticated node. `cluster_id` comes from its configuration or its data, and may be empty."""
 
     node_id: str
     incarnation: bytes
@@ -44,14 +44,14 @@ class Candidate(msgspec.Struct, frozen=True):
     cluster_id: str = ""
 
     def member(self) -> Member:
-        """This board as a voter in the configuration of the new cluster."""
+        """This node as a voter in the configuration of the new cluster."""
         return Member(self.node_id, self.incarnation, True, self.key_hash, self.addresses, self.url)  # noqa: FBT003 - a voter
 
 
 class Bootstrap:
-    """The part of one board. `expect` is the size of the cluster, and `granted` the promise of an earlier start.
+    """One node's bootstrap state. `expect` is the cluster size, and `granted` a promise saved at an earlier start.
 
-    A promise that was made with another data directory is void, because that board no longer exists.
+    A promise that was made with another data directory is void, because that node no longer exists.
     """
 
     def __init__(self, own: Candidate, expect: int, granted: Promise | None = None) -> None:
@@ -67,7 +67,7 @@ class Bootstrap:
 
     @property
     def begun(self) -> tuple[Member, ...] | None:
-        """The members, once the beginning is saved.
+        """The members, once the start of the cluster is saved.
 
         The caller then writes the first configuration into the empty journal.
         """
@@ -75,7 +75,7 @@ class Bootstrap:
         return promise.members if promise is not None and promise.begun and self.to_save is None else None
 
     def receive(self, candidate: Candidate, now_ms: int) -> None:
-        """A board has connected. If two have the same node id, the later one counts."""
+        """A node has connected. If two have the same node id, the later one counts."""
         known = self._candidates.get(candidate.node_id)
         full = known is None and len(self._candidates) >= CANDIDATES_MAX
         if candidate.node_id == self._own.node_id or candidate == known or full:
@@ -84,29 +84,29 @@ class Bootstrap:
         self._restart_wait(now_ms)
 
     def lost(self, node_id: str, now_ms: int) -> None:
-        """The last connection to a board has ended. It does not count until it connects again."""
+        """The last connection to a node has ended. It does not count until it connects again."""
         if node_id != self._own.node_id and self._candidates.pop(node_id, None) is not None:
             self._restart_wait(now_ms)
 
     def step(self, sender_id: str, message: Message, now_ms: int) -> None:
-        """Handle a message of `sender_id`. Afterwards `ready` may return answers."""
+        """Handle a message from `sender_id`. Afterwards `ready` may return responses."""
         match message:
             case AskGrant():
-                self._asked(sender_id, message.members, now_ms)
+                self._on_request(sender_id, message.members, now_ms)
             case BootstrapGrant():
-                self._granted(sender_id, message.members_hash)
+                self._on_grant(sender_id, message.members_hash)
             case Refuse():
-                self._refused(sender_id, message.reason)
+                self._on_refusal(sender_id, message.reason)
             case Begin():
-                self._told_to_begin(sender_id, message.members)
+                self._on_begin(sender_id, message.members)
 
     def handle_deadline(self, now_ms: int) -> None:
         """Send or repeat requests if the deadline is reached."""
         if self.deadline_ms is None or now_ms < self.deadline_ms:
             return
         if self._promise is None:
-            counting = self._counting()
-            self._give(Promise(tuple(counting[node_id].member() for node_id in sorted(counting))))
+            eligible = self._eligible()
+            self._promise_to(Promise(tuple(eligible[node_id].member() for node_id in sorted(eligible))))
         self._ask(now_ms)
 
     def ready(self) -> list[tuple[str, Message]]:
@@ -122,38 +122,35 @@ class Bootstrap:
             self.to_save = None
 
     def status(self) -> str:
-        """A sentence that says what this board waits for, for the log and `shoal doctor`."""
+        """A sentence that says what this node waits for, for the log and `shoal doctor`."""
         promise = self._promise
         if promise is not None:
             return self._status_of(promise)
         obstacle = self._obstacle()
         if obstacle:
             return obstacle
-        first = min(self._counting())
+        first = min(self._eligible())
         return f"{self._known()}; waiting for {first}, the first by name, to start the cluster"
 
     # --- the initiator
 
     def _restart_wait(self, now_ms: int) -> None:
-        """The known boards have changed.
-
-        If this board is the initiator, ask them once nothing has changed for a while.
-        """
+        """Restart the timer, because the known nodes have changed. The initiator asks for promises when it expires."""
         if self._promise is None:
-            mine = not self._obstacle() and min(self._counting()) == self._own.node_id
+            mine = not self._obstacle() and min(self._eligible()) == self._own.node_id
             self.deadline_ms = now_ms + STABLE_MS if mine else None
 
     def _ask(self, now_ms: int) -> None:
-        """The initiator asks the boards that have not promised.
+        """On the initiator, ask the nodes that have not promised yet.
 
-        The others repeat their promise, since a cluster may have begun.
+        Every other node repeats its promise, since the cluster may have started already.
         """
         promise = self._promise
         if promise is None or promise.begun:
             self.deadline_ms = None
             return
         self.deadline_ms = now_ms + ASK_AGAIN_MS
-        mine = self._leads(promise)
+        mine = self._is_initiator(promise)
         message: Message = (
             AskGrant(promise.members) if mine else BootstrapGrant(members_hash(promise.members))
         )
@@ -161,13 +158,13 @@ class Bootstrap:
             if not (mine and node_id in self._granted_by):
                 self._send(node_id, message)
 
-    def _granted(self, sender_id: str, granted_hash: bytes) -> None:
+    def _on_grant(self, sender_id: str, granted_hash: bytes) -> None:
         promise = self._promise
         if promise is None or granted_hash != members_hash(promise.members):
             return
         if promise.begun:
             self._send(sender_id, Begin(promise.members))
-        elif self._leads(promise) and sender_id in self._others(promise):
+        elif self._is_initiator(promise) and sender_id in self._others(promise):
             self._granted_by.add(sender_id)
             self._refusals.pop(sender_id, None)
             if self._granted_by.issuperset(self._others(promise)):
@@ -175,20 +172,20 @@ class Bootstrap:
                 for node_id in self._others(promise):
                     self._send(node_id, Begin(promise.members))
 
-    def _refused(self, sender_id: str, reason: str) -> None:
+    def _on_refusal(self, sender_id: str, reason: str) -> None:
         promise = self._promise
-        if promise is not None and self._leads(promise) and sender_id in self._others(promise):
+        if promise is not None and self._is_initiator(promise) and sender_id in self._others(promise):
             self._refusals[sender_id] = reason
 
-    # --- the other boards
+    # --- the other nodes
 
-    def _asked(self, sender_id: str, members: tuple[Member, ...], now_ms: int) -> None:
+    def _on_request(self, sender_id: str, members: tuple[Member, ...], now_ms: int) -> None:
         if self._promise is None:
             reason = self._objection(sender_id, members)
             if reason:
                 self._send(sender_id, Refuse(reason))
                 return
-            self._give(Promise(members))
+            self._promise_to(Promise(members))
             self.deadline_ms = now_ms + ASK_AGAIN_MS
         promise = self._promise
         if promise is None or promise.members != members:
@@ -199,20 +196,20 @@ class Bootstrap:
             self._send(sender_id, BootstrapGrant(members_hash(members)))
 
     def _objection(self, sender_id: str, members: tuple[Member, ...]) -> str:
-        """Why this board may not promise to join `members`; empty if it may."""
+        """Why this node may not promise to join `members`; empty if it may."""
         obstacle = self._obstacle()
         if obstacle:
             return f"{self._own.node_id}: {obstacle}"[:300]
-        seen = {node_id: _identity(each.member()) for node_id, each in self._counting().items()}
+        seen = {node_id: _identity(each.member()) for node_id, each in self._eligible().items()}
         if [member.node_id for member in members] != sorted(seen) or any(
             _identity(member) != seen[member.node_id] for member in members
         ):
-            return f"{self._own.node_id} knows other boards: {', '.join(sorted(seen))}"[:300]
+            return f"{self._own.node_id} knows other nodes: {', '.join(sorted(seen))}"[:300]
         if sender_id != members[0].node_id:
             return f"{members[0].node_id} has to start the cluster, not {sender_id}"[:300]
         return ""
 
-    def _told_to_begin(self, sender_id: str, members: tuple[Member, ...]) -> None:
+    def _on_begin(self, sender_id: str, members: tuple[Member, ...]) -> None:
         promise = self._promise
         if (
             promise is not None
@@ -224,11 +221,11 @@ class Bootstrap:
 
     # --- both
 
-    def _give(self, promise: Promise) -> None:
+    def _promise_to(self, promise: Promise) -> None:
         self._promise = self.to_save = promise
 
     def _begin(self, promise: Promise) -> None:
-        self._give(Promise(promise.members, begun=True))
+        self._promise_to(Promise(promise.members, begun=True))
         self.deadline_ms = None
 
     def _send(self, node_id: str, message: Message) -> None:
@@ -240,14 +237,14 @@ class Bootstrap:
         me = (self._own.node_id, self._own.incarnation)
         return any((member.node_id, member.incarnation) == me for member in promise.members)
 
-    def _leads(self, promise: Promise) -> bool:
+    def _is_initiator(self, promise: Promise) -> bool:
         return promise.members[0].node_id == self._own.node_id
 
     def _others(self, promise: Promise) -> list[str]:
         return [member.node_id for member in promise.members if member.node_id != self._own.node_id]
 
-    def _counting(self) -> dict[str, Candidate]:
-        """The candidates with the cluster id of this board, by node id."""
+    def _eligible(self) -> dict[str, Candidate]:
+        """The candidates with the cluster id of this node, by node id."""
         mine = self._own.cluster_id
         return {
             node_id: each
@@ -256,27 +253,27 @@ class Bootstrap:
         }
 
     def _obstacle(self) -> str:
-        """Why no cluster can be formed with the known boards; empty if one can."""
-        counting = self._counting()
-        full = sorted(node_id for node_id, each in counting.items() if not each.empty)
+        """Why no cluster can be formed with the known nodes; empty if one can."""
+        eligible = self._eligible()
+        full = sorted(node_id for node_id, each in eligible.items() if not each.empty)
         if self._own.node_id in full:
-            return "this board contains data, so it cannot form a new cluster with others"
+            return "this node contains data, so it cannot form a new cluster with others"
         if full:
-            return f"{', '.join(full)} already contain data: add this board to their cluster with `shoal cluster add`"
-        if len(counting) > self._expect:
+            return f"{', '.join(full)} already contain data: add this node to their cluster with `shoal cluster add`"
+        if len(eligible) > self._expect:
             return (
-                f"{self._known()}, more than bootstrap_expect, so no cluster is formed. Stop the extra boards, or give "
-                "the boards of each cluster the same cluster_id"
+                f"{self._known()}, more than bootstrap_expect, so no cluster is formed. Stop the extra nodes, or give "
+                "the nodes of each cluster the same cluster_id"
             )
-        if len(counting) < self._expect:
-            apart = sorted(set(self._candidates) - set(counting))
+        if len(eligible) < self._expect:
+            apart = sorted(set(self._candidates) - set(eligible))
             others = f" (with another cluster_id: {', '.join(apart)})" if apart else ""
-            return f"{self._known()}; waiting for {self._expect - len(counting)} more{others}"
+            return f"{self._known()}; waiting for {self._expect - len(eligible)} more{others}"
         return ""
 
     def _known(self) -> str:
-        counting = self._counting()
-        return f"{len(counting)} of {self._expect} boards are known: {', '.join(sorted(counting))}"
+        eligible = self._eligible()
+        return f"{len(eligible)} of {self._expect} nodes are known: {', '.join(sorted(eligible))}"
 
     def _status_of(self, promise: Promise) -> str:
         names = ", ".join(member.node_id for member in promise.members)
@@ -285,14 +282,16 @@ class Bootstrap:
         gone = [member.node_id for member in promise.members if self._is_another(member)]
         if gone:
             return (
-                f"this board has promised to join the cluster of {names}, but {', '.join(gone)} was wiped or replaced "
+                f"this node has promised to join the cluster of {names}, but {', '.join(gone)} was wiped or replaced "
                 "since. Unless one of them has begun the cluster, move all their data directories aside and start again"
             )
-        if not self._leads(promise):
-            return f"this board has promised to join the cluster of {names} and waits for it to begin"
+        if not self._is_initiator(promise):
+            return f"this node has promised to join the cluster of {names} and waits for it to begin"
         missing = [node_id for node_id in self._others(promise) if node_id not in self._granted_by]
-        said = "".join(f"; {node_id} refuses: {reason}" for node_id, reason in sorted(self._refusals.items()))
-        return f"the cluster of {names} waits for {', '.join(missing)} to agree{said}"
+        refusals = "".join(
+            f"; {node_id} refuses: {reason}" for node_id, reason in sorted(self._refusals.items())
+        )
+        return f"the cluster of {names} waits for {', '.join(missing)} to agree{refusals}"
 
     def _is_another(self, member: Member) -> bool:
         known = self._candidates.get(member.node_id)
@@ -300,5 +299,5 @@ class Bootstrap:
 
 
 def _identity(member: Member) -> tuple[str, bytes, bytes, bool, bool]:
-    """What two boards must agree on about a member. Its addresses may differ."""
+    """What two nodes must agree on about a member. Its addresses may differ."""
     return member.node_id, member.incarnation, member.key_hash, member.voter, member.witness

@@ -1,4 +1,4 @@
-"""Runs `Bootstrap` on an empty board: sends its messages, and saves its promise to disk."""
+"""Runs `Bootstrap` on an empty node: sends its messages, and saves its promise to disk."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from shoal.raft.log import Member
 from shoal.storage.disk.workers import run_job
 
 
-class Beginning:
-    """Forms a new cluster with other boards. `begun` is called once, with the members of the new cluster."""
+class BootstrapDriver:
+    """Forms a new cluster with other nodes. `begun` is called once, with the members of the new cluster."""
 
     def __init__(
         self, node: Node, transport: PeerTransport, begun: Callable[[tuple[Member, ...]], None]
@@ -29,18 +29,18 @@ class Beginning:
         self._saving = False
 
     async def begin(self, own: Candidate, expect: int) -> None:
-        """Start, if more than one board is expected. Raises StorageError if the saved promise is damaged."""
+        """Start, if more than one node is expected. Raises StorageError if the saved promise is damaged."""
         if expect > 1:
             granted = await run_job(self._node.helper, partial(promise.load_promise, self._data_dir))
             self._bootstrap = Bootstrap(own, expect, granted)
 
-    def over(self) -> None:
-        """Stop, because this board is a member of a cluster now."""
+    def stop(self) -> None:
+        """Stop, because this node is a member of a cluster now."""
         self._bootstrap = None
 
     @property
     def status(self) -> str:
-        """A text that says what this board waits for; empty if it waits for nothing."""
+        """A description of what this node is waiting for, or an empty string."""
         return "" if self._bootstrap is None else self._bootstrap.status()
 
     @property
@@ -67,22 +67,22 @@ class Beginning:
         if self._bootstrap is not None:
             self._bootstrap.lost(node_id, self._now_ms())
 
-    def receive(self, sender: str, word: bytes) -> None:
-        """Handle a message of another board. Raises FrameError if it is invalid."""
-        message = promise.decode(word)
+    def receive(self, sender: str, data: bytes) -> None:
+        """Handle a message of another node. Raises FrameError if it is invalid."""
+        message = promise.decode(data)
         if message is None:
             raise FrameError("not a valid bootstrap message")
         if self._bootstrap is not None:
             self._bootstrap.step(sender, message, self._now_ms())
-            self._go_on()
+            self._advance()
 
     def tick(self) -> None:
         """Repeat messages that are due. Called every second."""
         if self._bootstrap is not None:
             self._bootstrap.handle_deadline(self._now_ms())
-            self._go_on()
+            self._advance()
 
-    def _go_on(self) -> None:
+    def _advance(self) -> None:
         bootstrap = self._bootstrap
         if bootstrap is None or self._saving:
             return
@@ -104,7 +104,7 @@ class Beginning:
             self._node.fail(outcome)
         elif self._bootstrap is not None:
             self._bootstrap.saved(saved)
-            self._go_on()
+            self._advance()
 
     def _now_ms(self) -> int:
         return self._node.means.clock.monotonic_ms()

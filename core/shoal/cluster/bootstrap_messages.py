@@ -1,4 +1,4 @@
-"""The messages with which empty boards form a new cluster, and the promise that each of them saves on disk.
+"""The messages with which empty nodes form a new cluster, and the promise that each of them saves on disk.
 
 The messages come from authenticated peers. `decode` checks all sizes nevertheless.
 """
@@ -24,7 +24,7 @@ _FORMAT: Final = 1
 
 
 class AskGrant(msgspec.Struct, frozen=True, array_like=True, tag="ask"):
-    """The initiator asks a board to promise that it joins exactly this cluster."""
+    """The initiator asks a node to promise that it joins exactly this cluster."""
 
     members: tuple[Member, ...]
 
@@ -32,7 +32,7 @@ class AskGrant(msgspec.Struct, frozen=True, array_like=True, tag="ask"):
 class BootstrapGrant(msgspec.Struct, frozen=True, array_like=True, tag="grant"):
     """The sender has durably promised to join the cluster with this hash.
 
-    A board that has begun already answers `Begin`.
+    If the cluster has already started, the receiver responds with `Begin`.
     """
 
     members_hash: bytes
@@ -45,7 +45,7 @@ class Refuse(msgspec.Struct, frozen=True, array_like=True, tag="refuse"):
 
 
 class Begin(msgspec.Struct, frozen=True, array_like=True, tag="begin"):
-    """All boards have promised, so the cluster begins."""
+    """All nodes have promised, so the cluster begins."""
 
     members: tuple[Member, ...]
 
@@ -54,7 +54,7 @@ Message = AskGrant | BootstrapGrant | Refuse | Begin
 
 
 class Promise(msgspec.Struct, frozen=True):
-    """The cluster that this board has promised to join; the initiator is the first of `members`.
+    """The cluster that this node has promised to join; the initiator is the first of `members`.
 
     A promise is kept until the data directory is wiped.
     """
@@ -142,6 +142,6 @@ def _digest(promise: Promise) -> str:
 
 def _unusable(path: Path, detail: str) -> StorageError:
     return StorageError(
-        f"{path} says which cluster this board has promised to join, and cannot be read: {detail}. To use the board "
-        "in a new cluster, move its whole data directory aside, so that it starts as a new board"
+        f"{path} says which cluster this node has promised to join, and cannot be read: {detail}. To use the node "
+        "in a new cluster, move its whole data directory aside, so that it starts as a new node"
     )

@@ -1,6 +1,6 @@
-"""Copies the databases to a node that is too far behind to catch up from the journals (a raft_snapshot).
+"""Copies the databases to a node that is too far behind to catch up from the journals (a Raft snapshot).
 
-The receiver asks for a copy and says what it already has. The sender sends chunks, at most `AHEAD_CHUNKS` before they
+The receiver asks for a copy and reports what it has. The sender sends chunks, at most `AHEAD_CHUNKS` before they
 are acknowledged and at most `RATE_BYTES_S`, so that other traffic is not disturbed. A lost chunk ends the transfer. The
 receiver then asks again and continues where it was, also after a restart. When the copy is complete the receiving node
 closes, the copy replaces its databases (`shoal.storage.transfer.install`), and the node opens again.
@@ -28,14 +28,14 @@ AHEAD_CHUNKS: Final = 16
 RATE_BYTES_S: Final = 16 * 1024 * 1024
 SILENCE_S: Final = 10.0
 """Timeout after which a transfer is aborted."""
-AGAIN_S: Final = 2.0
+RETRY_S: Final = 2.0
 SENDING_MAX: Final = 2
 
 _log = logging.getLogger("shoal.cluster")
 
 
 class AskCopy(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
-    """Asks for a copy of the databases. `cursor` says what the receiver already has."""
+    """Requests a copy of the databases. `cursor` describes what the receiver already has."""
 
     transfer: int
     cursor: bytes
@@ -102,24 +102,24 @@ class CatchUp:
             self._receiving = self._loop.create_task(self._receive(source))
 
     async def _receive(self, source: str) -> None:
-        _log.warning("this board is too far behind for the journals: copying the databases from %s", source)
+        _log.warning("this node is too far behind for the journals: copying the databases from %s", source)
         try:
-            copy = await self._take_all(source)
+            copy = await self._receive_copy(source)
         except (TransferRefused, DiskFull, TimeoutError, ConnectionError) as error:
             _log.warning(
                 "copying the databases from %s was interrupted and will be continued: %s", source, error
             )
-            await asyncio.sleep(AGAIN_S)
-        except Exception as error:  # noqa: BLE001 - without a copy this node would stay behind for ever
+            await asyncio.sleep(RETRY_S)
+        except Exception as error:  # noqa: BLE001 - without a copy this node would stay behind permanently
             self._node.fail(error)
         else:
-            _log.warning("the databases from %s are complete: this board reopens with them", source)
+            _log.warning("the databases from %s are complete: this node reopens with them", source)
             self._node.install = copy
             self._arrived()
             return  # `_receiving` stays set, so that no other copy begins before the node has closed
         self._receiving = None
 
-    async def _take_all(self, source: str) -> Importer | ManifestOnly:
+    async def _receive_copy(self, source: str) -> Importer | ManifestOnly:
         importer = self._importer
         if importer is None:
             importer = self._importer = await run_job(self._thread(), self._node.make_importer)
@@ -127,18 +127,18 @@ class CatchUp:
         self._chunks = asyncio.Queue()
         cursor = await run_job(self._thread(), lambda: importer.cursor)
         if not self._send(source, AskCopy(transfer, cursor)):
-            raise ConnectionError("the board cannot be reached")
+            raise ConnectionError("the node cannot be reached")
         number = 0
         while not importer.complete:
             async with asyncio.timeout(SILENCE_S):
-                word = await self._chunks.get()
-            if isinstance(word, CopyEnded):
-                raise TransferRefused(word.why)
-            if word.number != number:
+                message = await self._chunks.get()
+            if isinstance(message, CopyEnded):
+                raise TransferRefused(message.why)
+            if message.number != number:
                 raise ConnectionError("a chunk was lost")
-            if number == 0 and (beginning := self._for_a_witness(word.data)) is not None:
+            if number == 0 and (beginning := self._for_a_witness(message.data)) is not None:
                 return beginning
-            await run_job(self._thread(), partial(importer.feed, word.data))
+            await run_job(self._thread(), partial(importer.feed, message.data))
             number += 1
             self._send(source, CopyTaken(transfer, number))
         return importer
@@ -148,24 +148,24 @@ class CatchUp:
 
     # -- sending ---------------------------------------------------------------------------------
 
-    def receive(self, sender: str, word: CopyMessage) -> None:
+    def receive(self, sender: str, message: CopyMessage) -> None:
         """Handle a message of another node."""
-        if isinstance(word, AskCopy):
-            self._begin_sending(sender, word)
-        elif isinstance(word, CopyTaken):
+        if isinstance(message, AskCopy):
+            self._begin_sending(sender, message)
+        elif isinstance(message, CopyTaken):
             sending, _ = self._sending.get(sender, (None, None))
-            if sending is not None and sending.ask.transfer == word.transfer:
-                sending.taken = word.count
+            if sending is not None and sending.ask.transfer == message.transfer:
+                sending.taken = message.count
                 sending.moved.set()
-        elif word.transfer == self._transfer and self._receiving is not None:
-            self._chunks.put_nowait(word)
+        elif message.transfer == self._transfer and self._receiving is not None:
+            self._chunks.put_nowait(message)
 
     def _begin_sending(self, node_id: str, ask: AskCopy) -> None:
         _, before = self._sending.pop(node_id, (None, None))
         if before is not None:
             before.cancel()
         if len(self._sending) >= SENDING_MAX:
-            self._send(node_id, CopyEnded(ask.transfer, "it is copying to other boards already"))
+            self._send(node_id, CopyEnded(ask.transfer, "it is copying to other nodes already"))
             return
         sending = _Sending(node_id, ask)
         self._sending[node_id] = (sending, self._loop.create_task(self._run(sending)))
@@ -183,7 +183,7 @@ class CatchUp:
                 str(error) or "it does not respond",
             )
             self._send(sending.node_id, CopyEnded(sending.ask.transfer, str(error)))
-        except Exception as error:  # noqa: BLE001 - told to the other side, which tries again
+        except Exception as error:  # noqa: BLE001 - reported to the receiver, which tries again
             _log.exception("copying the databases to %s failed", sending.node_id)
             self._send(sending.node_id, CopyEnded(sending.ask.transfer, f"the sender failed: {error}"))
         finally:

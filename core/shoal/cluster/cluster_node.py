@@ -20,7 +20,7 @@ import msgspec
 from shoal.base.address import split_address
 from shoal.base.clock import Clock
 from shoal.cluster.bootstrap import Candidate
-from shoal.cluster.bootstrap_driver import Beginning
+from shoal.cluster.bootstrap_driver import BootstrapDriver
 from shoal.cluster.catch_up import CatchUp, CopyMessage
 from shoal.cluster.codec import decode_message, encode_message
 from shoal.cluster.identity_conflicts import DuplicateIdentities
@@ -58,7 +58,7 @@ _log: Final = logging.getLogger("shoal.cluster")
 
 
 class _Wire:
-    """See shoal.consensus.ports.Peers."""
+    """Implements shoal.consensus.ports.Peers with the transport."""
 
     def __init__(self, transport: PeerTransport) -> None:
         self._transport = transport
@@ -68,9 +68,9 @@ class _Wire:
 
 
 class ClusterNode:
-    """Create it with `open`, then call `start`; use as `async with`.
+    """A node with its connections to the cluster. Create it with `open`, call `start`, and use it in `async with`.
 
-    `hints` returns addresses where other nodes may be.
+    `hints` returns addresses at which other nodes may be found.
     """
 
     def __init__(
@@ -83,9 +83,9 @@ class ClusterNode:
         self.keys = KeyWatch(identity_files(tls_dir), partial(load_identity, tls_dir), self._use_identity)
         self._driver = node.driver
         self._loop = asyncio.get_running_loop()
-        self._works: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
         self._moved = asyncio.Event()
-        self._tending: asyncio.Task[None] | None = None
+        self._reconciling: asyncio.Task[None] | None = None
         self.must_reopen = asyncio.Event()
         """Set when a copy of the databases must be installed: the owner has to close this node and open it again."""
         self.peer_http: Callable[[], asyncio.Protocol] = asyncio.Protocol
@@ -96,7 +96,7 @@ class ClusterNode:
         self.on_member: Callable[[str, Sequence[str]], None] = lambda _node_id, _addresses: None
         """Called with the addresses at which a member was reached."""
         self.on_moved: Callable[[Sequence[str]], None] = lambda _addresses: None
-        """Called when the addresses of this board have changed."""
+        """Called when the addresses of this node have changed."""
         self._enroller = self._make_enroller() if enrols else None
         self._twins = DuplicateIdentities(f"this one, {identity.node_id}", node.means.clock.monotonic_ms)
         self.transport = PeerTransport(
@@ -108,7 +108,7 @@ class ClusterNode:
             lost=self._on_lost,
             broken=self._on_broken,
             refused=self._on_refused,
-            twin=self._twins.receive,
+            duplicate=self._twins.receive,
             clock=node.means.clock,
             random=node.random,
             enrol=None if self._enroller is None else self._enroller.protocol,
@@ -131,19 +131,19 @@ class ClusterNode:
             self.members,
             node.means.clock,
             applied=lambda: node.journal_only.applied_index,
-            beginning=lambda: self._beginning.status,
+            bootstrap_status=lambda: self._bootstrap.status,
             has_store=lambda: bool(node.stores) or node.driver.core.is_witness,
             conflict=self._conflict,
-            trouble=self.recognition.trouble,
+            problem=self.recognition.problem,
         )
-        self.members.goes_on_without = lambda: self.watch.removed
-        self.members.who_waits = self.recognition.who_waits
+        self.members.is_reported_removed = lambda: self.watch.removed
+        self.members.waiting_member = self.recognition.waiting_member
         self.members.is_connected_from = self.transport.is_connected_from
         self.members.mistaken = self.transport.mistaken
-        self._beginning = Beginning(node, self.transport, self._begin_group)
+        self._bootstrap = BootstrapDriver(node, self.transport, self._begin_group)
 
     def _conflict(self) -> str:
-        """A text for the operator about boards with the same identity; empty if there are none."""
+        """A message for the operator about nodes with the same identity; empty if there are none."""
         return self._twins.conflict() or self.recognition.conflict()
 
     def _make_enroller(self) -> Enroller:
@@ -155,7 +155,7 @@ class ClusterNode:
         )
 
     def _use_identity(self, identity: TlsIdentity) -> None:
-        """Use a new key or new authorities. The former ones stay valid until the members know the new ones."""
+        """Use a new key or new certificate authorities. The old ones stay valid until the members know the new ones."""
         self.transport.reload(identity)
         self._identity = self.members.identity = identity
 
@@ -168,11 +168,14 @@ class ClusterNode:
     async def open(
         cls, config: Config, *, means: Dependencies | None = None, clock: Clock | None = None
     ) -> ClusterNode:
-        """Open the node that the certificate in `config.tls_dir` names. Raises ConfigError, and as Node.open."""
+        """Open the node named by the certificate in `config.tls_dir`.
+
+        Raises ConfigError and the errors of `Node.open`.
+        """
         tls_dir = config.tls_dir
         if tls_dir is None:
             raise ConfigError(
-                "tls_dir", "set it to the directory of this board's keys, or create one: shoal ca --help"
+                "tls_dir", "set it to the directory of this node's keys, or create one: shoal ca --help"
             )
         identity = await asyncio.to_thread(load_identity, tls_dir)
         for key, given, certified in (
@@ -200,8 +203,10 @@ class ClusterNode:
         except (OSError, ValueError) as error:
             raise ConfigError("peer_listen", f"cannot listen on {wanted}: {error}") from error
         config = self.config
-        look = partial(own_place, peer, url, advertise=config.advertise, advertise_peer=config.advertise_peer)
-        self.members.place = await asyncio.to_thread(look)
+        find_addresses = partial(
+            own_place, peer, url, advertise=config.advertise, advertise_peer=config.advertise_peer
+        )
+        self.members.place = await asyncio.to_thread(find_addresses)
         driver, node = self._driver, self.node
         driver.peers = _Wire(self.transport)
         driver.behind = self._copies.fetch
@@ -217,10 +222,10 @@ class ClusterNode:
                 self.members.place.url,
                 cluster_id=self._identity.cluster_id,
             )
-            await self._beginning.begin(own, self.config.begins_with)
+            await self._bootstrap.begin(own, self.config.begins_with)
         self._on_change()
         self._run(self._tick())
-        self._run(self._follow_interfaces(look))
+        self._run(self._follow_interfaces(find_addresses))
         self._run(self._tokens.run())
         self._run(self.keys.run())
 
@@ -233,12 +238,12 @@ class ClusterNode:
         await self.close()
 
     async def close(self) -> None:
-        """Hand leadership over, finish pending requests, and close everything."""
+        """Transfer leadership, finish pending requests, and close everything."""
         await self._driver.hand_over(HAND_OVER_S)
-        for work in self._works:
+        for work in self._tasks:
             work.cancel()
-        if self._tending is not None:
-            self._tending.cancel()
+        if self._reconciling is not None:
+            self._reconciling.cancel()
         if self._enroller is not None:
             await self._enroller.close()
         await self._copies.close()
@@ -269,42 +274,42 @@ class ClusterNode:
         self.recognition.refused(node_id, refusal)
 
     def _on_seen(self, seen: PeerSeen) -> None:
-        if self.recognition.meet(seen) and self.members.meet(seen):
+        if self.recognition.on_hello(seen) and self.members.on_hello(seen):
             if self.members.find(seen.hello.node_id) is not None:
                 self.on_member(seen.hello.node_id, seen.addresses_to_try)
-            self._beginning.seen(seen)
+            self._bootstrap.seen(seen)
             self._dial()
 
     def _on_lost(self, node_id: str) -> None:
         self._driver.lost(node_id)
         if not self.members.configuration.members:
             self.members.met.pop(node_id, None)
-        self._beginning.lost(node_id)
+        self._bootstrap.lost(node_id)
 
     def _dial(self) -> None:
         self.transport.dial(self.members.where())
 
     def where(self) -> tuple[str, str]:
-        """See shoal.http.leader_proxy.Leader."""
+        """The id and peer address of the leader, for forwarding requests. Raises Unavailable if there is none."""
         leader = self._driver.leader
         if leader is None:
             raise self._why_leaderless()
         if leader == self._driver.own.node_id:
-            raise NoLeader("this board has just become the leader: try again")
+            raise NoLeader("this node has just become the leader: try again")
         address = self.transport.address_of(leader)
         if address is None:
             raise NoLeader(f"the leader, {leader}, cannot be reached from here", leader=leader)
         return leader, address
 
     def address_of(self, node_id: str) -> str | None:
-        """See shoal.http.leader_proxy.Leader."""
+        """The peer address of a node, or None while it is not connected."""
         return self.transport.address_of(node_id)
 
     def _why_leaderless(self) -> Unavailable:
         return self.watch.obstacle() or NoLeader("no leader is known at the moment: try again")
 
     async def until_other(self, node_id: str) -> None:
-        """See shoal.http.leader_proxy.Leader."""
+        """Wait until `node_id` is no longer the leader or can no longer be reached."""
         while True:
             try:
                 if self.where()[0] != node_id:
@@ -314,18 +319,18 @@ class ClusterNode:
             await self._moved.wait()
 
     def http_context(self) -> ssl.SSLContext:
-        """See shoal.http.leader_proxy.Leader."""
+        """The TLS context for HTTP requests to the peer port of another node."""
         return self.transport.http_context()
 
     def answers_as(self, node_id: str, certificate: bytes | None) -> bool:
-        """See shoal.http.leader_proxy.Leader."""
+        """Whether the certificate belongs to this member and has a valid key."""
         return self.transport.vouches(node_id, certificate)
 
     # -- messages --------------------------------------------------------------------------------
 
     def _received(self, sender: str, value: Any) -> None:
         if isinstance(value, list) and len(value) == 1 and isinstance(value[0], bytes):
-            self._beginning.receive(sender, value[0])
+            self._bootstrap.receive(sender, value[0])
             return
         message = decode_message(value)
         if isinstance(message, Forward):
@@ -339,7 +344,7 @@ class ClusterNode:
             self._copies.receive(sender, message)
         elif isinstance(message, TokenMessage):
             self._tokens.receive(sender, message)
-        elif self.recognition.counts(sender, message):
+        elif self.recognition.may_process(sender, message):
             self._driver.receive(sender, message)
 
     # -- time ------------------------------------------------------------------------------------
@@ -355,14 +360,14 @@ class ClusterNode:
             self.watch.tick()
             self.recognition.tick()
             if self.members.configuration.members:
-                self._beginning.over()  # the first entry may have come from another member
-            self._beginning.tick()
+                self._bootstrap.stop()  # the first entry may have come from another member
+            self._bootstrap.tick()
             if (leader := self._driver.leader) is not None and self._driver.core.rebuilding:
                 self._copies.fetch(leader)
-            self._look_around()
-            self._show_news()
-            if self._driver.serves and (self._tending is None or self._tending.done()):
-                self._tending = self._loop.create_task(self.members.reconcile())
+            self._probe_for_peers()
+            self._announce_changes()
+            if self._driver.serves and (self._reconciling is None or self._reconciling.done()):
+                self._reconciling = self._loop.create_task(self.members.reconcile())
 
     def _measure(self) -> None:
         trips = [self.transport.rtt_ms(m.node_id) for m in self.members.configuration.members]
@@ -370,31 +375,31 @@ class ClusterNode:
             (trip_ms for trip_ms in trips if trip_ms is not None), default=0.0
         )
 
-    def _look_around(self) -> None:
-        """Contact the addresses at which missing members, or boards for a new cluster, may be."""
+    def _probe_for_peers(self) -> None:
+        """Contact the addresses at which missing members, or nodes for a new cluster, may be."""
         missing = [m for m in self.members.configuration.members if m.node_id != self._driver.own.node_id]
         if not missing or any(not self.transport.connected(m.node_id) for m in missing):
-            hints = dict.fromkeys((*self.hints(), *self.members.told_addresses()))
+            hints = dict.fromkeys((*self.hints(), *self.members.shared_addresses()))
             self.transport.probe([a for a in hints if a not in self.members.place.addresses])
 
-    async def _follow_interfaces(self, look: Callable[[], Place]) -> None:
-        """Announce the addresses of this board whenever they change.
+    async def _follow_interfaces(self, find_addresses: Callable[[], Place]) -> None:
+        """Announce the addresses of this node whenever they change.
 
         While there is no network, the last ones are kept.
         """
         while True:
             await asyncio.sleep(INTERFACES_S)
-            place, before = await asyncio.to_thread(look), self.members.place
+            place, before = await asyncio.to_thread(find_addresses), self.members.place
             if place != before and (before.is_local or not place.is_local):
                 _log.info(
-                    "the addresses of this board have changed to %s, from %s",
+                    "the addresses of this node have changed to %s, from %s",
                     *map(" ".join, (place.addresses, before.addresses)),
                 )
                 self.members.place = place
                 self.on_moved(place.addresses)
 
-    def _show_news(self) -> None:
-        """Contact the leader when this board has a new key or new addresses, so that the leader records them."""
+    def _announce_changes(self) -> None:
+        """Contact the leader when this node has a new key or new addresses, so that the leader records them."""
         own, place = self.members.find(self._driver.own.node_id), self.members.place
         leader = self._driver.leader
         if own is None or leader is None:
@@ -425,12 +430,12 @@ class ClusterNode:
     def _run(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Start a task without which the node cannot work: its failure stops the node."""
         task = self._loop.create_task(work)
-        self._works.add(task)
+        self._tasks.add(task)
         task.add_done_callback(self._on_work_done)
         return task
 
     def _on_work_done(self, task: asyncio.Task[None]) -> None:
-        self._works.discard(task)
+        self._tasks.discard(task)
         error = None if task.cancelled() else task.exception()
         if error is not None:
             self.node.fail(error)
@@ -443,7 +448,7 @@ class ClusterNode:
 
     @property
     def peer_port(self) -> int | None:
-        """The port for other boards; None before the node listens."""
+        """The port for other nodes; None before the node listens."""
         addresses = self.members.place.addresses
         return split_address(addresses[0])[1] if addresses else None
 
@@ -453,7 +458,7 @@ class ClusterNode:
         return self.watch.lag_ms
 
     async def accept(self, node_id: str) -> None:
-        """See Recognition.accept."""
+        """Accept that a member runs on other hardware than before. Raises InvalidRequest, Unavailable."""
         await self.recognition.accept(node_id)
 
     def stats(self) -> dict[str, float]:

@@ -1,7 +1,7 @@
 """Encodes and decodes the messages between the members of a cluster.
 
 A frame of the transport carries a message as one byte string, so the transport can limit and decompress frames without
-knowing their content. The byte string is decoded directly into the message type. Messages of boards that form a new
+knowing their content. The byte string is decoded directly into the message type. Messages of nodes that form a new
 cluster are sent in a list with one item instead.
 """
 
@@ -24,7 +24,7 @@ _decode: Final = msgspec.msgpack.Decoder(AnyMessage).decode
 
 
 def decode_message(value: Any) -> AnyMessage:
-    """The message that a frame carries. Raises FrameError for what is none."""
+    """The message that a frame carries. Raises FrameError if the frame does not contain a valid one."""
     if not isinstance(value, bytes):
         raise FrameError("the frame contains no message")
     try:

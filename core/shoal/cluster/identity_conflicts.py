@@ -14,46 +14,46 @@ from typing import Final
 
 from shoal.peers.hello import MOVED, PeerSeen, Refusal
 
-TWINS_MAX: Final = 8
+DUPLICATES_MAX: Final = 8
 SILENT_MS: Final = 30_000
-"""A board that misses others contacts them every second or two; after this silence it counts as gone."""
+"""A disconnected node contacts the others every second or two. After this much silence it is considered gone."""
 
 
 class DuplicateIdentities:
-    """The duplicates of a board that have connected lately. `whom` names the board in a sentence."""
+    """The recently connected duplicates of a node. `description` is the description of that node for messages."""
 
-    def __init__(self, whom: str, now_ms: Callable[[], int]) -> None:
-        self._whom = whom
+    def __init__(self, description: str, now_ms: Callable[[], int]) -> None:
+        self._description = description
         self._now_ms = now_ms
-        self._heard: dict[bytes, tuple[str, int]] = {}
+        self._contacts: dict[bytes, tuple[str, int]] = {}
 
     def receive(self, seen: PeerSeen) -> None:
-        """Another board with the same identity has connected."""
+        """Another node with the same identity has connected."""
         run = seen.hello.life.run
-        told = self._heard.get(run, (next(iter(seen.hello.addresses), seen.address), 0))[0]
-        if run in self._heard or len(self._heard) < TWINS_MAX:
-            self._heard[run] = (seen.reached or told, self._now_ms())
+        announced = self._contacts.get(run, (next(iter(seen.hello.addresses), seen.address), 0))[0]
+        if run in self._contacts or len(self._contacts) < DUPLICATES_MAX:
+            self._contacts[run] = (seen.reached or announced, self._now_ms())
 
     def addresses(self) -> list[str]:
         """The addresses of the duplicates."""
         oldest_ms = self._now_ms() - SILENT_MS
-        self._heard = {run: heard for run, heard in self._heard.items() if heard[1] >= oldest_ms}
-        return sorted({address for address, _ in self._heard.values()})
+        self._contacts = {run: contact for run, contact in self._contacts.items() if contact[1] >= oldest_ms}
+        return sorted({address for address, _ in self._contacts.values()})
 
     def conflict(self) -> str:
-        """A text for the operator; empty if there are no duplicates."""
+        """A message for the operator; empty if there are no duplicates."""
         addresses = self.addresses()
         if not addresses:
             return ""
         return (
-            f"another board, at {', '.join(addresses)}, has the same identity as {self._whom}. Its card is a copy, and "
+            f"another node, at {', '.join(addresses)}, has the same identity as {self._description}. Its card is a copy, and "
             "only one of them may be in a cluster. Make each copy a board of its own: stop it, and run `shoal ca "
             "rename NEW_NAME --to TLS_DIR --data-dir DATA_DIR` on its card"
         )
 
 
-class Moves:
-    """The other members that wait to be accepted."""
+class HardwareChanges:
+    """The members on other hardware that wait to be accepted."""
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
@@ -62,31 +62,31 @@ class Moves:
     def refuse(self, seen: PeerSeen, before: Sequence[str]) -> Refusal:
         """Refuse a member that has to wait; `before` are its former addresses."""
         node_id, now = seen.hello.node_id, next(iter(seen.hello.addresses), seen.address)
-        text = why_it_waits(node_id, now, before)
+        text = hardware_change_message(node_id, now, before)
         self._waiting[node_id] = (seen, text, self._now_ms())
         return Refusal(MOVED, text)
 
-    def take(self, node_id: str) -> None:
-        """The member takes part normally: it does not wait any more."""
+    def discard(self, node_id: str) -> None:
+        """Stop tracking a member, because it no longer waits."""
         self._waiting.pop(node_id, None)
 
     def find(self, node_id: str) -> PeerSeen | None:
         """The last hello of a waiting member; None if it does not wait."""
-        found = self._living().get(node_id)
+        found = self._recent().get(node_id)
         return None if found is None else found[0]
 
     def conflict(self) -> str:
-        """A text for the operator about the first waiting member; empty if there is none."""
-        return next((text for _, text, _ in self._living().values()), "")
+        """A message for the operator about the first waiting member; empty if there is none."""
+        return next((text for _, text, _ in self._recent().values()), "")
 
-    def _living(self) -> dict[str, tuple[PeerSeen, str, int]]:
+    def _recent(self) -> dict[str, tuple[PeerSeen, str, int]]:
         oldest_ms = self._now_ms() - SILENT_MS
         self._waiting = {node_id: each for node_id, each in self._waiting.items() if each[2] >= oldest_ms}
         return self._waiting
 
 
-def why_it_waits(node_id: str, now: str, before: Sequence[str]) -> str:
-    """A text for the operator about a member that is at address `now` and was at `before`."""
+def hardware_change_message(node_id: str, now: str, before: Sequence[str]) -> str:
+    """A message for the operator about a member that is at address `now` and was at `before`."""
     was = f", and was at {before[0]}" if before and before[0] != now else ""
     return (
         f"{node_id} runs on other hardware than before: it is at {now}{was}. Until you accept that, it neither votes "

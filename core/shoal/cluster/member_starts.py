@@ -1,8 +1,8 @@
-"""The last process of each member, by which old copies of a card are recognised.
+"""Records the last process of each member, to detect when an old copy of a card is started.
 
-Each start of a data directory has a higher number than the one before (`next_boot`). If a member connects with a
-number that another of its processes has used, its data is an old copy. It then lacks entries that it has acknowledged
-and votes that it has cast. A quorum may depend on them, so the member takes no part in consensus until it is a learner.
+Each start of a data directory has a higher number than the one before (`next_boot`). If a member connects with a number
+that another of its processes has used, its data is an old copy. It then lacks entries that it has acknowledged and
+votes that it has cast. A quorum may depend on them, so the member takes no part in consensus until it is a learner.
 """
 
 from __future__ import annotations
@@ -36,9 +36,10 @@ class KnownProcess(msgspec.Struct, frozen=True):
 
 
 class StartsRecord(msgspec.Struct, frozen=True):
-    """The file: the last process of each member, and of this node its last `starts` and whether it `forgot` entries.
+    """The content of the file. `lives` holds the last process of each member.
 
-    `accepted` are the digests of the hardware on which an operator has accepted this node.
+    `starts` lists this node's recent starts, and `forgot` is set if it has lost entries. `accepted` holds the digests
+    of the hardware on which an operator has accepted this node.
     """
 
     format: int = _FORMAT
@@ -55,30 +56,30 @@ class MemberProcesses:
         self._known: dict[str, KnownProcess] = {}
 
     def all(self) -> tuple[KnownProcess, ...]:
-        """All that are known, sorted by node id."""
+        """All known processes, sorted by node id."""
         return tuple(self._known[node_id] for node_id in sorted(self._known))
 
     def restore(self, lives: Sequence[KnownProcess]) -> None:
         """Load the processes that were saved before the restart."""
-        self._known = {life.node_id: life for life in lives[:MEMBERS_MAX]}
+        self._known = {instance.node_id: instance for instance in lives[:MEMBERS_MAX]}
 
     def is_last(self, seen: PeerSeen) -> bool:
-        """Whether this is the last process that is remembered, and not another one of the same member."""
+        """Whether the peer is the last recorded process of its member."""
         known = self._known.get(seen.hello.node_id)
         return known is not None and known.run == seen.hello.life.run != b""
 
     def objection(self, seen: PeerSeen) -> Refusal | None:
-        """Why the data of a process is an old copy; None if it is not."""
+        """A refusal if the peer's data is an old copy, otherwise None."""
         hello, known = seen.hello, self._known.get(seen.hello.node_id)
-        life = hello.life
-        if known is None or known.incarnation != hello.incarnation or life.boot == 0 or life.forgot:
+        instance = hello.life
+        if known is None or known.incarnation != hello.incarnation or instance.boot == 0 or instance.forgot:
             return None
-        follows = life.boot > known.boot and dict(life.starts).get(known.boot, known.run) == known.run
-        if life.run == known.run or follows:
+        follows = instance.boot > known.boot and dict(instance.starts).get(known.boot, known.run) == known.run
+        if instance.run == known.run or follows:
             return None
         return Refusal(
             FORGOTTEN,
-            f"its data is at start {life.boot}, which does not follow on start {known.boot} that was seen before: an "
+            f"its data is at start {instance.boot}, which does not follow start {known.boot}, the last one seen: an "
             "old copy of its card was put back, which lacks entries that it has acknowledged since",
             known.boot,
         )
@@ -94,23 +95,23 @@ class MemberProcesses:
         return bool(known.hardware and now.digests) and not set(known.hardware) & set(now.digests)
 
     def remember(self, seen: PeerSeen) -> bool:
-        """Remember the process of an accepted hello; whether there is something new to save."""
+        """Record the process of an accepted hello. Returns whether there is something new to save."""
         return self.keep(seen.hello.node_id, seen.hello.incarnation, seen.hello.life)
 
-    def keep(self, node_id: str, incarnation: bytes, life: ProcessInstance) -> bool:
-        """Remember a process; whether there is something new to save. Without digests the known hardware stays."""
-        before, hardware = self._known.get(node_id), life.hardware.digests
+    def keep(self, node_id: str, incarnation: bytes, instance: ProcessInstance) -> bool:
+        """Record a process, and return whether there is something new to save. Without digests, keep the known ones."""
+        before, hardware = self._known.get(node_id), instance.hardware.digests
         if not hardware and before is not None and before.incarnation == incarnation:
             hardware = before.hardware
-        known = KnownProcess(node_id, incarnation, life.run, life.boot, hardware)
-        if life.boot == 0 or before == known:
+        known = KnownProcess(node_id, incarnation, instance.run, instance.boot, hardware)
+        if instance.boot == 0 or before == known:
             return False
         self._known[node_id] = known
         return True
 
     def keep_only(self, node_ids: Sequence[str]) -> None:
         """Forget all other nodes."""
-        self._known = {node_id: life for node_id, life in self._known.items() if node_id in node_ids}
+        self._known = {node_id: instance for node_id, instance in self._known.items() if node_id in node_ids}
 
 
 def load_record(data_dir: Path) -> StartsRecord:

@@ -1,6 +1,6 @@
-"""The members of the cluster, the other boards that this node has met, and changes of the membership.
+"""The members of the cluster, the other nodes that it has discovered, and changes of the membership.
 
-A member is identified by its node id and its incarnation, which belongs to the data directory. A board with a new data
+A member is identified by its node id and its incarnation, which belongs to the data directory. A node with a new data
 directory is therefore not a member: it has to be added again, first as a learner. The leader makes one change at a
 time.
 """
@@ -31,23 +31,23 @@ from shoal.security.identity import TlsIdentity
 
 CAUGHT_UP_ENTRIES: Final = 64
 """A learner becomes a voter when it lacks at most this many entries."""
-ASK_AGAIN_S: Final = 0.5
+RETRY_S: Final = 0.5
 CANDIDATES_MAX: Final = 64
 KNOWN_OF_EACH: Final = 3
-"""How many addresses of a board are passed on to others."""
+"""How many addresses of each node are shared with other nodes."""
 POLL_S: Final = 0.01
-"""Polling interval while leadership is handed over."""
+"""The polling interval during a leadership transfer."""
 SILENT_MS: Final = 30_000
-"""A board that is not a member connects every few seconds; after this silence it counts as gone."""
+"""A node that is not a member connects every few seconds; after this silence it counts as gone."""
 MEET_S: Final = 5.0
-"""How long to search for a board that is to be added."""
+"""How long to search for a node that is to be added."""
 
 
 _log = logging.getLogger("shoal.cluster")
 
 
 class Membership:
-    """The members and the boards that were met. `place` holds the addresses of this node, once it listens."""
+    """The members and the other discovered nodes. `place` holds the addresses of this node, once it listens."""
 
     def __init__(
         self,
@@ -67,22 +67,22 @@ class Membership:
         self._probe = probe
         self.alive = alive
         self._changes = changes
-        self._came = asyncio.Event()
+        self._hello_received = asyncio.Event()
         self.met: dict[str, PeerSeen] = {}
-        self._met_ms: dict[str, int] = {}
-        self._were: set[str] = set()
-        self._turned_away = b""
+        self._discovered_ms: dict[str, int] = {}
+        self._former_members: set[str] = set()
+        self._warned_key = b""
         self.place = Place((), "")
-        self.goes_on_without: Callable[[], bool] = lambda: False
+        self.is_reported_removed: Callable[[], bool] = lambda: False
         """Whether the other members report that this node was removed."""
-        self.who_waits: Callable[[], str] = lambda: ""
-        """Text for the operator about another member that runs and waits, on other hardware; empty if there is none."""
+        self.waiting_member: Callable[[], str] = lambda: ""
+        """Returns a message about another member that waits to be accepted on other hardware, or an empty string."""
         self.is_connected_from: Callable[[str], bool] = lambda _: False
         """Whether a node has connected to this one, which shows that it runs."""
         self.mistaken: Mapping[str, str] = {}
-        """Advice for configured addresses at which no board can be reached, such as an HTTP port."""
+        """Advice for configured addresses at which no node can be reached, such as an HTTP port."""
 
-    # -- members and other boards ----------------------------------------------------------------
+    # -- members and other nodes ----------------------------------------------------------------
 
     @property
     def own_id(self) -> str:
@@ -99,15 +99,12 @@ class Membership:
         return next((m for m in self.configuration.members if m.node_id == node_id), None)
 
     def is_member(self, node_id: str, incarnation: bytes) -> bool:
-        """Whether a board with this incarnation is a member."""
+        """Whether a node with this incarnation is a member."""
         member = self.find(node_id)
         return member is not None and member.incarnation == incarnation
 
     def has_forgotten(self, node_id: str) -> bool:
-        """Whether a node reports that it lacks entries which it had acknowledged.
-
-        Its acknowledgements do not count then.
-        """
+        """Whether a node reports that it has lost acknowledged entries. If so, its acknowledgements do not count."""
         seen = self.met.get(node_id)
         return seen is not None and seen.hello.life.forgot
 
@@ -122,11 +119,11 @@ class Membership:
         return [*log.configuration.members, *log.committed_configuration.members]
 
     def refusal(self, seen: PeerSeen) -> Refusal | None:
-        """Why a node may not connect as a peer; None if it may.
+        """Why a node may not connect as a peer, or None if it may.
 
-        A board that knows no members yet accepts every node with a certificate of its authority. A member may also come
-        with a new certified key; the former one is refused from then on. A member that was off when a feature level was
-        confirmed may run a release that does not support it, and is refused then.
+        A node that knows no members yet accepts every node with a certificate from its authority. A member may connect
+        with a new certified key, after which its former key is refused. A member that was down when a feature level was
+        confirmed is refused if its release does not support that level.
         """
         log = self._driver.core.log
         node = (seen.hello.node_id, seen.hello.incarnation)
@@ -143,21 +140,19 @@ class Membership:
             return Refusal(
                 OLD_KEY, "its key was replaced by a newer one: issue another with `shoal ca issue --new-key`"
             )
-        understood, level = seen.hello.feature_level, self.configuration.feature_level
-        if understood < level:
+        supported, level = seen.hello.feature_level, self.configuration.feature_level
+        if supported < level:
             return Refusal(
                 OLD_RELEASE,
-                f"its release supports feature levels up to {understood}, and the cluster is at {level}: install the "
-                "release that the other boards run",
+                f"its release supports feature levels up to {supported}, and the cluster is at {level}: install the "
+                "release that the other nodes run",
             )
         return None
 
-    def meet(self, seen: PeerSeen) -> bool:
-        """Remember a node that has connected.
+    def on_hello(self, seen: PeerSeen) -> bool:
+        """Record a node that has connected. Returns False if there are too many, or if its key is superseded.
 
-        False if there are too many, or if another board has its name and a valid key.
-
-        A removed board may be added again with its former key, unless another board has its name now.
+        A removed node may be added again with its former key, unless another node has its name now.
         """
         node_id = seen.hello.node_id
         if is_retired(self.configuration, seen.key_hash) and self._has_better_key(node_id):
@@ -169,23 +164,23 @@ class Membership:
         if before is not None and not seen.reached and before.hello.addresses == seen.hello.addresses:
             seen = msgspec.structs.replace(seen, reached=before.reached)
         self.met[node_id] = seen
-        self._met_ms[node_id] = self._now_ms()
-        self._came.set()
+        self._discovered_ms[node_id] = self._now_ms()
+        self._hello_received.set()
         return True
 
     def _has_better_key(self, node_id: str) -> bool:
-        """Whether a member has this name, or another board has connected with it and a key that was never replaced."""
-        met = self.met.get(node_id)
+        """Whether a member has this name, or another node has connected with it and a key that was never replaced."""
+        seen = self.met.get(node_id)
         return self.find(node_id) is not None or (
-            met is not None and not is_retired(self.configuration, met.key_hash)
+            seen is not None and not is_retired(self.configuration, seen.key_hash)
         )
 
     def _warn_of(self, seen: PeerSeen) -> None:
         """Log a warning, once for each key."""
-        if seen.key_hash != self._turned_away:
-            self._turned_away = seen.key_hash
+        if seen.key_hash != self._warned_key:
+            self._warned_key = seen.key_hash
             _log.warning(
-                "refused a connection from %s with a replaced key of %s. If it is that board with old files, issue "
+                "refused a connection from %s with a replaced key of %s. If it is that node with old files, issue "
                 "another key for it: shoal ca issue %s --new-key",
                 seen.address,
                 seen.hello.node_id,
@@ -193,32 +188,31 @@ class Membership:
             )
 
     def forget_gone(self) -> None:
-        """Forget removed members, and other boards that have been silent for long.
-
-        Those that still run connect again.
-        """
+        """Forget removed members, and other nodes that have long been silent. Nodes that still run will reconnect."""
         known = {member.node_id for member in self._known()}
-        gone = self._were - known
-        if known:  # boards that form a new cluster say hello only once
+        gone = self._former_members - known
+        if known:  # nodes that form a new cluster send their hello only once
             now_ms = self._now_ms()
             strangers = {seen.hello.node_id for seen in self.strangers()}
             gone |= {
-                node_id for node_id in strangers if self._met_ms.get(node_id, now_ms) < now_ms - SILENT_MS
+                node_id
+                for node_id in strangers
+                if self._discovered_ms.get(node_id, now_ms) < now_ms - SILENT_MS
             }
         for node_id in gone:
             self.met.pop(node_id, None)
-            self._met_ms.pop(node_id, None)
-        self._were = known
+            self._discovered_ms.pop(node_id, None)
+        self._former_members = known
 
     def where(self) -> Mapping[str, tuple[str, ...]]:
-        """The addresses of the nodes to stay connected to: the members, or without any the boards that were met."""
+        """The addresses of the nodes to stay connected to: the members or, if there are none, the discovered nodes."""
         known = self._known()
         if not known:
             return {node_id: seen.addresses_to_try for node_id, seen in self.met.items()}
         return {m.node_id: self._addresses_of(m) for m in reversed(known) if m.node_id != self.own_id}
 
     def _addresses_of(self, member: Member) -> tuple[str, ...]:
-        """Addresses to try, in this order: where it has answered, what it announces, what the configuration has."""
+        """The addresses to try, in order: the one that worked, those that the member announces, the configured ones."""
         seen = self.met.get(member.node_id)
         now = (
             seen.addresses_to_try if seen is not None and seen.hello.incarnation == member.incarnation else ()
@@ -226,26 +220,26 @@ class Membership:
         return tuple(dict.fromkeys((*now, *member.addresses)))
 
     def known_addresses(self) -> tuple[str, ...]:
-        """Addresses of the boards that were met. They are passed on, so that the other boards find each other."""
-        ways = [
+        """The addresses of the discovered nodes. They are sent to peers, so that all nodes find each other."""
+        addresses = [
             seen.addresses_to_try[:KNOWN_OF_EACH]
             for seen in self.met.values()
             if seen.hello.addresses or seen.reached
         ]
-        return tuple(dict.fromkeys(address for each in ways for address in each))[:KNOWN_MAX]
+        return tuple(dict.fromkeys(address for each in addresses for address in each))[:KNOWN_MAX]
 
-    def told_addresses(self) -> list[str]:
-        """Addresses of further boards that were passed on to this one."""
+    def shared_addresses(self) -> list[str]:
+        """The addresses of further nodes that peers have sent to this node."""
         return [address for seen in self.met.values() for address in seen.hello.known]
 
     def strangers(self) -> list[PeerSeen]:
-        """The boards that were met and are not members with their current data."""
+        """The discovered nodes that are not members with their current incarnation."""
         known = {(member.node_id, member.incarnation) for member in self._known()}
         return [
             seen for name, seen in sorted(self.met.items()) if (name, seen.hello.incarnation) not in known
         ]
 
-    def living_voters(self) -> int:
+    def reachable_voters(self) -> int:
         """How many voters are reachable, including this node."""
         voting = voters(self.configuration)
         return sum(self.alive(node_id) and not self.has_forgotten(node_id) for node_id in voting)
@@ -253,27 +247,24 @@ class Membership:
     @property
     def margin(self) -> int:
         """How many more voters may fail while writes still work; negative if there is no quorum."""
-        return self.living_voters() - self.configuration.quorum
+        return self.reachable_voters() - self.configuration.quorum
 
     def running(self) -> list[str]:
-        """Voters that run, since they have connected to this node, but cannot be reached from here."""
+        """The voters that have connected to this node, and so are running, but that this node cannot connect to."""
         return [n for n in voters(self.configuration) if not self.alive(n) and self.is_connected_from(n)]
 
     # -- automatic changes -------------------------------------------------------------------------
 
     async def reconcile(self) -> None:
-        """Update the configuration: make learners that have caught up voters, and record new addresses and keys.
-
-        Leader only.
-        """
+        """On the leader, promote learners that have caught up, and record new addresses and keys."""
         await self._changes.make_first(self._due_changes)
 
     def _due_changes(self) -> Iterable[Configuration]:
         configuration = self.configuration
         for member in configuration.members:
-            told = self._told(member)
-            if told != member:
-                yield membership.with_member(configuration, told)
+            updated = self._updated(member)
+            if updated != member:
+                yield membership.with_member(configuration, updated)
             if self.has_forgotten(member.node_id):
                 if member.voter:
                     yield membership.with_learner_again(configuration, member.node_id)
@@ -286,8 +277,8 @@ class Membership:
 
     def _level_of(self, member: Member) -> int:
         seen = self.met.get(member.node_id)
-        heard = seen is not None and seen.hello.incarnation == member.incarnation
-        return seen.hello.feature_level if seen is not None and heard else 0
+        current = seen is not None and seen.hello.incarnation == member.incarnation
+        return seen.hello.feature_level if seen is not None and current else 0
 
     def _lacks(self, member: Member) -> int:
         """How many committed entries a member lacks; more than all of them if it has acknowledged none."""
@@ -295,7 +286,7 @@ class Membership:
         commit = self._driver.commit_index
         return commit - matched if matched > 0 else commit + CAUGHT_UP_ENTRIES + 1
 
-    def _told(self, member: Member) -> Member:
+    def _updated(self, member: Member) -> Member:
         """The member with its current key and addresses."""
         if member.node_id == self.own_id:
             key_hash, addresses, url = self.identity.key_hash, self.place.addresses, self.place.url
@@ -311,20 +302,20 @@ class Membership:
     # -- requested changes -------------------------------------------------------------------------
 
     async def add(self, node_id: str | None, address: str | None = None, role: str = "voter") -> str:
-        """Add an empty board as a learner, which becomes a voter when it has caught up. Returns its node id.
+        """Add an empty node as a learner, which becomes a voter when it has caught up. Returns its node id.
 
-        A board that was wiped replaces its former member. Raises NotFound if it does not connect, AlreadyExists,
+        A node that was wiped replaces its former member. Raises NotFound if it does not connect, AlreadyExists,
         InvalidRequest, NoLeader, Unavailable, Timeout.
         """
         self._changes.require_leader()
         check_place(node_id, address)
         if node_id == self.own_id:
             raise AlreadyExists(f"{node_id} is in the cluster already, and leads it", node_id=node_id)
-        seen = await self._meet(node_id, address)
+        seen = await self._discover(node_id, address)
         hello = seen.hello
         is_here = self.is_member(hello.node_id, hello.incarnation) and self.alive(hello.node_id)
         if not (hello.empty or is_here):
-            seen = await self._meet_again(seen)
+            seen = await self._rediscover(seen)
             hello = seen.hello
         member = self.find(hello.node_id)
         check_joining(hello, member, alive=self.alive(hello.node_id), level=self.configuration.feature_level)
@@ -358,39 +349,39 @@ class Membership:
             ) from error
         return hello.node_id
 
-    async def _meet(self, node_id: str | None, address: str | None) -> PeerSeen:
-        """Wait until the board has connected. Raises NotFound."""
+    async def _discover(self, node_id: str | None, address: str | None) -> PeerSeen:
+        """Wait until the node has connected. Raises NotFound."""
         try:
             async with asyncio.timeout(MEET_S):
-                while (found := self._met(node_id, address)) is None:
+                while (found := self._find_discovered(node_id, address)) is None:
                     if address is not None:
                         self._probe([address])
-                    self._came.clear()
+                    self._hello_received.clear()
                     with suppress(TimeoutError):  # `_probe` skips an address that it has just tried
-                        await asyncio.wait_for(self._came.wait(), ASK_AGAIN_S)
+                        await asyncio.wait_for(self._hello_received.wait(), RETRY_S)
         except TimeoutError:
-            met = ", ".join(seen.hello.node_id for seen in self.strangers()) or "none"
+            candidates = ", ".join(seen.hello.node_id for seen in self.strangers()) or "none"
             if advice := self.mistaken.get(address or ""):
                 raise NotFound(advice, address=address) from None
-            who = f"board {node_id!r}" if address is None else f"a board at {address}"
+            who = f"node {node_id!r}" if address is None else f"a node at {address}"
             raise NotFound(
-                f"{who} was not found; boards that could be added: {met}. It must run with mode = cluster and a "
+                f"{who} was not found; nodes that could be added: {candidates}. It must run with mode = cluster and a "
                 "certificate of this cluster. If discovery does not find it, give its peer address",
                 node_id=node_id,
                 address=address,
             ) from None
         return found
 
-    async def _meet_again(self, seen: PeerSeen) -> PeerSeen:
-        """Wait for a new hello: the last one may be from before the board was wiped."""
+    async def _rediscover(self, seen: PeerSeen) -> PeerSeen:
+        """Wait for a new hello: the last one may be from before the node was wiped."""
         node_id = seen.hello.node_id
         self.met.pop(node_id, None)
         try:
-            return await self._meet(node_id, next(iter(seen.addresses_to_try), None))
+            return await self._discover(node_id, next(iter(seen.addresses_to_try), None))
         except NotFound:
             return self.met.setdefault(node_id, seen)
 
-    def _met(self, node_id: str | None, address: str | None) -> PeerSeen | None:
+    def _find_discovered(self, node_id: str | None, address: str | None) -> PeerSeen | None:
         if node_id is not None:
             return self.met.get(node_id)
         return next((s for s in self.met.values() if address in {s.address, *s.hello.addresses}), None)
@@ -412,10 +403,7 @@ class Membership:
         self.forget_gone()
 
     async def transfer(self, target: str | None) -> str:
-        """Hand leadership over and return the node id of the new leader.
-
-        Raises NoLeader, InvalidRequest, Unavailable.
-        """
+        """Transfer leadership and return the id of the new leader. Raises NoLeader, InvalidRequest, Unavailable."""
         self._changes.require_leader()
         try:
             chosen = self._driver.transfer(target)
@@ -439,9 +427,9 @@ class Membership:
     # -- recovery without a quorum ----------------------------------------------------------------
 
     async def recover(self, node_id: str, cluster_id: str) -> None:
-        """Make this node the only voter, with the data that it has, after a majority of boards was destroyed.
+        """Make this node the only voter, with the data that it has, after a majority of the boards was destroyed.
 
-        Events that only the lost boards had are lost. Those boards must never run again with their data. The operator
+        Events that only the lost nodes had are lost. Those nodes must never run again with their data. The operator
         confirms this by typing `node_id` and `cluster_id`. Raises InvalidRequest, OSError, DiskFull.
         """
         own, cluster = self.own_id, self.identity.cluster_id
@@ -453,29 +441,29 @@ class Membership:
         member = self.find(own)
         if member is None or member.incarnation != self._driver.own.incarnation:
             raise InvalidRequest(
-                "this board is not a member of a cluster, so it cannot be recovered", pointer="node_id"
+                "this node is not a member of a cluster, so it cannot be recovered", pointer="node_id"
             )
         if self._driver.core.stateless:
-            raise InvalidRequest("this board stores no events: recover one that does", pointer="node_id")
+            raise InvalidRequest("this node stores no events: recover one that does", pointer="node_id")
         if self._driver.leader is not None or self.margin >= 0:
             raise InvalidRequest(
                 "the cluster has a quorum, so no recovery is needed. Remove dead boards with `shoal cluster remove`",
                 pointer="node_id",
             )
-        if waits := self.who_waits():
+        if waits := self.waiting_member():
             raise InvalidRequest(
                 f"nothing was changed, because another member still runs: {waits}", pointer="node_id"
             )
         if running := self.running():
             raise InvalidRequest(
-                "nothing was changed, because these boards still run and are connected to this one: "
+                "nothing was changed, because these nodes still run and are connected to this one: "
                 f"{', '.join(running)}. Make them reachable from here: check firewalls and --advertise-peer",
                 pointer="node_id",
             )
-        if self.goes_on_without():
+        if self.is_reported_removed():
             raise InvalidRequest(
-                "other members report that this board was removed, so the cluster still exists. If those members were "
-                "destroyed since, restart this board and recover it then",
+                "other members report that this node was removed, so the cluster still exists. If those members were "
+                "destroyed since, restart this node and recover it then",
                 pointer="node_id",
             )
         _log.warning(
@@ -501,9 +489,9 @@ class Membership:
 
 
 def check_place(node_id: str | None, address: str | None) -> None:
-    """Check that a board is given, by node id or address. Raises InvalidRequest."""
+    """Check that the request identifies a node by id or address. Raises InvalidRequest."""
     if node_id is None and address is None:
-        raise InvalidRequest("name a board, by its node_id or its address", pointer="node_id")
+        raise InvalidRequest("name a node, by its node_id or its address", pointer="node_id")
     if address is not None:
         try:
             split_address(address)
@@ -514,7 +502,7 @@ def check_place(node_id: str | None, address: str | None) -> None:
 
 
 def check_joining(hello: Hello, member: Member | None, *, alive: bool, level: int) -> None:
-    """Check that a board may be added to a cluster at feature level `level`.
+    """Check that a node may be added to a cluster at feature level `level`.
 
     `member` is the member with its node id, if any, and `alive` whether that one is connected. Raises AlreadyExists,
     InvalidRequest.
@@ -525,18 +513,18 @@ def check_joining(hello: Hello, member: Member | None, *, alive: bool, level: in
     if hello.feature_level < level:
         raise InvalidRequest(
             f"{node_id} runs a release that supports feature level {hello.feature_level}, and the cluster is at "
-            f"{level}: install shoal {shoal.__version__} there, as on this board, or a later release",
+            f"{level}: install shoal {shoal.__version__} there, as on this node, or a later release",
             pointer="node_id",
         )
     if member is not None and alive:
         raise InvalidRequest(
-            f"another board named {node_id!r} is in the cluster and runs: give the new one another node id",
+            f"another node named {node_id!r} is in the cluster and runs: give the new one another node id",
             pointer="node_id",
         )
     if not hello.empty:
         raise InvalidRequest(
-            f"board {node_id!r} contains data, and only an empty board can be added. Stop it, move its data directory "
-            "aside, start it with --bootstrap-expect 0, and add it. To keep events that only this board has, stop it "
+            f"node {node_id!r} contains data, and only an empty node can be added. Stop it, move its data directory "
+            "aside, start it with --bootstrap-expect 0, and add it. To keep events that only this node has, stop it "
             f"and run there: shoal cluster add {node_id} --adopt DATA_DIR",
             pointer="node_id",
         )

@@ -21,7 +21,7 @@ LAG_MS_MAX: Final = 5_000
 """A node that is further behind refuses requests until it has caught up."""
 LONG_MS: Final = 60_000
 _RESTORED: Final = (
-    ". If this does not get less, its data is older than what it has acknowledged, for instance an old copy of its "
+    ". If the lag does not shrink, its data is older than what it has acknowledged, for instance an old copy of its "
     "card: stop it, move its data directory aside, and add it again"
 )
 _TWO: Final = 2
@@ -32,9 +32,9 @@ _log = logging.getLogger("shoal.cluster")
 class ClusterMonitor:
     """The state of the cluster as this node sees it.
 
-    `applied` is the last index in the databases. The other functions return texts for the operator, empty if all is
-    well: `beginning` says what a new cluster waits for, `conflict` which boards share an identity or run on other
-    hardware, and `trouble` why the other members do not accept this node.
+    `applied` returns the last index in the databases. The other functions return messages for the operator, which are
+    empty if all is well: `bootstrap_status` describes what a new cluster waits for, `conflict` which nodes share an
+    identity or run on other hardware, and `problem` why the other members do not accept this node.
     """
 
     def __init__(
@@ -44,19 +44,19 @@ class ClusterMonitor:
         clock: Clock,
         *,
         applied: Callable[[], int],
-        beginning: Callable[[], str],
+        bootstrap_status: Callable[[], str],
         has_store: Callable[[], bool],
         conflict: Callable[[], str],
-        trouble: Callable[[], str],
+        problem: Callable[[], str],
     ) -> None:
         self._driver = driver
         self._members = members
         self._clock = clock
         self._applied = applied
-        self._beginning = beginning
+        self._bootstrap_status = bootstrap_status
         self._has_store = has_store
         self._conflict = conflict
-        self._trouble = trouble
+        self._problem = problem
         self._alive: set[str] = set()
         self._quorum: bool | None = None
         self._split: frozenset[str] = frozenset()
@@ -64,15 +64,15 @@ class ClusterMonitor:
         self._old_key_at: set[str] = set()
         self._old_release_at: set[str] = set()
         self._was_member = False
-        """Since the start of the process. A new board first reads entries from before it was added."""
-        self._said_removed = False
-        self._said_waiting = ""
-        self._said_conflict = ""
+        """Whether this node has been a member since the process started. A new node first reads older entries."""
+        self._logged_removed = False
+        self._logged_waiting = ""
+        self._logged_conflict = ""
         self._was_current = False
         self._target = (0, clock.monotonic_ms())
         """The last known commit index, and when it was read."""
         self._current_ms = clock.monotonic_ms()
-        """When this node last had applied everything that was committed at the time."""
+        """The last time at which this node had applied every committed entry."""
 
     # -- checks ----------------------------------------------------------------------------------
 
@@ -81,23 +81,23 @@ class ClusterMonitor:
         own = self._driver.own
         self._was_member = self._was_member or self._members.is_member(own.node_id, own.incarnation)
         self._members.forget_gone()
-        self._tell_what_is_waited_for()
-        self._tell_conflict()
-        self._tell_who_is_alive()
-        self._tell_quorum()
-        self._tell_split()
+        self._log_bootstrap_status()
+        self._log_conflict()
+        self._report_liveness()
+        self._report_quorum()
+        self._report_split_brain()
         self._measure_lag()
         if self._driver.leader is not None:
             self._refused_by.clear()
             self._old_key_at.clear()
             self._old_release_at.clear()
-        if self.removed != self._said_removed:
-            self._said_removed = self.removed
+        if self.removed != self._logged_removed:
+            self._logged_removed = self.removed
             if self.removed:
                 _log.error("%s", self._why_removed())
 
     def refused(self, node_id: str, reason: str) -> None:
-        """Another node has refused the connection of this one."""
+        """Record that another node has refused a connection from this node."""
         if reason == STRANGER and self._members.find(node_id) is not None:
             self._refused_by.add(node_id)
         elif reason == OLD_KEY:
@@ -105,34 +105,34 @@ class ClusterMonitor:
         elif reason == OLD_RELEASE:
             self._old_release_at.add(node_id)
 
-    def _tell_what_is_waited_for(self) -> None:
-        waits = "" if self._members.configuration.members else self._why_apart()
-        if waits != self._said_waiting:
-            self._said_waiting = waits
-            _log.info("%s", waits or "this board is a member of the cluster now")
+    def _log_bootstrap_status(self) -> None:
+        waits = "" if self._members.configuration.members else self._why_not_joined()
+        if waits != self._logged_waiting:
+            self._logged_waiting = waits
+            _log.info("%s", waits or "this node is a member of the cluster now")
 
-    def _tell_conflict(self) -> None:
+    def _log_conflict(self) -> None:
         conflict = self._conflict()
-        if conflict != self._said_conflict:
-            self._said_conflict = conflict
+        if conflict != self._logged_conflict:
+            self._logged_conflict = conflict
             _log.log(
                 logging.ERROR if conflict else logging.INFO,
                 "%s",
                 conflict
-                or "resolved: no two boards have the same identity, and all members run on known hardware",
+                or "resolved: no two nodes have the same identity, and all members run on known hardware",
             )
 
-    def _tell_who_is_alive(self) -> None:
+    def _report_liveness(self) -> None:
         members = self._members
         alive = {m.node_id for m in members.configuration.members if members.alive(m.node_id)}
         for node_id in sorted(alive - self._alive - {members.own_id}):
-            _tell(telemetry.CLUSTER_NODE_UP, node=node_id, member_count=len(alive))
+            _emit(telemetry.CLUSTER_NODE_UP, node=node_id, member_count=len(alive))
         for node_id in sorted(self._alive - alive - {members.own_id}):
             reason = "removed" if members.find(node_id) is None else "unreachable"
-            _tell(telemetry.CLUSTER_NODE_DOWN, node=node_id, member_count=len(alive), reason=reason)
+            _emit(telemetry.CLUSTER_NODE_DOWN, node=node_id, member_count=len(alive), reason=reason)
         self._alive = alive
 
-    def _tell_quorum(self) -> None:
+    def _report_quorum(self) -> None:
         members = self._members
         size = members.configuration.quorum
         if not voters(members.configuration):
@@ -141,13 +141,10 @@ class ClusterMonitor:
         if before is self._quorum or (before is None and self._quorum):
             return
         event = telemetry.CLUSTER_QUORUM_RESTORED if self._quorum else telemetry.CLUSTER_QUORUM_LOST
-        _tell(event, alive=members.living_voters(), required=size)
+        _emit(event, alive=members.reachable_voters(), required=size)
 
-    def _tell_split(self) -> None:
-        """Report several boards that have data of this cluster but are not members.
-
-        They may run as a second cluster.
-        """
+    def _report_split_brain(self) -> None:
+        """Report a possible split brain: several nodes have data of this cluster but are not members."""
         seen = (s.hello for s in self._members.strangers() if not s.hello.empty)
         outside = frozenset(hello.node_id for hello in seen if hello.node_id != self._members.own_id)
         own = self._driver.own
@@ -155,10 +152,10 @@ class ClusterMonitor:
         split = outside if inside and len(outside) >= _TWO else frozenset()
         if split - self._split:
             nodes = ",".join(sorted(split))
-            _tell(telemetry.CLUSTER_SPLIT_BRAIN_DETECTED, nodes=nodes)
+            _emit(telemetry.CLUSTER_SPLIT_BRAIN_DETECTED, nodes=nodes)
             _log.error(
                 "split brain possible: %s have data of this cluster but are not members of it. If they run as a second "
-                "cluster, the data of the two diverges. Stop these boards and move their data directories aside",
+                "cluster, the data of the two diverges. Stop these nodes and move their data directories aside",
                 nodes,
             )
         self._split = split
@@ -193,8 +190,8 @@ class ClusterMonitor:
         """Why this node cannot serve requests, and what to do about it; None if it can."""
         members = self._members
         if not members.configuration.members:
-            return NoLeader(self._conflict() or self._why_apart())
-        if why := self._why_removed() if self.removed else self._trouble():
+            return NoLeader(self._conflict() or self._why_not_joined())
+        if why := self._why_removed() if self.removed else self._problem():
             return Unavailable(why)
         if self._driver.leader is None:
             if self._old_key_at or self._old_release_at:
@@ -202,56 +199,56 @@ class ClusterMonitor:
             if members.margin < 0:
                 return NoQuorum(self._no_quorum())
             return NoLeader("no leader is known; an election takes a second or two: try again")
-        return self._why_late()
+        return self._why_lagging()
 
-    def _why_late(self) -> Unavailable | None:
+    def _why_lagging(self) -> Unavailable | None:
         if (lag_ms := self.lag_ms) > LAG_MS_MAX:
-            late = f"this board is catching up with the leader and is {lag_ms / 1000:.0f} s behind"
+            late = f"this node is catching up with the leader and is {lag_ms / 1000:.0f} s behind"
             return Unavailable(late + (_RESTORED if lag_ms > LONG_MS else ""), lag_ms=lag_ms)
         if not self._is_current():
-            return Unavailable("this board is catching up with the leader")
+            return Unavailable("this node is catching up with the leader")
         if not self._has_store():
             return Unavailable("the first store is being created: try again in a moment")
         return None
 
     def _is_current(self) -> bool:
-        """Whether it has caught up at least once since its start."""
+        """Whether this node has caught up at least once since it started."""
         missing = self._driver.core.known_commit - self._applied()
         self._was_current = self._was_current or missing <= CAUGHT_UP_ENTRIES
         return self._was_current
 
-    def _why_apart(self) -> str:
-        """What a board that is not in a cluster waits for, and which configured addresses are wrong."""
+    def _why_not_joined(self) -> str:
+        """What a node that is not in a cluster waits for, and which configured addresses are wrong."""
         advice = sorted(filter(None, self._members.mistaken.values()))
-        return ". ".join([self._beginning() or self._waits(), *advice])
+        return ". ".join([self._bootstrap_status() or self._waits(), *advice])
 
     def _waits(self) -> str:
         own = self._members.own_id
         return (
-            f"this board is empty and waits to be added to a cluster: run `shoal cluster add {own}` on a member. To "
-            "form a new cluster instead, start it with --bootstrap-expect 1, or 3 for three boards"
+            f"this node is empty and waits to be added to a cluster: run `shoal cluster add {own}` on a member. To "
+            "form a new cluster instead, start it with --bootstrap-expect 1, or 3 for three nodes"
         )
 
     def _why_removed(self) -> str:
         own = self._members.own_id
         who = ", ".join(sorted(self._refused_by)) or "its own log"
         return (
-            f"this board was removed from the cluster, as reported by {who}. To add it again: stop it, move its data "
+            f"this node was removed from the cluster, as reported by {who}. To add it again: stop it, move its data "
             f"directory aside, start it, and run `shoal cluster add {own}` on a member"
         )
 
     def _why_old_key(self) -> str:
         own, who = self._members.own_id, ", ".join(sorted(self._old_key_at))
         return (
-            f"{who} refuses this board, because its key was replaced by a newer one. Issue another key into its "
+            f"{who} refuses this node, because its key was replaced by a newer one. Issue another key into its "
             f"tls_dir: `shoal ca issue {own} --new-key`"
         )
 
     def _why_old_release(self) -> str:
         who = ", ".join(sorted(self._old_release_at))
         return (
-            f"{who} refuses this board, because this release does not support the feature level of the cluster. "
-            "Install the release that the other boards run"
+            f"{who} refuses this node, because this release does not support the feature level of the cluster. "
+            "Install the release that the other nodes run"
         )
 
     def _no_quorum(self) -> str:
@@ -259,21 +256,21 @@ class ClusterMonitor:
         voting = voters(members.configuration)
         down = ", ".join(node_id for node_id in voting if not members.alive(node_id))
         counted = (
-            f"no quorum: {down} cannot be reached. {members.living_voters()} of {len(voting)} voters are reachable, "
+            f"no quorum: {down} cannot be reached. {members.reachable_voters()} of {len(voting)} voters are reachable, "
             f"and {members.configuration.quorum} are needed. "
         )
         if running := members.running():
             where = members.where()
-            told = "; ".join(f"{node_id} at {' '.join(where[node_id])}" for node_id in running)
+            announced = "; ".join(f"{node_id} at {' '.join(where[node_id])}" for node_id in running)
             return counted + (
-                f"These boards run, but this board cannot connect to the addresses that they announce: {told}. Check "
+                f"These nodes run, but this node cannot connect to the addresses that they announce: {announced}. Check "
                 "firewalls, or start them with an address that can be reached, --advertise-peer HOST:PORT"
             )
         if conflict := self._conflict():
             return counted + conflict
         return counted + (
-            "Start the missing boards. If their addresses have changed, restart this board with one of them, "
-            "--seed HOST:PORT. Only if they are destroyed for good, run `shoal cluster recover`"
+            "Start the missing nodes. If their addresses have changed, restart this node with one of them, "
+            "--seed HOST:PORT. Only if they are permanently lost, run `shoal cluster recover`"
         )
 
     def stats(self) -> dict[str, float]:
@@ -289,5 +286,5 @@ class ClusterMonitor:
         }
 
 
-def _tell(event: telemetry.EventName, **about: Any) -> None:
+def _emit(event: telemetry.EventName, **about: Any) -> None:
     telemetry.emit(event, {"system_time": telemetry.system_time()}, {"store_id": "*", **about})

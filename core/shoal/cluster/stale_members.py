@@ -1,12 +1,12 @@
-"""Recognises members whose data is an old copy, and members that run on other hardware than before.
+"""Detects members whose data is an old copy, and members that run on other hardware than before.
 
 An old copy of a card lacks entries that the member has acknowledged, and votes that it has cast. Every member remembers
 the last process of each other member, so it can refuse an older one. The refused member then announces in each hello
-that it has forgotten entries. It neither votes nor counts towards a quorum, and the leader makes it a learner. When it
+that it has lost entries. It neither votes nor counts towards a quorum, and the leader makes it a learner. When it
 has received all committed entries, it can become a voter again.
 
-A member that runs on other hardware waits until an operator accepts it on any board. From then on it announces the
-acceptance itself in each hello. So accepting needs no leader, and members that are away learn of it later.
+A member that runs on other hardware waits until an operator accepts it on any node. From then on the member announces
+the acceptance in each hello. Accepting therefore needs no leader, and members that are down learn of it later.
 """
 
 from __future__ import annotations
@@ -19,7 +19,13 @@ from typing import Any, Final
 
 import msgspec
 
-from shoal.cluster.identity_conflicts import SILENT_MS, TWINS_MAX, DuplicateIdentities, Moves, why_it_waits
+from shoal.cluster.identity_conflicts import (
+    DUPLICATES_MAX,
+    SILENT_MS,
+    DuplicateIdentities,
+    HardwareChanges,
+    hardware_change_message,
+)
 from shoal.cluster.member_starts import MemberProcesses, StartsRecord, load_record, save_record
 from shoal.cluster.members import Membership
 from shoal.errors import InvalidRequest, NoLeader, Unavailable
@@ -43,13 +49,15 @@ from shoal.raft.state import Own
 from shoal.storage.disk.workers import run_job
 from shoal.system.hardware import digests
 
-UNSURE_S: Final = 1.0
-"""A member does not vote for this long after its start, unless all voters have accepted its hello before: one of them
-may know that its data is an old copy."""
-LIVING_TICKS: Final = 2
+GRACE_S: Final = 1.0
+"""A member does not vote for this long after it starts, unless all voters accept its hello sooner.
+
+One of them may know that its data is an old copy.
+"""
+ALIVE_TICKS: Final = 2
 """A process is alive if it still sends messages this long after another one has connected with the same identity."""
 ACCEPT_S: Final = 10.0
-"""How long a board may take to hear that it was accepted on other hardware."""
+"""How long to wait for a node to learn that it was accepted on other hardware."""
 POLL_S: Final = 0.05
 BUSY: Final = "busy"
 _TWO: Final = 2
@@ -58,82 +66,83 @@ _log: Final = logging.getLogger("shoal.cluster")
 
 
 class StaleMemberDetector:
-    """Recognises the peers of a node, and the node itself. `life` is what the node announces in its hello."""
+    """Checks whether this node or a peer has stale data. `life` is what this node announces in its hello."""
 
     def __init__(self, node: Node, members: Membership, transport: PeerTransport) -> None:
         self._node = node
         self._driver = node.driver
         self._members = members
         self._transport = transport
-        self._lives = MemberProcesses()
+        self._processes = MemberProcesses()
         self._saved = StartsRecord()
-        self._sure = False
-        self._unsure: asyncio.TimerHandle | None = None
-        self._asked: dict[str, AskVote] = {}
+        self._grace_over = False
+        self._grace_timer: asyncio.TimerHandle | None = None
+        self._deferred_votes: dict[str, AskVote] = {}
         self._work: asyncio.Task[None] | None = None
-        self._came: dict[bytes, int] = {}
+        self._first_seen_ticks: dict[bytes, int] = {}
         self._copies: dict[str, DuplicateIdentities] = {}
         self._copied = ""
         self._copied_ms = 0
-        self._moves = Moves(self._now_ms)
+        self._hardware_changes = HardwareChanges(self._now_ms)
         self._accepted: tuple[bytes, ...] = ()
-        self._told_by = ""
+        self._reported_by = ""
         self._later_boot: int | None = None
         """The number of a later start that a peer has reported, until it is saved."""
-        self._said = ""
+        self._logged_error = ""
         self.life = ProcessInstance(node.means.entropy(8))
 
     async def begin(self) -> None:
         """Count this start durably, before any peer is contacted. Raises OSError."""
         helper, data_dir = self._node.helper, self._node.config.data_dir
         self._saved = await run_job(helper, partial(load_record, data_dir))
-        self._lives.restore(self._saved.lives)
+        self._processes.restore(self._saved.lives)
         boot = await run_job(helper, partial(next_boot, data_dir))
-        self._live_on(boot, self._saved.starts, forgot=self._saved.forgot)
-        self._look_at_hardware(await run_job(helper, self._node.means.serials))
+        self._record_start(boot, self._saved.starts, forgot=self._saved.forgot)
+        self._check_hardware(await run_job(helper, self._node.means.serials))
         await self._save(forgot=self._saved.forgot)
-        self._unsure = asyncio.get_running_loop().call_later(UNSURE_S, self._be_sure)
-        self._reckon()
+        self._grace_timer = asyncio.get_running_loop().call_later(GRACE_S, self._end_grace_period)
+        self._update_vote_eligibility()
 
-    def _live_on(self, boot: int, before: tuple[tuple[int, bytes], ...], *, forgot: bool) -> None:
+    def _record_start(self, boot: int, before: tuple[tuple[int, bytes], ...], *, forgot: bool) -> None:
         starts = (*before, (boot, self.life.run))[-STARTS_MAX:]
         self.life = msgspec.structs.replace(self.life, boot=boot, starts=starts, forgot=forgot)
 
-    def _look_at_hardware(self, serials: Sequence[str]) -> None:
+    def _check_hardware(self, serials: Sequence[str]) -> None:
         """Wait for acceptance if this node is one of several members and its data was on another machine before."""
         own, self._accepted = self._driver.own, self._saved.accepted
         found = digests(serials, own.incarnation)
-        self._say_of_hardware(digests=found, accepted=not set(found).isdisjoint(self._accepted))
+        self._update_hardware(digests=found, accepted=not set(found).isdisjoint(self._accepted))
         is_one_of_many = self._members.is_member(*_key(own)) and not self._driver.core.is_alone
-        if is_one_of_many and self._lives.has_moved(*_key(own), self.life.hardware):
-            self._say_of_hardware(waits=True)
+        if is_one_of_many and self._processes.has_moved(*_key(own), self.life.hardware):
+            self._update_hardware(waits=True)
         else:
-            self._lives.keep(*_key(own), self.life)
+            self._processes.keep(*_key(own), self.life)
 
-    def _say_of_hardware(self, **changes: Any) -> None:
+    def _update_hardware(self, **changes: Any) -> None:
         hardware = msgspec.structs.replace(self.life.hardware, **changes)
         self.life = msgspec.structs.replace(self.life, hardware=hardware)
 
-    # -- the others ------------------------------------------------------------------------------
+    # -- peers -----------------------------------------------------------------------------------
 
     def objection(self, seen: PeerSeen) -> Refusal | None:
-        """Why a member may not take part now; None if it may.
+        """Why a member may not take part now, or None if it may.
 
-        With two voters an old copy is no danger: both have acknowledged every committed entry, so the other one has it.
+        With two voters an old copy is harmless. Both have acknowledged every committed entry, so the other voter has
+        it.
         """
         if not self._members.is_member(seen.hello.node_id, seen.hello.incarnation):
             return None
-        if not self._lives.is_last(seen):
+        if not self._processes.is_last(seen):
             if copied := self._objection_to_copy(seen):
                 return copied
-            objection = self._lives.objection(seen)
+            objection = self._processes.objection(seen)
             if objection is not None and len(voters(self._members.configuration)) > _TWO:
                 return objection
-        if seen.hello.life.hardware.waits or self._lives.has_moved(
+        if seen.hello.life.hardware.waits or self._processes.has_moved(
             *_key(seen.hello), seen.hello.life.hardware
         ):
             member = self._members.find(seen.hello.node_id)
-            return self._moves.refuse(seen, () if member is None else member.addresses)
+            return self._hardware_changes.refuse(seen, () if member is None else member.addresses)
         return None
 
     def _objection_to_copy(self, seen: PeerSeen) -> Refusal | None:
@@ -145,13 +154,13 @@ class StaleMemberDetector:
         life, node_id = seen.hello.life, seen.hello.node_id
         other = self._transport.other_heard(seen)
         if life.boot == 0 or other is None:
-            self._came.pop(life.run, None)
+            self._first_seen_ticks.pop(life.run, None)
             return None
-        heard, address = other
-        if len(self._came) >= TWINS_MAX:
-            self._came.clear()
-        came = self._came.setdefault(life.run, self._transport.ticks)
-        if heard < came + LIVING_TICKS:
+        last_message, address = other
+        if len(self._first_seen_ticks) >= DUPLICATES_MAX:
+            self._first_seen_ticks.clear()
+        first_seen = self._first_seen_ticks.setdefault(life.run, self._transport.ticks)
+        if last_message < first_seen + ALIVE_TICKS:
             return Refusal(BUSY, f"an earlier connection of {node_id} has not ended yet")
         copies = self._copies.setdefault(
             node_id, DuplicateIdentities(f"{node_id}, which is at {address}", self._now_ms)
@@ -160,42 +169,43 @@ class StaleMemberDetector:
         return Refusal(COPIED, copies.conflict(), life.boot)
 
     def conflict(self) -> str:
-        """A text for the operator about copied members and members on other hardware; empty if there are none."""
+        """A message for the operator about copied members and members on other hardware; empty if there are none."""
         found = {node_id: copies for node_id, copies in self._copies.items() if copies.addresses()}
         self._copies = found
         copied = next((copies.conflict() for copies in found.values()), "")
-        return copied or self._why_it_waits() or self.who_waits()
+        return copied or self._own_hardware_message() or self.waiting_member()
 
-    def who_waits(self) -> str:
-        """A text for the operator about another member that waits to be accepted; empty if none does."""
-        return self._moves.conflict()
+    def waiting_member(self) -> str:
+        """A message for the operator about another member that waits to be accepted; empty if none does."""
+        return self._hardware_changes.conflict()
 
-    def meet(self, seen: PeerSeen) -> bool:
+    def on_hello(self, seen: PeerSeen) -> bool:
         """Handle the hello of a node. False if it must not be treated as the member whose identity it has."""
         own, accepts = self.life.hardware, seen.hello.life.hardware.accepts
-        told = not (own.accepted or set(accepts).isdisjoint(own.digests))
-        if told and self._is_known(seen.hello.node_id):
+        was_accepted = not (own.accepted or set(accepts).isdisjoint(own.digests))
+        if was_accepted and self._is_known(seen.hello.node_id):
             self._start(self._accept_own)
         if self.objection(seen) is not None:
             return False
-        self._moves.take(seen.hello.node_id)
-        if seen.hello.life.forgot or self._lives.objection(seen) is not None:
+        self._hardware_changes.discard(seen.hello.node_id)
+        if seen.hello.life.forgot or self._processes.objection(seen) is not None:
             self._driver.core.has_forgotten(seen.hello.node_id, self._now_ms())
         if self._members.is_member(seen.hello.node_id, seen.hello.incarnation):
-            self._lives.remember(seen)
+            self._processes.remember(seen)
         return True
 
-    def counts(self, sender: str, message: Message) -> bool:
+    def may_process(self, sender: str, message: Message) -> bool:
         """Whether a Raft message may be processed now.
 
-        No message is processed while this node waits to be accepted on other hardware, and none from a voter that has
-        forgotten entries until it is a learner. A node that has forgotten entries does not answer members of an earlier
-        release, because they would count its answers. Requests for votes that come before this node may vote are kept.
+        No message is processed while this node waits to be accepted on other hardware. Messages from a voter that has
+        lost entries are ignored until it is a learner. A node that has lost entries does not respond to members of an
+        earlier release, because they would count its responses. Vote requests that arrive before this node may vote are
+        deferred.
         """
         if self.life.hardware.waits:
             return False
-        if not self._sure and isinstance(message, AskVote):
-            self._asked[sender] = message
+        if not self._grace_over and isinstance(message, AskVote):
+            self._deferred_votes[sender] = message
             return False
         seen = self._members.met.get(sender)
         if self.life.forgot and (seen is None or seen.hello.life.boot == 0):
@@ -205,19 +215,22 @@ class StaleMemberDetector:
     # -- this node -------------------------------------------------------------------------------
 
     def refused(self, node_id: str, refusal: Refusal) -> None:
-        """A peer has refused this node. One member's word that it has forgotten entries is enough."""
+        """Handle a refusal by a peer.
+
+        A report from one member is enough to conclude that this node has lost entries.
+        """
         if refusal.reason not in {FORGOTTEN, COPIED, MOVED} or not self._is_known(node_id):
             return
         if refusal.reason == MOVED:
             self._wait()
             return
-        if refusal.reason == COPIED:  # the original has confirmed more since
+        if refusal.reason == COPIED:  # the original has acknowledged more entries since the copy was made
             self._copied, self._copied_ms = refusal.detail, self._now_ms()
         if not self.life.forgot:
-            self._told_by = node_id
+            self._reported_by = node_id
             self._later_boot = max(refusal.number, self._later_boot or 0)
-            self._reckon()
-            self._start(self._forget)
+            self._update_vote_eligibility()
+            self._start(self._record_data_loss)
 
     def _is_known(self, node_id: str) -> bool:
         return self._members.find(node_id) is not None
@@ -225,19 +238,19 @@ class StaleMemberDetector:
     def _wait(self) -> None:
         """A peer remembers this node on other hardware: wait for acceptance, and announce that to all peers."""
         if not (self.life.hardware.waits or self.life.hardware.accepted):
-            self._say_of_hardware(waits=True)
-            self._reckon()
-            asyncio.get_running_loop().call_soon(self._transport.greet_again)
+            self._update_hardware(waits=True)
+            self._update_vote_eligibility()
+            asyncio.get_running_loop().call_soon(self._transport.resend_hello)
 
     async def _accept_own(self) -> None:
-        """An operator has accepted that this node runs on other hardware now."""
+        """Record that an operator has accepted this node on its new hardware."""
         self._accepted = self.life.hardware.digests
-        self._lives.keep(*_key(self._driver.own), self.life)
+        self._processes.keep(*_key(self._driver.own), self.life)
         await self._save(forgot=self.life.forgot)
-        self._say_of_hardware(waits=False, accepted=True)
-        self._reckon()
-        _log.warning("this board is accepted on other hardware than before")
-        self._transport.greet_again()
+        self._update_hardware(waits=False, accepted=True)
+        self._update_vote_eligibility()
+        _log.warning("this node is accepted on other hardware than before")
+        self._transport.resend_hello()
 
     async def accept(self, node_id: str) -> None:
         """Accept that a member runs on other hardware. Its former board must never run again with its data.
@@ -249,24 +262,24 @@ class StaleMemberDetector:
                 while not self._hardware_of(node_id).accepted:
                     if node_id == self._members.own_id:
                         self._start(self._accept_own)
-                    elif (seen := self._moves.find(node_id)) is not None:
-                        self._say_of_hardware(accepts=seen.hello.life.hardware.digests)
+                    elif (seen := self._hardware_changes.find(node_id)) is not None:
+                        self._update_hardware(accepts=seen.hello.life.hardware.digests)
                         self._transport.probe(seen.addresses_to_try)
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
             raise Unavailable(
-                f"{node_id} could not be told within {ACCEPT_S:.0f} s that it is accepted: check that it runs, and try "
+                f"{node_id} could not be notified within {ACCEPT_S:.0f} s that it is accepted: check that it runs, and try "
                 "again"
             ) from None
         finally:
-            self._say_of_hardware(accepts=())
+            self._update_hardware(accepts=())
 
     def _hardware_of(self, node_id: str) -> Hardware:
         """The hardware of a member that waits or was accepted. Raises InvalidRequest for any other node."""
         own = node_id == self._members.own_id
-        seen = self._moves.find(node_id) or self._members.met.get(node_id)
+        seen = self._hardware_changes.find(node_id) or self._members.met.get(node_id)
         hardware = self.life.hardware if own else Hardware() if seen is None else seen.hello.life.hardware
-        if not (hardware.accepted or (hardware.waits if own else self._moves.find(node_id))):
+        if not (hardware.accepted or (hardware.waits if own else self._hardware_changes.find(node_id))):
             raise InvalidRequest(
                 f"nothing was changed: {self._members.own_id} knows of no member {node_id!r} that waits to be "
                 "accepted. If it was started a moment ago, try again",
@@ -274,91 +287,90 @@ class StaleMemberDetector:
             )
         return hardware
 
-    async def _forget(self) -> None:
-        """Save that this node has forgotten entries, and announce it to all peers."""
+    async def _record_data_loss(self) -> None:
+        """Persist that this node has lost entries, and announce that to all peers."""
         data_dir, helper = self._node.config.data_dir, self._node.helper
         await self._save(forgot=True)
         boot = await run_job(helper, partial(next_boot, data_dir, self._later_boot or 0))
-        self._live_on(boot, (), forgot=True)  # the starts before belong to the original
+        self._record_start(boot, (), forgot=True)  # the earlier starts belong to the original
         await self._save(forgot=True)
         self._later_boot = None
-        _log.error("%s", self.trouble())
-        self._transport.greet_again()
+        _log.error("%s", self.problem())
+        self._transport.resend_hello()
 
-    async def _remember_again(self) -> None:
-        """Take part normally again, once this node is a learner and has applied all that a quorum has committed."""
+    async def _clear_data_loss(self) -> None:
+        """Take part normally again, once this node is a learner and has caught up with the commit index."""
         index = await self._driver.read_index(confirmed=True)
-        if self._driver.commit_index < index or not self._counts_anew():
+        if self._driver.commit_index < index or not self._may_rejoin():
             return
         await self._save(forgot=False)
         self.life = msgspec.structs.replace(self.life, forgot=False)
         _log.warning(
-            "this board has received the entries that it had forgotten. It votes again once the leader makes it a voter"
+            "this node has received the entries that it had lost. It votes again once the leader makes it a voter"
         )
-        self._transport.greet_again()
+        self._transport.resend_hello()
 
-    def _counts_anew(self) -> bool:
-        """Whether no quorum depends on the forgotten entries: this node is no voter, or the only one."""
+    def _may_rejoin(self) -> bool:
+        """Whether no quorum depends on the lost entries, because this node is not a voter or is the only one."""
         log, own_id = self._driver.core.log, self._members.own_id
         known = (log.configuration, log.committed_configuration)
         return self._driver.core.is_alone or all(own_id not in voters(each) for each in known)
 
-    def trouble(self) -> str:
-        """Why this board takes no requests; empty if it may."""
+    def problem(self) -> str:
+        """Why this node accepts no requests, or an empty string if it accepts them."""
         if self._copied and self._now_ms() - self._copied_ms < SILENT_MS:
             return self._copied
         if self.life.hardware.waits or not self.life.forgot:
-            return self._why_it_waits()
-        who = f", as {self._told_by} reports" if self._told_by else ""
+            return self._own_hardware_message()
+        who = f", as {self._reported_by} reports" if self._reported_by else ""
         return (
-            f"this board lacks entries that it had acknowledged{who}: an old copy of its card was put back. It does "
-            "not vote until it has received them from the leader. For that, a majority of the other boards must run"
+            f"this node lacks entries that it had acknowledged{who}: an old copy of its card was put back. It does "
+            "not vote until it has received them from the leader. For that, a majority of the other nodes must run"
         )
 
-    def _why_it_waits(self) -> str:
+    def _own_hardware_message(self) -> str:
         """Why this node waits to be accepted; empty if it does not."""
         if not self.life.hardware.waits:
             return ""
         own = self._members.find(self._members.own_id)
         now = next(iter(self._members.place.addresses), "an address that is not known yet")
-        return why_it_waits(self._members.own_id, now, () if own is None else own.addresses)
+        return hardware_change_message(self._members.own_id, now, () if own is None else own.addresses)
 
     # -- time ------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Called every second."""
+        """Record the members' processes, and start any pending work. Called every second."""
         members = self._members
         for member in members.configuration.members:
             seen = members.met.get(member.node_id)
             if seen is not None and seen.hello.incarnation == member.incarnation:
-                self._lives.remember(seen)
-        self._reckon()
+                self._processes.remember(seen)
+        self._update_vote_eligibility()
         if self._later_boot is not None:
-            self._start(self._forget)
-        elif (
-            self.life.hardware.waits and self._driver.core.is_alone
-        ):  # `cluster recover` made it the only member
+            self._start(self._record_data_loss)
+        elif self.life.hardware.waits and self._driver.core.is_alone:
+            # `shoal cluster recover` has made this node the only member.
             self._start(self._accept_own)
-        elif self.life.forgot and self._driver.leader is not None and self._counts_anew():
-            self._start(self._remember_again)
-        elif self._lives.all() != self._saved.lives:
+        elif self.life.forgot and self._driver.leader is not None and self._may_rejoin():
+            self._start(self._clear_data_loss)
+        elif self._processes.all() != self._saved.lives:
             self._start(partial(self._save, forgot=self.life.forgot))
 
-    def _reckon(self) -> None:
+    def _update_vote_eligibility(self) -> None:
         """Decide whether this node may vote now."""
         core = self._driver.core
         others = [n for n in voters(self._members.configuration) if n != self._members.own_id]
-        if not self._sure and all(map(self._members.alive, others)):
-            self._be_sure()
+        if not self._grace_over and all(map(self._members.alive, others)):
+            self._end_grace_period()
         forgot = self.life.forgot or self._later_boot is not None
-        core.abstains = not core.is_alone and (forgot or self.life.hardware.waits or not self._sure)
+        core.abstains = not core.is_alone and (forgot or self.life.hardware.waits or not self._grace_over)
 
-    def _be_sure(self) -> None:
-        """Every peer had the time to refuse this node: it may vote now."""
-        self._sure = True
-        self._reckon()
-        while self._asked:
-            self._driver.receive(*self._asked.popitem())
+    def _end_grace_period(self) -> None:
+        """Allow this node to vote, now that every peer has had time to refuse it."""
+        self._grace_over = True
+        self._update_vote_eligibility()
+        while self._deferred_votes:
+            self._driver.receive(*self._deferred_votes.popitem())
 
     def _start(self, work: Callable[[], Coroutine[None, None, None]]) -> None:
         """Start a task unless one is running. A task that could not run is started again by a later `tick`."""
@@ -369,25 +381,25 @@ class StaleMemberDetector:
         try:
             await work()
         except NoLeader:
-            pass  # the next leader is asked
+            pass  # a later tick tries again with the next leader
         except OSError as error:
-            if str(error) != self._said:
+            if str(error) != self._logged_error:
                 _log.warning(
                     "the file with the last starts of the members cannot be written, trying again: %s", error
                 )
-            self._said = str(error)
+            self._logged_error = str(error)
 
     async def close(self) -> None:
         """Cancel the running task."""
-        if self._unsure is not None:
-            self._unsure.cancel()
+        if self._grace_timer is not None:
+            self._grace_timer.cancel()
         if self._work is not None:
             self._work.cancel()
             await asyncio.wait((self._work,))
 
     async def _save(self, *, forgot: bool) -> None:
         record = StartsRecord(
-            forgot=forgot, lives=self._lives.all(), starts=self.life.starts, accepted=self._accepted
+            forgot=forgot, lives=self._processes.all(), starts=self.life.starts, accepted=self._accepted
         )
         await run_job(self._node.helper, partial(save_record, self._node.config.data_dir, record))
         self._saved = record
@@ -397,5 +409,5 @@ class StaleMemberDetector:
 
 
 def _key(node: Own | Hello) -> tuple[str, bytes]:
-    """What identifies a node and its data."""
+    """The node id and incarnation, which together identify a node and its data."""
     return node.node_id, node.incarnation

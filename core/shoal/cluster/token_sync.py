@@ -1,7 +1,7 @@
-"""Synchronises the access tokens in `tokens.json` of all boards of a cluster.
+"""Synchronises the access tokens in `tokens.json` of all nodes of a cluster.
 
-`shoal tokens` changes the file of one board, whether that board runs or not. The board proposes the change to the
-replicated log, and every board writes the result to its own file and tells the others when that is done. A witness does
+`shoal tokens` changes the file of one node, whether that node runs or not. The node proposes the change to the
+replicated log, and every node writes the result to its own file and notifies the others. A witness does
 not apply the log, so it asks the leader. Requests are checked against the file alone, which works without a leader.
 """
 
@@ -25,8 +25,8 @@ from shoal.security.tokens import Shared, Token, TokenFile
 
 POLL_S: Final = 1.0
 """Interval at which the file is checked for changes."""
-ANSWER_S: Final = 5.0
-"""Timeout for an answer of the leader."""
+RESPONSE_TIMEOUT_S: Final = 5.0
+"""The timeout for a response from the leader."""
 
 _log: Final = logging.getLogger("shoal.cluster")
 
@@ -34,7 +34,7 @@ _log: Final = logging.getLogger("shoal.cluster")
 class TokensAt(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
     """Announces that the sender's file contains the tokens as of entry `index`.
 
-    `told` is the entry up to which the leader has told the sender the tokens; None if the sender applies the log
+    `told` is the index of the last tokens that the leader sent to the sender. It is None if the sender applies the log
     itself.
     """
 
@@ -43,7 +43,7 @@ class TokensAt(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
 
 
 class TokensReport(msgspec.Struct, frozen=True, array_like=True, tag=27, gc=False):
-    """The tokens of the cluster, for a board that does not apply the log."""
+    """The tokens of the cluster, for a node that does not apply the log."""
 
     shared: SharedTokens
 
@@ -54,60 +54,55 @@ Send = Callable[[str, Any], bool]
 
 
 class TokenSync:
-    """Synchronises the tokens of this node.
-
-    `send` sends a message to a member, and returns False if that is impossible.
-    """
+    """Synchronises the tokens of this node. `send` sends a message to a member, and returns False if it cannot."""
 
     def __init__(self, node: Node, send: Send) -> None:
         self._node = node
         self._send = send
         self._file = TokenFile(node.config.data_dir)
         self._record: TokenRecord | None = None
-        self._told = SharedTokens()
+        self._from_leader = SharedTokens()
         self._others: dict[str, TokensAt] = {}
-        self._said: dict[str, TokensAt] = {}
+        self._sent: dict[str, TokensAt] = {}
         self._woken = asyncio.Event()
-        self._complaint = ""
+        self._last_error = ""
 
     # -- messages --------------------------------------------------------------------------------
 
-    def receive(self, sender: str, word: TokenMessage) -> None:
+    def receive(self, sender: str, message: TokenMessage) -> None:
         """Handle a message of another member."""
-        if isinstance(word, TokensAt):
-            self._others[sender] = word
-        elif word.shared.index > self._told.index:
-            self._told = word.shared
+        if isinstance(message, TokensAt):
+            self._others[sender] = message
+        elif message.shared.index > self._from_leader.index:
+            self._from_leader = message.shared
         self._woken.set()
 
     def lost(self, node_id: str) -> None:
-        """Its connection broke, so the last message may be lost: send it again later."""
-        self._said.pop(node_id, None)
+        """The connection to a node broke and may have lost the last message, so send that message again later."""
+        self._sent.pop(node_id, None)
 
-    # -- this board's file -----------------------------------------------------------------------
+    # -- this node's file -----------------------------------------------------------------------
 
     async def run(self) -> None:
         """Synchronise until cancelled. A lasting error is logged once."""
         while True:
             self._woken.clear()
             try:
-                await self._look()
-                self._complaint = ""
+                await self._synchronise()
+                self._last_error = ""
             except (ShoalError, TimeoutError) as error:
-                self._complain(error)
+                self._log_error(error)
             with suppress(TimeoutError):
                 async with asyncio.timeout(POLL_S):
                     await self._woken.wait()
 
-    def _complain(self, error: ShoalError | TimeoutError) -> None:
-        complaint = str(error) or "the leader does not respond"
-        if complaint != self._complaint:
-            self._complaint = complaint
-            _log.warning(
-                "the access tokens of this board are not synchronised with the cluster yet: %s", complaint
-            )
+    def _log_error(self, error: ShoalError | TimeoutError) -> None:
+        text = str(error) or "the leader does not respond"
+        if text != self._last_error:
+            self._last_error = text
+            _log.warning("the access tokens of this node are not synchronised with the cluster yet: %s", text)
 
-    async def _look(self) -> None:
+    async def _synchronise(self) -> None:
         if self._record is None:
             self._record = await asyncio.to_thread(self._load)
         level = self._node.driver.core.log.committed_configuration.feature_level
@@ -116,11 +111,10 @@ class TokenSync:
             return
         shared = await self._agreed(self._record.index)
         waits_for, found = self._behind(shared.index), None
-        if (
-            shared.index >= self._record.index
-        ):  # otherwise the log is still being replayed, or the leader has not sent the tokens yet
+        # With a lower index, the log is still being replayed or the leader has not sent the tokens yet.
+        if shared.index >= self._record.index:
             found = await self._share(lambda held, before: merge(held, before, shared, waits_for))
-        self._tell_others(self._record, shared)
+        self._announce(self._record, shared)
         if found is not None:
             await self._propose(found, shared)
 
@@ -145,21 +139,21 @@ class TokenSync:
     async def _agreed(self, index: int) -> SharedTokens:
         """The tokens of the cluster. If they are newer than entry `index`, they are the newest ones.
 
-        While a board catches up, the entries that it has applied may contain a token that was revoked later. Raises
+        While a node catches up, the entries that it has applied may contain a token that was revoked later. Raises
         NoLeader, Timeout.
         """
         if self._stateless:
-            return self._told
+            return self._from_leader
         if self._node.shared_tokens.index <= index:
             return self._node.shared_tokens
-        async with asyncio.timeout(ANSWER_S):
+        async with asyncio.timeout(RESPONSE_TIMEOUT_S):
             applied = await self._node.leadership.read_index(confirmed=True)
-            await self._node.sequencer.wait_applied(applied, round(ANSWER_S * 1_000))
+            await self._node.sequencer.wait_applied(applied, round(RESPONSE_TIMEOUT_S * 1_000))
             await self._node.hold()
         return self._node.shared_tokens
 
     async def _propose(self, found: Shared, shared: SharedTokens) -> None:
-        """Propose the changes that were made on this board. Raises ShoalError."""
+        """Propose the changes that were made on this node. Raises ShoalError."""
         made = fitting(shared.tokens, found.made)
         if made or found.revoked:
             await self._submit(ChangeTokens(made, list(found.revoked)))
@@ -168,17 +162,16 @@ class TokenSync:
 
     async def _submit(self, command: ChangeTokens) -> None:
         submit = partial(self._node.sequencer.submit, command, len(msgspec.msgpack.encode(command)))
-        if (
-            self._stateless
-        ):  # the answer would come with the applied entry; a witness gets it from the leader instead
+        if self._stateless:
+            # The result comes with the applied entry. A witness applies none, and gets the tokens from the leader.
             with suppress(Timeout):
                 await submit(timeout_ms=round(POLL_S * 1_000))
             return
-        await submit(timeout_ms=round(ANSWER_S * 1_000))
+        await submit(timeout_ms=round(RESPONSE_TIMEOUT_S * 1_000))
         await self._node.hold()
         self._woken.set()
 
-    # -- the other boards ------------------------------------------------------------------------
+    # -- the other nodes ------------------------------------------------------------------------
 
     def _others_ids(self) -> list[str]:
         own = self._node.driver.own.node_id
@@ -189,24 +182,24 @@ class TokenSync:
         """The members that have not yet announced a file as of entry `index` or later."""
         if index == 0:
             return ()
-        heard = {node_id for node_id, word in self._others.items() if word.index >= index}
-        return tuple(sorted(node_id for node_id in self._others_ids() if node_id not in heard))
+        current = {node_id for node_id, message in self._others.items() if message.index >= index}
+        return tuple(sorted(node_id for node_id in self._others_ids() if node_id not in current))
 
-    def _tell_others(self, record: TokenRecord, shared: SharedTokens) -> None:
-        """Announce the state of this board's file.
+    def _announce(self, record: TokenRecord, shared: SharedTokens) -> None:
+        """Announce the state of this node's file.
 
-        The leader also sends the tokens to boards that do not apply the log.
+        The leader also sends the tokens to nodes that do not apply the log.
         """
-        word = TokensAt(record.index, self._told.index if self._stateless else None)
+        message = TokensAt(record.index, self._from_leader.index if self._stateless else None)
         for node_id in self._others_ids():
-            if self._said.get(node_id) != word and self._send(node_id, word):
-                self._said[node_id] = word
+            if self._sent.get(node_id) != message and self._send(node_id, message):
+                self._sent[node_id] = message
             other = self._others.get(node_id)
             if self._node.leads and other and other.told is not None and other.told < shared.index:
                 self._send(node_id, TokensReport(shared))
 
 
 def _remember(held: Sequence[Token] | None, before: TokenRecord) -> Shared:
-    """Remember the tokens of this board before the cluster shares them, so that a revoked one stays revoked."""
+    """Remember the tokens of this node before the cluster shares them, so that a revoked one stays revoked."""
     seen = dict.fromkeys((*before.seen, *(token.id for token in held or ())))
     return Shared(None, msgspec.structs.replace(before, seen=tuple(seen)))

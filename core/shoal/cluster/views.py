@@ -16,21 +16,21 @@ def cluster_view(
     cluster_id: str,
     *,
     alive: Callable[[str], bool],
-    strangers: Sequence[PeerSeen],
+    non_members: Sequence[PeerSeen],
     removed: bool,
     conflict: str,
     status: str,
 ) -> dict[str, Any]:
     """The members, the quorum, and the state of this node.
 
-    `strangers` are boards that were met and are not members. Only the leader knows `match_index` and `lag` (in
+    `non_members` are the discovered nodes that are not members. Only the leader knows `match_index` and `lag` (in
     entries); they are null on other nodes. `margin` is how many more voters may fail while writes still work; it is
-    negative without a quorum. `conflict` describes other boards with the identity of this one, and `status` what is
+    negative without a quorum. `conflict` describes other nodes with the identity of this one, and `status` what is
     wrong with this node; both are empty if all is well.
     """
     members = core.configuration.members
     voters = [member for member in members if member.voter]
-    living = sum(alive(member.node_id) for member in voters)
+    reachable = sum(alive(member.node_id) for member in voters)
     size = core.configuration.quorum if voters else 0
     view = {
         key: info[key] for key in ("node_id", "role", "term", "commit_index", "applied_index", "disk_full")
@@ -39,12 +39,12 @@ def cluster_view(
         "cluster_id": cluster_id,
         "leader": core.leader,
         "members": [_member(member, core, info["node_id"], alive) for member in members],
-        "quorum": {"size": size, "alive": living, "margin": living - size},
+        "quorum": {"size": size, "alive": reachable, "margin": reachable - size},
         "last_index": core.log.last_index,
         "last_term": core.log.last_term,
         "met": [
             {"id": seen.hello.node_id, "addresses": list(seen.announced_addresses), "empty": seen.hello.empty}
-            for seen in strangers
+            for seen in non_members
         ],
         "removed": removed,
         "conflict": conflict,
@@ -69,7 +69,7 @@ def _member(member: Member, core: RaftNode, own_id: str, alive: Callable[[str], 
 
 
 def role_of(member: Member, leader: str | None) -> str:
-    """leader, follower, witness or learner."""
+    """The role of a member: leader, follower, witness or learner."""
     if member.witness:
         return "witness"
     if not member.voter:

@@ -1,7 +1,7 @@
 """Runs the Raft core: connects it to the journal, the other members and the clock.
 
-The core says what must be done in which order (`shoal.raft.messages.Ready`). The driver does it on the event loop, and
-writes the journal on another thread. A single board uses the same code, as a group of one voter that sends nothing.
+The core specifies the work and its order (`shoal.raft.messages.Ready`). The driver does it on the event loop, and
+writes the journal on another thread. A standalone node uses the same code, as a group of one voter that sends nothing.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ from shoal.raft.state import NEVER_MS, Own, RandomSource
 from shoal.store.common.ports import Proposed, Superseded
 
 TURNS_FOR_MORE = 3
-"""After a commit the driver waits so many turns of the event loop for new entries, which announce the commit too."""
+"""How many loop iterations to wait after a commit for new entries, which would carry the commit index anyway."""
 FULL_TRANSFER_INTERVAL_MS = 30_000
-"""Pause between transfers of leadership because of a full disk. Without it, boards with full disks would never stop."""
+"""The pause between leadership transfers caused by a full disk. Nodes that are all full would otherwise loop."""
 RETRY_FULL_S = 1.0
 """Pause before a write that failed on a full disk is tried again."""
 SAMPLES: Final = 64
@@ -48,11 +48,11 @@ FIRST_MS: Final = 1_000
 
 
 class RaftDriver:
-    """Proposes entries, replicates them, and passes committed ones on. See shoal.store.common.ports.Consensus.
+    """Proposes, replicates and delivers entries. It implements shoal.store.common.ports.Consensus.
 
-    `take` gets the committed entries in order, except for this node's own commands: their `done` gets a `Proposed`.
-    `changed` is called when role, leader or configuration may have changed, `failed` when the log can no longer be
-    trusted. Messages for which `accepts` returns False are dropped, as if the network had lost them.
+    `take` gets the committed entries in order, except for this node's own commands, whose `done` gets a `Proposed`.
+    `changed` is called when the role, leader or configuration may have changed, and `failed` when the log can no longer
+    be trusted. Messages for which `accepts` returns False are dropped, as if the network had lost them.
     """
 
     def __init__(
@@ -85,7 +85,7 @@ class RaftDriver:
         self._reads = ReadRequests(self._ask_read)
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ms = NEVER_MS
-        self._pump_set = False
+        self._processing_scheduled = False
         self._stopped = False
         self._announcing = False
         self._next_full_transfer_ms = -NEVER_MS
@@ -93,14 +93,14 @@ class RaftDriver:
         """While set, the work of the current core is no longer carried out."""
         self._seen: tuple[Role, str | None, int, bool] | None = None
         self._left: asyncio.Future[None] | None = None
-        self.no_room = False
-        """Whether the disk has no room for the entries that the leader sent."""
+        self.disk_full = False
+        """Whether the disk has no space for the entries that the leader sent."""
 
     # -- shoal.store.common.ports.Consensus -------------------------------------------------------------
 
     @property
     def role(self) -> str:
-        """leader, follower, candidate or pre-candidate; witness and learner where the configuration says so."""
+        """The Raft role of this node, or "witness" or "learner" if the configuration makes it one."""
         if self.core.is_witness:
             return "witness"
         member = next((m for m in self.core.configuration.members if m.node_id == self.own.node_id), None)
@@ -131,7 +131,7 @@ class RaftDriver:
     def propose(
         self, payload: bytes, done: Callable[[Proposed | BaseException], None], *, use_reserve: bool = False
     ) -> None:
-        """See shoal.store.common.ports.Consensus."""
+        """Propose one entry, and call `done` with the outcome. Journal space is reserved first if necessary."""
         if self._log.fits(len(payload)):
             self._propose(payload, done)
             return
@@ -155,12 +155,12 @@ class RaftDriver:
             self._loop.call_soon(done, Superseded(0))
             return
         self._proposals.add(index, self.core.term, done)
-        self._pump()
+        self._process_ready()
 
     # -- messages --------------------------------------------------------------------------------
 
     def receive(self, node_id: str, message: Message) -> None:
-        """Process a message of an authenticated member. The work for all messages of one loop turn is done together."""
+        """Process a message of an authenticated member. The work for all messages of one loop iteration is done together."""
         if not self.accepts(message):
             return
         try:
@@ -168,40 +168,40 @@ class RaftDriver:
         except AssertionError as error:
             self._fail(error)
             return
-        self._pump_soon()
+        self._schedule_processing()
 
     def send_bulk(self, node_id: str, value: Any) -> bool:
         """Send a large value with lower priority than the core's messages. Returns False if it was dropped."""
         return self.peers.send(node_id, value, bulk=True)
 
     def lost(self, node_id: str) -> None:
-        """Tell the core that the process of a member has ended."""
+        """Report that the process of a member has ended."""
         self.core.leader_lost(node_id, self._clock.monotonic_ms())
-        self._pump_soon()
+        self._schedule_processing()
 
     def unreachable(self, node_id: str) -> None:
-        """Tell the core that a connection to a member broke, so that the last messages may be lost."""
+        """Report that a connection to a member broke, so that the last messages may have been lost."""
         self.core.unreachable(node_id, self._clock.monotonic_ms())
-        self._pump_soon()
+        self._schedule_processing()
 
     # -- reads -----------------------------------------------------------------------------------
 
     async def read_index(self, *, confirmed: bool) -> int:
-        """The index that must be applied before a read. Reads that start in the same turn of the loop share a request.
+        """The index that must be applied before a read. Reads that start in the same loop iteration share a request.
 
-        Raises NoLeader if no leader can answer now.
+        Raises NoLeader if no leader can respond now.
         """
         index = await self._reads.add(confirmed=confirmed)
         if index < 0:
-            raise NoLeader("no leader can be reached: try again; consistency=local reads what this board has")
+            raise NoLeader("no leader can be reached: try again; consistency=local reads what this node has")
         return index
 
     def _ask_read(self, read_id: int, confirmed: bool) -> None:  # noqa: FBT001 - a callback
         if self._stopped:
-            self._reads.answer(read_id, -1)
+            self._reads.complete(read_id, -1)
             return
         self.core.read_index(read_id, self._clock.monotonic_ms(), confirmed=confirmed)
-        self._pump()
+        self._process_ready()
 
     # -- members ---------------------------------------------------------------------------------
 
@@ -213,23 +213,23 @@ class RaftDriver:
         except NotLeader as error:
             raise NoLeader(str(error), leader=error.leader) from error
         self._proposals.add(index, self.core.term, partial(resolve, future))
-        self._pump()
+        self._process_ready()
         outcome = await future
         if isinstance(outcome, BaseException):
             raise outcome
         return outcome.index
 
     def transfer(self, target: str | None) -> str:
-        """Begin to hand leadership over, and return the node id of the new leader. Raises NoLeader, ChangeRefused."""
+        """Start a leadership transfer, and return the node id of the target. Raises NoLeader, ChangeRefused."""
         try:
             chosen = self.core.transfer(target, self._clock.monotonic_ms())
         except NotLeader as error:
             raise NoLeader(str(error), leader=error.leader) from error
-        self._pump()
+        self._process_ready()
         return chosen
 
     def transfer_if_full(self) -> bool:
-        """Hand leadership over because the disk is full, unless that was done lately. Returns whether it was begun."""
+        """Transfer leadership because the disk is full, unless that was done recently. Returns whether it started."""
         now_ms = self._clock.monotonic_ms()
         if now_ms < self._next_full_transfer_ms:
             return False
@@ -255,7 +255,7 @@ class RaftDriver:
 
     def start(self) -> None:
         """Carry out the first work, and start the timer."""
-        self._pump()
+        self._process_ready()
 
     async def begin_group(self, members: Sequence[Member], random: RandomSource) -> None:
         """Write the first configuration, unless the log has entries by now. Raises OSError, DiskFull."""
@@ -270,10 +270,10 @@ class RaftDriver:
             entry = Entry(index, term, int(kind), data)
             start = LogStart(1, 0, self._log.terms, 1, [entry], self._log.configurations, 0)
             self.core = RaftNode(self.own, start, self._log.hard_state, random=random, now_ms=now_ms)
-            self._pump()
+            self._process_ready()
 
     async def become_sole_voter(self, random: RandomSource) -> None:
-        """Continue as the only voter with the entries of this log, after a quorum was lost for ever.
+        """Continue as the only voter with the entries of this log, after a quorum was lost permanently.
 
         Committed entries that this log lacks are lost, so a new history begins. Raises OSError, DiskFull.
         """
@@ -291,32 +291,32 @@ class RaftDriver:
         now_ms = self._clock.monotonic_ms()
         self.core = RaftNode(self.own, outcome, self._log.hard_state, random=random, now_ms=now_ms)
         self._reads.fail_all()
-        self._pump()
+        self._process_ready()
 
     def _write_sole_voter(self, term: int, handed: int, random_bytes: bytes) -> LogStart:
-        """Runs on the journal's thread, after everything that the core had written."""
+        """Runs on the journal's thread, after all writes that the old core had requested."""
         write_sole_voter(self._log, self.own, term, random_bytes)
         return read_start(self._log, handed)
 
     def stop(self) -> None:
-        """Stop all work. Pending reads fail; pending proposals are not answered."""
+        """Stop all work. Pending reads fail, and pending proposals get no result."""
         self._stopped = True
         if self._timer is not None:
             self._timer.cancel()
         self._reads.fail_all()
 
-    def _pump_soon(self) -> None:
-        if not self._pump_set:
-            self._pump_set = True
-            self._loop.call_soon(self._pump)
+    def _schedule_processing(self) -> None:
+        if not self._processing_scheduled:
+            self._processing_scheduled = True
+            self._loop.call_soon(self._process_ready)
 
-    def _pump(self) -> None:
-        self._pump_set = False
+    def _process_ready(self) -> None:
+        self._processing_scheduled = False
         if self._stopped or self._is_replacing_core:
             return
         while (ready := self.core.ready()) is not None:
             self._carry_out(ready)
-        self._keep_time()
+        self._set_timer()
         core = self.core
         if not self._announcing and core.has_commit_to_announce:
             self._announcing = True
@@ -329,13 +329,13 @@ class RaftDriver:
             self.changed()
 
     def _announce_commit(self, turns: int) -> None:
-        if turns:  # callers are answered meanwhile, and their next entries announce the commit too
+        if turns:  # callers get their results meanwhile, and their next entries carry the commit index
             self._loop.call_soon(self._announce_commit, turns - 1)
             return
         self._announcing = False
         if not self._stopped:
             self.core.announce_commit(self._clock.monotonic_ms())
-            self._pump()
+            self._process_ready()
 
     def _carry_out(self, ready: Ready) -> None:
         send = self.peers.send
@@ -348,7 +348,7 @@ class RaftDriver:
         if ready.committed:
             self._proposals.dispatch(ready.committed, self.take)
         for state in ready.reads:
-            self._reads.answer(state.read_id, state.index)
+            self._reads.complete(state.read_id, state.index)
         for node_id, index in ready.fetch:
             self._worker.submit(partial(self._reader.read, index), partial(self._fetched, node_id))
         if ready.behind is not None:
@@ -359,18 +359,17 @@ class RaftDriver:
     def _persisted(self, core: RaftNode, ready: Ready, outcome: object) -> None:
         if self._stopped or self._is_replacing_core or core is not self.core:
             return
-        if isinstance(
-            outcome, DiskFull
-        ):  # nothing was written: the other members continue, and this one tries again
-            if not self.no_room:
-                self.no_room = True
+        if isinstance(outcome, DiskFull):
+            # Nothing was written. The other members continue, and this node tries again.
+            if not self.disk_full:
+                self.disk_full = True
                 self.changed()
             self._loop.call_later(RETRY_FULL_S, self._persist_again, core, ready)
             return
         if not isinstance(outcome, int):
             self._fail(outcome if isinstance(outcome, BaseException) else RuntimeError(repr(outcome)))
             return
-        self.no_room = False
+        self.disk_full = False
         self.response_time.synced(outcome / 1e6)
         if ready.entries and telemetry.enabled(telemetry.JOURNAL_SYNCED):
             size = sum(len(entry.data) for entry in ready.entries)
@@ -378,7 +377,7 @@ class RaftDriver:
         for node_id, message in ready.after:
             self.peers.send(node_id, message)
         core.advance(ready, self._clock.monotonic_ms())
-        self._pump()
+        self._process_ready()
 
     def _persist_again(self, core: RaftNode, ready: Ready) -> None:
         if self._is_replacing_core:  # old entries must not be written after the new configuration
@@ -389,13 +388,13 @@ class RaftDriver:
     def _fetched(self, node_id: str, outcome: object) -> None:
         if isinstance(outcome, list):
             self.core.fetched(node_id, outcome, self._clock.monotonic_ms())
-            self._pump()
+            self._process_ready()
         else:
             self._fail(outcome if isinstance(outcome, BaseException) else RuntimeError(repr(outcome)))
 
     # -- time ------------------------------------------------------------------------------------
 
-    def _keep_time(self) -> None:
+    def _set_timer(self) -> None:
         due_ms = self.core.deadline_ms()
         if due_ms >= self._timer_ms:
             return  # the timer that is set checks the deadline again when it fires
@@ -405,18 +404,17 @@ class RaftDriver:
         self._timer_ms = due_ms
         if due_ms < NEVER_MS:
             delay_ms = max(0, due_ms - self._clock.monotonic_ms())
-            self._timer = self._loop.call_later(delay_ms / 1_000, self._on_time)
+            self._timer = self._loop.call_later(delay_ms / 1_000, self._on_timer)
 
-    def _on_time(self) -> None:
+    def _on_timer(self) -> None:
         self._timer, self._timer_ms = None, NEVER_MS
         now_ms = self._clock.monotonic_ms()
         self._reader.release_if_idle()
-        self.core.set_preferred_timeout(
-            self.response_time.election_timeout_ms
-        )  # a follower's deadline moves on and never comes
+        # Update the timeout here, because heartbeats keep postponing a follower's deadline.
+        self.core.set_preferred_timeout(self.response_time.election_timeout_ms)
         if self.core.deadline_ms() <= now_ms:
             self.core.handle_deadline(now_ms)
-        self._pump()
+        self._process_ready()
 
     def _fail(self, error: BaseException) -> None:
         self.stop()
@@ -424,7 +422,7 @@ class RaftDriver:
 
 
 class ResponseTime:
-    """The current round-trip time and the latest sync times, in milliseconds. The core limits the resulting timeout."""
+    """Derives the election timeout that this member needs from its sync and round-trip times, in milliseconds."""
 
     def __init__(self) -> None:
         self._syncs: deque[float] = deque(maxlen=SAMPLES)
@@ -437,7 +435,7 @@ class ResponseTime:
 
     @property
     def election_timeout_ms(self) -> int:
-        """Ten times the second slowest sync (so that a single stall does not count) or the round trip, if longer."""
+        """Ten times the round trip or the second slowest sync, whichever is longer. A single stall does not count."""
         if not self._syncs:
             return FIRST_MS
         return round(FACTOR * max(_usual_worst(self._syncs), self.trip_ms))

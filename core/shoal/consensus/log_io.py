@@ -24,8 +24,8 @@ IDLE_TICKS_MAX: Final = 16
 def read_start(log: Log, applied: int | None) -> LogStart:
     """The core's initial state, for a log whose entries up to `applied` are in the databases. Blocks.
 
-    `applied` is None on a node without databases. Such a node applies nothing, so no entries are loaded: the leader
-    tells which are committed, and what another member lacks is fetched from the journal.
+    `applied` is None on a node without databases. Such a node applies nothing, so no entries are loaded. The leader
+    reports which entries are committed, and those that another member lacks are fetched from the journal.
     """
     first = log.first_index
     entries = [] if applied is None else [_entry(record) for record in log.read(applied)]
@@ -48,7 +48,7 @@ def write_first_configuration(log: Log, members: Sequence[Member]) -> None:
 
 
 def require_only_member(own_id: str, configuration: Configuration, data_dir: Path) -> None:
-    """Raises ConfigError if there are other members: as a single board, this one could not reach a quorum."""
+    """Raises ConfigError if there are other members, because a standalone node could not reach a quorum."""
     members = [member.node_id for member in configuration.members]
     if members != [own_id]:
         raise ConfigError(
@@ -67,10 +67,10 @@ def begin_log(log: Log, members: Sequence[Member]) -> bool:
 
 
 def write_sole_voter(log: Log, own: Own, term: int, random_bytes: bytes) -> None:
-    """Begin a term above `term` in which `own` is the only voter; entries stay. Blocks. Raises OSError, DiskFull.
+    """Make `own` the only voter in a term above `term`, after a quorum was lost or a backup was restored.
 
-    It also begins a new history, marked by `random_bytes`: events that only other members had are lost, and their
-    positions will be used again.
+    Existing entries are kept. A new history begins, marked by `random_bytes`, because events that only other members
+    had are lost and their positions will be used again. Blocks. Raises OSError, DiskFull.
     """
     state = HardState(max(term, log.hard_state.term) + 1)
     before = log.configurations[-1][1] if log.configurations else Configuration()
@@ -91,7 +91,7 @@ def write_sole_voter(log: Log, own: Own, term: int, random_bytes: bytes) -> None
 
 
 class LogWriter:
-    """Its methods run on the journal's thread. `give_reserve` frees the space that is kept for a full disk."""
+    """Writes entries, term and vote on the journal's thread. `give_reserve` frees the space kept for a full disk."""
 
     def __init__(self, log: Log, give_reserve: Callable[[], None]) -> None:
         self._log = log
@@ -110,7 +110,7 @@ class LogWriter:
     def persist(self, ready: Ready) -> int:
         """Write durably, and return the duration of the sync in nanoseconds. Raises DiskFull, OSError.
 
-        Only writes without events may use the reserve: Raft cannot do without them.
+        Only writes without events may use the reserve: Raft needs them to make progress.
         """
         records: list[tuple[Kind, int, int, bytes]] = []
         state = ready.hard_state
@@ -128,12 +128,12 @@ class LogWriter:
 
 
 class LogReader:
-    """Remembers where the last read ended. `read` runs on the journal's thread, `release_if_idle` on the loop.
+    """Reads entries for members that lag too far for the in-memory cache, one message at a time.
 
-    A member that lacks many entries is sent one part after the other. Scanning the segment from its beginning for each
-    part would delay the thread's syncs, so a read continues where the last one ended. It may then return entries that
-    were replaced in the log meanwhile. The core compares terms before it sends anything, and asks for the same part
-    again, which makes the reader start anew.
+    `read` runs on the journal's thread, and `release_if_idle` on the event loop. Scanning the segment from its
+    beginning for each message would delay the thread's syncs, so a read continues where the last one ended. It may then
+    return entries that have since been replaced in the log. The core compares terms before it sends anything and
+    requests the same range again, which restarts the reader.
     """
 
     def __init__(self, log: Log) -> None:
@@ -144,7 +144,7 @@ class LogReader:
         self._idle_ticks = 0
 
     def read(self, index: int) -> list[Entry]:
-        """At least one entry from `index` on; none if the journal no longer has them."""
+        """At least one entry from `index` on, or an empty list if the journal no longer has that entry."""
         self._idle_ticks = 0
         try:
             return self._read(index)

@@ -52,7 +52,7 @@ class MembershipChanges:
                 await self._commit(after)
 
     async def make_first(self, due: Callable[[], Iterable[Configuration]]) -> None:
-        """Commit the first configuration that `due` yields. Does nothing while another change is under way.
+        """Commit the first configuration that `due` yields. Does nothing while another change is in progress.
 
         A failure is only logged, since the caller tries again.
         """
@@ -74,7 +74,7 @@ class MembershipChanges:
         except ChangeRefused as error:
             raise Unavailable(str(error)) from error
         except Superseded:
-            raise NoLeader("leadership changed meanwhile, nothing was done: try again") from None
+            raise NoLeader("leadership has changed, and nothing was done: try again") from None
         except TimeoutError:
             raise Timeout(
                 "no quorum has confirmed the change in time: `shoal cluster status` shows whether it was made",

@@ -49,7 +49,10 @@ class Proposals:
 
 
 class ReadRequests:
-    """The reads that wait for an index. `ask` is called with the id of each request, and its `confirmed`."""
+    """Batches the reads of one loop iteration into one read index request.
+
+    `ask` is called with the id of each request, and with whether a quorum must confirm it.
+    """
 
     def __init__(self, ask: Callable[[int, bool], None]) -> None:
         self._ask = ask
@@ -59,7 +62,7 @@ class ReadRequests:
         self._last_id = 0
 
     def add(self, *, confirmed: bool) -> asyncio.Future[int]:
-        """Add a read to the next request. The future gets the index, or -1 if no leader can answer."""
+        """Add a read to the next request. The future gets the index, or -1 if no leader can respond."""
         future: asyncio.Future[int] = self._loop.create_future()
         gathering = self._gathering.setdefault(confirmed, [])
         if not gathering:
@@ -72,12 +75,12 @@ class ReadRequests:
         self._asked[self._last_id] = self._gathering.pop(confirmed)
         self._ask(self._last_id, confirmed)
 
-    def answer(self, read_id: int, index: int) -> None:
+    def complete(self, read_id: int, index: int) -> None:
         """Give the index to all reads of a request."""
         for future in self._asked.pop(read_id):
             resolve(future, index)
 
     def fail_all(self) -> None:
-        """Answer all requests that were sent with -1."""
+        """Complete all requests in flight with -1."""
         for read_id in list(self._asked):
-            self.answer(read_id, -1)
+            self.complete(read_id, -1)

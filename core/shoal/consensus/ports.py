@@ -24,7 +24,7 @@ class LoggedEntry(Protocol):
 
 
 class Log(Protocol):
-    """The journal. Methods that read or write run on its thread; the attributes are as of the last such call."""
+    """The journal. Methods that read or write run on its thread. The attributes reflect the last such call."""
 
     first_index: int
     previous_term: int
@@ -38,10 +38,10 @@ class Log(Protocol):
         """Append (kind, index, term, payload) records durably in one batch. Returns the sync's duration in ns."""
 
     def fits(self, payload_bytes: int, records: int = 1) -> bool:
-        """Whether so many bytes and records fit into the current segment."""
+        """Whether this many bytes and records fit into the current segment."""
 
     def reserve_space(self, payload_bytes: int, *, use_reserve: bool = False) -> None:
-        """Begin the next segment if the current one has no room for the payload. Raises DiskFull."""
+        """Begin the next segment if the current one has no space for the payload. Raises DiskFull."""
 
     def read(self, after: int) -> Iterable[LoggedEntry]:
         """The entries after an index."""
@@ -62,7 +62,7 @@ class Peers(Protocol):
 
 
 class NoPeers:
-    """The peers of a single board."""
+    """The peers of a standalone node."""
 
     def send(self, node_id: str, value: Any, *, bulk: bool = False) -> bool:  # noqa: ARG002 - a port
         """Drop the value."""

@@ -25,7 +25,7 @@ from shoal.storage.transfer.chunk_format import Manifest, encode_cursor
 
 PART_BYTES: Final = 256 * 1024
 IN_MEMORY_BYTES: Final = 1024 * 1024
-"""Up to this size, the part that is not events is kept in memory instead of a temporary file."""
+"""Up to this size, the data other than events is kept in memory instead of a temporary file."""
 
 
 class Backups:
@@ -43,7 +43,7 @@ class Backups:
         self._node.journal_only.require_stores()
         before = None if since is None else decode_since(since)
         if self._busy:
-            raise TooBusy("another backup of this board is being made: try again when it is done")
+            raise TooBusy("another backup of this node is being made: try again when it is done")
         self._busy = True
         worker, opened = self._node.means.workers("backup", 1), ExitStack()
         try:
@@ -69,8 +69,8 @@ class Backups:
         opened.callback(exporter.close)
         head = self._head(before)
         cursor = None if before is None else encode_cursor(before.stores)
-        # After a commit, because events committed by now need not be read in one transaction. On the writer's thread,
-        # because no store can be dropped there meanwhile.
+        # Begin after a commit, because committed events need not be read in one transaction. Run on the writer's
+        # thread, so that no store can be dropped meanwhile.
         await _uninterrupted(node.hold(partial(exporter.begin, cursor)))
         if before is not None:
             _require_continued(exporter.manifest, before)
@@ -85,7 +85,10 @@ class Backups:
         yield writer.foot(Foot(exporter.index, exporter.cursor))
 
     async def _paced(self, parts: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
-        """The same parts, with pauses while entries are being appended, which leave half of the time to these."""
+        """Yield the parts.
+
+        While entries are being appended, pause between parts to leave half of the time to appends.
+        """
         loop, counters = asyncio.get_running_loop(), self._node.sequencer.decider.counters
         began, entries = loop.time(), counters.entries
         async for part in parts:
@@ -95,7 +98,7 @@ class Backups:
             began, entries = loop.time(), counters.entries
 
     def _head(self, before: Since | None) -> BackupHead:
-        """The file's head. Raises InvalidRequest if the backup to be continued is of another history."""
+        """The file's header. Raises InvalidRequest if the previous backup belongs to another history."""
         node = self._node
         history = history_id(node.driver.core.configuration, node.info()["cluster_id"], 0)
         made_us = node.means.clock.epoch_ms() * 1_000
@@ -103,7 +106,7 @@ class Backups:
             return BackupHead(shoal.__version__, made_us, history)
         if before.history != history:
             raise InvalidRequest(
-                f"{before.base_name} is a backup of another board or cluster, or this one was restored or recovered "
+                f"{before.base_name} is a backup of another node or cluster, or this one was restored or recovered "
                 "since: make a whole backup, without --since",
                 pointer="since",
             )
@@ -117,7 +120,7 @@ class Backups:
 
 
 async def _uninterrupted(work: Coroutine[Any, Any, None]) -> None:
-    """Await work that must be completed: a cancelled caller gets its CancelledError when it is done."""
+    """Await work that must not be interrupted. If the caller is cancelled, CancelledError is raised afterwards."""
     task = asyncio.ensure_future(work)
     try:
         await asyncio.shield(task)
@@ -130,7 +133,7 @@ def _require_continued(manifest: Manifest, before: Since) -> None:
     """Raises Unavailable or InvalidRequest if the databases lack anything that the previous backup has."""
     if manifest.index < before.index:
         raise Unavailable(
-            f"this board does not have everything yet that is in {before.base_name}: ask another one, or try again "
+            f"this node does not yet have everything that is in {before.base_name}: use another one, or try again "
             "later"
         )
     had = {store.key: store.after for store in before.stores}
@@ -167,9 +170,9 @@ def _framed(writer: BackupWriter, chunks: Iterator[bytes]) -> Iterator[bytes]:
 def _spooled(
     parts: Iterator[bytes], directory: str, has_space: Callable[[], bool]
 ) -> Generator[bytes, None, None]:
-    """Read all parts into a temporary file, then yield them. Parts for which the disk has no room are yielded directly.
+    """Read all parts into a temporary file, then yield them. Parts that do not fit on the disk are yielded directly.
 
-    That is harmless: a board whose disk is full takes no appends, so its write-ahead logs do not grow meanwhile.
+    That is harmless: a node with a full disk accepts no appends, so its write-ahead logs do not grow meanwhile.
     """
     left: Iterator[bytes] = iter(())
     with SpooledTemporaryFile(IN_MEMORY_BYTES, dir=directory) as file:

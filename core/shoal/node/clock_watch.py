@@ -1,8 +1,7 @@
-"""Watches the machine's clock for removal by age, and keeps the result across restarts.
+"""Tracks how long the machine's clock has been steady, which removal by age depends on.
 
-See shoal.model.time.steady_time.
-
-The file describes the clock of this board, so it is neither replicated nor part of a backup.
+The rules are in shoal.model.time.steady_time. The result is kept across restarts in a file. It describes the local
+clock, so it is neither replicated nor part of a backup.
 """
 
 from __future__ import annotations
@@ -21,13 +20,13 @@ from shoal.system.durable import write_durably
 
 CLOCK_FILE: Final = "steady-clock.json"
 FIRST_SAVE_MS: Final = 60_000
-"""The interval between saves doubles from this to an hour, so that a board that soon loses power makes progress too."""
+"""The first interval between saves. It doubles up to an hour, so that progress is saved even on short runs."""
 
 _log: Final = logging.getLogger("shoal.clock")
 
 
 class ClockWatch:
-    """The state of the clock of one node. `helper` reads and writes the file."""
+    """Tracks the state of one node's clock. The `helper` thread reads and writes the file."""
 
     def __init__(self, clock: Clock, data_dir: Path, helper: Worker) -> None:
         self._clock = clock
@@ -40,7 +39,7 @@ class ClockWatch:
         self._closed = False
 
     async def load(self) -> None:
-        """Continue with what the previous process saved."""
+        """Load the state that the previous process saved."""
         self._saved = await run_job(self._helper, partial(_read, self._path))
         self._steady = SteadyTime(self._saved)
         self.state()

@@ -18,7 +18,7 @@ from shoal.raft.membership import with_level
 class FeatureLevel:
     """Reads and raises the feature level.
 
-    `raise_files` durably marks this board's files with a level, so that releases which do not support it refuse them.
+    `raise_files` durably marks this node's files with a level, so that releases which do not support it refuse them.
     """
 
     def __init__(
@@ -33,15 +33,15 @@ class FeatureLevel:
         self._raise_files = raise_files
         self._entropy = entropy
         self.others: Callable[[], Mapping[str, int]] = dict
-        """Returns the highest level that each other member supports; 0 if the member has not been heard from."""
+        """Returns the highest level that each other member supports; 0 if the member has not connected."""
 
     def status(self) -> LevelStatus:
         """The confirmed level, the latest one, and what prevents its confirmation."""
         confirmed = self._configuration().feature_level
         waits_for = [
-            f"{node_id} was not heard since this board started"
+            f"{node_id} has not connected since this node started"
             if level == 0
-            else f"{node_id} runs a release that understands levels up to {level}"
+            else f"{node_id} runs a release that supports levels up to {level}"
             for node_id, level in sorted(self.others().items())
             if level < LATEST_LEVEL
         ]
@@ -61,7 +61,7 @@ class FeatureLevel:
             return
         if status.waits_for:
             raise Unavailable(
-                f"feature level {status.latest} is not confirmed: {'; '.join(status.waits_for)}. Update every board, "
+                f"feature level {status.latest} is not confirmed: {'; '.join(status.waits_for)}. Update every node, "
                 "start those that are down or remove them (shoal cluster remove), and try again"
             )
         await self._raise_files(status.latest)
@@ -70,7 +70,7 @@ class FeatureLevel:
     async def begin(self) -> None:
         """Give a group that never had a store its own history, and the latest level that all members support.
 
-        A member that has not been heard from counts as one of this release: there is no data yet that it could misread.
+        A member that has not connected is assumed to run this release, since there is no data yet to misread.
         Raises NoLeader, Unavailable, Timeout.
         """
         understood = min([LATEST_LEVEL, *filter(None, self.others().values())])

@@ -1,4 +1,4 @@
-"""A node with a journal and no databases: a witness, or a board whose databases are being copied from the leader.
+"""A node with a journal and no databases: a witness, or a node whose databases are being copied from the leader.
 
 A witness keeps every entry that a full member may lack, and nothing else. It applies no entries, and drops a segment of
 its journal when every full member holds the entries. When the journal reaches `storage.witness_bytes`, the witness
@@ -20,7 +20,7 @@ from shoal.storage.journal.journal import Journal
 from shoal.store.pipeline.sequencer import Sequencer
 
 SEGMENTS_MIN = 2
-"""One is being written, so that the other can be dropped."""
+"""The minimum number of segments: one is being written, so that the other can be dropped."""
 
 _log = logging.getLogger("shoal.cluster")
 
@@ -52,27 +52,27 @@ class JournalOnly:
         """A message for the operator about a problem and what to do about it; empty if there is none."""
         if self._driver.core.rebuilding:
             return (
-                "this board's databases were damaged or differed from the leader's and were set aside; they are being "
+                "this node's databases were damaged or differed from the leader's and were set aside; they are being "
                 "copied from the leader, which takes a while"
             )
         if not self.full:
             return ""
         return (
-            f"this witness holds {self._segments_max * self._segment_bytes:,} bytes of journal that a board still "
-            "lacks, and acknowledges no more: start the board that is down, or remove it (shoal cluster remove), or "
+            f"this witness holds {self._segments_max * self._segment_bytes:,} bytes of journal that a node still "
+            "lacks, and acknowledges no more: start the node that is down, or remove it (shoal cluster remove), or "
             "raise storage.witness_bytes here"
         )
 
     def require_stores(self) -> None:
-        """Raises Unavailable if this node has no databases; the message names boards that have."""
+        """Raises Unavailable if this node has no databases. The message names nodes that do."""
         core = self._driver.core
         if not core.stateless:
             return
         others = [
             m for m in core.configuration.members if not m.witness and m.node_id != self._driver.own.node_id
         ]
-        ask = ", ".join(f"{m.node_id} ({m.url})" if m.url else m.node_id for m in others) or "another board"
-        what = "this board is a witness: it keeps the journal for the others, and no stores"
+        ask = ", ".join(f"{m.node_id} ({m.url})" if m.url else m.node_id for m in others) or "another node"
+        what = "this node is a witness: it keeps the journal for the others, and no stores"
         raise Unavailable(f"{what if core.is_witness else self.status}. Ask {ask}")
 
     @property
@@ -90,9 +90,9 @@ class JournalOnly:
             self._sequencer.take(entries)
 
     def _accepts(self, message: Message) -> bool:
-        """Whether there is room for a leader's message: in memory, and on a witness in the journal.
+        """Whether there is space for a leader's message in memory and, on a witness, in the journal.
 
-        The message is dropped here and not when it is written: a write that waits for room would delay later votes.
+        The message is dropped here and not when it is written: a write that waits for space would delay later votes.
         """
         if not isinstance(message, Append):
             return True
@@ -105,7 +105,9 @@ class JournalOnly:
         if full != self.full:
             self.full = full
             _log.log(
-                logging.ERROR if full else logging.INFO, "%s", self.status or "the witness has room again"
+                logging.ERROR if full else logging.INFO,
+                "%s",
+                self.status or "the witness has free space again",
             )
         # A new leader's own entries are small, and it cannot serve until they are committed.
         return not (full and any(entry.kind == NORMAL for entry in message.entries))

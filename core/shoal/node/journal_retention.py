@@ -12,7 +12,7 @@ from shoal.storage.engine.writer import Writer
 from shoal.storage.journal.journal import Journal
 
 SEGMENTS_KEPT = 8
-"""The most that are kept for members that lag. A member that lacks more gets a copy of the databases."""
+"""The most segments that are kept for lagging members. A member that lacks more gets a copy of the databases."""
 
 
 class JournalRetention:

@@ -14,17 +14,17 @@ from shoal.errors import NoLeader, ShoalError
 from shoal.node.stores import Stores
 from shoal.store.pipeline.sequencer import Sequencer
 
-AGAIN_S: Final = 1.0
+RETRY_S: Final = 1.0
 """Pause before another attempt to create the configured stores."""
 PATIENCE_MS: Final = 2_000
-"""How long requests wait for a leader. An election takes less; without one after that, there may be none for long."""
+"""How long requests wait for a leader. An election takes less time, so a longer wait is unlikely to help."""
 
 
 _log = logging.getLogger("shoal.node")
 
 
 class RaftLeadership:
-    """See shoal.store.pipeline.context.Leadership.
+    """Implements shoal.store.pipeline.context.Leadership with Raft.
 
     A new leader serves once it has applied everything committed before its term.
 
@@ -56,52 +56,52 @@ class RaftLeadership:
         """Done when the configured stores exist."""
         self.on_change: list[Callable[[], None]] = []
         self.why_leaderless: Callable[[], ShoalError] = _no_quorum
-        """Returns the error that tells a caller why there is no leader."""
+        """Returns the error that explains why there is no leader."""
 
     def begin(self, stores: Stores) -> None:
-        """Connect the stores: they hear of changes, and the missing ones are created when this node leads."""
+        """Attach the stores. They are notified of changes, and missing ones are created when this node leads."""
         self._stores = stores
 
     @property
     def term(self) -> int:
-        """See shoal.store.pipeline.context.Leadership."""
+        """The current term."""
         return self._driver.core.term
 
     @property
     def feature_level(self) -> int:
-        """See shoal.store.pipeline.context.Leadership."""
+        """The feature level in force."""
         return self._driver.core.configuration.feature_level
 
     @property
     def has_others(self) -> bool:
-        """See shoal.store.pipeline.context.Leadership."""
+        """Whether there are other voters."""
         return not self._driver.core.is_alone
 
     @property
     def serves(self) -> bool:
-        """See shoal.store.pipeline.context.Leadership."""
+        """Whether this node is the leader and has applied an entry of its own term."""
         return self._driver.core.serves and self._sequencer.decider.applied_term == self._driver.core.term
 
     @property
     def has_decided_all(self) -> bool:
-        """See shoal.store.pipeline.context.Leadership.
+        """Whether this node serves as the leader and has applied every committed entry.
 
-        A quorum may commit entries before the own disk has written them, and they are applied only after that.
+        A quorum may commit entries before the local disk has written them, and they are applied only after that write.
         """
         return self.serves and self._driver.core.log.commit <= self._sequencer.decider.applied_index
 
     @property
     def leader(self) -> str | None:
-        """See shoal.store.pipeline.context.Leadership."""
+        """The id of the leader, if one is known."""
         return self._driver.core.leader
 
     def require_leader(self) -> None:
-        """See shoal.store.pipeline.context.Leadership."""
+        """Raises an error with the reason if no leader has been known for longer than `PATIENCE_MS`."""
         if self._driver.core.leader is None and self._now_ms() - self._leaderless_ms > PATIENCE_MS:
             raise self.why_leaderless()
 
     async def read_index(self, *, confirmed: bool) -> int:
-        """See shoal.store.pipeline.context.Leadership."""
+        """The index that must be applied before a read. Raises NoLeader."""
         return await self._driver.read_index(confirmed=confirmed)
 
     def changed(self) -> None:
@@ -134,7 +134,7 @@ class RaftLeadership:
     async def _make_wanted(self, stores: Stores) -> None:
         """Create the configured stores that are missing. The limit on the number of stores does not apply to them.
 
-        After a failure it tries again for as long as this node leads. A single board that is starting fails instead.
+        After a failure it tries again for as long as this node leads. A standalone node that is starting fails instead.
         """
         while self.serves:
             try:
@@ -147,12 +147,12 @@ class RaftLeadership:
                 if self._driver.core.is_alone and not self.made.done():
                     fail(self.made, error)
                     return
-                _log.warning("not all stores of the configuration could be made, trying again: %s", error)
-                await asyncio.sleep(AGAIN_S)
+                _log.warning("not all configured stores could be created, trying again: %s", error)
+                await asyncio.sleep(RETRY_S)
             else:
                 resolve(self.made, None)
                 return
 
 
 def _no_quorum() -> ShoalError:
-    return NoLeader("nobody leads: too few boards of the cluster can reach each other")
+    return NoLeader("there is no leader: too few nodes of the cluster can reach each other")

@@ -69,7 +69,10 @@ _log = logging.getLogger("shoal.node")
 
 
 class Node:
-    """A running node. `failed` gets an exception when the storage can no longer be trusted; then end the process."""
+    """A running node.
+
+    `failed` gets an exception when the storage can no longer be trusted, and the process must end.
+    """
 
     def __init__(self, config: Config, means: Dependencies) -> None:
         self.config = config
@@ -96,9 +99,9 @@ class Node:
     async def open(
         cls, config: Config, *, means: Dependencies | None = None, clock: Clock | None = None
     ) -> Node:
-        """Lock and recover the data directory, and make the configured stores.
+        """Lock and recover the data directory, and create the configured stores.
 
-        Raises DataDirLocked, JournalCorrupt, DatabaseCorrupt, StorageError, each saying what to do.
+        Raises DataDirLocked, JournalCorrupt, DatabaseCorrupt or StorageError, with a message that says what to do.
         """
         require_safe_sqlite()
         node = cls(config, means or Dependencies(clock=clock))
@@ -174,7 +177,7 @@ class Node:
             self._threads.writer,
             commit_interval_ms=storage.commit_interval_ms,
             committed=self._on_committed,
-            resumed=lambda: self.sequencer.resume(),  # noqa: PLW0108 - it is made below
+            resumed=lambda: self.sequencer.resume(),  # noqa: PLW0108 - the sequencer is created below
             failed=self.fail,
             full=self._room.none,
             release_reserve=self._reserve.release,
@@ -260,7 +263,10 @@ class Node:
         self.leadership.on_change.append(self._transfer_if_full)
 
     async def _begin_group(self) -> None:
-        """See RaftLeadership. A group whose stores were all dropped keeps its level, so that it can be downgraded."""
+        """Set the level and history of a new group. A group whose stores were all dropped keeps its level.
+
+        This allows such a group to be downgraded.
+        """
         if self._engine.is_new:
             await self.feature_level.begin()
 
@@ -268,26 +274,26 @@ class Node:
 
     @property
     def stores(self) -> Mapping[str, LocalStore]:
-        """The stores by name; none where there are no databases."""
+        """The stores by name. Empty on a node without databases."""
         return {} if self.driver.core.stateless else self._stores.by_name
 
     def store(self, name: str) -> LocalStore:
-        """A store. Raises NotFound, Unavailable where there are no databases."""
+        """The store with this name. Raises NotFound, or Unavailable on a node without databases."""
         self.journal_only.require_stores()
         return self._stores.store(name)
 
     async def await_store(self, name: str) -> None:
-        """See Stores.await_store. Raises Unavailable where there are no databases."""
+        """Wait for a store that may have just been created. Raises Unavailable on a node without databases."""
         self.journal_only.require_stores()
         await self._stores.await_store(name)
 
     async def create_store(self, name: str) -> LocalStore:
-        """Create a store; fine when it is there. Raises as Stores.create, and as `store`."""
+        """Create a store unless it exists. Raises the same errors as `Stores.create` and `store`."""
         self.journal_only.require_stores()
         return await self._stores.create(name)
 
     async def drop_store(self, name: str) -> None:
-        """Drop a store and its events for ever; fine when another call does so meanwhile. Raises as `store`."""
+        """Drop a store and its events permanently. Concurrent calls are safe. Raises the same errors as `store`."""
         self.journal_only.require_stores()
         await self._stores.drop(name)
 
@@ -321,7 +327,7 @@ class Node:
 
     @property
     def shared_tokens(self) -> SharedTokens:
-        """See Engine.shared_tokens; nothing where there are no databases."""
+        """The access tokens that the cluster shares. Empty on a node without databases."""
         return self._engine.shared_tokens
 
     # -- copies of the databases between nodes ---------------------------------------------------
@@ -350,7 +356,7 @@ class Node:
 
     @property
     def leads(self) -> bool:
-        """Whether this node is the leader and ready to serve requests that only the leader can answer."""
+        """Whether this node is the leader and ready to serve requests that only the leader can handle."""
         return self.leadership.serves
 
     @property
@@ -414,17 +420,17 @@ class Node:
         }
 
     async def verify(self) -> Verification:
-        """Verify everything in every store that a reader could be given. Takes a while; appends continue.
+        """Verify all readable data in every store. This takes a while, and appends continue meanwhile.
 
-        Raises ShuttingDown when the node closes meanwhile.
+        Raises ShuttingDown if the node closes before it is done.
         """
         async with self._verifying:
             self.sequencer.decider.flush()
             self._writer.commit()
             await self._threads.wait_for_writer()
-            return await verify_stores(list(self.stores), self._engine, self.means, self._go_on)
+            return await verify_stores(list(self.stores), self._engine, self.means, self._raise_if_closing)
 
-    def _go_on(self, _what: str, _count: int) -> None:
+    def _raise_if_closing(self, _what: str, _count: int) -> None:
         if self._closed:
             raise ShuttingDown("the node is closing")
 
@@ -439,7 +445,7 @@ class Node:
         await self.close()
 
     async def close(self) -> None:
-        """Answer all accepted requests, commit, and release the data directory. Safe to call twice."""
+        """Finish all accepted requests, commit, and release the data directory. Safe to call twice."""
         if self._closed:
             return
         self._closed = self._retention.closed = True
@@ -449,7 +455,7 @@ class Node:
         self.leadership.close()
         await self._stores.close_subscriptions()
         if not self.failed.done():
-            await self._answer_all()
+            await self._wait_for_outcomes()
         broken = self.failed.done()
         self.driver.stop()
         self._stores.close()
@@ -465,7 +471,7 @@ class Node:
                 {"store_id": name, "reason": "failed" if broken else "closed"},
             )
 
-    async def _answer_all(self) -> None:
+    async def _wait_for_outcomes(self) -> None:
         """Wait for the outcome of all accepted commands. In a cluster the wait is limited: the others may be down."""
         if self.driver.core.is_alone:
             await self.sequencer.close()
@@ -483,7 +489,9 @@ class Node:
         except Exception as error:
             if not is_disk_full(error):
                 raise
-            self.notes.append("the disk was full at the end; the next start applies what the journal holds")
+            self.notes.append(
+                "the disk was full at shutdown; the next start applies the entries in the journal"
+            )
         finally:
             self._abandon()
 
@@ -503,7 +511,7 @@ class Node:
 
 
 class Threads:
-    """Starts the threads, and ends them in an order in which none is still needed by another."""
+    """The threads of a node. Each kind of work has its own, so that a slow read or commit never delays an append."""
 
     def __init__(self, config: Config, means: Dependencies) -> None:
         make = means.workers
@@ -530,7 +538,7 @@ class Threads:
 async def start_raft(
     own: Own, opened: Opened, config: Config, means: Dependencies, journal_worker: Worker
 ) -> tuple[RaftNode, Random]:
-    """The core and its source of randomness. A single board with an empty journal becomes the only member."""
+    """Create the Raft core and its random source. A standalone node with an empty journal becomes the only member."""
     journal = opened.journal
     if journal.last_index == 0 and (config.mode == "single" or config.begins_with == 1):
         alone = [Member(own.node_id, own.incarnation)]
@@ -548,9 +556,9 @@ async def start_raft(
 async def verify_stores(
     names: Sequence[str], engine: Engine, means: Dependencies, progress: Callable[[str, int], None]
 ) -> Verification:
-    """Verify what is committed in these stores. An error that `progress` raises ends the verification.
+    """Verify the committed data of these stores on a separate thread. An error from `progress` aborts this.
 
-    If the caller is cancelled, the thread stops at its next report of progress.
+    If the caller is cancelled, the thread stops at its next progress report.
     """
     found = Verification()
     abandoned = threading.Event()
@@ -565,9 +573,9 @@ async def verify_stores(
         for name in names:
             created_index = engine.created.get(name, 0)
             part, path = Verification(), engine.file_of(name, created_index)
-            look = partial(verify_file, progress=report, vfs=means.vfs, running=True)
-            await run_job(worker, partial(look, path, name, part))
-            if engine.created.get(name) == created_index:  # else it was dropped meanwhile
+            verify = partial(verify_file, progress=report, vfs=means.vfs, running=True)
+            await run_job(worker, partial(verify, path, name, part))
+            if engine.created.get(name) == created_index:  # otherwise the store was dropped meanwhile
                 found.take_in(part)
     finally:
         abandoned.set()

@@ -43,9 +43,9 @@ _HARMLESS: Final = frozenset({"LOCK", f"{CURRENT}.new"})
 def restore(
     backups: Sequence[BackupFile], config: Config, means: Dependencies, progress: Callable[[int], None]
 ) -> Identity:
-    """Fill the empty directory `config.data_dir` from the backups, and return the identity of the new board.
+    """Fill the empty directory `config.data_dir` from the backups, and return the identity of the new node.
 
-    The board has its own incarnation and history, and is the only member of its group. `progress` is called with the
+    The node has its own incarnation and history, and is the only member of its group. `progress` is called with the
     size of each piece that was read. Raises InvalidRequest for files that do not continue each other, ConfigError for
     a directory that is not empty, DataDirLocked, DiskFull, StorageError.
     """
@@ -63,7 +63,7 @@ def restore(
         except DiskFull as error:
             free = means.files.free_bytes(config.data_dir)
             raise DiskFull(
-                f"{config.data_dir} has no room for what the backup holds, {free:,} bytes are free: free some space, "
+                f"{config.data_dir} has no space for the backup, only {free:,} bytes are free: free some space, "
                 "then start the same command again"
             ) from error
         except TransferRefused as error:
@@ -94,14 +94,14 @@ def _fill(
 
 
 def _feed(importer: Importer, backup: BackupFile, progress: Callable[[int], None], *, last: bool) -> None:
-    """Import a backup. If others follow it, only the events: each backup contains everything else completely."""
+    """Import a backup. If other backups follow, import only its events, since each has a full copy of the rest."""
     for chunk in backup.chunks():
         importer.feed(chunk, events_only=not last)
         progress(len(chunk))
 
 
 def _make_journal(config: Config, means: Dependencies, identity: Identity, state: TransferState) -> None:
-    """Create a journal that continues after the backup's last entry, with this board as the only member."""
+    """Create a journal that continues after the backup's last entry, with this node as the only member."""
     directory = config.data_dir / "journal"
     empty(means.files, directory)
     journal = open_journal(
@@ -137,7 +137,7 @@ def _require_empty(places: Places) -> None:
         if held and str(directory) not in begun:
             raise ConfigError(
                 "data_dir",
-                f"{directory} is not empty: name a directory that is, or one that does not exist yet",
+                f"{directory} is not empty: choose an empty directory, or one that does not exist yet",
             )
 
 

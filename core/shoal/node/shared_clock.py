@@ -39,8 +39,8 @@ _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _log = logging.getLogger("shoal.clock")
 
 
-class _Heard(NamedTuple):
-    """The last answer of another board. Its time is an offset from this board's monotonic clock."""
+class _TimeReport(NamedTuple):
+    """The last time report of another node. Its time is stored as an offset from this node's monotonic clock."""
 
     at_ms: int
     offset_us: int
@@ -60,9 +60,9 @@ class SharedClock:
         self._clock = clock
         self._own_id = own_id
         self._known: KnownTime | None = None
-        self._heard: dict[str, _Heard] = {}
+        self._reports: dict[str, _TimeReport] = {}
         self.on_new: Callable[[KnownTime], None] = lambda _: None
-        """Called with each new time from another board or an operator."""
+        """Called with each new time from another node or an operator."""
 
     def restore(self, known: KnownTime | None) -> None:
         """Continue with the time that was saved before the restart, if any."""
@@ -78,7 +78,7 @@ class SharedClock:
         return self._clock.epoch_ms()
 
     def wall(self) -> WallReading:
-        """The machine's clock while it is synchronised, otherwise the time from other boards or an operator."""
+        """The machine's clock while it is synchronised, otherwise the time from other nodes or an operator."""
         own = self._clock.wall()
         if self._known is None:
             return own
@@ -91,59 +91,59 @@ class SharedClock:
         """Use the time that an operator gives, unless the machine's clock is synchronised. Raises InvalidRequest."""
         if not is_plausible(time_us):
             raise InvalidRequest(
-                "that cannot be the time now: check the clock of the machine that sent it", pointer="/time"
+                "that cannot be the current time: check the clock of the machine that sent it",
+                pointer="/time",
             )
         if self._clock.wall().quality != "ntp":
             self._take(self._known_here(time_us, told=True))
 
     def word(self) -> TimeMessage:
-        """The time to send to other boards. If synchronisation was lost, it continues from the last synchronised."""
+        """The time to send to other nodes. If synchronisation was lost, it is extrapolated from the last known time."""
         own = self._clock.wall()
         if own.quality == "ntp":
             self._known = self._known_here(own.epoch_us, told=False)
-        return self._own_word()
+        return self._own_message()
 
-    def _own_word(self) -> TimeMessage:
+    def _own_message(self) -> TimeMessage:
         own = self._clock.wall()
         known = self._known_here(own.epoch_us, told=False) if own.quality == "ntp" else self._known
         if known is None:
             return TimeMessage(own.epoch_us, own.quality)
         now_ms = self.monotonic_ms()
-        age_s = -(
-            (known.since_ms - now_ms) // 1000
-        )  # rounded up, so that the age never shrinks from board to board
+        # The age is rounded up, so that it never shrinks from node to node.
+        age_s = -((known.since_ms - now_ms) // 1000)
         source = "ntp" if own.quality == "ntp" else "peer" if known.hops else "told" if known.told else "held"
         time_us = known.offset_us + now_ms * 1000
         return TimeMessage(time_us, source, known.known_by, known.told, age_s, known.hops)
 
-    def receive(self, node_id: str, word: TimeMessage, trip_ms: int) -> None:
-        """Use the answer of another board, received `trip_ms` after the request was sent."""
-        if not 0 <= word.time_us <= SHOWN_US_MAX:
+    def receive(self, node_id: str, message: TimeMessage, trip_ms: int) -> None:
+        """Use the time from another node, received `trip_ms` after the request was sent."""
+        if not 0 <= message.time_us <= SHOWN_US_MAX:
             return
         now_ms = self.monotonic_ms()
         self._forget_silent(now_ms)
-        self._heard[node_id] = _Heard(
+        self._reports[node_id] = _TimeReport(
             now_ms,
-            word.time_us + trip_ms * 500 - now_ms * 1000,
-            SOURCES.get(word.source, "unknown"),
-            word.known_by,
-            known_from(word, trip_ms, now_ms),
+            message.time_us + trip_ms * 500 - now_ms * 1000,
+            SOURCES.get(message.source, "unknown"),
+            message.known_by,
+            known_from(message, trip_ms, now_ms),
         )
         if self._clock.wall().quality != "ntp":
-            times = [each.known for each in self._heard.values() if each.known is not None]
+            times = [each.known for each in self._reports.values() if each.known is not None]
             self._take(choose(self._known, times, self._own_id, now_ms))
 
     def boards(self) -> dict[str, BoardTime]:
-        """The current time of this board and of all boards that answer, by node id."""
-        now_ms, own = self.monotonic_ms(), self._own_word()
+        """The current time of this node and of all nodes that respond, by node id."""
+        now_ms, own = self.monotonic_ms(), self._own_message()
         self._forget_silent(now_ms)
         return {self._own_id: BoardTime(own.time_us, SOURCES[own.source], own.known_by)} | {
             name: BoardTime(each.offset_us + now_ms * 1000, each.source, each.known_by)
-            for name, each in self._heard.items()
+            for name, each in self._reports.items()
         }
 
     def _forget_silent(self, now_ms: int) -> None:
-        self._heard = {name: each for name, each in self._heard.items() if now_ms - each.at_ms < LIVE_MS}
+        self._reports = {name: each for name, each in self._reports.items() if now_ms - each.at_ms < LIVE_MS}
 
     def _known_here(self, time_us: int, *, told: bool) -> KnownTime:
         now_ms = self.monotonic_ms()
@@ -158,23 +158,23 @@ class SharedClock:
         is_other = before is None or (before.known_by, before.told) != (known.known_by, known.told)
         if is_other or (before is not None and known.told and known.since_ms > before.since_ms + LATER_MS):
             self.on_new(known)
-            who = f"{known.known_by} says" if known.hops else "it was told"
+            who = f"{known.known_by} reports" if known.hops else "an operator reports"
             _log.info(
-                "this board's clock is not synchronised; %s that it is %s",
+                "this node's clock is not synchronised; %s that it is %s",
                 who,
                 timestamp(self.wall().epoch_us),
             )
 
 
-class _Kept(msgspec.Struct, frozen=True):
-    """`boot` is the kernel's id of the machine's last start: after another one the offset is wrong."""
+class _SavedTime(msgspec.Struct, frozen=True):
+    """The saved time. `boot` is the kernel's boot id, because the offset is invalid after a reboot."""
 
     boot: str
     known: KnownTime
 
 
 def boot_id() -> str:
-    """The kernel's id of the machine's last start; empty if the system has none. Blocks."""
+    """The kernel's boot id, or an empty string if the system has none. Blocks."""
     try:
         return _BOOT_ID.read_text("ascii").strip()
     except (OSError, ValueError):
@@ -185,19 +185,19 @@ def read_time(data_dir: Path, boot: str) -> KnownTime | None:
     """The saved time; None if there is none, or if the machine was restarted since. Blocks."""
     path = data_dir / TIME_FILE
     try:
-        kept = msgspec.json.decode(path.read_bytes(), type=_Kept)
+        saved = msgspec.json.decode(path.read_bytes(), type=_SavedTime)
     except FileNotFoundError:
         return None
     except (OSError, msgspec.MsgspecError, UnicodeError) as error:
         _log.warning("%s cannot be read and is ignored: %s", path, error)
         return None
-    return kept.known if boot and kept.boot == boot else None
+    return saved.known if boot and saved.boot == boot else None
 
 
 def keep_time(data_dir: Path, boot: str, known: KnownTime) -> None:
     """Save the time. A failure is only logged, because somebody can set the time again. Blocks."""
     try:
-        write_durably(data_dir / TIME_FILE, msgspec.json.encode(_Kept(boot, known)) + b"\n")
+        write_durably(data_dir / TIME_FILE, msgspec.json.encode(_SavedTime(boot, known)) + b"\n")
     except OSError as error:
         _log.warning(
             "the time cannot be saved and may have to be set again after a restart of shoald: %s", error

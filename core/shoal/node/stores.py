@@ -78,11 +78,11 @@ class Stores:
         return MappingProxyType(self._open)
 
     def store(self, name: str) -> LocalStore:
-        """A store. Raises NotFound; NoLeader if it is configured but this board has not received its creation yet."""
+        """A store. Raises NotFound; NoLeader if it is configured but this node has not received its creation yet."""
         found = self._open.get(name)
         if found is None and not self._leadership.serves and self._is_configured(name):
             raise NoLeader(
-                f"store {name!r} is not here yet: this board has not caught up; try again", store=name
+                f"store {name!r} is not here yet: this node has not caught up; try again", store=name
             )
         if found is None:
             raise NotFound(f"store {name!r} does not exist", store=name)
@@ -136,13 +136,12 @@ class Stores:
             await self._served.wait()
 
     async def drop(self, name: str) -> None:
-        """Drop a store and its events for ever. Another call may do the same meanwhile. Raises NotFound."""
+        """Drop a store and its events permanently. Concurrent calls are safe. Raises NotFound."""
         self.store(name)
         await self._sequencer.submit(DropStore(name), 0, timeout_ms=self._config.timeout_ms)
         if self._tasks:
-            await asyncio.wait(
-                self._tasks
-            )  # unlike awaiting one, this leaves it alone when the caller is cancelled
+            # Unlike awaiting the tasks, asyncio.wait does not cancel them when the caller is cancelled.
+            await asyncio.wait(self._tasks)
 
     # -- applying entries ------------------------------------------------------------------------
 
@@ -154,7 +153,7 @@ class Stores:
             if name not in self._open:
                 self._run(self._begin(name, self._sequencer.decider.stores[name]))
         elif name in self._open:
-            # At once: the next entry may create a store of the same name, which must not read from the old file.
+            # Close now: the next entry may create a store of the same name, which must not read from the old file.
             context, readers = self._contexts.pop(name), self._readers.pop(name)
             context.close(dropped=True)
             self._run(self._end(self._open.pop(name), readers))
@@ -239,7 +238,7 @@ class Stores:
     # -- leading ---------------------------------------------------------------------------------
 
     def lead(self, *, leading: bool) -> None:
-        """Start delivering to consumers when this node becomes the leader, and stop when it no longer is."""
+        """Start delivering to consumers when this node becomes the leader, and stop when it loses leadership."""
         for store in self._open.values():
             store.subscriptions.lead(leading=leading)
 

@@ -1,1 +1,5 @@
-"""Connections between nodes: addresses, frames, handshakes and messages."""
+"""Authenticated connections between the nodes of a cluster.
+
+This package handles addresses, framing, the handshake and reconnection. It does not interpret the messages that it
+carries; `shoal.cluster` does.
+"""

@@ -63,11 +63,11 @@ class Acceptor:
             self._recent[source] -= 1
 
     def closed(self, link: Link) -> None:
-        """A connection is gone."""
+        """Stop tracking a connection that has closed."""
         self._unproven.pop(link, None)
 
     def tick(self) -> None:
-        """A second has passed."""
+        """Reset the rate limits. Called once a second."""
         self._recent.clear()
 
     async def close(self) -> None:
@@ -85,7 +85,7 @@ class Acceptor:
         try:
             connection, place = listening.accept()
         except (BlockingIOError, InterruptedError, ConnectionAbortedError):
-            return  # gone again
+            return  # the connection has already closed
         except OSError as error:
             _log.warning("no connection could be accepted, trying again: %s", error)
             asyncio.get_running_loop().remove_reader(listening)

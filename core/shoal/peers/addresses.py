@@ -1,4 +1,4 @@
-"""Where this board can be reached: the addresses of its network interfaces."""
+"""Where this node can be reached: the addresses of its network interfaces."""
 
 from __future__ import annotations
 
@@ -12,24 +12,25 @@ import msgspec
 from shoal.base.address import is_loopback, join_address, split_address
 
 ADDRESSES_MAX: Final = 8
-"""The limit on one board's addresses, wherever they are announced or stored."""
+"""The limit on one node's addresses, wherever they are announced or stored."""
 _IPV4: Final = 4
 _ROUTES: Final = Path("/proc/net/route")
 
 
 def interface_addresses() -> list[str]:
-    """IPv4 addresses of all interfaces, loopback too, those of the network with the router first."""
+    """The IPv4 addresses of all interfaces, including loopback. Interfaces with a default route come first."""
     try:
         routes = _ROUTES.read_text()
-    except OSError:  # another system than Linux
+    except OSError:  # not Linux
         routes = ""
     return in_order([(name, ip) for name, ip in _interface_ips() if isinstance(ip, str)], routes)
 
 
 def in_order(found: Iterable[tuple[str, str]], routes: str) -> list[str]:
-    """Addresses of interfaces (name, IPv4 address); `routes` is Linux's table.
+    """Sort (interface name, IPv4 address) pairs so that interfaces with a default route come first.
 
-    A board has further networks for its containers, often many, and no other machine reaches it there.
+    `routes` is Linux's routing table. A machine often has many container networks, at which no other machine can reach
+    it.
     """
     rows = [line.split() for line in routes.splitlines()]
     with_router = {row[0] for row in rows if row[1:2] == ["00000000"]}
@@ -37,12 +38,12 @@ def in_order(found: Iterable[tuple[str, str]], routes: str) -> list[str]:
 
 
 def ipv6_addresses() -> list[str]:
-    """IPv6 addresses of all interfaces, loopback too."""
+    """The IPv6 addresses of all interfaces, including loopback."""
     return sorted(ip[0] for _, ip in _interface_ips() if not isinstance(ip, str))
 
 
 def _interface_ips() -> list[tuple[str, str | tuple[str, int, int]]]:
-    import ifaddr  # two files and the C library: only a cluster pays for it
+    import ifaddr  # imported late, because only a cluster needs it
 
     return [(adapter.name, ip.ip) for adapter in ifaddr.get_adapters() for ip in adapter.ips]
 
@@ -50,7 +51,7 @@ def _interface_ips() -> list[tuple[str, str | tuple[str, int, int]]]:
 def reachable_addresses(host: str, port: int) -> tuple[str, ...]:
     """The addresses to advertise for a socket that listens on `host`. For a wildcard, these are the LAN addresses.
 
-    A board without a LAN advertises its loopback address, so that boards on one machine find each other.
+    A node without a LAN advertises its loopback address, so that nodes on one machine find each other.
     """
     address = ipaddress.ip_address(host)
     if not address.is_unspecified:
@@ -63,28 +64,28 @@ def reachable_addresses(host: str, port: int) -> tuple[str, ...]:
 
 
 def reachable_urls(url: str) -> list[str]:
-    """As `reachable_addresses`, for `SCHEME://HOST:PORT`: what other members tell clients."""
+    """The URLs to advertise to clients for a server that listens at `SCHEME://HOST:PORT`."""
     scheme, _, address = url.partition("://")
     host, port = split_address(address)
     return [f"{scheme}://{each}" for each in reachable_addresses(host, port)]
 
 
 class Place(msgspec.Struct, frozen=True):
-    """The addresses that this board advertises: `addresses` to peers and `url` to clients."""
+    """The addresses that this node advertises: `addresses` to peers and `url` to clients."""
 
     addresses: tuple[str, ...]
     url: str
 
     @property
     def is_local(self) -> bool:
-        """Whether only this machine reaches it."""
+        """Whether all addresses are loopback addresses."""
         return all(is_loopback(split_address(address)[0]) for address in self.addresses)
 
 
 def own_place(
     peer: tuple[str, int], url: str, *, advertise: str | None = None, advertise_peer: str | None = None
 ) -> Place:
-    """The addresses of a board that listens at `peer` and, for clients, at `url`, unless `advertise` overrides them."""
+    """The addresses of a node that listens at `peer` and, for clients, at `url`, unless `advertise` overrides them."""
     addresses = reachable_addresses(*peer) if advertise_peer is None else (advertise_peer,)
     if not url:
         return Place(addresses, "")

@@ -19,7 +19,7 @@ BACKOFF_S_MAX: Final = 2.0
 RTT_SAMPLES: Final = 16
 """One sample is taken per second. The window is short, so that past latency does not slow elections for long."""
 SILENT_MS: Final = 1_250
-"""A peer answers a ping each second, so one that is silent for longer is shown as away. Its connections stay."""
+"""A peer responds to a ping every second. After this much silence it is shown as down, but stays connected."""
 EXTRA_PING_MS: Final = 250
 
 _log: Final = logging.getLogger("shoal.transport")
@@ -34,7 +34,7 @@ class RoundTrips:
         self._number = 0
 
     def sent(self, now_ms: int) -> int:
-        """The number for a ping that leaves now; 0, which is not measured, while another is under way."""
+        """The number for a ping that is sent now. It is 0, which is not measured, while another ping is in flight."""
         if self._sent_ms is not None:
             return 0
         self._number += 1
@@ -42,7 +42,7 @@ class RoundTrips:
         return self._number
 
     def answered(self, number: int, now_ms: int) -> int | None:
-        """A pong came; how long it took, if that was measured."""
+        """Record a pong, and return the round-trip time if its ping was measured."""
         if self._sent_ms is None or number != self._number:
             return None
         trip_ms = now_ms - self._sent_ms
@@ -51,7 +51,7 @@ class RoundTrips:
         return trip_ms
 
     def broken(self) -> None:
-        """The connection is gone, and with it the ping that was under way."""
+        """Forget the ping in flight, because the connection has closed."""
         self._sent_ms = None
 
     def usual_ms(self) -> float | None:
@@ -61,7 +61,7 @@ class RoundTrips:
 
 
 class Dialler:
-    """Connects to the addresses given, one connection for control and one for bulk."""
+    """Keeps two connections to a peer, one for control messages and one for bulk data."""
 
     def __init__(
         self,
@@ -87,10 +87,10 @@ class Dialler:
         self._random = source
         self._sleep = sleep
         self._good = ""
-        self._heard_ms = self._pinged_ms = clock.monotonic_ms()
+        self._received_ms = self._pinged_ms = clock.monotonic_ms()
         self._pauses: set[asyncio.Future[None]] = set()
         self._trying: set[asyncio.Future[tuple[Link | None, bool]]] = set()
-        self._tasks = [asyncio.ensure_future(self._keep(bulk=bulk)) for bulk in (False, True)]
+        self._tasks = [asyncio.ensure_future(self._maintain(bulk=bulk)) for bulk in (False, True)]
 
     def set_addresses(self, addresses: Sequence[str]) -> None:
         """Use these addresses from now on, preferring the first."""
@@ -102,25 +102,26 @@ class Dialler:
                 trying.cancel()  # each attempt at the old address takes seconds
 
     def rtt_ms(self) -> float | None:
-        """See PeerTransport.rtt_ms."""
+        """The 75th percentile of the recent round-trip times, or None if none was measured."""
         return self._round_trips.usual_ms()
 
-    def heard(self) -> None:
+    def on_data(self) -> None:
         """Note that the peer has sent something, on any connection."""
-        self._heard_ms = self._clock.monotonic_ms()
+        self._received_ms = self._clock.monotonic_ms()
 
     def responds(self) -> bool:
-        """Whether the peer is connected, and was heard within `SILENT_MS` and a round trip.
+        """Whether the peer is connected and has sent something within `SILENT_MS` plus a round trip.
 
-        Asking also pings a quiet peer, so that whoever keeps asking does not see it as away because of one late pong.
+        This call also pings a quiet peer, so that a caller that polls does not see the peer as down because of one late
+        pong.
         """
         if self.control is None or not self.control.ready:
             return False
         now_ms = self._clock.monotonic_ms()
-        if now_ms - max(self._heard_ms, self._pinged_ms) >= EXTRA_PING_MS:
+        if now_ms - max(self._received_ms, self._pinged_ms) >= EXTRA_PING_MS:
             self._pinged_ms = now_ms
             self.control.ping(0)
-        return now_ms - self._heard_ms <= SILENT_MS + (self.rtt_ms() or 0)
+        return now_ms - self._received_ms <= SILENT_MS + (self.rtt_ms() or 0)
 
     def tick(self) -> None:
         """Send pings. Called once a second."""
@@ -135,12 +136,12 @@ class Dialler:
         return self._round_trips.answered(number, self._clock.monotonic_ms())
 
     def try_now(self) -> None:
-        """The other node has just connected to this one, so it is up: wait no longer before the next try."""
+        """Skip the current backoff delay, because the peer has just connected to this node and so is up."""
         for pause in self._pauses:
             pause.cancel()
 
     async def close(self) -> None:
-        """End both connections and make no other."""
+        """Close both connections and stop reconnecting."""
         for task in self._tasks:
             task.cancel()
         for link in (self.control, self.bulk):
@@ -148,7 +149,7 @@ class Dialler:
                 link.end()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    async def _keep(self, *, bulk: bool) -> None:
+    async def _maintain(self, *, bulk: bool) -> None:
         failures = 0
         broken = False
         while True:
@@ -167,7 +168,7 @@ class Dialler:
             await self._pause(backoff(failures, BACKOFF_S_MIN, BACKOFF_S_MAX, self._random.random()))
 
     async def _pause(self, seconds: float) -> None:
-        """Wait before the next try, until `try_now` at the latest."""
+        """Wait before the next attempt. `try_now` ends the wait early."""
         pause = asyncio.ensure_future(self._sleep(seconds))
         self._pauses.add(pause)
         try:
@@ -177,7 +178,7 @@ class Dialler:
             pause.cancel()
 
     async def _use(self, link: Link, *, bulk: bool) -> None:
-        """Have the connection in its place until it ends."""
+        """Use a link as the control or bulk connection until it closes."""
         if bulk:
             self.bulk = link
         else:
@@ -190,7 +191,7 @@ class Dialler:
             self._broken(self.node_id)
 
     async def _attempt(self) -> tuple[Link | None, bool]:
-        """See `_try_each`; begins anew when the other node has moved."""
+        """Run `_try_each`, and start it again whenever the peer's address changes."""
         while True:
             trying = asyncio.ensure_future(self._try_each())
             self._trying.add(trying)

@@ -21,11 +21,11 @@ import msgspec
 FRAME_BYTES_MAX: Final = 32 * 1024 * 1024
 """The size limit of a frame, also after decompression. Every entry that a cluster accepts fits."""
 VALUE_BYTES_MAX: Final = 640 * 1024 * 1024
-"""The size limit of a multi-frame value. A single board may have stored larger entries than a cluster accepts."""
+"""The size limit of a multi-frame value. A standalone node may have stored larger entries than a cluster accepts."""
 DEPTH_MAX: Final = 16
 COMPRESS_BYTES_MIN: Final = 4096
 
-_LZ4, _WORD, _GOES_ON = 1, 2, 4
+_LZ4, _CONTROL, _CONTINUED = 1, 2, 4
 _HEAD: Final = Struct(">IB")
 _SIZE: Final = Struct("<I")  # as python-lz4 puts it before a block
 _LZ4_RATIO_MAX: Final = 255
@@ -44,7 +44,7 @@ class ControlMessage(NamedTuple):
 
 
 def pack(message: Any) -> Any:
-    """The plain value that stands for a msgspec struct; byte strings stay what they are."""
+    """Convert a msgspec struct to plain values. Byte strings are left unchanged."""
     return msgspec.to_builtins(message, builtin_types=(bytes,))
 
 
@@ -58,18 +58,18 @@ def unpack(value: Any, kind: Any) -> Any:
 
 @cache
 def _holder_of(kind: Any) -> Any:
-    """A struct around `kind`: msgspec works out once what a field may be, but a union anew with each call."""
+    """A struct with one field of type `kind`. msgspec caches its analysis of a struct, but not of a bare union."""
     return msgspec.defstruct("Holder", [("value", kind)], array_like=True)
 
 
 def encode(value: Any) -> bytes:
-    """The frame of a plain value, or of a `ControlMessage`; the frames of a large one.
+    """Encode a plain value or a `ControlMessage` as one frame, or as several if it is large.
 
-    Raises FrameError where a receiver would refuse its size.
+    Raises FrameError if the value is too large for a receiver to accept.
     """
     flags = 0
     if isinstance(value, ControlMessage):
-        flags, value = _WORD, value.value
+        flags, value = _CONTROL, value.value
     body = cbor2.dumps(value)
     if len(body) > VALUE_BYTES_MAX:
         raise FrameError(f"a value of {len(body)} bytes, at most {VALUE_BYTES_MAX} can be sent")
@@ -86,7 +86,7 @@ def _pieces(body: bytes, flags: int) -> Iterator[bytes | memoryview]:
     size = FRAME_BYTES_MAX - 1
     for start in range(0, len(body), size):
         piece = memoryview(body)[start : start + size]
-        yield _HEAD.pack(1 + len(piece), flags | (_GOES_ON if start + size < len(body) else 0))
+        yield _HEAD.pack(1 + len(piece), flags | (_CONTINUED if start + size < len(body) else 0))
         yield piece
 
 
@@ -106,7 +106,7 @@ class Decoder:
 
     @property
     def unfinished(self) -> bool:
-        """Whether a value has come in part."""
+        """Whether a value has been received only in part."""
         return self._waiting_bytes > 0 or bool(self._begun)
 
     def feed(self, data: bytes) -> list[Any]:
@@ -126,7 +126,7 @@ class Decoder:
                 self._wanted_bytes = end - at
                 break
             body = whole[at + _HEAD.size : end]
-            if flags & _GOES_ON:
+            if flags & _CONTINUED:
                 self._begin(body)
             else:
                 values.append(self._value(self._ended(body), flags))
@@ -138,18 +138,18 @@ class Decoder:
     def _check(self, length: int, flags: int) -> None:
         if not 1 < length <= self.bytes_max:
             raise FrameError(f"a frame of {length} bytes, allowed are 2 to {self.bytes_max}")
-        if flags > _LZ4 | _WORD | _GOES_ON or (flags & _LZ4 and (flags & _GOES_ON or self._begun)):
-            raise FrameError(f"a frame with flags {flags} where none such is known")
+        if flags > _LZ4 | _CONTROL | _CONTINUED or (flags & _LZ4 and (flags & _CONTINUED or self._begun)):
+            raise FrameError(f"a frame with flags {flags} that are unknown or cannot be combined")
 
     def _begin(self, piece: bytes) -> None:
-        """Keep a part of a value that goes on."""
+        """Buffer a piece of a value that continues in the next frame."""
         self._begun_bytes += len(piece)
         if self.bytes_max < FRAME_BYTES_MAX or self._begun_bytes > VALUE_BYTES_MAX:
-            raise FrameError(f"a value that goes on after {self._begun_bytes} bytes")
+            raise FrameError(f"a value that continues after {self._begun_bytes} bytes")
         self._begun.append(piece)
 
     def _ended(self, piece: bytes) -> bytes:
-        """The whole value that this is the end of."""
+        """Join the last piece of a value with the buffered ones."""
         if not self._begun:
             return piece
         begun, self._begun, self._begun_bytes = self._begun, [], 0
@@ -161,8 +161,8 @@ class Decoder:
         try:
             value = cbor2.loads(body, max_depth=DEPTH_MAX, allow_indefinite=False, **_NO_TAGS)
         except (cbor2.CBORError, ValueError, TypeError, OverflowError, RecursionError) as error:
-            raise FrameError(f"a frame that is no CBOR within the limits: {error}") from None
-        return ControlMessage(value) if flags & _WORD else value
+            raise FrameError(f"a frame that is not valid CBOR within the limits: {error}") from None
+        return ControlMessage(value) if flags & _CONTROL else value
 
     def _decompressed(self, block: bytes) -> bytes:
         size = _SIZE.unpack_from(block)[0] if len(block) > _SIZE.size else 0

@@ -18,29 +18,29 @@ _RUN_BYTES_MAX: Final = 16
 STARTS_MAX: Final = 32
 """How many starts of a data directory are reported to peers."""
 KNOWN_MAX: Final = 64
-"""Addresses of other boards in a hello."""
+"""The maximum number of other nodes' addresses in a hello."""
 
 STRANGER: Final = "stranger"
-"""Why a node is refused that is not, or not with this incarnation, a member."""
+"""Refusal reason: the node is not a member, at least not with this incarnation."""
 OLD_KEY: Final = "old-key"
-"""Why a member is refused whose key was replaced since."""
+"""Refusal reason: the member's key has been replaced."""
 OLD_RELEASE: Final = "old-release"
-"""Why a member is refused whose release does not understand the feature level in force."""
+"""Refusal reason: the member's release does not support the feature level in force."""
 
 FORGOTTEN: Final = "forgotten"
-"""Why a member is refused whose data is older than what it has confirmed."""
+"""Refusal reason: the member's data lacks entries that it has acknowledged."""
 COPIED: Final = "copied"
-"""Why a member is refused while another process with its identity is connected."""
+"""Refusal reason: another process with the member's identity is connected."""
 MOVED: Final = "other-hardware"
-"""Why a member is refused that runs on other hardware than before, until a person accepts that."""
+"""Refusal reason: the member runs on other hardware than before, and no operator has accepted that yet."""
 SAME_NAME: Final = "same-name"
-"""Why a node is refused that claims the name of the node it is connected to."""
+"""Refusal reason: the node has the same name as the node that it connected to."""
 
 
 class Hardware(msgspec.Struct, frozen=True, array_like=True):
     """Identifies a node's machine by `digests` of its serial numbers (shoal.system.hardware). A container has none.
 
-    `waits` means that the node was told that its hardware has changed, and `accepted` that an operator has
+    `waits` means that the node has learned that its hardware has changed, and `accepted` that an operator has
     confirmed the change. `accepts` holds the digests of another node, whose change an operator has just
     confirmed on this one.
     """
@@ -67,11 +67,10 @@ class ProcessInstance(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
-    """The first message each way: the sender's identity, addresses and whether it is `empty`. New fields go last.
+    """The first message in each direction: the sender's identity and addresses, and whether it is `empty`.
 
-    `feature_level` is the latest that the release understands (shoal.model.machine.feature_levels). `known` are
-    `HOST:PORT`s where other boards of the cluster may be reached: hints where to try. An earlier release neither says
-    nor reads them.
+    `feature_level` is the latest level that the sender's release supports. `known` lists `HOST:PORT` addresses at which
+    other nodes of the cluster may be found. Earlier releases neither send nor read them. Add new fields at the end.
     """
 
     version: int
@@ -87,13 +86,13 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag="welcome"):
-    """Tells the dialling node that it is trusted and that its messages are read from now on."""
+    """Confirms to the dialling node that it is trusted and that its messages are read from now on."""
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag="refused"):
-    """Why the connection is closed: a code such as `stranger`, and a sentence for a person.
+    """Why the connection is closed: a code such as `stranger`, and a sentence for the operator.
 
-    `number` is the highest boot that is known of a node which has forgotten entries.
+    For a node that has lost entries, `number` is the highest boot number known for it.
     """
 
     reason: str
@@ -108,19 +107,19 @@ class Ping(msgspec.Struct, frozen=True, array_like=True, tag="ping"):
 
 
 class Pong(msgspec.Struct, frozen=True, array_like=True, tag="pong"):
-    """Answers a `Ping`, with the time. An earlier release neither says nor reads that."""
+    """The response to a `Ping`, with the sender's time. Earlier releases neither send nor read the time."""
 
     number: int
     time: TimeMessage | None = None
 
 
-AnyWord: TypeAlias = Hello | Welcome | Refusal | Ping | Pong
+AnyControlMessage: TypeAlias = Hello | Welcome | Refusal | Ping | Pong
 
 
 class PeerSeen(msgspec.Struct, frozen=True):
     """A node authenticated by its certificate, with its hello, its key and the connection's `HOST:PORT`.
 
-    `reached` is the address at which it answered this node, or empty if it never did. It may differ from the
+    `reached` is the address at which this node connected to it, or empty if it never did. It may differ from the
     addresses that the node advertises.
     """
 
@@ -131,22 +130,25 @@ class PeerSeen(msgspec.Struct, frozen=True):
 
     @property
     def announced_addresses(self) -> tuple[str, ...]:
-        """The addresses in its hello. Without any, that of the connection, though nobody may listen at that port."""
+        """The addresses in the node's hello.
+
+        Without any, the connection's address, which may not accept connections.
+        """
         return self.hello.addresses or (self.address,)
 
     @property
     def addresses_to_try(self) -> tuple[str, ...]:
-        """Where to connect to it. The address where it has answered comes first: it works with published ports too."""
+        """The addresses to connect to. The one that has worked comes first, because it also works with mapped ports."""
         return tuple(dict.fromkeys((*([self.reached] if self.reached else ()), *self.announced_addresses)))
 
 
 def objection_to(hello: Hello, subject: Subject) -> Refusal | None:
-    """What is wrong with the hello of a node whose certificate speaks of `subject`; None if nothing is."""
+    """A refusal if the hello is invalid or does not match the certificate's `subject`, otherwise None."""
     if hello.version != PROTOCOL_VERSION:
         detail = f"it speaks version {hello.version} of the protocol, this node {PROTOCOL_VERSION}: update the older"
         return Refusal("version", detail)
     if (hello.cluster_id, hello.node_id) != (subject.cluster_id, subject.node_id):
-        detail = f"it says to be another than its certificate, {subject.node_id} of {subject.cluster_id}"
+        detail = f"its hello does not match its certificate, which is for {subject.node_id} of {subject.cluster_id}"
         return Refusal("not-as-certified", detail)
     if not _sane(hello):
         return Refusal("malformed", "a field of its hello is over its limit")

@@ -1,6 +1,6 @@
-"""Persists the members' last known addresses and boot counters, and this board's own boot counter.
+"""Persists the members' last known addresses and boot counters, and this node's own boot counter.
 
-A file that cannot be read or written only causes a warning, because other discovery methods find the boards
+A file that cannot be read or written only causes a warning, because other discovery methods find the nodes
 again.
 """
 
@@ -44,10 +44,10 @@ class KnownPeers:
     """A bounded in-memory collection of known peers."""
 
     def __init__(self) -> None:
-        self._peers: dict[str, KnownPeer] = {}  # the one remembered longest ago first
+        self._peers: dict[str, KnownPeer] = {}  # oldest first
 
     def all(self) -> tuple[KnownPeer, ...]:
-        """By node id."""
+        """All known peers, sorted by node id."""
         return tuple(self._peers[node_id] for node_id in sorted(self._peers))
 
     def restore(self, peers: Sequence[KnownPeer]) -> None:
@@ -55,7 +55,7 @@ class KnownPeers:
         self._peers = {peer.node_id: peer for peer in peers[:PEERS_MAX]} | self._peers
 
     def remember(self, node_id: str, addresses: Sequence[str]) -> None:
-        """A handshake with `node_id` is complete; one more than `PEERS_MAX` takes the place of the oldest."""
+        """Record a completed handshake with `node_id`. Beyond `PEERS_MAX` peers, the oldest one is dropped."""
         before = self._peers.pop(node_id, KnownPeer(node_id, ()))
         usable = tuple(address for address in addresses if _is_address(address))[:ADDRESSES_MAX]
         self._peers[node_id] = msgspec.structs.replace(before, addresses=usable)
@@ -72,7 +72,7 @@ class KnownPeers:
 
 
 def load_peers(data_dir: Path) -> tuple[KnownPeer, ...]:
-    """What the file has; nothing where it is missing, or wrong, which is a warning. Blocks."""
+    """The peers in the file. A missing or invalid file yields none, and an invalid one is logged. Blocks."""
     path = data_dir / PEERS_FILE
     try:
         if path.stat().st_size > _FILE_BYTES_MAX:
@@ -83,7 +83,7 @@ def load_peers(data_dir: Path) -> tuple[KnownPeer, ...]:
     except FileNotFoundError:
         return ()
     except (OSError, ValueError, RecursionError) as error:
-        _log.warning("%s is passed over and written anew: %s", path, error)
+        _log.warning("%s cannot be read, so it is replaced by a new file: %s", path, error)
         return ()
     sane = [peer for peer in file.peers if _is_usable(peer.node_id) and all(map(_is_address, peer.addresses))]
     return tuple(sane[:PEERS_MAX])
@@ -108,14 +108,14 @@ def _is_address(text: str) -> bool:
 
 
 def next_boot(data_dir: Path, above: int = 0) -> int:
-    """How often a node has started on this directory, this time included; above `above`. Blocks. Raises OSError."""
+    """Count this start of the data directory and return its number, which exceeds `above`. Blocks. Raises OSError."""
     path = data_dir / BOOTS_FILE
     try:
         before = int(path.read_bytes()[:20])
     except FileNotFoundError:
         before = 0
     except ValueError:
-        _log.warning("%s holds no number: boards that know this one hear its beacons late or never", path)
+        _log.warning("%s holds no number: nodes that know this one may ignore its beacons", path)
         before = 0
     boots = max(before, above) + 1 if 0 <= before < 2**62 else above + 1
     write_durably(path, b"%d\n" % boots)

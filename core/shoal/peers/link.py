@@ -1,6 +1,6 @@
 """One connection between two nodes, from the completed TLS handshake until it closes.
 
-    TLS -> hello each way -> both are checked, the dialled one says welcome -> messages, ping and pong -> end
+    TLS -> hello each way -> both are checked, the acceptor sends welcome -> messages, ping and pong -> end
 
 Only TLS is parsed until the certificate is verified against the cluster's authority, and frames are limited
 to 64 KiB until the hello is accepted. Timeouts count the transport's ticks (one per second) instead of clock
@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol, cast
 
 from shoal.model.time.shared_time import TimeMessage
 from shoal.peers.frames import FRAME_BYTES_MAX, ControlMessage, Decoder, FrameError, encode, pack, unpack
-from shoal.peers.hello import AnyWord, Hello, PeerSeen, Ping, Pong, Refusal, Welcome, objection_to
+from shoal.peers.hello import AnyControlMessage, Hello, PeerSeen, Ping, Pong, Refusal, Welcome, objection_to
 from shoal.security.certificates import CertificateError, Subject, subject_of
 from shoal.security.identity import ENROLMENT, HTTP, PEERS
 
@@ -27,7 +27,7 @@ ENROLMENT_TICKS: Final = 15
 SILENT_TICKS: Final = 5
 
 FAREWELL_S: Final = 1.0
-"""The timeout for the TLS shutdown. With asyncio's default, a stopping board would wait 30 s."""
+"""The timeout for the TLS shutdown. With asyncio's default, a stopping node would wait 30 s."""
 
 
 class Owner(Protocol):
@@ -41,36 +41,36 @@ class Owner(Protocol):
         """This node's hello message."""
 
     def link_opened(self, link: Link) -> None:
-        """TLS is done."""
+        """Called when the TLS handshake is complete."""
 
-    def link_greeted(self, link: Link, peer: PeerSeen) -> Refusal | None:
+    def link_check_hello(self, link: Link, peer: PeerSeen) -> Refusal | None:
         """Check an authenticated node's hello. Returns a reason to close the link, or None; it may also close it."""
 
     def link_ready(self, link: Link) -> None:
-        """Both ends trust each other."""
+        """Called when both ends trust each other."""
 
-    def link_heard(self, link: Link) -> None:
-        """Bytes came from a trusted peer."""
+    def link_data_received(self, link: Link) -> None:
+        """Called when bytes arrive from a trusted peer."""
 
     def link_received(self, node_id: str, value: Any) -> None:
-        """A message came. May raise FrameError."""
+        """Handle a message. May raise FrameError."""
 
     def link_time(self) -> TimeMessage | None:
-        """What peers are told of the time."""
+        """The time to send to peers."""
 
-    def link_answered(self, link: Link, pong: Pong) -> None:
-        """A ping is answered."""
+    def link_pong(self, link: Link, pong: Pong) -> None:
+        """Handle the response to a ping."""
 
     def link_handler(self, link: Link, protocol: str) -> Callable[[], asyncio.Protocol] | None:
-        """What takes over a connection that is not for frames; None to close it."""
+        """A factory for the protocol that takes over an HTTP or enrolment connection, or None to close it."""
 
     def link_refused(self, link: Link, refusal: Refusal) -> None:
         """The peer has refused this node."""
 
     def link_closed(self, link: Link) -> None:
-        """The connection is gone."""
+        """Called when the connection has closed."""
 
-    def link_trouble(self, link: Link, text: str) -> None:
+    def link_problem(self, link: Link, text: str) -> None:
         """Report a problem to the operator, once."""
 
 
@@ -98,7 +98,10 @@ class Link(asyncio.Protocol):
         self.ready = False
         self.was_ready = False
         self.handed_over = False
-        """Whether another protocol has the connection. It may close it twice, and then nothing can be asked of it."""
+        """Whether another protocol has taken over.
+
+        It may close the transport twice, which makes the transport unusable.
+        """
         self.age_ticks = 0
         self.ended: Final = asyncio.get_running_loop().create_future()
         self._wanted = wanted
@@ -115,7 +118,7 @@ class Link(asyncio.Protocol):
 
     @property
     def silent_ticks(self) -> int:
-        """For how long nothing has come."""
+        """The number of ticks since data was last received."""
         return self._silent_ticks
 
     # ------------------------------------------------------------------------------------ asyncio.Protocol
@@ -139,7 +142,7 @@ class Link(asyncio.Protocol):
         elif self.subject.cluster_id != self._owner.cluster_id:
             self.end(f"it is of cluster {self.subject.cluster_id!r}")
         elif self._protocol == PEERS:
-            self._say(self._owner.link_hello())
+            self._send_control(self._owner.link_hello())
         elif self._protocol == HTTP and not self.dialled:
             self._hand_over()
         else:
@@ -153,11 +156,11 @@ class Link(asyncio.Protocol):
             for value in self._decoder.feed(data):
                 if self._ending:
                     return
-                self._take(value)
+                self._on_value(value)
         except FrameError as error:
             self.end(str(error))
         if self.ready:
-            self._owner.link_heard(self)
+            self._owner.link_data_received(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Clean up after either side has closed the connection."""
@@ -171,7 +174,7 @@ class Link(asyncio.Protocol):
     # ------------------------------------------------------------------------------------ for the transport
 
     def send(self, frame: bytes) -> bool:
-        """Send a frame in this turn of the loop; False if it is dropped. Never blocks."""
+        """Queue a frame to be sent in this loop iteration. Returns False if it is dropped. Never blocks."""
         if self._ending or self._transport is None:
             return False
         if self._out_bytes + self._transport.get_write_buffer_size() >= BUFFER_BYTES_MAX:
@@ -183,7 +186,7 @@ class Link(asyncio.Protocol):
         return True
 
     def tick(self) -> None:
-        """A second has passed: end what is too slow or silent."""
+        """Close the connection if it is too slow or silent. Called once a second."""
         self.age_ticks += 1
         self._silent_ticks += 1
         if self._transport is None:
@@ -199,21 +202,21 @@ class Link(asyncio.Protocol):
                 self._transport.abort()
         elif not self.ready:
             if self.age_ticks > HELLO_TICKS:
-                self.end("it does not say hello")
+                self.end("it has not sent a hello")
         elif self._silent_ticks > SILENT_TICKS:
             self.end("it is silent")
         elif self._silent_ticks == 1 and not self.dialled and self._decoder.unfinished:
-            self._say(Pong(0))  # the other side's pings wait behind what it sends
+            self._send_control(Pong(0))  # the peer's pings are queued behind its large message
 
     def ping(self, number: int) -> None:
-        """Ask for an answer."""
-        self._say(Ping(number))
+        """Send a ping."""
+        self._send_control(Ping(number))
 
     def refuse(self, refusal: Refusal) -> None:
-        """End the connection, saying why to the other side where frames are spoken."""
-        self._owner.link_trouble(self, f"connection refused, {refusal.reason}: {refusal.detail}")
+        """Close the connection. On a peer connection, first send the reason to the other side."""
+        self._owner.link_problem(self, f"connection refused, {refusal.reason}: {refusal.detail}")
         if self._protocol == PEERS:
-            self._say(refusal)
+            self._send_control(refusal)
             self._flush()
         self._ending, self.ready = True, False
         if self._transport is not None and self._protocol == PEERS:
@@ -224,38 +227,38 @@ class Link(asyncio.Protocol):
     def end(self, why: str = "") -> None:
         """Close the connection immediately. `why`, if given, is for the local operator."""
         if why and not self._ending:
-            self._owner.link_trouble(self, f"connection closed: {why}")
+            self._owner.link_problem(self, f"connection closed: {why}")
         self._ending, self.ready = True, False
         if self._transport is not None:
             self._transport.abort()
 
-    # ------------------------------------------------------------------------------------ inside
+    # ------------------------------------------------------------------------------------ internals
 
-    def _take(self, value: Any) -> None:
+    def _on_value(self, value: Any) -> None:
         if isinstance(value, ControlMessage):
-            self._take_word(unpack(value.value, AnyWord))
+            self._on_control_message(unpack(value.value, AnyControlMessage))
         elif self.ready and not self.dialled and self.peer is not None:
             self._owner.link_received(self.peer.hello.node_id, value)
         else:
             raise FrameError("a message where none is expected")
 
-    def _take_word(self, word: AnyWord) -> None:
-        if isinstance(word, Hello) and self.peer is None:
-            self._greet(word)
-        elif isinstance(word, Refusal):
-            self._owner.link_refused(self, word)
-            self.end(f"refused, {word.reason}: {word.detail}"[:500])
-        elif isinstance(word, Welcome) and not self._welcome and self.peer is not None:
+    def _on_control_message(self, message: AnyControlMessage) -> None:
+        if isinstance(message, Hello) and self.peer is None:
+            self._on_hello(message)
+        elif isinstance(message, Refusal):
+            self._owner.link_refused(self, message)
+            self.end(f"refused, {message.reason}: {message.detail}"[:500])
+        elif isinstance(message, Welcome) and not self._welcome and self.peer is not None:
             self._welcome = True
             self._start()
-        elif isinstance(word, Ping) and self.ready and not self.dialled:
-            self._say(Pong(word.number, self._owner.link_time()))
-        elif isinstance(word, Pong) and self.ready and self.dialled:
-            self._owner.link_answered(self, word)
+        elif isinstance(message, Ping) and self.ready and not self.dialled:
+            self._send_control(Pong(message.number, self._owner.link_time()))
+        elif isinstance(message, Pong) and self.ready and self.dialled:
+            self._owner.link_pong(self, message)
         else:
-            raise FrameError(f"a {type(word).__name__.lower()} where none is expected")
+            raise FrameError(f"a {type(message).__name__.lower()} where none is expected")
 
-    def _greet(self, hello: Hello) -> None:
+    def _on_hello(self, hello: Hello) -> None:
         assert self.subject is not None  # noqa: S101 - without one, connection_made has ended it
         refusal = objection_to(hello, self.subject)
         if refusal is None and self._wanted not in (None, hello.node_id):
@@ -263,13 +266,13 @@ class Link(asyncio.Protocol):
         if refusal is None:
             reached = self.address if self.dialled else ""
             self.peer = PeerSeen(hello, self.subject.key_hash, self.address, reached)
-            refusal = self._owner.link_greeted(self, self.peer)
+            refusal = self._owner.link_check_hello(self, self.peer)
         if self._ending:
             return
         if refusal is not None:
             self.refuse(refusal)
         elif self._welcome:
-            self._say(Welcome())
+            self._send_control(Welcome())
             self._start()
 
     def _start(self) -> None:
@@ -278,19 +281,19 @@ class Link(asyncio.Protocol):
         self._owner.link_ready(self)
 
     def _hand_over(self) -> None:
-        assert self._protocol is not None  # noqa: S101 - its callers looked
+        assert self._protocol is not None  # noqa: S101 - the callers have checked this
         assert self._transport is not None  # noqa: S101 - set when the connection was made
         make = self._owner.link_handler(self, self._protocol)
         if make is None:
-            self.end(f"{self._protocol} is not for it")
+            self.end(f"{self._protocol} is not available to it")
             return
         other = make()
         self.handed_over = True
         self._transport.set_protocol(other)
         other.connection_made(self._transport)
 
-    def _say(self, word: AnyWord) -> None:
-        self.send(encode(ControlMessage(pack(word))))
+    def _send_control(self, message: AnyControlMessage) -> None:
+        self.send(encode(ControlMessage(pack(message))))
 
     def _flush(self) -> None:
         if self._out and self._transport is not None and not self._transport.is_closing():

@@ -1,9 +1,10 @@
-"""Messages between the nodes of a cluster, over mutual TLS.
+"""Carries messages between the nodes of a cluster, over mutual TLS.
 
-Each node dials each other one and sends on what it dialled, a connection for control and one for bulk, so that
-a snapshot holds up no heartbeat; on what it accepted it receives. A peer is who its certificate says, and is heard only
-while `refusal` says nothing against it, which knows the membership. Messages may be lost whenever a connection breaks
-or is full: Raft expects no more. Nothing here waits for a peer.
+Each node dials every other node twice, for control messages and for bulk data, so that a snapshot never delays a
+heartbeat. A node sends on the connections that it dialled and receives on those that it accepted. A peer is identified
+by its certificate, and its messages are read only while the `refusal` callback, which knows the membership, accepts it.
+Messages may be lost when a connection breaks or its buffer is full, which Raft tolerates. Nothing here waits for a
+peer.
 """
 
 from __future__ import annotations
@@ -41,29 +42,29 @@ Factory = Callable[[], asyncio.Protocol]
 _log: Final = logging.getLogger("shoal.transport")
 
 
-def _nobody(*_about: object) -> None:
-    """Nobody wants to know."""
+def _ignore(*_about: object) -> None:
+    """The default callback, which does nothing."""
 
 
 class Timekeeper(Protocol):
-    """Tells other boards the time, and hears it from them. See shoal.node.shared_clock."""
+    """Exchanges the time with other nodes. shoal.node.shared_clock implements it."""
 
     def word(self) -> TimeMessage:
-        """What others are told."""
+        """The time to send to other nodes."""
 
-    def receive(self, node_id: str, word: TimeMessage, trip_ms: int) -> None:
-        """What another board has said, and how long it took from the question to the answer."""
+    def receive(self, node_id: str, message: TimeMessage, trip_ms: int) -> None:
+        """Handle the time from another node, and the round-trip time of the ping that requested it."""
 
 
 class PeerTransport:
-    """The connections of one node. All calls belong to the thread of its event loop.
+    """The connections of one node. All methods must be called on the thread of its event loop.
 
-    `hello` gives the own first word, `refusal` says why somebody may not be a peer, None if he may. `received` gets
-    each message with its sender; it may raise FrameError for one that it cannot read, which ends the connection.
-    `seen` hears of every certified node that says hello, `lost` of a peer whose process is gone, `broken` of one to
-    which a connection broke, and `refused` of a node that will not have this one, and why. `twin` hears
-    of another process with the name of this node. `http` and `enrol` make what serves the other protocols of the port.
-    `timekeeper` is told and asked the time with each ping.
+    `hello` returns this node's hello. `refusal` returns why a node may not be a peer, or None if it may. `received`
+    gets each message with its sender, and may raise FrameError for an invalid one, which closes the connection.
+
+    `seen` is called for every authenticated hello, `lost` when a peer's process has ended, `broken` when a connection
+    broke, `refused` when a peer refuses this node, and `duplicate` when another process has this node's name. `http`
+    and `enrol` create the handlers for the other protocols on the port. `timekeeper` exchanges the time with each ping.
     """
 
     def __init__(
@@ -76,8 +77,8 @@ class PeerTransport:
         seen: Callable[[PeerSeen], None],
         lost: Callable[[str], None],
         broken: Callable[[str], None],
-        refused: Callable[[str, Refusal], None] = _nobody,
-        twin: Callable[[PeerSeen], None] = _nobody,
+        refused: Callable[[str, Refusal], None] = _ignore,
+        duplicate: Callable[[PeerSeen], None] = _ignore,
         clock: Clock,
         random: random.Random,
         http: Factory | None = None,
@@ -94,7 +95,7 @@ class PeerTransport:
         self._lost = lost
         self._broken = broken
         self._refused = refused
-        self._twin = twin
+        self._duplicate = duplicate
         self._clock = clock
         self._random = random
         self._handlers = {HTTP: http, ENROLMENT: enrol}
@@ -108,8 +109,8 @@ class PeerTransport:
         self._probing: set[asyncio.Task[None]] = set()
         self._leaving: set[asyncio.Task[None]] = set()
         self.mistaken: dict[str, str] = {}
-        """What to write instead of an address that was probed and is no peer port; empty where nothing is known."""
-        self._said: set[tuple[str, str]] = set()
+        """Advice for each probed address that is not a peer port. It is empty if the right port is unknown."""
+        self._logged: set[tuple[str, str]] = set()
         self.ticks = 0
         self._acceptor = Acceptor(
             partial(Link, self),
@@ -121,16 +122,16 @@ class PeerTransport:
 
     @property
     def identity(self) -> TlsIdentity:
-        """What new connections use."""
+        """The key and certificate for new connections."""
         return self._identity
 
     @property
     def cluster_id(self) -> str:
-        """The cluster whose certificates are taken."""
+        """The cluster whose certificates are accepted."""
         return self._identity.cluster_id
 
     async def listen(self, address: str) -> tuple[str, int]:
-        """Accept connections on `HOST:PORT`; the address that it is. Raises OSError, ValueError."""
+        """Accept connections on `HOST:PORT`, and return the bound address. Raises OSError, ValueError."""
         return await self._acceptor.listen(address)
 
     def dial(self, peers: Mapping[str, Sequence[str]]) -> None:
@@ -149,12 +150,15 @@ class PeerTransport:
                 self._diallers[node_id] = self._dialler(node_id, addresses)
 
     def probe(self, addresses: Sequence[str]) -> None:
-        """Ask who is at these addresses: `seen` hears it. Each once a second at most, eight at a time."""
+        """Discover the nodes at these addresses and report them to `seen`.
+
+        Each address is probed at most once a second, and at most eight at a time.
+        """
         now_ms = self._clock.monotonic_ms()
         if len(self._probed_ms) > _REMEMBERED_MAX:
             self._probed_ms = {each: at for each, at in self._probed_ms.items() if each in addresses}
         never = -PROBE_PAUSE_MS
-        # Who waits longest first: those that nobody answers at must not keep the others from their turn.
+        # Start with the longest wait, so that unresponsive addresses do not starve the others.
         for address in sorted(addresses, key=lambda each: self._probed_ms.get(each, never)):
             due = now_ms - self._probed_ms.get(address, never) >= PROBE_PAUSE_MS
             if due and len(self._probing) < PROBES_MAX:
@@ -164,9 +168,10 @@ class PeerTransport:
                 task.add_done_callback(self._probing.discard)
 
     def send(self, node_id: str, value: Any, *, bulk: bool = False) -> bool:
-        """Send a plain value (see `frames.pack`); False if it is dropped: no connection, or too much waits there.
+        """Send a plain value (see `frames.pack`). Returns False if there is no connection or its buffer is full.
 
-        Never blocks. What is sent in one turn of the loop leaves in one write. Raises FrameError for a value too large.
+        Never blocks. All values from one loop iteration are sent in one write. Raises FrameError if a value is too
+        large.
         """
         dialler = self._diallers.get(node_id)
         link = None if dialler is None else dialler.bulk if bulk else dialler.control
@@ -178,12 +183,15 @@ class PeerTransport:
         return dialler is not None and dialler.control is not None and dialler.control.ready
 
     def responds(self, node_id: str) -> bool:
-        """Whether the node is this one, or is connected and was heard a moment ago. See Dialler.responds."""
+        """Whether the node is this one, or is connected and has sent something recently."""
         dialler = self._diallers.get(node_id)
         return node_id == self._identity.node_id if dialler is None else dialler.responds()
 
     def is_connected_from(self, node_id: str) -> bool:
-        """Whether the node keeps a connection to this one: it runs, also where this one cannot connect to it."""
+        """Whether the node has a connection to this one.
+
+        If so it is running, even if this node cannot connect to it.
+        """
         peers = (link.peer for link in self._links if link.ready and not link.dialled)
         return any(peer is not None and peer.hello.node_id == node_id for peer in peers)
 
@@ -200,22 +208,22 @@ class PeerTransport:
         return max(found, default=None)
 
     def address_of(self, node_id: str) -> str | None:
-        """Where the node was reached; None while it is not."""
+        """The address at which the node is connected, or None while it is not connected."""
         dialler = self._diallers.get(node_id)
         control = None if dialler is None else dialler.control
         return control.address if control is not None and control.ready else None
 
     def rtt_ms(self, node_id: str) -> float | None:
-        """The round trip time that three of four of the last pings kept to; None until one is measured."""
+        """The 75th percentile of the recent round-trip times, or None until one is measured."""
         dialler = self._diallers.get(node_id)
         return None if dialler is None else dialler.rtt_ms()
 
     def http_context(self) -> ssl.SSLContext:
-        """For clients that speak HTTP to the peer port of another node."""
+        """The TLS context for HTTP requests to the peer port of another node."""
         return self._identity.http
 
     def vouches(self, node_id: str, certificate: bytes | None) -> bool:
-        """Whether a certificate (DER) is that of a peer, with a key that counts. TLS knows it to be the authority's."""
+        """Whether a certificate (DER) belongs to this peer and has a valid key. TLS has already verified its issuer."""
         known = self._known.get(node_id)
         if known is None or certificate is None:
             return False
@@ -228,23 +236,23 @@ class PeerTransport:
         return named and self._refusal(peer) is None
 
     def recheck(self) -> None:
-        """Membership has changed: close the connections with whom it trusts no more."""
+        """After a membership change, close the connections to nodes that are no longer trusted."""
         for link in list(self._links):
             if link.peer is not None and (link.ready or link.handed_over):
                 refusal = self._refusal(link.peer)
                 if refusal is not None and refusal.reason == OLD_KEY:
-                    link.end()  # it comes again with the new one
+                    link.end()  # the peer reconnects with its new key
                 elif refusal is not None:
                     link.refuse(refusal)
 
-    def greet_again(self) -> None:
-        """What this node says of itself has changed: end all connections, so that each begins with another hello."""
+    def resend_hello(self) -> None:
+        """Close all connections, so that peers receive this node's changed hello when they reconnect."""
         for link in list(self._links):
             if link.peer is not None:
                 link.end()
 
     def reload(self, identity: TlsIdentity) -> None:
-        """Use another key and certificate of this node for new connections. Raises ConfigError for another node's."""
+        """Use a new key and certificate for new connections. Raises ConfigError if they belong to another node."""
         if (identity.cluster_id, identity.node_id) != (self.cluster_id, self._identity.node_id):
             raise ConfigError(
                 "identity", f"it is of node {identity.node_id}, not of this one: restart for that"
@@ -252,7 +260,7 @@ class PeerTransport:
         self._identity = identity
 
     async def close(self) -> None:
-        """End all connections, and listen no more."""
+        """Close all connections and stop listening."""
         self.dial({})
         tasks = {self._ticking, *self._probing}
         for task in tasks:
@@ -265,7 +273,7 @@ class PeerTransport:
         if ending:
             await asyncio.wait(ending)
 
-    # ------------------------------------------------------------------------------------ what links tell
+    # ------------------------------------------------------------------------------------ callbacks of links
 
     def link_hello(self) -> Hello:
         return self._hello()
@@ -273,12 +281,12 @@ class PeerTransport:
     def link_opened(self, link: Link) -> None:
         self._links.add(link)
 
-    def link_greeted(self, link: Link, peer: PeerSeen) -> Refusal | None:
+    def link_check_hello(self, link: Link, peer: PeerSeen) -> Refusal | None:
         if peer.hello.node_id == self._identity.node_id:
             if peer.hello.life.run == self._hello().life.run:
                 link.end()  # this node has called itself
                 return None
-            self._twin(peer)
+            self._duplicate(peer)
             return Refusal(SAME_NAME, "it has the name of this node: give one of the two another node id")
         self._seen(peer)
         if link.probes:
@@ -295,12 +303,12 @@ class PeerTransport:
 
     def link_ready(self, link: Link) -> None:
         self._acceptor.proven(link)
-        if link.dialled:  # who connects from there says so itself, and some only ask who is here
-            self._say(link, logging.INFO, f"connected to {_node_id(link)} at {link.address}")
+        if link.dialled:  # the peer logs its own connections, and some of them are only probes
+            self._log_once(link, logging.INFO, f"connected to {_node_id(link)} at {link.address}")
 
-    def link_heard(self, link: Link) -> None:
+    def link_data_received(self, link: Link) -> None:
         if (dialler := self._diallers.get(_node_id(link))) is not None:
-            dialler.heard()
+            dialler.on_data()
 
     def link_received(self, node_id: str, value: Any) -> None:
         self._receive(node_id, value)
@@ -308,7 +316,7 @@ class PeerTransport:
     def link_time(self) -> TimeMessage | None:
         return None if self._timekeeper is None else self._timekeeper.word()
 
-    def link_answered(self, link: Link, pong: Pong) -> None:
+    def link_pong(self, link: Link, pong: Pong) -> None:
         dialler = self._diallers.get(_node_id(link))
         trip_ms = None if dialler is None else dialler.answered(link, pong.number)
         if trip_ms is not None and pong.time is not None and self._timekeeper is not None:
@@ -318,7 +326,7 @@ class PeerTransport:
         if protocol == HTTP:
             known = self._known.get(_node_id(link))
             if known is None or link.subject is None or known.key_hash != link.subject.key_hash:
-                return None  # a key counts once its owner has said hello with it
+                return None  # a key is valid only after its owner has sent a hello with it
             peer = PeerSeen(known.hello, link.subject.key_hash, link.address)
             if self._refusal(peer) is not None:
                 return None
@@ -333,23 +341,23 @@ class PeerTransport:
         self._links.discard(link)
         self._acceptor.closed(link)
 
-    def link_trouble(self, link: Link, text: str) -> None:
-        self._say(link, logging.WARNING, text, f"peer {_who(link)} at {link.address}: ")
+    def link_problem(self, link: Link, text: str) -> None:
+        self._log_once(link, logging.WARNING, text, f"peer {_who(link)} at {link.address}: ")
 
-    def _say(self, link: Link, level: int, text: str, before: str = "") -> None:
-        """Log what is new of a peer: one that is refused, or loses its connections, comes again every second."""
-        if (_who(link), text) in self._said:
+    def _log_once(self, link: Link, level: int, text: str, before: str = "") -> None:
+        """Log each message about a peer only once, because a refused or unstable peer reconnects every second."""
+        if (_who(link), text) in self._logged:
             return
-        if len(self._said) >= _REMEMBERED_MAX:
-            self._said.clear()
-        self._said.add((_who(link), text))
+        if len(self._logged) >= _REMEMBERED_MAX:
+            self._logged.clear()
+        self._logged.add((_who(link), text))
         _log.log(level, "%s%s", before, text)
 
-    def _forget_said(self, link: Link) -> None:
-        """A connection has lasted: whatever is wrong with that peer from now on is new."""
-        self._said = {said for said in self._said if said[0] != _who(link)}
+    def _forget_logged(self, link: Link) -> None:
+        """Forget what was logged about a peer that is now stable, so that later problems are logged again."""
+        self._logged = {logged for logged in self._logged if logged[0] != _who(link)}
 
-    # ------------------------------------------------------------------------------------ inside
+    # ------------------------------------------------------------------------------------ internals
 
     async def _tick(self) -> None:
         while True:
@@ -359,7 +367,7 @@ class PeerTransport:
             for link in list(self._links):
                 link.tick()
                 if link.dialled and link.ready and link.age_ticks == LASTING_TICKS:
-                    self._forget_said(link)
+                    self._forget_logged(link)
             for dialler in self._diallers.values():
                 dialler.tick()
 
@@ -394,13 +402,13 @@ class PeerTransport:
             _log.debug("nobody at %s: %s", address, error)
 
     async def _explain(self, link: Link, otherwise: str) -> None:
-        """No peer answered where one was looked for: it may be a port for clients. Asked once for an address."""
+        """Report an address at which no peer responded. Check once whether it is an HTTP port for clients."""
         if link.address not in self.mistaken:
             if len(self.mistaken) >= _REMEMBERED_MAX:
                 self.mistaken.clear()
             self.mistaken[link.address] = await http_port_advice(link.address)
         if text := self.mistaken[link.address] or otherwise:
-            self.link_trouble(link, text)
+            self.link_problem(link, text)
 
 
 def _who(link: Link) -> str:

@@ -1,4 +1,4 @@
-"""Detects that a board's HTTP port was given instead of its peer port, and suggests the right one."""
+"""Detects that a node's HTTP port was given instead of its peer port, and suggests the right one."""
 
 from __future__ import annotations
 
@@ -16,34 +16,34 @@ _BYTES_MAX: Final = 16 * 1024
 
 
 class _Alive(msgspec.Struct, frozen=True):
-    """What a board answers to `GET /livez`, as far as it matters here."""
+    """The part of the response to `GET /livez` that is needed here."""
 
     peer_port: int | None = None
 
 
 async def http_port_advice(address: str) -> str:
-    """What to write instead of `HOST:PORT` if HTTP or HTTPS is spoken there; empty if it is not. Raises ValueError."""
+    """Advice on the right address if `HOST:PORT` serves HTTP or HTTPS, otherwise empty. Raises ValueError."""
     host, port = split_address(address)
     for tls in (None, _any_certificate()):
         try:
             async with asyncio.timeout(_TIMEOUT_S):
-                answer = await _get_livez(host, port, tls)
+                response = await _get_livez(host, port, tls)
         except (OSError, TimeoutError):
             continue
-        if answer.startswith(b"HTTP/1."):
-            return f"{address} is an HTTP port, for clients. {_right_port(host, answer)}"
+        if response.startswith(b"HTTP/1."):
+            return f"{address} is an HTTP port, for clients. {_right_port(host, response)}"
     return ""
 
 
-def _right_port(host: str, answer: bytes) -> str:
-    _, _, body = answer.partition(b"\r\n\r\n")
+def _right_port(host: str, response: bytes) -> str:
+    _, _, body = response.partition(b"\r\n\r\n")
     try:
-        told = msgspec.json.decode(body, type=_Alive).peer_port
+        peer_port = msgspec.json.decode(body, type=_Alive).peer_port
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        told = None
-    if told is None:
-        return f"Name the port for other boards, {DEFAULT_PEER_PORT} unless peer_listen says otherwise there"
-    return f"The board's port for other boards is {told}: write {join_address(host, told)}"
+        peer_port = None
+    if peer_port is None:
+        return f"Name the port for other nodes, {DEFAULT_PEER_PORT} unless peer_listen says otherwise there"
+    return f"The node's port for other nodes is {peer_port}: write {join_address(host, peer_port)}"
 
 
 async def _get_livez(host: str, port: int, tls: ssl.SSLContext | None) -> bytes:
@@ -54,16 +54,16 @@ async def _get_livez(host: str, port: int, tls: ssl.SSLContext | None) -> bytes:
         writer.write(
             f"GET /livez HTTP/1.1\r\nHost: {join_address(host, port)}\r\nConnection: close\r\n\r\n".encode()
         )
-        answer = b""
-        while len(answer) < _BYTES_MAX and (more := await reader.read(_BYTES_MAX)):
-            answer += more
-        return answer
+        response = b""
+        while len(response) < _BYTES_MAX and (more := await reader.read(_BYTES_MAX)):
+            response += more
+        return response
     finally:
         writer.transport.abort()
 
 
 def _any_certificate() -> ssl.SSLContext:
-    """Nothing secret is sent, and nothing that is answered is trusted."""
+    """A TLS context without verification. That is safe, because nothing secret is sent and no response is trusted."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE

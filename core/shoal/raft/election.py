@@ -11,13 +11,13 @@ LOST_MS = 100
 
 
 class Election:
-    """Runs this node's campaigns and answers other candidates. The node checks `won` after each call."""
+    """Runs this node's campaigns and responds to other candidates."""
 
     def __init__(self, state: State) -> None:
         self._state = state
         self._granted: set[str] = set()
         self.transfer = False
-        """The campaign under way was asked for by the leader."""
+        """Whether the leader requested the current campaign, to transfer its leadership."""
 
     # -- campaigning -----------------------------------------------------------------------------
 
@@ -53,7 +53,7 @@ class Election:
                 state.send(member.node_id, ask)
 
     def own_vote_saved(self) -> None:
-        """The own vote is durable: only now may it count."""
+        """Count this node's vote for itself, which is allowed only once the vote is durable."""
         state = self._state
         if state.role == "candidate" and state.voted_for == state.own.node_id and not state.unsaved:
             self._count(state.own.node_id)
@@ -81,12 +81,12 @@ class Election:
     # -- voting ----------------------------------------------------------------------------------
 
     def ignores_candidate(self, ask: AskVote) -> bool:
-        """Whether a leader is there, so that the candidate must not even raise the term (thesis 4.2.3)."""
+        """Whether a leader is active, in which case a candidate must not even raise the term (thesis 4.2.3)."""
         state = self._state
         return not ask.transfer and (state.has_recent_leader or state.role == "leader")
 
     def on_ask_vote(self, sender: str, ask: AskVote) -> None:
-        """Give or refuse a vote; the term has been taken over where it is higher, unless it is a pre-vote."""
+        """Grant or refuse a vote. The caller has already adopted a higher term, unless this is a pre-vote."""
         state = self._state
         sound = (
             ask.term >= state.term
@@ -106,12 +106,12 @@ class Election:
         state.send(sender, Vote(state.term, granted))
 
     def on_timeout_now(self, _message: TimeoutNow) -> None:
-        """The leader hands over to this node."""
+        """Campaign at once, because the leader is transferring leadership to this node."""
         self.campaign(transfer=True)
 
     def leader_lost(self) -> None:
         """Shorten the election timeout, because the leader's process is known to be gone."""
         state = self._state
         state.leader = None
-        state.heard_leader_ms = state.now_ms - state.timeout_ms
+        state.leader_contact_ms = state.now_ms - state.timeout_ms
         state.election_ms = min(state.election_ms, state.now_ms + state.random.randrange(LOST_MS))

@@ -1,7 +1,7 @@
 """The in-memory view of the log: all terms, the latest entries, and the durable and commit indexes.
 
-The journal holds the entries. This view caches those that a member still lacks or that are not durable yet,
-within `CACHE_BYTES`. Of the others it keeps only the terms, run-length encoded.
+The journal holds the entries. This view caches those that a member still lacks or that are not durable yet, within
+`CACHE_BYTES`. For all other entries it keeps only the terms, run-length encoded.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ MESSAGE_BYTES = 1024 * 1024
 NO_CONFIGURATION = Configuration()
 _decode_configuration = msgspec.msgpack.Decoder(Configuration).decode
 encode_configuration = msgspec.msgpack.encode
-"""The data of a configuration entry."""
+"""Encodes a configuration as the data of a log entry."""
 
 
 class LogStart(msgspec.Struct):
@@ -45,9 +45,9 @@ class LogStart(msgspec.Struct):
 
 
 class LogView:
-    """The log, which is synced locally up to `durable`, committed up to `commit`, and passed on up to `handed`.
+    """The log, which is synced locally up to `durable` and committed up to `commit`.
 
-    Entries are passed on to the driver, which applies them.
+    Entries up to `handed` have been given to the driver to apply.
     """
 
     def __init__(self, start: LogStart) -> None:
@@ -63,7 +63,7 @@ class LogView:
         self.handed = max(start.applied, start.last_index - len(self._entries))
         self._to_disk = start.last_index
 
-    # -- what is where ---------------------------------------------------------------------------
+    # -- queries ---------------------------------------------------------------------------------
 
     @property
     def last_term(self) -> int:
@@ -71,13 +71,13 @@ class LogView:
         return self._terms[-1]
 
     def term_at(self, index: int) -> int | None:
-        """Term of an entry, None for one that is not there any more, or not yet."""
+        """The term of an entry, or None if the entry is not in the log."""
         if not self.first_index - 1 <= index <= self.last_index:
             return None
         return self._terms[bisect_right(self._starts, index) - 1]
 
     def last_of_term_at_most(self, index: int, term: int) -> int:
-        """The last entry at or below `index` whose term is at most `term`: where a conflict can begin."""
+        """The last entry at or below `index` whose term is at most `term`. A conflict can only begin after it."""
         index = min(index, self.last_index)
         while index >= self.first_index:
             run = bisect_right(self._starts, index) - 1
@@ -129,7 +129,7 @@ class LogView:
     # -- changing --------------------------------------------------------------------------------
 
     def append(self, entries: Iterable[Entry]) -> None:
-        """Add entries behind the last one."""
+        """Append entries to the log."""
         for entry in entries:
             if entry.term != self._terms[-1]:
                 self._starts.append(entry.index)
@@ -141,14 +141,15 @@ class LogView:
                 self._configurations.append((entry.index, _decode_configuration(entry.data)))
 
     def merge(self, prev_index: int, entries: Sequence[Entry]) -> None:
-        """Take in a leader's entries behind `prev_index`, where the logs agree.
+        """Merge a leader's entries into the log after `prev_index`, the index at which both logs agree.
 
-        What is there already stays: only an entry of another term replaces the log from there on, for what follows may
-        have been acknowledged (paper, figure 2, AppendEntries 3). Raises ProtocolViolation below the commit index.
+        Existing entries are kept, because they may have been acknowledged. Only an entry with a different term replaces
+        the log from its index on (paper, figure 2, AppendEntries 3). Raises ProtocolViolation if that would replace a
+        committed entry.
         """
         for offset, entry in enumerate(entries):
             if entry.index != prev_index + 1 + offset:
-                raise ProtocolViolation(f"entry {entry.index} came where {prev_index + 1 + offset} belongs")
+                raise ProtocolViolation(f"entry {entry.index} arrived instead of {prev_index + 1 + offset}")
         for offset, entry in enumerate(entries):
             if entry.index > self.last_index:
                 self.append(entries[offset:])
@@ -160,8 +161,9 @@ class LogView:
 
     def _truncate(self, index: int) -> None:
         if index <= self.commit:
-            raise ProtocolViolation(f"entry {index} is to be replaced, and {self.commit} are committed")
-        kept = max(0, index - self.cached_from)  # all of them may be later ones where nothing is applied
+            raise ProtocolViolation(f"entry {index} would be replaced, but {self.commit} are committed")
+        # A node that applies nothing may have cached only entries after `index`.
+        kept = max(0, index - self.cached_from)
         self._bytes -= sum(len(entry.data) for entry in self._entries[kept:])
         del self._entries[kept:]
         self.handed = min(self.handed, index - 1)
@@ -217,7 +219,7 @@ class LogView:
             del self._entries[:dropped]
 
     def dropped(self, first_index: int) -> None:
-        """The journal begins at `first_index` now."""
+        """Record that the journal now begins at `first_index`."""
         previous_term = self.term_at(first_index - 1)
         if previous_term is None or first_index <= self.first_index:
             return

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 
 class ProtocolViolation(AssertionError):
-    """Something that Raft rules out has happened: a defect, or a log that was tampered with. The node must end."""
+    """A state that Raft rules out, caused by a bug or a modified log. The node must stop."""
 
 
 class NotLeader(Exception):
-    """Only the leader can do this; nothing was done. `leader` is who it is, None when that is not known."""
+    """Only the leader can perform this operation, so nothing was done. `leader` is its id, or None if unknown."""
 
     def __init__(self, leader: str | None, reason: str) -> None:
         super().__init__(reason)

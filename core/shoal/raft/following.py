@@ -16,15 +16,15 @@ class Following:
         self._verified_term = 0
         self._read_round = 0
         self._acknowledgement_due = False
-        """Entries that the leader sent are verified, and not durable yet."""
+        """Whether entries from the leader are verified but not durable yet."""
         self.behind: str | None = None
         self.announced_commit = 0
-        """What the leader said to be committed; much of it may be missing here."""
+        """The commit index that the leader announced. This node may not have all entries up to it."""
         self.everywhere = 0
-        """What every member with a state machine holds, as the leader says."""
+        """The last entry that every member with a state machine holds, according to the leader."""
 
     def on_append(self, sender: str, append: Append) -> None:
-        """Entries or a heartbeat of the leader of this term."""
+        """Handle entries or a heartbeat from the leader of the current term."""
         state, log = self._state, self._state.log
         self._accept_leader(sender, append.timeout_ms)
         self._read_round = append.read_round
@@ -32,7 +32,7 @@ class Following:
         self.announced_commit = append.commit
         prev_index, prev_term, entries = append.prev_index, append.prev_term, append.entries
         unknown = log.first_index - 1 - prev_index
-        if unknown > 0:  # committed, and no longer in the log
+        if unknown > 0:  # these entries are committed and were dropped from the log
             prev_index, prev_term = log.first_index - 1, log.term_at(log.first_index - 1) or 0
             entries = entries[unknown:]
         if log.term_at(prev_index) != prev_term:
@@ -43,7 +43,8 @@ class Following:
             self._reject(sender, prev_index, prev_term)
             return
         log.merge(prev_index, entries)
-        verified = max(prev_index + len(entries), log.commit)  # a leader has all that is committed (5.4.3)
+        # A leader has all committed entries (5.4.3).
+        verified = max(prev_index + len(entries), log.commit)
         if self._verified_term != state.term:
             self._verified, self._verified_term = 0, state.term
         self._verified = max(self._verified, verified)
@@ -52,8 +53,8 @@ class Following:
         if not self._acknowledgement_due or not append.entries:
             self._acknowledge()
 
-    def hear_commit(self, index: int) -> None:
-        """The leader of this term answered that `index` is committed."""
+    def learn_commit(self, index: int) -> None:
+        """Advance the commit index to `index`, which the current leader sent in a read response."""
         if self._verified_term == self._state.term:
             log = self._state.log
             log.commit = max(log.commit, min(index, self._verified))
@@ -64,33 +65,33 @@ class Following:
             raise ProtocolViolation(f"{sender} and {state.leader} both lead in term {state.term}")
         state.timeout_ms = timeout_ms
         state.follow(state.term, sender)
-        state.heard_leader_ms = state.now_ms
+        state.leader_contact_ms = state.now_ms
         self.behind = None
 
     def _reject(self, sender: str, prev_index: int, prev_term: int) -> None:
-        """Say where the logs may agree, so that the leader skips whole terms (5.3, the optimisation)."""
+        """Reject entries, with a hint at where the logs may agree so that the leader can skip whole terms (5.3)."""
         log = self._state.log
         below = prev_index - 1 if prev_index <= log.last_index else log.last_index
         hint = max(log.commit, log.last_of_term_at_most(below, prev_term))
-        self._answer(sender, 0, prev_index, hint)
+        self._respond(sender, 0, prev_index, hint)
 
     def on_behind(self, sender: str, behind: Behind) -> None:
-        """The leader no longer has the entries that follow here."""
+        """Handle the message that the leader no longer has the entries that this node needs next."""
         self._accept_leader(sender, behind.timeout_ms)
         self._read_round = behind.read_round
         self.announced_commit = max(self.announced_commit, behind.first_index)
         log = self._state.log
         start = behind.first_index - 1
         agrees = log.commit
-        if agrees < start:  # entries beyond may be another leader's, however many there are
+        if agrees < start:  # uncommitted entries may be from another leader
             if log.term_at(start) == behind.previous_term:
                 agrees = start
             else:
                 self.behind = sender
-        self._answer(sender, 0, behind.first_index, agrees)
+        self._respond(sender, 0, behind.first_index, agrees)
 
     def saved(self) -> None:
-        """More is durable: acknowledge it if the leader waits for that."""
+        """Acknowledge newly durable entries if the leader is waiting for them."""
         if (
             self._acknowledgement_due
             and self._verified_term == self._state.term
@@ -102,13 +103,13 @@ class Following:
     def _acknowledge(self) -> None:
         state = self._state
         if state.leader is not None:
-            self._answer(state.leader, min(self._verified, state.log.durable))
+            self._respond(state.leader, min(self._verified, state.log.durable))
 
-    def _answer(self, leader: str, matched: int, rejected: int = 0, hint: int = 0) -> None:
+    def _respond(self, leader: str, matched: int, rejected: int = 0, hint: int = 0) -> None:
         state = self._state
         hint_term = state.log.term_at(hint) or 0 if rejected else 0
         own = state.own.incarnation
-        answer = Appended(
+        response = Appended(
             state.term, matched, self._read_round, state.preferred_timeout_ms, rejected, hint, hint_term, own
         )
-        state.send(leader, answer)
+        state.send(leader, response)

@@ -21,7 +21,7 @@ from shoal.raft.log import Configuration
 KEY_PREFIX_BYTES: Final = 8
 _LEAD: Final = bytes(4)
 MARK_BYTES: Final = KEY_PREFIX_BYTES - len(_LEAD)
-"""Random bytes in a mark."""
+"""The number of random bytes in a history mark."""
 
 
 def prefixes(retired: bytes) -> list[bytes]:
@@ -35,7 +35,7 @@ def is_mark(prefix: bytes) -> bool:
 
 
 def with_new_history(configuration: Configuration, random_bytes: bytes) -> Configuration:
-    """The configuration with a mark of `MARK_BYTES` random bytes in the place of the one it had."""
+    """The configuration with its history mark replaced by a new one of `MARK_BYTES` random bytes."""
     if len(random_bytes) != MARK_BYTES:
         raise ValueError(f"a mark has {MARK_BYTES} random bytes, not {len(random_bytes)}")
     keys = [prefix for prefix in prefixes(configuration.retired_keys) if not is_mark(prefix)]
@@ -53,7 +53,7 @@ def history_id(configuration: Configuration, cluster_id: str, created_index: int
 
 @lru_cache(maxsize=1024)
 def _id_of(retired_keys: bytes, cluster_id: str, created_index: int) -> str:
-    """Computed once, since every answer over HTTP carries it."""
+    """The history id. It is cached, because every HTTP response carries it."""
     mark = b"".join(prefix for prefix in prefixes(retired_keys) if is_mark(prefix))
     whole = b"%d:%b:%b" % (created_index, mark, cluster_id.encode())
     return blake2b(whole, digest_size=8).hexdigest()

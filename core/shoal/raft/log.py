@@ -1,6 +1,6 @@
 """The types of the replicated log: record kinds, hard state and configuration (Raft paper, figure 2).
 
-A single board is a Raft group with one voter. Its journal has the same records, so it becomes a cluster
+A standalone node is a Raft group with one voter. Its journal has the same records, so it becomes a cluster
 without a migration.
 """
 
@@ -13,7 +13,7 @@ import msgspec
 
 
 class Kind(IntEnum):
-    """What a journal record is. The numbers are on disk: never reuse one."""
+    """The type of a journal record. The numbers are stored on disk, so never reuse one."""
 
     NORMAL = 1
     NO_OP = 2
@@ -23,19 +23,19 @@ class Kind(IntEnum):
 
     @property
     def is_entry(self) -> bool:
-        """Entries take an index of the log; the other kinds describe it."""
+        """Whether records of this kind are log entries with an index. The other kinds are metadata."""
         return self in (Kind.NORMAL, Kind.NO_OP, Kind.CONFIGURATION)
 
 
 class HardState(msgspec.Struct, frozen=True, array_like=True):
-    """What a member must remember before it answers: its term and whom it voted for in it."""
+    """The state that a member must persist before it responds: its term and its vote in that term."""
 
     term: int = 0
     voted_for: str = ""
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
-    """A member, identified by id and incarnation, so that a board with erased data counts as a different node.
+    """A member, identified by id and incarnation, so that a node with erased data counts as a different node.
 
     `key_hash` is the SHA-256 of its public key (DER). Peers reach it at `addresses` (`HOST:PORT`), and
     clients at `url`. A learner has `voter` false and is promoted when it has caught up, unless
@@ -53,7 +53,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True):
-    """The voters and learners, and the feature level that all understand. Newer entries may not be proposed."""
+    """The members, and the feature level that all of them support. Entries of a higher level may not be proposed."""
 
     members: tuple[Member, ...] = ()
     feature_level: int = 1
@@ -70,7 +70,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
 
 
 def level_at(configurations: Sequence[tuple[int, Configuration]], index: int) -> int:
-    """The feature level in force after entry `index`, given the configurations of a log with their entries."""
+    """The feature level in force after entry `index`, given a log's (index, configuration) pairs."""
     before = [configuration for at, configuration in tuple(configurations) if at <= index]
     return before[-1].feature_level if before else Configuration().feature_level
 

@@ -23,10 +23,10 @@ RETIRED_MAX: Final = 128
 def check_change(before: Configuration, after: Configuration) -> None:
     """Raises ChangeRefused if more than one voter is added or removed, or if no voter remains."""
     if after.feature_level < before.feature_level:
-        raise ChangeRefused("the feature level never falls: entries of that level may be in the log")
+        raise ChangeRefused("the feature level cannot be lowered: the log may hold entries that need it")
     ids = [member.node_id for member in after.members]
     if len(set(ids)) != len(ids):
-        raise ChangeRefused("a node is named twice")
+        raise ChangeRefused("a node is listed twice")
     if len(ids) > MEMBERS_MAX:
         raise ChangeRefused(f"a cluster has at most {MEMBERS_MAX} members")
     known = {member.node_id: member.incarnation for member in before.members}
@@ -40,7 +40,7 @@ def check_change(before: Configuration, after: Configuration) -> None:
 
 
 def with_learner(before: Configuration, learner: Member) -> Configuration:
-    """A member that does not vote is added. Raises ChangeRefused when the id is taken."""
+    """The configuration with a learner added. Raises ChangeRefused if the id is already in use."""
     found = next((m for m in before.members if m.node_id == learner.node_id), None)
     if found is not None:
         state = (
@@ -53,7 +53,7 @@ def with_learner(before: Configuration, learner: Member) -> Configuration:
 
 
 def with_voter(before: Configuration, node_id: str) -> Configuration:
-    """A learner becomes a voter. Raises ChangeRefused."""
+    """The configuration with a learner promoted to voter. Raises ChangeRefused."""
     _require(before, node_id)
     members = (
         structs.replace(m, voter=True, stays_learner=False) if m.node_id == node_id else m
@@ -70,13 +70,13 @@ def with_learner_again(before: Configuration, node_id: str) -> Configuration:
 
 
 def without(before: Configuration, node_id: str) -> Configuration:
-    """A member leaves. Raises ChangeRefused."""
+    """The configuration without a member. Raises ChangeRefused."""
     _require(before, node_id)
     return structs.replace(before, members=tuple(m for m in before.members if m.node_id != node_id))
 
 
 def with_member(before: Configuration, member: Member) -> Configuration:
-    """A member's key or addresses change. Raises ChangeRefused."""
+    """The configuration with a member's key and addresses updated. Raises ChangeRefused."""
     found = _require(before, member.node_id)
     kept = structs.replace(member, voter=found.voter, witness=found.witness, incarnation=found.incarnation)
     return structs.replace(
@@ -85,7 +85,7 @@ def with_member(before: Configuration, member: Member) -> Configuration:
 
 
 def with_level(before: Configuration, feature_level: int) -> Configuration:
-    """Entries of a newer release may be proposed from now on."""
+    """The configuration with a new feature level."""
     return structs.replace(before, feature_level=feature_level)
 
 
@@ -94,22 +94,22 @@ def _require(configuration: Configuration, node_id: str) -> Member:
         if member.node_id == node_id:
             return member
     known = ", ".join(member.node_id for member in configuration.members) or "nobody"
-    raise ChangeRefused(f"{node_id} is no member; members are {known}")
+    raise ChangeRefused(f"{node_id} is not a member; the members are {known}")
 
 
 def voters(configuration: Configuration) -> list[str]:
-    """Node ids of those who vote."""
+    """The node ids of the voters."""
     return [member.node_id for member in configuration.members if member.voter]
 
 
 def has_quorum(configuration: Configuration, node_ids: Collection[str]) -> bool:
-    """Whether more than half of the voters are among `node_ids`; never where nobody votes."""
+    """Whether more than half of the voters are among `node_ids`. False if there are no voters."""
     having = sum(member.voter and member.node_id in node_ids for member in configuration.members)
     return having >= configuration.quorum
 
 
 def matched_by_quorum(configuration: Configuration, matched: Mapping[str, int]) -> int:
-    """The highest index that more than half of the voters hold, 0 where nobody votes."""
+    """The highest index that more than half of the voters hold, or 0 if there are no voters."""
     held = sorted((matched.get(node_id, 0) for node_id in voters(configuration)), reverse=True)
     return held[configuration.quorum - 1] if held else 0
 
@@ -120,14 +120,14 @@ def holds_key(member: Member, key_hash: bytes) -> bool:
 
 
 def is_retired(configuration: Configuration, key_hash: bytes) -> bool:
-    """Whether a member had this key and has another now, or left with it."""
+    """Whether this key was replaced by a newer one, or belonged to a member that was removed."""
     return key_hash[:KEY_PREFIX_BYTES] in prefixes(configuration.retired_keys)
 
 
 def after_change(before: Configuration, after: Configuration) -> Configuration:
     """The new configuration, with every key retired that only the old one used. A key in use is never retired.
 
-    The mark of the group's history stays, however many keys there are.
+    The history mark is always kept, even when the list of retired keys is full.
     """
     marks = [prefix for prefix in prefixes(after.retired_keys) if is_mark(prefix)]
     used = {member.key_hash[:KEY_PREFIX_BYTES] for member in after.members}

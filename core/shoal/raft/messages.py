@@ -1,6 +1,6 @@
 """The messages between members, and the core's output for its driver. Each message carries its sender's term.
 
-All are msgpack- and CBOR-ready arrays: new fields go to the end, with a default; a new message takes a new tag.
+All messages are encoded as arrays. Add new fields at the end, with a default, and give a new message a new tag.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ class ReadAt(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
 
 
 class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
-    """The leader hands over: campaign at once (thesis 3.10)."""
+    """The leader asks the receiver to campaign at once, to transfer leadership to it (thesis 3.10)."""
 
     term: int
 
@@ -124,7 +124,7 @@ Message = AskVote | Vote | Append | Appended | Behind | AskRead | ReadAt | Timeo
 
 
 class ReadState(msgspec.Struct, frozen=True, gc=False):
-    """A read may be served once `index` is applied; -1: it cannot be served now."""
+    """The result of a read request: serve the read once `index` is applied. With -1, the read cannot be served now."""
 
     read_id: int
     index: int
@@ -133,7 +133,7 @@ class ReadState(msgspec.Struct, frozen=True, gc=False):
 class Ready(msgspec.Struct):
     """Work for the driver, which must be done in this order.
 
-    1. Send `messages` at once, apply `committed`, answer `reads`, and serve `fetch` and `behind`.
+    1. Send `messages` at once, apply `committed`, complete `reads`, and serve `fetch` and `behind`.
     2. Persist `hard_state` and `entries` together. An entry replaces the log from its index on.
     3. Only then send `after`, and call `RaftNode.advance` with this same object.
 
@@ -148,9 +148,9 @@ class Ready(msgspec.Struct):
     committed: list[Entry]
     reads: list[ReadState]
     fetch: list[tuple[str, int]]
-    """(member, index): entries from `index` on are wanted from the journal, for `RaftNode.fetched`."""
+    """(member, index) pairs: read entries from `index` on from the journal, and give them to `RaftNode.fetched`."""
     behind: str | None
-    """The leader from which a raft_snapshot must be taken."""
+    """The leader from which this node must fetch a Raft snapshot."""
 
     @property
     def must_persist(self) -> bool:

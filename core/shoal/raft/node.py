@@ -50,7 +50,10 @@ class RaftNode:
         self._reads = Reads(self._state)
         self._leading: Replication | None = None
         self.rebuilding = False
-        """Its databases are gone, and are being copied anew: as long as that lasts it may not lead."""
+        """Whether this node's databases are being copied from the leader.
+
+        It may not lead until the copy is complete.
+        """
         self._unadvanced: Ready | None = None
         self._persisting_since_ms = NEVER_MS
         self._known_leader: tuple[int, str | None] = (0, None)
@@ -59,7 +62,7 @@ class RaftNode:
         if self.is_alone:
             self._state.election_ms = now_ms
 
-    # -- what it is ------------------------------------------------------------------------------
+    # -- state -----------------------------------------------------------------------------------
 
     @property
     def role(self) -> Role:
@@ -68,12 +71,12 @@ class RaftNode:
 
     @property
     def term(self) -> int:
-        """Its term; it may not be durable yet."""
+        """The current term, which may not be durable yet."""
         return self._state.term
 
     @property
     def leader(self) -> str | None:
-        """Who leads, as far as this node knows; itself only with `role` leader."""
+        """The id of the leader, as far as this node knows."""
         return self._state.leader
 
     @property
@@ -95,19 +98,20 @@ class RaftNode:
     def serves(self) -> bool:
         """Whether this node is a leader that can serve requests.
 
-        It must have a state machine, have passed on all entries committed before its term, and not be about
-        to step down.
+        It must have a state machine, have given the driver all entries committed before its term, and not be about to
+        step down.
         """
         leading = self._leading
         if leading is None or leading.target is not None or self.stateless:
             return False
-        return (
-            leading.has_committed and self._state.log.handed >= leading.began
-        )  # with a slow disk that is later
+        return leading.has_committed and self._state.log.handed >= leading.began  # a slow disk delays this
 
     @property
     def abstains(self) -> bool:
-        """Whether it neither campaigns nor votes, because it may have lost acknowledged data. A leader steps down."""
+        """Whether this node neither campaigns nor votes, because it may have lost acknowledged data.
+
+        A leader that abstains steps down.
+        """
         return self._state.abstains
 
     @abstains.setter
@@ -122,7 +126,7 @@ class RaftNode:
 
     @property
     def stateless(self) -> bool:
-        """Whether it has no state machine to apply entries to."""
+        """Whether this node has no state machine to apply entries to."""
         return self.rebuilding or self.is_witness
 
     @property
@@ -132,12 +136,12 @@ class RaftNode:
 
     @property
     def handing_over(self) -> bool:
-        """Whether it leads and is handing leadership to another."""
+        """Whether this node is the leader and is transferring leadership."""
         return self._leading is not None and self._leading.target is not None
 
     @property
     def known_commit(self) -> int:
-        """Up to where the group has committed, as far as this node was told; it may lack a part."""
+        """The highest commit index that this node knows of. It may not have all entries up to that index."""
         return max(self._state.log.commit, self._following.announced_commit)
 
     def followers(self) -> dict[str, tuple[int, int]]:
@@ -151,26 +155,26 @@ class RaftNode:
         }
 
     def has_quorum(self) -> bool:
-        """Whether it leads and has heard a quorum lately, or follows a leader that it hears."""
+        """Whether a leader has had recent contact with a quorum, or a follower with its leader."""
         if self._leading is not None:
             return self._leading.has_quorum()
         return self._state.has_recent_leader
 
     @property
     def is_alone(self) -> bool:
-        """Whether it is the only voter."""
+        """Whether this node is the only voter."""
         return self._state.roster.is_alone
 
     def set_preferred_timeout(self, timeout_ms: int) -> None:
-        """The election timeout that this member's disk and links need."""
+        """Set the election timeout that this member's disk and links need."""
         self._state.preferred_timeout_ms = min(max(timeout_ms, TIMEOUT_MS_MIN), TIMEOUT_MS_MAX)
 
-    # -- what comes in ---------------------------------------------------------------------------
+    # -- incoming messages -----------------------------------------------------------------------
 
     def step(self, sender: str, message: Message, now_ms: int) -> None:
-        """A message of a member, which the transport has authenticated.
+        """Process a message from a member that the transport has authenticated.
 
-        Raises ProtocolViolation when the log or the protocol cannot be trusted any more.
+        Raises ProtocolViolation if the log or the protocol can no longer be trusted.
         """
         state = self._state
         state.now_ms = now_ms
@@ -218,7 +222,7 @@ class RaftNode:
             self._reads.on_ask_read(sender, message, self._leading)
         elif isinstance(message, ReadAt):
             if self._reads.on_read_at(sender, message):
-                self._following.hear_commit(message.index)
+                self._following.learn_commit(message.index)
         else:
             self._on_timeout_now(message)
 
@@ -257,7 +261,7 @@ class RaftNode:
             self._reads.resume(self._leading)
 
     def _step_down_if_removed(self, leading: Replication) -> None:
-        """A leader leads until its own removal is committed, then it goes (thesis 4.2.2)."""
+        """A leader that is being removed steps down once its removal is committed (thesis 4.2.2)."""
         state = self._state
         if not state.votes and state.log.configuration_index <= state.log.commit:
             target = leading.best_target()
@@ -272,18 +276,18 @@ class RaftNode:
             if target is not None:
                 leading.transfer(target)
 
-    # -- what is asked of it ---------------------------------------------------------------------
+    # -- requests --------------------------------------------------------------------------------
 
     def propose(self, data: bytes, now_ms: int) -> int:
-        """Append a command and return its index, which with the term identifies it for ever. Raises NotLeader."""
+        """Append a command and return its index, which together with the term identifies it. Raises NotLeader."""
         self._state.now_ms = now_ms
         return self._require_leading().propose(data)
 
     def propose_configuration(self, configuration: Configuration, now_ms: int) -> int:
-        """Change the members; the index of the entry. In force from now on (thesis 4.1).
+        """Propose a configuration and return the index of its entry. It takes effect at once (thesis 4.1).
 
-        Raises NotLeader, and ChangeRefused while another change is under way or no entry of this term is committed:
-        without the latter two leaders could each commit a change that the other does not know of.
+        Raises NotLeader. Raises ChangeRefused while another change is in progress or no entry of this term is
+        committed. Without the second check, two leaders could each commit a change that the other does not know about.
         """
         self._state.now_ms = now_ms
         leading = self._require_leading()
@@ -291,7 +295,7 @@ class RaftNode:
         if not leading.has_committed:
             raise ChangeRefused("the leader was just elected; try again")
         if log.configuration_index > log.commit:
-            raise ChangeRefused("another change of members is under way; try again when it is done")
+            raise ChangeRefused("another change of members is in progress; try again when it is done")
         check_change(log.configuration, configuration)
         index = leading.propose_configuration(configuration)
         self._update()
@@ -324,17 +328,19 @@ class RaftNode:
         if chosen is None:
             raise ChangeRefused("no other voter is alive")
         if chosen == self._state.own.node_id or member is None or not member.voter or member.witness:
-            raise ChangeRefused(f"{chosen} cannot lead: it is no other voting member with a store")
+            raise ChangeRefused(
+                f"{chosen} cannot become the leader: choose another voter that is not a witness"
+            )
         leading.transfer(chosen)
         return chosen
 
     def step_down(self) -> None:
-        """Lead no longer, without a successor."""
+        """Give up leadership without choosing a successor."""
         self._follow(self._state.term)
         self._update()
 
     def leader_lost(self, node_id: str, now_ms: int) -> None:
-        """The driver saw that `node_id`'s process is gone: if it led, an election need not wait."""
+        """Report that the process of `node_id` has ended. If it was the leader, an election starts early."""
         self._state.now_ms = now_ms
         if self._leading is None and self._state.leader == node_id:
             self._election.leader_lost()
@@ -344,17 +350,17 @@ class RaftNode:
         """Report that messages to a member were lost, so that the entries in flight are sent again."""
         self._state.now_ms = now_ms
         progress = None if self._leading is None else self._leading.progress.get(node_id)
-        if progress is not None and progress.under_way:
+        if progress is not None and progress.in_flight:
             progress.resend()
 
     def fetched(self, node_id: str, entries: Sequence[Entry], now_ms: int) -> None:
-        """The journal's answer to `Ready.fetch`; empty where it no longer has them."""
+        """Supply the entries that `Ready.fetch` requested. The list is empty if the journal no longer has them."""
         self._state.now_ms = now_ms
         if self._leading is not None:
             self._leading.fetched(node_id, entries)
 
     def has_forgotten(self, node_id: str, now_ms: int) -> None:
-        """A member lacks entries that it had confirmed: an old copy of its data was put back."""
+        """Report that a member has lost acknowledged entries, because an old copy of its data was restored."""
         self._state.now_ms = now_ms
         if self._leading is not None:
             self._leading.forget(node_id)
@@ -362,23 +368,24 @@ class RaftNode:
     # -- time ------------------------------------------------------------------------------------
 
     def deadline_ms(self) -> int:
-        """When `handle_deadline` is to be called, unless something else comes first."""
+        """The time at which to call `handle_deadline`. Any other call may change it."""
         state = self._state
         if self._leading is None:
             return state.election_ms
-        if self.is_alone or self._leading.target is not None:  # nothing can be done about a disk that hangs
+        # In these two cases the leader cannot react to a stalled disk.
+        if self.is_alone or self._leading.target is not None:
             return self._leading.deadline_ms
         return min(self._leading.deadline_ms, self._persisting_since_ms + state.timeout_ms)
 
     def handle_deadline(self, now_ms: int) -> None:
-        """Do what is due."""
+        """Start an election, send heartbeats or check the quorum, whichever is due."""
         state, leading = self._state, self._leading
         state.now_ms = now_ms
         if leading is not None:
             self._handle_leader_deadline(leading)
         elif now_ms >= state.election_ms:
             if self.stalled(now_ms):
-                state.wait_for_leader()  # with a disk that hangs it could not even vote for itself
+                state.wait_for_leader()  # with a stalled disk this node could not even persist its own vote
             else:
                 self._election.campaign()
         self._update()
@@ -406,7 +413,7 @@ class RaftNode:
 
     @property
     def has_commit_to_announce(self) -> bool:
-        """Whether `announce_commit` has anything to tell."""
+        """Whether `announce_commit` has anything to send."""
         return self._leading is not None and self._leading.has_commit_to_announce
 
     def announce_commit(self, now_ms: int) -> None:
@@ -416,10 +423,10 @@ class RaftNode:
             self._leading.announce_commit()
 
     def stalled(self, now_ms: int) -> bool:
-        """Whether the disk has been at one write for longer than an election timeout."""
+        """Whether one disk write has taken longer than an election timeout."""
         return now_ms - self._persisting_since_ms >= self._state.timeout_ms
 
-    # -- what goes out ---------------------------------------------------------------------------
+    # -- output ----------------------------------------------------------------------------------
 
     def ready(self) -> Ready | None:
         """The next work for the driver, None when there is none. See Ready."""
@@ -466,5 +473,5 @@ class RaftNode:
         self._update()
 
     def dropped(self, first_index: int) -> None:
-        """The journal begins at `first_index` now."""
+        """Record that the journal now begins at `first_index`."""
         self._state.log.dropped(first_index)

@@ -30,14 +30,14 @@ class Progress:
         self.matched = 0
         self.next_index = next_index
         self.probing = False
-        """A probe is under way, or entries for it are being fetched."""
+        """Whether a probe is in flight, or entries for one are being fetched."""
         self.last_seen_ms = now_ms
         self.moved_ms = now_ms
         """When `matched` last advanced, or entries were sent while none were in flight."""
         self.preferred_timeout_ms = 0
         self.read_round = 0
         self.announced_commit = 0
-        """The commit index that it was sent last."""
+        """The commit index that was last sent to the member."""
         self._in_flight: deque[tuple[int, int]] = deque()
         self._in_flight_bytes = 0
 
@@ -49,8 +49,8 @@ class Progress:
         return self.mode is SendMode.PROBE and not self.probing
 
     @property
-    def under_way(self) -> bool:
-        """Whether an answer is awaited for entries."""
+    def in_flight(self) -> bool:
+        """Whether entries were sent that the member has not acknowledged yet."""
         return bool(self._in_flight) or self.probing
 
     def sent(self, last_index: int, size: int, now_ms: int) -> None:
@@ -79,7 +79,7 @@ class Progress:
         return moved
 
     def probe(self, next_index: int) -> None:
-        """Find out again where the logs agree, from `next_index` down."""
+        """Probe again for the index at which the logs agree, from `next_index` downwards."""
         self.mode = SendMode.PROBE
         self.probing = False
         self.next_index = max(next_index, self.matched + 1)
@@ -87,11 +87,11 @@ class Progress:
         self._in_flight_bytes = 0
 
     def resend(self) -> None:
-        """What is under way is lost: send it again, from where the logs surely agree once that is known."""
+        """Treat the entries in flight as lost. Send them again from the last index that is known to match, if any."""
         self.probe(self.matched + 1 if self.mode is SendMode.REPLICATE else self.next_index)
 
     def fall_behind(self) -> None:
-        """The log no longer has what the member needs."""
+        """Record that the log no longer has the entries that the member needs."""
         self.mode = SendMode.BEHIND
         self.probing = False
         self._in_flight.clear()

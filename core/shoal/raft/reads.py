@@ -1,6 +1,6 @@
 """ReadIndex: reads see everything acknowledged before them, without a clock (thesis 6.4).
 
-The leader notes its commit index, has a quorum confirm its leadership, and answers with that index. Many
+The leader notes its commit index, has a quorum confirm its leadership, and responds with that index. Many
 reads share one round. A follower asks the leader for the index and serves the read once it has applied that
 far. The request itself confirms the leader, so no round is needed if the two form a quorum
 (docs/design/raft.md says why).
@@ -20,17 +20,17 @@ class Reads:
     def __init__(self, state: State) -> None:
         self._state = state
         self._waiting: list[tuple[str, int]] = []
-        """(member, id) that need a round of their own, or the leader's first commit."""
+        """The (member, read id) pairs that wait for a new round, or for the leader's first commit."""
         self._round: list[tuple[str, int]] = []
         self._round_number = 0
         self._round_index = 0
         self._asked: dict[int, tuple[str, int, int]] = {}
-        """By the id on the wire: the leader that was asked, the id of the read, and when."""
+        """Requests sent to the leader, by the id in the message: (leader, read id, time sent)."""
         self._next_id = state.random.getrandbits(62)  # replies from before a restart must match no read
         self.states: list[ReadState] = []
 
     def ask(self, read_id: int, leading: Replication | None, *, confirmed: bool) -> None:
-        """Begin a read of this node; a ReadState with its id comes, at once where nobody can be asked."""
+        """Start a read on this node. A ReadState with its id follows, immediately if there is no leader to ask."""
         state = self._state
         if leading is not None:
             self._take(state.own.node_id, read_id, leading, by_round=confirmed)
@@ -42,7 +42,7 @@ class Reads:
             state.send(state.leader, AskRead(state.term, self._next_id, confirmed, state.own.incarnation))
 
     def on_ask_read(self, sender: str, ask: AskRead, leading: Replication | None) -> None:
-        """A follower asks."""
+        """Handle a follower's request for the read index."""
         if leading is None:
             self._state.send(sender, ReadAt(self._state.term, ask.read_id, -1))
         else:
@@ -58,50 +58,50 @@ class Reads:
 
     def _take(self, member: str, read_id: int, leading: Replication, *, by_round: bool) -> None:
         if not by_round and leading.has_committed:
-            self._answer(member, read_id, self._state.log.commit)
+            self._respond(member, read_id, self._state.log.commit)
             return
         self._waiting.append((member, read_id))
         self.resume(leading)
 
     def resume(self, leading: Replication) -> None:
-        """Answer the reads that the current round has confirmed, and start another round for newer ones."""
+        """Complete the reads that the current round has confirmed, and start another round for newer ones."""
         if self._round and leading.confirmed_round >= self._round_number:
             served, self._round = self._round, []
             for member, read_id in served:
-                self._answer(member, read_id, self._round_index)
+                self._respond(member, read_id, self._round_index)
         if self._waiting and not self._round and leading.has_committed:
             self._round, self._waiting = self._waiting, []
             self._round_index = self._state.log.commit
             self._round_number = leading.read_round + 1
-            leading.begin_round()  # alone, it is confirmed at once, and comes back here
+            leading.begin_round()  # a sole voter confirms at once, which calls this method again
 
-    def _answer(self, member: str, read_id: int, index: int) -> None:
+    def _respond(self, member: str, read_id: int, index: int) -> None:
         if member == self._state.own.node_id:
             self.states.append(ReadState(read_id, index))
         else:
             self._state.send(member, ReadAt(self._state.term, read_id, index))
 
-    def on_read_at(self, sender: str, answer: ReadAt) -> bool:
+    def on_read_at(self, sender: str, response: ReadAt) -> bool:
         """Handle a reply with a read index. Returns whether it came from the leader that was asked."""
-        if answer.read_id in self._asked and self._asked[answer.read_id][0] == sender:
-            _, read_id, _ = self._asked.pop(answer.read_id)
-            self.states.append(ReadState(read_id, answer.index))
+        if response.read_id in self._asked and self._asked[response.read_id][0] == sender:
+            _, read_id, _ = self._asked.pop(response.read_id)
+            self.states.append(ReadState(read_id, response.index))
             return True
         return False
 
     def expire(self) -> None:
-        """Fail what has been asked for longer than an election timeout: question or answer is lost."""
+        """Fail the requests that are older than an election timeout, because the request or its response was lost."""
         limit_ms = self._state.now_ms - self._state.timeout_ms
         for wire_id, (_, read_id, asked_ms) in list(self._asked.items()):
-            if asked_ms > limit_ms:  # in the order of asking
+            if asked_ms > limit_ms:  # the requests are ordered by time
                 break
             del self._asked[wire_id]
             self.states.append(ReadState(read_id, -1))
 
     def fail(self) -> None:
-        """Leadership changed: nothing under way can be answered."""
+        """Fail all pending reads, because leadership has changed."""
         for member, read_id in self._waiting + self._round:
-            self._answer(member, read_id, -1)
+            self._respond(member, read_id, -1)
         self._waiting, self._round = [], []
         self.states.extend(ReadState(read_id, -1) for _, read_id, _ in self._asked.values())
         self._asked.clear()

@@ -16,7 +16,7 @@ HEARTBEATS = 4
 
 
 class Replication:
-    """The leader's state for one term. `confirmed` is called when a quorum has answered a read round."""
+    """The leader's state for one term. `confirmed` is called when a quorum has confirmed a read round."""
 
     def __init__(self, state: State, confirmed: Callable[[], None]) -> None:
         self._state = state
@@ -28,8 +28,8 @@ class Replication:
         self.read_round = 0
         self.confirmed_round = 0
         self.target: str | None = None
-        """Whom leadership is being handed to."""
-        self._target_told = False
+        """The member to which leadership is being transferred."""
+        self._timeout_now_sent = False
         self._target_until_ms = NEVER_MS
         self.fetching: list[tuple[str, int]] = []
         state.election_ms = NEVER_MS
@@ -47,17 +47,17 @@ class Replication:
         return entry.index
 
     def propose(self, data: bytes) -> int:
-        """Add a command; its index."""
+        """Append a command and return its index."""
         return self._append(NORMAL, data)
 
     def propose_configuration(self, configuration: Configuration) -> int:
-        """Add a configuration, in force from now on; its index."""
+        """Append a configuration, which takes effect at once, and return its index."""
         index = self._append(CONFIGURATION, encode_configuration(configuration))
         self.adopt_configuration()
         return index
 
     def adopt_configuration(self) -> None:
-        """Follow the progress of exactly the members there are."""
+        """Track the progress of the current members, and of no others."""
         state = self._state
         others = state.others()
         self.progress = {
@@ -66,13 +66,13 @@ class Replication:
         }
 
     def forget(self, node_id: str) -> None:
-        """A member has forgotten entries that it had confirmed: find out anew what it holds."""
+        """Reset the progress of a member that has lost acknowledged entries, so that it is probed again."""
         if node_id in self.progress:
             self.progress[node_id] = Progress(self._state.log.last_index + 1, self._state.now_ms)
 
     @property
     def has_committed(self) -> bool:
-        """Whether an entry of the own term is committed: what is committed is known only then (6.4, 8)."""
+        """Whether an entry of this term is committed. Only then does the leader know the commit index (6.4, 8)."""
         return self._state.log.commit >= self.began
 
     # -- entries out -----------------------------------------------------------------------------
@@ -101,7 +101,7 @@ class Replication:
         return True
 
     def fetched(self, node_id: str, entries: Sequence[Entry]) -> None:
-        """Entries that were not in memory came from the journal."""
+        """Send entries that were not in memory and have been read from the journal."""
         progress = self.progress.get(node_id)
         if progress is None or progress.mode is not SendMode.PROBE:
             return
@@ -137,7 +137,7 @@ class Replication:
 
     @property
     def everywhere(self) -> int:
-        """The last entry that every member with a state machine holds: a witness may forget it."""
+        """The last entry that every member with a state machine holds. A witness may drop entries up to it."""
         state, progress = self._state, self.progress
         own = state.own.node_id
         held = [
@@ -154,8 +154,8 @@ class Replication:
             if progress.mode is SendMode.BEHIND:
                 self._send_behind(node_id)
                 continue
-            if progress.under_way and state.now_ms - progress.moved_ms > 2 * state.timeout_ms:
-                progress.resend()  # or its disk hangs
+            if progress.in_flight and state.now_ms - progress.moved_ms > 2 * state.timeout_ms:
+                progress.resend()  # the entries were lost, or the member's disk has stalled
                 progress.moved_ms = state.now_ms
             # Use an index known to match, so that entries still in flight do not cause a rejection.
             replicating = progress.mode is SendMode.REPLICATE
@@ -167,13 +167,15 @@ class Replication:
 
     @property
     def has_commit_to_announce(self) -> bool:
-        """Whether someone holds entries and has not heard that they are committed, and may wait for that."""
+        """Whether a member holds committed entries but has not been sent the commit index."""
         return any(self._misses_commit(progress) for progress in self.progress.values())
 
     def _misses_commit(self, progress: Progress) -> bool:
-        told = progress.announced_commit
+        announced = progress.announced_commit
         return (
-            progress.mode is SendMode.REPLICATE and told < self._state.log.commit and told < progress.matched
+            progress.mode is SendMode.REPLICATE
+            and announced < self._state.log.commit
+            and announced < progress.matched
         )
 
     def announce_commit(self) -> None:
@@ -189,33 +191,33 @@ class Replication:
 
     # -- acknowledgements in ---------------------------------------------------------------------
 
-    def on_appended(self, sender: str, answer: Appended) -> None:
+    def on_appended(self, sender: str, response: Appended) -> None:
         """Update a member's progress from its reply."""
         progress, member = self.progress.get(sender), self._state.find(sender)
-        if progress is None or member is None or member.incarnation != answer.incarnation:
-            return  # removed meanwhile, or wiped
+        if progress is None or member is None or member.incarnation != response.incarnation:
+            return  # the member was removed or wiped in the meantime
         progress.last_seen_ms = self._state.now_ms
-        progress.preferred_timeout_ms = answer.preferred_timeout_ms
-        if answer.read_round > progress.read_round:
-            progress.read_round = answer.read_round
+        progress.preferred_timeout_ms = response.preferred_timeout_ms
+        if response.read_round > progress.read_round:
+            progress.read_round = response.read_round
             self.count_round()
-        if answer.rejected:
-            self._rejected(progress, answer)
-        elif progress.match(answer.matched, self._state.now_ms):
+        if response.rejected:
+            self._rejected(progress, response)
+        elif progress.match(response.matched, self._state.now_ms):
             self.count_commit()
         self._hand_over()
 
-    def _rejected(self, progress: Progress, answer: Appended) -> None:
+    def _rejected(self, progress: Progress, response: Appended) -> None:
         log = self._state.log
         if progress.mode is SendMode.BEHIND:
-            if answer.hint_index >= log.first_index - 1:
-                progress.probe(answer.hint_index + 1)
+            if response.hint_index >= log.first_index - 1:
+                progress.probe(response.hint_index + 1)
             return
-        if answer.rejected <= progress.matched or (
-            progress.mode is SendMode.PROBE and answer.rejected != progress.next_index - 1
+        if response.rejected <= progress.matched or (
+            progress.mode is SendMode.PROBE and response.rejected != progress.next_index - 1
         ):
             return  # the reply is to an older message
-        hint = log.last_of_term_at_most(min(answer.hint_index, answer.rejected - 1), answer.hint_term)
+        hint = log.last_of_term_at_most(min(response.hint_index, response.rejected - 1), response.hint_term)
         progress.probe(hint + 1)
 
     def _matched(self) -> dict[str, int]:
@@ -225,13 +227,13 @@ class Replication:
         return matched
 
     def count_commit(self) -> None:
-        """Commit what a quorum holds, if it is of the own term (5.4.2)."""
+        """Commit the entries that a quorum holds, if the last of them is from the current term (5.4.2)."""
         log = self._state.log
         index = matched_by_quorum(self._state.configuration, self._matched())
         if index > log.commit and log.term_at(index) == self._state.term:
             log.commit = index
 
-    # -- still leading ---------------------------------------------------------------------------
+    # -- confirming leadership -------------------------------------------------------------------
 
     def count_round(self) -> None:
         confirmed = matched_by_quorum(
@@ -244,7 +246,7 @@ class Replication:
             self._confirmed()
 
     def begin_round(self) -> int:
-        """Ask a quorum whether this node still leads; the number of the round."""
+        """Ask a quorum to confirm that this node is still the leader. Returns the number of the round."""
         self.read_round += 1
         self.count_round()
         if self.progress:
@@ -252,28 +254,25 @@ class Replication:
         return self.read_round
 
     def has_quorum(self) -> bool:
-        """Whether a quorum was heard within the election timeout (thesis 6.2)."""
+        """Whether a quorum has responded within the election timeout (thesis 6.2)."""
         state = self._state
-        heard = {
+        active = {
             node_id
             for node_id, progress in self.progress.items()
             if state.now_ms - progress.last_seen_ms <= state.timeout_ms
         }
-        return has_quorum(state.configuration, heard | {state.own.node_id})
+        return has_quorum(state.configuration, active | {state.own.node_id})
 
     def agree_on_timeout(self) -> None:
-        """The longest election timeout that any member needs holds for all."""
+        """Set the cluster's election timeout to the longest one that any member needs."""
         state = self._state
-        wishes = [
-            state.preferred_timeout_ms,
-            *(progress.preferred_timeout_ms for progress in self.progress.values()),
-        ]
-        state.timeout_ms = min(max(*wishes, TIMEOUT_MS_MIN), TIMEOUT_MS_MAX)
+        preferred = [state.preferred_timeout_ms, *(p.preferred_timeout_ms for p in self.progress.values())]
+        state.timeout_ms = min(max(*preferred, TIMEOUT_MS_MIN), TIMEOUT_MS_MAX)
 
-    # -- handing over (thesis 3.10) --------------------------------------------------------------
+    # -- leadership transfer (thesis 3.10) -------------------------------------------------------
 
     def best_target(self) -> str | None:
-        """The most up-to-date voter with a state machine among those heard from recently."""
+        """The most up-to-date voter with a state machine, among those that have responded recently."""
         state = self._state
         able = [
             (progress.matched, node_id)
@@ -291,17 +290,17 @@ class Replication:
         This is aborted after an election timeout.
         """
         self.target = target
-        self._target_told = False
+        self._timeout_now_sent = False
         self._target_until_ms = self._state.now_ms + self._state.timeout_ms
         self._hand_over()
 
     def _hand_over(self) -> None:
         state = self._state
-        if self.target is None or self._target_told:
+        if self.target is None or self._timeout_now_sent:
             return
-        progress = self.progress[self.target]  # nobody leaves meanwhile: nothing can be proposed
+        progress = self.progress[self.target]  # no member can be removed during a transfer
         if progress.matched == state.log.last_index:
-            self._target_told = True
+            self._timeout_now_sent = True
             state.send(self.target, TimeoutNow(state.term))
 
     def give_up_transfer(self) -> bool:
@@ -313,5 +312,5 @@ class Replication:
 
     @property
     def deadline_ms(self) -> int:
-        """When something is to be done without a message."""
+        """The time of the next heartbeat, quorum check or transfer timeout."""
         return min(self.heartbeat_ms, self.quorum_ms, self._target_until_ms)

@@ -25,10 +25,10 @@ class RandomSource(Protocol):
     """A source of random numbers, supplied by the caller."""
 
     def randrange(self, stop: int, /) -> int:
-        """From 0 to below `stop`."""
+        """A random integer from 0 to `stop` - 1."""
 
     def getrandbits(self, k: int, /) -> int:
-        """Below 2**k."""
+        """A random integer with `k` bits."""
 
 
 class Own(msgspec.Struct, frozen=True):
@@ -54,7 +54,7 @@ class Roster:
 
 
 class State:
-    """Shared by election, following, replication and reads; `now_ms` is set at each call from outside."""
+    """The state of one member, shared by all parts of the core. `now_ms` is set at each call from the driver."""
 
     def __init__(
         self, own: Own, log: LogView, hard_state: HardState, random: RandomSource, now_ms: int
@@ -67,7 +67,7 @@ class State:
         self.voted_for = hard_state.voted_for
         self.role: Role = "follower"
         self.leader: str | None = None
-        self.heard_leader_ms = -NEVER_MS
+        self.leader_contact_ms = -NEVER_MS
         self.timeout_ms = TIMEOUT_MS_FIRST
         """The cluster's election timeout."""
         self.preferred_timeout_ms = TIMEOUT_MS_FIRST
@@ -76,12 +76,12 @@ class State:
         self.messages: list[tuple[str, Message]] = []
         self.after: list[tuple[str, Message]] = []
         self.abstains = False
-        """It may have forgotten votes and entries: it neither campaigns nor votes."""
+        """Whether this node neither campaigns nor votes, because it may have lost votes and entries."""
         self._saved = hard_state
         self._saving: HardState | None = None
         self._roster = Roster(log.configuration, own)
 
-    # -- who -------------------------------------------------------------------------------------
+    # -- members ---------------------------------------------------------------------------------
 
     @property
     def configuration(self) -> Configuration:
@@ -98,12 +98,12 @@ class State:
 
     @property
     def member(self) -> Member | None:
-        """This node in the configuration; a new incarnation is not in it."""
+        """This node's member in the configuration. None if it is not listed with its current incarnation."""
         return self.roster.own
 
     @property
     def votes(self) -> bool:
-        """Whether this node may campaign: it is a voter of its own configuration, and remembers what it did."""
+        """Whether this node may campaign: it is a voter in its own configuration and does not abstain."""
         return self.roster.votes and not self.abstains
 
     def find(self, node_id: str) -> Member | None:
@@ -148,7 +148,7 @@ class State:
     # -- changing --------------------------------------------------------------------------------
 
     def follow(self, term: int, leader: str | None) -> None:
-        """Become a follower in `term`, at or above the own one."""
+        """Become a follower in `term`, which is at least the current term."""
         if term > self.term:
             self.term, self.voted_for = term, ""
         self.role = "follower"
@@ -156,10 +156,10 @@ class State:
         self.wait_for_leader()
 
     def wait_for_leader(self) -> None:
-        """Campaign only after a whole election timeout of silence, drawn at random so that votes do not split (5.2)."""
+        """Restart the election timer. Its duration is random, so that split votes are rare (5.2)."""
         self.election_ms = self.now_ms + self.timeout_ms + self.random.randrange(self.timeout_ms)
 
     @property
     def has_recent_leader(self) -> bool:
-        """Whether a leader was heard within the minimum election timeout: then no other is needed (thesis 4.2.3)."""
-        return self.leader is not None and self.now_ms - self.heard_leader_ms < self.timeout_ms
+        """Whether the leader has sent a message within the minimum election timeout (thesis 4.2.3)."""
+        return self.leader is not None and self.now_ms - self.leader_contact_ms < self.timeout_ms

@@ -20,9 +20,9 @@ from shoal.system.log_rate_limit import CALM_S, LogRateLimiter
 from shoal.system.safe_output import STDERR
 
 WAITING_LINES: Final = 1000
-"""How many lines are buffered while stderr accepts none."""
+"""The maximum number of lines that are buffered while stderr blocks."""
 CLOSE_S: Final = 1.0
-"""How long the process waits at its end for stderr to accept lines, at most twice."""
+"""How long the process waits at exit for stderr to accept lines. It waits at most twice."""
 
 
 def configure_logging(config: Config) -> PrintingHandler:
@@ -37,9 +37,9 @@ def configure_logging(config: Config) -> PrintingHandler:
 
 
 class TextFormatter(logging.Formatter):
-    """Formats a record so that no text in it can pass for another record or control a terminal.
+    """Formats a record so that its text can neither imitate another record nor control a terminal.
 
-    The message takes one line, whatever it quotes. The lines of a traceback are indented.
+    The message always takes one line. The lines of a traceback are indented.
     """
 
     def format(self, record: logging.LogRecord) -> str:
@@ -68,8 +68,8 @@ class JsonFormatter(logging.Formatter):
 class PrintingHandler(logging.Handler):
     """Writes log lines in its own thread, because a pipe or a terminal may block for a long time.
 
-    Lines that repeat, except at level debug, are left out more and more often; the next similar line says how many
-    were. If the buffer is full or a write fails, lines are lost, and the next line that can be written says how many.
+    Repeated lines above level debug are rate limited, and the next similar line reports how many were suppressed. If
+    the buffer is full or a write fails, lines are lost, and the next line that can be written reports how many.
     """
 
     def __init__(self) -> None:
@@ -80,7 +80,7 @@ class PrintingHandler(logging.Handler):
         self._deciding = threading.Lock()
         self._refused = 0
         self._failed = 0
-        self._told = 0
+        self._reported = 0
         self._thread = threading.Thread(target=self._write_all, name="shoal-log", daemon=True)
         self._thread.start()
 
@@ -98,7 +98,7 @@ class PrintingHandler(logging.Handler):
                 if left_out:
                     record = _with_count(record, left_out)
             self._print(record)
-        except Exception:  # noqa: BLE001 - the contract of logging: a wrong record is reported, not raised
+        except Exception:  # noqa: BLE001 - as in every handler, a bad record is reported, not raised
             self.handleError(record)
 
     def _print(self, record: logging.LogRecord) -> None:
@@ -126,14 +126,14 @@ class PrintingHandler(logging.Handler):
             if not line:
                 continue
             lost = self._refused + self._failed
-            if lost > self._told:
-                line = f"{self._loss(lost - self._told)}\n{line}"
+            if lost > self._reported:
+                line = f"{self._loss(lost - self._reported)}\n{line}"
             try:
                 _write(descriptor, f"{line}\n".encode("utf-8", "backslashreplace"))
             except OSError:
                 self._failed += 1
             else:
-                self._told = lost
+                self._reported = lost
 
     def _wake(self) -> None:
         """Wake the thread, so that it computes its timeout again."""

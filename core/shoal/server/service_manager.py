@@ -18,7 +18,7 @@ _TURNS: Final = 4
 
 
 class ServiceManager:
-    """The service manager in `environ`. It expects a report every `turn_s` seconds; None without a manager."""
+    """The service manager named in `environ`. It expects a report every `turn_s` seconds, or None if there is none."""
 
     def __init__(self, environ: Mapping[str, str], pid: int) -> None:
         name = environ.get("NOTIFY_SOCKET", "")
@@ -29,8 +29,8 @@ class ServiceManager:
         if self._address and for_us and watchdog_us.isdecimal() and int(watchdog_us) > 0:
             self.turn_s = int(watchdog_us) / 1_000_000 / _TURNS
 
-    def tell(self, **values: object) -> None:
-        """Send `NAME=value` for each."""
+    def notify(self, **values: object) -> None:
+        """Send each keyword argument as `NAME=value`."""
         if not self._address:
             return
         lines = (f"{name}={' '.join(str(value).splitlines())}" for name, value in values.items())

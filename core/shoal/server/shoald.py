@@ -71,7 +71,7 @@ EXIT_OK: Final = 0
 EXIT_FAILED: Final = 1
 EXIT_USAGE: Final = 2
 AskMember = Callable[[str, str], Awaitable[bytes | None]]
-"""See LeaderProxy.ask_member."""
+"""Sends a GET request for a path to a member. Returns the body, or None if the member does not respond."""
 
 _log = logging.getLogger(__name__)
 
@@ -79,7 +79,7 @@ Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
 
 class Shoald:
-    """A running node with its HTTP server. Use as `async with`. Simulations pass `means` of their own."""
+    """A running node with its HTTP server. Use it in `async with`. Simulations pass their own dependencies."""
 
     def __init__(
         self, config: Config, means: Dependencies | None = None, log: RecentLog | None = None
@@ -153,7 +153,7 @@ class Shoald:
             await listener.start_serving()
             self.urls += [f"{scheme}://{_shown(sock)}" for sock in listener.sockets]
         if config.discovery.device_port:
-            self._answer_devices(fleet)
+            self._start_device_discovery(fleet)
         if self._cluster is not None:
             await self._join_others(self._cluster, clock)
         self._diagnostics.log.add(clock.wall().epoch_us, "info", self.ready_line())
@@ -173,9 +173,8 @@ class Shoald:
         """Open the node, in cluster mode together with its connections to the other members."""
         config, means = self._config, self._means
         if config.mode == "cluster":
-            from shoal.cluster.cluster_node import (
-                ClusterNode,
-            )  # not needed, and so not loaded, on a single board
+            # Imported late, because a standalone node does not need it.
+            from shoal.cluster.cluster_node import ClusterNode
 
             self._cluster = await self._stack.enter_async_context(
                 await ClusterNode.open(config, means=means, clock=clock)
@@ -188,7 +187,7 @@ class Shoald:
             await asyncio.to_thread(stand_alone, config.data_dir)
 
     async def _restore_time(self) -> None:
-        """Continue with the time that this board was told before `shoald` was restarted."""
+        """Restore the time that this node had received before `shoald` was restarted."""
         directory, clock, helper = self._config.data_dir, self._node.clock, self._node.helper
         boot = await asyncio.to_thread(boot_id)
         clock.restore(await asyncio.to_thread(read_time, directory, boot))
@@ -240,9 +239,9 @@ class Shoald:
         self._stack.callback(warm_up.cancel)
 
     def _forward_to_leader(self, cluster: ClusterNode) -> LeaderProxy:
-        """Forward requests that only the leader can answer to it, and accept those that other members forward.
+        """Forward requests that only the leader can handle, and accept the requests that other members forward.
 
-        At shutdown they are finished after the requests of this board's own clients.
+        At shutdown, forwarded requests are drained after the requests of this node's own clients.
         """
         from shoal.http.leader_proxy import LeaderProxy
 
@@ -258,18 +257,18 @@ class Shoald:
         return proxy
 
     def _start_alarms(self, proxy: LeaderProxy | None) -> None:
-        """Judge the alarms whenever this node leads."""
+        """Evaluate the alarms whenever this node is the leader."""
         context = self._service.context
-        boards = ClusterBoards(
+        members = ClusterMembers(
             context.cluster, self._config.data_dir, None if proxy is None else proxy.ask_member
         )
-        runner = context.alarms = AlarmRunner(self._node, boards)
+        runner = context.alarms = AlarmRunner(self._node, members)
         self._node.leadership.on_change.append(runner.wake)
         self._supervisor.start("alarms", runner.run)
-        self._stack.push_async_callback(runner.close)  # before the proxy, which they use
+        self._stack.push_async_callback(runner.close)  # closed before the proxy, which the alarms use
 
-    def _answer_devices(self, fleet: Fleet) -> None:
-        """Answer the probes with which microcontrollers look for a node."""
+    def _start_device_discovery(self, fleet: Fleet) -> None:
+        """Respond to the probes that microcontrollers send to discover a node."""
         responder = Responder(fleet.registry, self._config, self.urls)
         fleet.registry.on_change = responder.wake
         self._supervisor.start("device discovery", responder.run)
@@ -305,29 +304,29 @@ class Shoald:
         await self._connections.drain(DRAIN_S)
 
     async def reload(self) -> None:
-        """See shoal.server.signals.RunningNode."""
+        """Load the certificates, keys and tokens that have changed."""
         for watch in self._watches:
             await watch.poll()
         await self._service.context.authenticator.refresh()
 
     def status(self) -> str:
-        """See shoal.server.signals.RunningNode."""
+        """A short status text for the service manager."""
         obstacle = self._service.context.cluster.obstacle()
         if obstacle is not None:
             return obstacle.detail
         info = self._node.info()
         full = ", but the disk is full and appends are refused" if info.get("disk_full") else ""
         role = "" if self._cluster is None else f" as {info['role']}"
-        return f"answers at {' '.join(self.urls)}{role}{full}"
+        return f"serving at {' '.join(self.urls)}{role}{full}"
 
     async def touch_disk(self) -> None:
-        """See shoal.server.signals.RunningNode."""
+        """Return when the disk has responded to a read. Raises OSError."""
         journal = self._config.data_dir / "journal"
         await run_job(self._node.journal_worker, partial(read_past_cache, journal))  # this may block, too
 
     @property
     def must_reopen(self) -> asyncio.Event:
-        """Set when the node must be closed and opened again; see ClusterNode."""
+        """Set when the node must be closed and opened again, to install a copy of the databases."""
         return self._never if self._cluster is None else self._cluster.must_reopen
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -408,7 +407,7 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
 def require_tokens(config: Config, tokens: TokenFile) -> None:
     """Refuse to listen on an address that other machines can reach without an access token. Raises ConfigError.
 
-    In cluster mode a board may start without tokens, because it can get them from the other boards. Until then it
+    In cluster mode a node may start without tokens, because it can get them from the other nodes. Until then it
     refuses all requests.
     """
     host, _ = split_address(config.listen)
@@ -416,8 +415,8 @@ def require_tokens(config: Config, tokens: TokenFile) -> None:
         return
     if config.mode == "cluster":
         _log.warning(
-            "this board has no access tokens yet and refuses all requests. It gets those of its cluster when it joins. "
-            "If the cluster has none, create one on any board: shoal tokens create --role admin --data-dir %s",
+            "this node has no access tokens yet and refuses all requests. It gets those of its cluster when it joins. "
+            "If the cluster has none, create one on any node: shoal tokens create --role admin --data-dir %s",
             config.data_dir,
         )
     else:
@@ -443,7 +442,7 @@ def allow_connections(count: int, stores: int) -> None:
 
 
 def _quietly(detach: Callable[[], None]) -> None:
-    """Detach a telemetry handler. One that failed was detached and reported already."""
+    """Detach a telemetry handler, unless it has failed and so has already been detached and reported."""
     with suppress(ShoalError):
         detach()
 
@@ -453,8 +452,8 @@ def _shown(sock: socket.socket) -> str:
     return join_address(host, port)
 
 
-class ClusterBoards:
-    """See shoal.alarms.probes.Boards. `ask_member` is None on a board that is in no cluster."""
+class ClusterMembers:
+    """The state of the members, for alarms. `ask_member` is None on a node that is not in a cluster."""
 
     def __init__(self, cluster: ServedCluster, data_dir: Path, ask_member: AskMember | None) -> None:
         self._cluster = cluster
@@ -467,8 +466,8 @@ class ClusterBoards:
     async def disk_percent(self, node_id: str) -> float | None:
         if self._ask_member is None or node_id == self._cluster.view()["node_id"]:
             health = await asyncio.to_thread(read_health, self._data_dir, time.time())
-        elif (answer := await self._ask_member(node_id, "/v1/health")) is not None:
-            health = msgspec.json.decode(answer, type=Health)
+        elif (response := await self._ask_member(node_id, "/v1/health")) is not None:
+            health = msgspec.json.decode(response, type=Health)
         else:
             return None
         return health.disk.used_percent()

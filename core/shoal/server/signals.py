@@ -39,7 +39,7 @@ class RunningNode(Protocol):
 
 
 def prepare_signals() -> None:
-    """While the process starts, only SIGTERM and SIGINT may end it: not a closed terminal, and not an early SIGHUP."""
+    """Ensure that during startup only SIGTERM and SIGINT end the process, and not a closed terminal or a SIGHUP."""
     for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
     for number in _ENDING:
@@ -49,7 +49,7 @@ def prepare_signals() -> None:
 def end_at_once_on(number: signal.Signals) -> None:
     """Let the signal end the process immediately.
 
-    That is the default action, except for the first process of a container, where the kernel ignores such signals.
+    That is the default action, except for PID 1 in a container, where the kernel ignores such signals.
     """
     signal.signal(number, _end if os.getpid() == 1 else signal.SIG_DFL)
 
@@ -75,15 +75,15 @@ class Daemon:
         self.stop = asyncio.Event()
 
     async def run(self, open_node: Callable[[], AbstractAsyncContextManager[RunningNode]]) -> None:
-        """Open and run the node until `stop` is set, again whenever it asks for that.
+        """Open and run the node until `stop` is set, and reopen it when it requests that.
 
-        Raises the error that made it fail.
+        Raises the error of a failure.
         """
         while not self.stop.is_set():
             async with open_node() as served:
                 self._ready(served.ready_line())
                 self._served = served
-                self._manager.tell(READY=1, STATUS=served.status())
+                self._manager.notify(READY=1, STATUS=served.status())
                 try:
                     await served.run(self.stop)
                 finally:
@@ -96,7 +96,7 @@ class Daemon:
         self._loop.add_signal_handler(signal.SIGHUP, self._reload_wanted.set)
         self._tasks = [self._loop.create_task(self._reload_when_wanted())]
         if self._manager.turn_s is not None:
-            self._manager.tell(STATUS="starting")
+            self._manager.notify(STATUS="starting")
             self._tasks.append(self._loop.create_task(self._report(self._manager.turn_s)))
         return self
 
@@ -110,28 +110,28 @@ class Daemon:
         for number in _ENDING:
             self._loop.remove_signal_handler(number)
             end_at_once_on(number)
-        self._manager.tell(STOPPING=1, STATUS="shutting down: finishing the requests in progress")
+        self._manager.notify(STOPPING=1, STATUS="shutting down: finishing the requests in progress")
         self.stop.set()
 
     async def _report(self, turn_s: float) -> None:
         """Report the status at each interval, and feed the watchdog only if the disk responds."""
-        trouble = ""
+        problem = ""
         while True:
             await asyncio.sleep(turn_s)
-            served, before = self._served, trouble
+            served, before = self._served, problem
             try:
                 if served is not None and not self.stop.is_set():
                     async with asyncio.timeout(turn_s):
                         await served.touch_disk()
-                    self._manager.tell(STATUS=served.status())
-                trouble = ""
-                self._manager.tell(WATCHDOG=1)
+                    self._manager.notify(STATUS=served.status())
+                problem = ""
+                self._manager.notify(WATCHDOG=1)
             except OSError as error:  # TimeoutError is one
-                trouble = str(error) or f"no response within {turn_s:g} s"
-                self._manager.tell(STATUS=f"the disk does not respond: {trouble}")
-            if trouble and trouble != before:
-                _log.error("the disk does not respond: %s", trouble)
-            elif before and not trouble:
+                problem = str(error) or f"no response within {turn_s:g} s"
+                self._manager.notify(STATUS=f"the disk does not respond: {problem}")
+            if problem and problem != before:
+                _log.error("the disk does not respond: %s", problem)
+            elif before and not problem:
                 _log.info("the disk responds again")
 
     async def _reload_when_wanted(self) -> None:
@@ -150,11 +150,11 @@ class Daemon:
         if complaint:
             _log.warning("%s", complaint)
         if self._served is not None:
-            self._manager.tell(RELOADING=1, MONOTONIC_USEC=time.monotonic_ns() // 1000)
+            self._manager.notify(RELOADING=1, MONOTONIC_USEC=time.monotonic_ns() // 1000)
             try:
                 await self._served.reload()
             finally:
-                self._manager.tell(READY=1)
+                self._manager.notify(READY=1)
         _log.info(
             "SIGHUP: the log file was reopened, and certificates, keys and tokens were checked for changes"
         )

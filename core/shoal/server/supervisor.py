@@ -41,9 +41,9 @@ class _Child(NamedTuple):
 
 
 class Supervisor:
-    """Use as `async with`, or call `close`. It must be created in the running event loop.
+    """Runs and restarts background tasks. Create it in a running event loop, and use `async with` or `close`.
 
-    `jitter` returns numbers from 0 to 1, so that several boards do not restart tasks at the same moment. `failed` never
+    `jitter` returns numbers from 0 to 1, so that several nodes do not restart tasks at the same time. `failed` never
     has a result, only the error of a critical task.
     """
 
@@ -61,7 +61,7 @@ class Supervisor:
         self._clock: Clock = SystemClock() if clock is None else clock
         self._sleep = sleep
         self._grace_ms = grace_ms
-        self._keepers: dict[str, asyncio.Task[None]] = {}
+        self._tasks: dict[str, asyncio.Task[None]] = {}
         self._closing = False
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -69,21 +69,21 @@ class Supervisor:
         """Run `run()` as task `name`, and restart it when it ends. Raises AlreadyExists, ShuttingDown."""
         if self._closing:
             raise ShuttingDown(f"task {name!r} cannot be started: the node is shutting down")
-        if name in self._keepers:
+        if name in self._tasks:
             raise AlreadyExists(f"a task {name!r} is running already: use another name")
-        keeper = asyncio.create_task(self._keep(_Child(name, run, critical)), name=f"shoal {name}")
-        self._keepers[name] = keeper
-        keeper.add_done_callback(self._kept)
+        keeper = asyncio.create_task(self._supervise(_Child(name, run, critical)), name=f"shoal {name}")
+        self._tasks[name] = keeper
+        keeper.add_done_callback(self._on_task_done)
 
     @property
     def names(self) -> list[str]:
         """The names of the tasks that run or wait for a restart."""
-        return [name for name, keeper in self._keepers.items() if not keeper.done()]
+        return [name for name, keeper in self._tasks.items() if not keeper.done()]
 
     async def close(self) -> None:
         """Cancel all tasks and wait for them. A task that does not end within `grace_ms` is logged and abandoned."""
         self._closing = True
-        keepers = [keeper for keeper in self._keepers.values() if not keeper.done()]
+        keepers = [keeper for keeper in self._tasks.values() if not keeper.done()]
         for keeper in keepers:
             keeper.cancel()
         if keepers:
@@ -101,16 +101,16 @@ class Supervisor:
     async def __aexit__(self, *_exc: object) -> None:
         await self.close()
 
-    async def _keep(self, child: _Child) -> None:
+    async def _supervise(self, child: _Child) -> None:
         attempt = 0
         while True:
             begin_ms = self._clock.monotonic_ms()
-            error = await self._live(child)
+            error = await self._run_once(child)
             if self._ending():
                 _log.warning("task %r failed while it was being stopped", child.name, exc_info=error)
                 return
-            lived_ms = self._clock.monotonic_ms() - begin_ms
-            attempt = 1 if lived_ms >= self._backoff.healthy_ms else attempt + 1
+            ran_ms = self._clock.monotonic_ms() - begin_ms
+            attempt = 1 if ran_ms >= self._backoff.healthy_ms else attempt + 1
             if child.critical:
                 self._fail(child.name, error)
                 return
@@ -120,7 +120,7 @@ class Supervisor:
             telemetry.emit(telemetry.TASK_RESTARTED, {"delay_ms": delay_ms, "attempt": attempt}, about)
             await self._sleep(delay_ms / 1000)
 
-    async def _live(self, child: _Child) -> Exception:
+    async def _run_once(self, child: _Child) -> Exception:
         """Run the task until it ends, and return the reason."""
         try:
             await child.run()
@@ -148,7 +148,7 @@ class Supervisor:
         reason.__cause__ = error if reason is not error else error.__cause__
         fail(self.failed, reason)
 
-    def _kept(self, keeper: asyncio.Task[None]) -> None:
+    def _on_task_done(self, keeper: asyncio.Task[None]) -> None:
         """The supervising code itself must not raise. If it does, treat that as a failed critical task."""
         error = None if keeper.cancelled() else keeper.exception()
         if isinstance(error, Exception):
