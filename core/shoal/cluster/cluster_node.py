@@ -98,17 +98,17 @@ class ClusterNode:
         self.on_moved: Callable[[Sequence[str]], None] = lambda _addresses: None
         """Called when the addresses of this node have changed."""
         self._enroller = self._make_enroller() if enrols else None
-        self._twins = DuplicateIdentities(f"this one, {identity.node_id}", node.means.clock.monotonic_ms)
+        self._duplicates = DuplicateIdentities(f"this one, {identity.node_id}", node.means.clock.monotonic_ms)
         self.transport = PeerTransport(
             identity,
             self._hello,
-            refusal=lambda seen: self.members.refusal(seen) or self.recognition.objection(seen),
+            refusal=lambda seen: self.members.refusal(seen) or self.stale_members.objection(seen),
             received=self._received,
             seen=self._on_seen,
             lost=self._on_lost,
             broken=self._on_broken,
             refused=self._on_refused,
-            duplicate=self._twins.receive,
+            duplicate=self._duplicates.receive,
             clock=node.means.clock,
             random=node.random,
             enrol=None if self._enroller is None else self._enroller.protocol,
@@ -125,7 +125,7 @@ class ClusterNode:
             now_ms=node.means.clock.monotonic_ms,
         )
         node.feature_level.others = self.members.feature_levels
-        self.recognition = StaleMemberDetector(node, self.members, self.transport)
+        self.stale_members = StaleMemberDetector(node, self.members, self.transport)
         self.watch = ClusterMonitor(
             node.driver,
             self.members,
@@ -134,17 +134,17 @@ class ClusterNode:
             bootstrap_status=lambda: self._bootstrap.status,
             has_store=lambda: bool(node.stores) or node.driver.core.is_witness,
             conflict=self._conflict,
-            problem=self.recognition.problem,
+            problem=self.stale_members.problem,
         )
         self.members.is_reported_removed = lambda: self.watch.removed
-        self.members.waiting_member = self.recognition.waiting_member
+        self.members.waiting_member = self.stale_members.waiting_member
         self.members.is_connected_from = self.transport.is_connected_from
         self.members.mistaken = self.transport.mistaken
         self._bootstrap = BootstrapDriver(node, self.transport, self._begin_group)
 
     def _conflict(self) -> str:
         """A message for the operator about nodes with the same identity; empty if there are none."""
-        return self._twins.conflict() or self.recognition.conflict()
+        return self._duplicates.conflict() or self.stale_members.conflict()
 
     def _make_enroller(self) -> Enroller:
         return Enroller(
@@ -196,7 +196,7 @@ class ClusterNode:
 
     async def start(self, url: str = "") -> None:
         """Listen for peers and start all tasks. `url` is the address of the HTTP API. Raises ConfigError, OSError."""
-        await self.recognition.begin()
+        await self.stale_members.begin()
         wanted = self.config.peer_listen or DEFAULT_PEER_LISTEN
         try:
             peer = await self.transport.listen(wanted)
@@ -247,7 +247,7 @@ class ClusterNode:
         if self._enroller is not None:
             await self._enroller.close()
         await self._copies.close()
-        await self.recognition.close()
+        await self.stale_members.close()
         await self.node.close()
         await self.transport.close()
 
@@ -266,15 +266,15 @@ class ClusterNode:
             empty,
             LATEST_LEVEL,
             self.members.known_addresses(),
-            self.recognition.life,
+            self.stale_members.instance,
         )
 
     def _on_refused(self, node_id: str, refusal: Refusal) -> None:
         self.watch.refused(node_id, refusal.reason)
-        self.recognition.refused(node_id, refusal)
+        self.stale_members.refused(node_id, refusal)
 
     def _on_seen(self, seen: PeerSeen) -> None:
-        if self.recognition.on_hello(seen) and self.members.on_hello(seen):
+        if self.stale_members.on_hello(seen) and self.members.on_hello(seen):
             if self.members.find(seen.hello.node_id) is not None:
                 self.on_member(seen.hello.node_id, seen.addresses_to_try)
             self._bootstrap.seen(seen)
@@ -283,7 +283,7 @@ class ClusterNode:
     def _on_lost(self, node_id: str) -> None:
         self._driver.lost(node_id)
         if not self.members.configuration.members:
-            self.members.met.pop(node_id, None)
+            self.members.discovered.pop(node_id, None)
         self._bootstrap.lost(node_id)
 
     def _dial(self) -> None:
@@ -344,7 +344,7 @@ class ClusterNode:
             self._copies.receive(sender, message)
         elif isinstance(message, TokenMessage):
             self._tokens.receive(sender, message)
-        elif self.recognition.may_process(sender, message):
+        elif self.stale_members.may_process(sender, message):
             self._driver.receive(sender, message)
 
     # -- time ------------------------------------------------------------------------------------
@@ -358,7 +358,7 @@ class ClusterNode:
             self._measure()
             self._on_change()  # the members or their addresses may have changed
             self.watch.tick()
-            self.recognition.tick()
+            self.stale_members.tick()
             if self.members.configuration.members:
                 self._bootstrap.stop()  # the first entry may have come from another member
             self._bootstrap.tick()
@@ -459,7 +459,7 @@ class ClusterNode:
 
     async def accept(self, node_id: str) -> None:
         """Accept that a member runs on other hardware than before. Raises InvalidRequest, Unavailable."""
-        await self.recognition.accept(node_id)
+        await self.stale_members.accept(node_id)
 
     def stats(self) -> dict[str, float]:
         """Values for the metrics."""
@@ -473,7 +473,7 @@ class ClusterNode:
             self._driver.core,
             self._identity.cluster_id,
             alive=self.transport.responds,
-            strangers=self.members.strangers(),
+            non_members=self.members.non_members(),
             removed=self.watch.removed,
             conflict=self._conflict(),
             status=self.node.journal_only.status or ("" if obstacle is None else obstacle.detail),

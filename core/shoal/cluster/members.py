@@ -39,7 +39,7 @@ POLL_S: Final = 0.01
 """The polling interval during a leadership transfer."""
 SILENT_MS: Final = 30_000
 """A node that is not a member connects every few seconds; after this silence it counts as gone."""
-MEET_S: Final = 5.0
+DISCOVERY_TIMEOUT_S: Final = 5.0
 """How long to search for a node that is to be added."""
 
 
@@ -68,7 +68,7 @@ class Membership:
         self.alive = alive
         self._changes = changes
         self._hello_received = asyncio.Event()
-        self.met: dict[str, PeerSeen] = {}
+        self.discovered: dict[str, PeerSeen] = {}
         self._discovered_ms: dict[str, int] = {}
         self._former_members: set[str] = set()
         self._warned_key = b""
@@ -105,7 +105,7 @@ class Membership:
 
     def has_forgotten(self, node_id: str) -> bool:
         """Whether a node reports that it has lost acknowledged entries. If so, its acknowledgements do not count."""
-        seen = self.met.get(node_id)
+        seen = self.discovered.get(node_id)
         return seen is not None and seen.hello.life.forgot
 
     def has_other_key(self, node_id: str, key_hash: bytes) -> bool:
@@ -158,19 +158,19 @@ class Membership:
         if is_retired(self.configuration, seen.key_hash) and self._has_better_key(node_id):
             self._warn_of(seen)
             return False
-        before = self.met.get(node_id)
-        if before is None and len(self.met) >= CANDIDATES_MAX:
+        before = self.discovered.get(node_id)
+        if before is None and len(self.discovered) >= CANDIDATES_MAX:
             return False
         if before is not None and not seen.reached and before.hello.addresses == seen.hello.addresses:
             seen = msgspec.structs.replace(seen, reached=before.reached)
-        self.met[node_id] = seen
+        self.discovered[node_id] = seen
         self._discovered_ms[node_id] = self._now_ms()
         self._hello_received.set()
         return True
 
     def _has_better_key(self, node_id: str) -> bool:
         """Whether a member has this name, or another node has connected with it and a key that was never replaced."""
-        seen = self.met.get(node_id)
+        seen = self.discovered.get(node_id)
         return self.find(node_id) is not None or (
             seen is not None and not is_retired(self.configuration, seen.key_hash)
         )
@@ -193,14 +193,14 @@ class Membership:
         gone = self._former_members - known
         if known:  # nodes that form a new cluster send their hello only once
             now_ms = self._now_ms()
-            strangers = {seen.hello.node_id for seen in self.strangers()}
+            non_members = {seen.hello.node_id for seen in self.non_members()}
             gone |= {
                 node_id
-                for node_id in strangers
+                for node_id in non_members
                 if self._discovered_ms.get(node_id, now_ms) < now_ms - SILENT_MS
             }
         for node_id in gone:
-            self.met.pop(node_id, None)
+            self.discovered.pop(node_id, None)
             self._discovered_ms.pop(node_id, None)
         self._former_members = known
 
@@ -208,12 +208,12 @@ class Membership:
         """The addresses of the nodes to stay connected to: the members or, if there are none, the discovered nodes."""
         known = self._known()
         if not known:
-            return {node_id: seen.addresses_to_try for node_id, seen in self.met.items()}
+            return {node_id: seen.addresses_to_try for node_id, seen in self.discovered.items()}
         return {m.node_id: self._addresses_of(m) for m in reversed(known) if m.node_id != self.own_id}
 
     def _addresses_of(self, member: Member) -> tuple[str, ...]:
         """The addresses to try, in order: the one that worked, those that the member announces, the configured ones."""
-        seen = self.met.get(member.node_id)
+        seen = self.discovered.get(member.node_id)
         now = (
             seen.addresses_to_try if seen is not None and seen.hello.incarnation == member.incarnation else ()
         )
@@ -223,20 +223,22 @@ class Membership:
         """The addresses of the discovered nodes. They are sent to peers, so that all nodes find each other."""
         addresses = [
             seen.addresses_to_try[:KNOWN_OF_EACH]
-            for seen in self.met.values()
+            for seen in self.discovered.values()
             if seen.hello.addresses or seen.reached
         ]
         return tuple(dict.fromkeys(address for each in addresses for address in each))[:KNOWN_MAX]
 
     def shared_addresses(self) -> list[str]:
         """The addresses of further nodes that peers have sent to this node."""
-        return [address for seen in self.met.values() for address in seen.hello.known]
+        return [address for seen in self.discovered.values() for address in seen.hello.known]
 
-    def strangers(self) -> list[PeerSeen]:
+    def non_members(self) -> list[PeerSeen]:
         """The discovered nodes that are not members with their current incarnation."""
         known = {(member.node_id, member.incarnation) for member in self._known()}
         return [
-            seen for name, seen in sorted(self.met.items()) if (name, seen.hello.incarnation) not in known
+            seen
+            for name, seen in sorted(self.discovered.items())
+            if (name, seen.hello.incarnation) not in known
         ]
 
     def reachable_voters(self) -> int:
@@ -276,7 +278,7 @@ class Membership:
         return {m.node_id: self._level_of(m) for m in self.configuration.members if m.node_id != self.own_id}
 
     def _level_of(self, member: Member) -> int:
-        seen = self.met.get(member.node_id)
+        seen = self.discovered.get(member.node_id)
         current = seen is not None and seen.hello.incarnation == member.incarnation
         return seen.hello.feature_level if seen is not None and current else 0
 
@@ -291,7 +293,7 @@ class Membership:
         if member.node_id == self.own_id:
             key_hash, addresses, url = self.identity.key_hash, self.place.addresses, self.place.url
         else:
-            seen = self.met.get(member.node_id)
+            seen = self.discovered.get(member.node_id)
             if seen is None or seen.hello.incarnation != member.incarnation:
                 return member
             key_hash, addresses, url = seen.key_hash, seen.hello.addresses, seen.hello.url
@@ -352,7 +354,7 @@ class Membership:
     async def _discover(self, node_id: str | None, address: str | None) -> PeerSeen:
         """Wait until the node has connected. Raises NotFound."""
         try:
-            async with asyncio.timeout(MEET_S):
+            async with asyncio.timeout(DISCOVERY_TIMEOUT_S):
                 while (found := self._find_discovered(node_id, address)) is None:
                     if address is not None:
                         self._probe([address])
@@ -360,7 +362,7 @@ class Membership:
                     with suppress(TimeoutError):  # `_probe` skips an address that it has just tried
                         await asyncio.wait_for(self._hello_received.wait(), RETRY_S)
         except TimeoutError:
-            candidates = ", ".join(seen.hello.node_id for seen in self.strangers()) or "none"
+            candidates = ", ".join(seen.hello.node_id for seen in self.non_members()) or "none"
             if advice := self.mistaken.get(address or ""):
                 raise NotFound(advice, address=address) from None
             who = f"node {node_id!r}" if address is None else f"a node at {address}"
@@ -375,16 +377,16 @@ class Membership:
     async def _rediscover(self, seen: PeerSeen) -> PeerSeen:
         """Wait for a new hello: the last one may be from before the node was wiped."""
         node_id = seen.hello.node_id
-        self.met.pop(node_id, None)
+        self.discovered.pop(node_id, None)
         try:
             return await self._discover(node_id, next(iter(seen.addresses_to_try), None))
         except NotFound:
-            return self.met.setdefault(node_id, seen)
+            return self.discovered.setdefault(node_id, seen)
 
     def _find_discovered(self, node_id: str | None, address: str | None) -> PeerSeen | None:
         if node_id is not None:
-            return self.met.get(node_id)
-        return next((s for s in self.met.values() if address in {s.address, *s.hello.addresses}), None)
+            return self.discovered.get(node_id)
+        return next((s for s in self.discovered.values() if address in {s.address, *s.hello.addresses}), None)
 
     async def remove(self, node_id: str) -> None:
         """Remove a member, which may be the leader or unreachable."""

@@ -145,7 +145,7 @@ class ClusterMonitor:
 
     def _report_split_brain(self) -> None:
         """Report a possible split brain: several nodes have data of this cluster but are not members."""
-        seen = (s.hello for s in self._members.strangers() if not s.hello.empty)
+        seen = (s.hello for s in self._members.non_members() if not s.hello.empty)
         outside = frozenset(hello.node_id for hello in seen if hello.node_id != self._members.own_id)
         own = self._driver.own
         inside = self._driver.leader is not None and self._members.is_member(own.node_id, own.incarnation)

@@ -66,7 +66,7 @@ _log: Final = logging.getLogger("shoal.cluster")
 
 
 class StaleMemberDetector:
-    """Checks whether this node or a peer has stale data. `life` is what this node announces in its hello."""
+    """Checks whether this node or a peer has stale data. `instance` is what this node announces in its hello."""
 
     def __init__(self, node: Node, members: Membership, transport: PeerTransport) -> None:
         self._node = node
@@ -89,7 +89,7 @@ class StaleMemberDetector:
         self._later_boot: int | None = None
         """The number of a later start that a peer has reported, until it is saved."""
         self._logged_error = ""
-        self.life = ProcessInstance(node.means.entropy(8))
+        self.instance = ProcessInstance(node.means.entropy(8))
 
     async def begin(self) -> None:
         """Count this start durably, before any peer is contacted. Raises OSError."""
@@ -104,8 +104,8 @@ class StaleMemberDetector:
         self._update_vote_eligibility()
 
     def _record_start(self, boot: int, before: tuple[tuple[int, bytes], ...], *, forgot: bool) -> None:
-        starts = (*before, (boot, self.life.run))[-STARTS_MAX:]
-        self.life = msgspec.structs.replace(self.life, boot=boot, starts=starts, forgot=forgot)
+        starts = (*before, (boot, self.instance.run))[-STARTS_MAX:]
+        self.instance = msgspec.structs.replace(self.instance, boot=boot, starts=starts, forgot=forgot)
 
     def _check_hardware(self, serials: Sequence[str]) -> None:
         """Wait for acceptance if this node is one of several members and its data was on another machine before."""
@@ -113,14 +113,14 @@ class StaleMemberDetector:
         found = digests(serials, own.incarnation)
         self._update_hardware(digests=found, accepted=not set(found).isdisjoint(self._accepted))
         is_one_of_many = self._members.is_member(*_key(own)) and not self._driver.core.is_alone
-        if is_one_of_many and self._processes.has_moved(*_key(own), self.life.hardware):
+        if is_one_of_many and self._processes.has_moved(*_key(own), self.instance.hardware):
             self._update_hardware(waits=True)
         else:
-            self._processes.keep(*_key(own), self.life)
+            self._processes.keep(*_key(own), self.instance)
 
     def _update_hardware(self, **changes: Any) -> None:
-        hardware = msgspec.structs.replace(self.life.hardware, **changes)
-        self.life = msgspec.structs.replace(self.life, hardware=hardware)
+        hardware = msgspec.structs.replace(self.instance.hardware, **changes)
+        self.instance = msgspec.structs.replace(self.instance, hardware=hardware)
 
     # -- peers -----------------------------------------------------------------------------------
 
@@ -151,22 +151,22 @@ class StaleMemberDetector:
         If the first one still sends messages after a while, both are alive, and one of them runs on a copied card.
         After a power cut the first one is silent, and its connections end soon.
         """
-        life, node_id = seen.hello.life, seen.hello.node_id
-        other = self._transport.other_heard(seen)
-        if life.boot == 0 or other is None:
-            self._first_seen_ticks.pop(life.run, None)
+        instance, node_id = seen.hello.life, seen.hello.node_id
+        other = self._transport.last_contact_of_duplicate(seen)
+        if instance.boot == 0 or other is None:
+            self._first_seen_ticks.pop(instance.run, None)
             return None
         last_message, address = other
         if len(self._first_seen_ticks) >= DUPLICATES_MAX:
             self._first_seen_ticks.clear()
-        first_seen = self._first_seen_ticks.setdefault(life.run, self._transport.ticks)
+        first_seen = self._first_seen_ticks.setdefault(instance.run, self._transport.ticks)
         if last_message < first_seen + ALIVE_TICKS:
             return Refusal(BUSY, f"an earlier connection of {node_id} has not ended yet")
         copies = self._copies.setdefault(
             node_id, DuplicateIdentities(f"{node_id}, which is at {address}", self._now_ms)
         )
         copies.receive(seen)
-        return Refusal(COPIED, copies.conflict(), life.boot)
+        return Refusal(COPIED, copies.conflict(), instance.boot)
 
     def conflict(self) -> str:
         """A message for the operator about copied members and members on other hardware; empty if there are none."""
@@ -181,7 +181,7 @@ class StaleMemberDetector:
 
     def on_hello(self, seen: PeerSeen) -> bool:
         """Handle the hello of a node. False if it must not be treated as the member whose identity it has."""
-        own, accepts = self.life.hardware, seen.hello.life.hardware.accepts
+        own, accepts = self.instance.hardware, seen.hello.life.hardware.accepts
         was_accepted = not (own.accepted or set(accepts).isdisjoint(own.digests))
         if was_accepted and self._is_known(seen.hello.node_id):
             self._start(self._accept_own)
@@ -202,13 +202,13 @@ class StaleMemberDetector:
         earlier release, because they would count its responses. Vote requests that arrive before this node may vote are
         deferred.
         """
-        if self.life.hardware.waits:
+        if self.instance.hardware.waits:
             return False
         if not self._grace_over and isinstance(message, AskVote):
             self._deferred_votes[sender] = message
             return False
-        seen = self._members.met.get(sender)
-        if self.life.forgot and (seen is None or seen.hello.life.boot == 0):
+        seen = self._members.discovered.get(sender)
+        if self.instance.forgot and (seen is None or seen.hello.life.boot == 0):
             return False
         return not self._members.has_forgotten(sender) or sender not in voters(self._members.configuration)
 
@@ -226,7 +226,7 @@ class StaleMemberDetector:
             return
         if refusal.reason == COPIED:  # the original has acknowledged more entries since the copy was made
             self._copied, self._copied_ms = refusal.detail, self._now_ms()
-        if not self.life.forgot:
+        if not self.instance.forgot:
             self._reported_by = node_id
             self._later_boot = max(refusal.number, self._later_boot or 0)
             self._update_vote_eligibility()
@@ -237,16 +237,16 @@ class StaleMemberDetector:
 
     def _wait(self) -> None:
         """A peer remembers this node on other hardware: wait for acceptance, and announce that to all peers."""
-        if not (self.life.hardware.waits or self.life.hardware.accepted):
+        if not (self.instance.hardware.waits or self.instance.hardware.accepted):
             self._update_hardware(waits=True)
             self._update_vote_eligibility()
             asyncio.get_running_loop().call_soon(self._transport.resend_hello)
 
     async def _accept_own(self) -> None:
         """Record that an operator has accepted this node on its new hardware."""
-        self._accepted = self.life.hardware.digests
-        self._processes.keep(*_key(self._driver.own), self.life)
-        await self._save(forgot=self.life.forgot)
+        self._accepted = self.instance.hardware.digests
+        self._processes.keep(*_key(self._driver.own), self.instance)
+        await self._save(forgot=self.instance.forgot)
         self._update_hardware(waits=False, accepted=True)
         self._update_vote_eligibility()
         _log.warning("this node is accepted on other hardware than before")
@@ -277,8 +277,8 @@ class StaleMemberDetector:
     def _hardware_of(self, node_id: str) -> Hardware:
         """The hardware of a member that waits or was accepted. Raises InvalidRequest for any other node."""
         own = node_id == self._members.own_id
-        seen = self._hardware_changes.find(node_id) or self._members.met.get(node_id)
-        hardware = self.life.hardware if own else Hardware() if seen is None else seen.hello.life.hardware
+        seen = self._hardware_changes.find(node_id) or self._members.discovered.get(node_id)
+        hardware = self.instance.hardware if own else Hardware() if seen is None else seen.hello.life.hardware
         if not (hardware.accepted or (hardware.waits if own else self._hardware_changes.find(node_id))):
             raise InvalidRequest(
                 f"nothing was changed: {self._members.own_id} knows of no member {node_id!r} that waits to be "
@@ -304,7 +304,7 @@ class StaleMemberDetector:
         if self._driver.commit_index < index or not self._may_rejoin():
             return
         await self._save(forgot=False)
-        self.life = msgspec.structs.replace(self.life, forgot=False)
+        self.instance = msgspec.structs.replace(self.instance, forgot=False)
         _log.warning(
             "this node has received the entries that it had lost. It votes again once the leader makes it a voter"
         )
@@ -320,7 +320,7 @@ class StaleMemberDetector:
         """Why this node accepts no requests, or an empty string if it accepts them."""
         if self._copied and self._now_ms() - self._copied_ms < SILENT_MS:
             return self._copied
-        if self.life.hardware.waits or not self.life.forgot:
+        if self.instance.hardware.waits or not self.instance.forgot:
             return self._own_hardware_message()
         who = f", as {self._reported_by} reports" if self._reported_by else ""
         return (
@@ -330,7 +330,7 @@ class StaleMemberDetector:
 
     def _own_hardware_message(self) -> str:
         """Why this node waits to be accepted; empty if it does not."""
-        if not self.life.hardware.waits:
+        if not self.instance.hardware.waits:
             return ""
         own = self._members.find(self._members.own_id)
         now = next(iter(self._members.place.addresses), "an address that is not known yet")
@@ -342,19 +342,19 @@ class StaleMemberDetector:
         """Record the members' processes, and start any pending work. Called every second."""
         members = self._members
         for member in members.configuration.members:
-            seen = members.met.get(member.node_id)
+            seen = members.discovered.get(member.node_id)
             if seen is not None and seen.hello.incarnation == member.incarnation:
                 self._processes.remember(seen)
         self._update_vote_eligibility()
         if self._later_boot is not None:
             self._start(self._record_data_loss)
-        elif self.life.hardware.waits and self._driver.core.is_alone:
+        elif self.instance.hardware.waits and self._driver.core.is_alone:
             # `shoal cluster recover` has made this node the only member.
             self._start(self._accept_own)
-        elif self.life.forgot and self._driver.leader is not None and self._may_rejoin():
+        elif self.instance.forgot and self._driver.leader is not None and self._may_rejoin():
             self._start(self._clear_data_loss)
         elif self._processes.all() != self._saved.lives:
-            self._start(partial(self._save, forgot=self.life.forgot))
+            self._start(partial(self._save, forgot=self.instance.forgot))
 
     def _update_vote_eligibility(self) -> None:
         """Decide whether this node may vote now."""
@@ -362,8 +362,8 @@ class StaleMemberDetector:
         others = [n for n in voters(self._members.configuration) if n != self._members.own_id]
         if not self._grace_over and all(map(self._members.alive, others)):
             self._end_grace_period()
-        forgot = self.life.forgot or self._later_boot is not None
-        core.abstains = not core.is_alone and (forgot or self.life.hardware.waits or not self._grace_over)
+        forgot = self.instance.forgot or self._later_boot is not None
+        core.abstains = not core.is_alone and (forgot or self.instance.hardware.waits or not self._grace_over)
 
     def _end_grace_period(self) -> None:
         """Allow this node to vote, now that every peer has had time to refuse it."""
@@ -399,7 +399,7 @@ class StaleMemberDetector:
 
     async def _save(self, *, forgot: bool) -> None:
         record = StartsRecord(
-            forgot=forgot, lives=self._processes.all(), starts=self.life.starts, accepted=self._accepted
+            forgot=forgot, lives=self._processes.all(), starts=self.instance.starts, accepted=self._accepted
         )
         await run_job(self._node.helper, partial(save_record, self._node.config.data_dir, record))
         self._saved = record

@@ -160,7 +160,7 @@ class RaftDriver:
     # -- messages --------------------------------------------------------------------------------
 
     def receive(self, node_id: str, message: Message) -> None:
-        """Process a message of an authenticated member. The work for all messages of one loop iteration is done together."""
+        """Process a message from an authenticated member. The work is batched per loop iteration."""
         if not self.accepts(message):
             return
         try:
@@ -187,7 +187,7 @@ class RaftDriver:
     # -- reads -----------------------------------------------------------------------------------
 
     async def read_index(self, *, confirmed: bool) -> int:
-        """The index that must be applied before a read. Reads that start in the same loop iteration share a request.
+        """The index that must be applied before a read. Reads in the same loop iteration share a request.
 
         Raises NoLeader if no leader can respond now.
         """

@@ -97,7 +97,7 @@ class SharedClock:
         if self._clock.wall().quality != "ntp":
             self._take(self._known_here(time_us, told=True))
 
-    def word(self) -> TimeMessage:
+    def time_message(self) -> TimeMessage:
         """The time to send to other nodes. If synchronisation was lost, it is extrapolated from the last known time."""
         own = self._clock.wall()
         if own.quality == "ntp":

@@ -41,7 +41,7 @@ class RoundTrips:
         self._sent_ms = now_ms
         return self._number
 
-    def answered(self, number: int, now_ms: int) -> int | None:
+    def on_pong(self, number: int, now_ms: int) -> int | None:
         """Record a pong, and return the round-trip time if its ping was measured."""
         if self._sent_ms is None or number != self._number:
             return None
@@ -129,11 +129,11 @@ class Dialler:
             if link is not None and link.ready:
                 link.ping(self._round_trips.sent(self._clock.monotonic_ms()) if link is self.control else 0)
 
-    def answered(self, link: Link, number: int) -> int | None:
+    def on_pong(self, link: Link, number: int) -> int | None:
         """Handle a pong on either connection. Returns the round-trip time if it was measured."""
         if link is not self.control:
             return None
-        return self._round_trips.answered(number, self._clock.monotonic_ms())
+        return self._round_trips.on_pong(number, self._clock.monotonic_ms())
 
     def try_now(self) -> None:
         """Skip the current backoff delay, because the peer has just connected to this node and so is up."""

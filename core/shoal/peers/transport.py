@@ -49,7 +49,7 @@ def _ignore(*_about: object) -> None:
 class Timekeeper(Protocol):
     """Exchanges the time with other nodes. shoal.node.shared_clock implements it."""
 
-    def word(self) -> TimeMessage:
+    def time_message(self) -> TimeMessage:
         """The time to send to other nodes."""
 
     def receive(self, node_id: str, message: TimeMessage, trip_ms: int) -> None:
@@ -195,7 +195,7 @@ class PeerTransport:
         peers = (link.peer for link in self._links if link.ready and not link.dialled)
         return any(peer is not None and peer.hello.node_id == node_id for peer in peers)
 
-    def other_heard(self, seen: PeerSeen) -> tuple[int, str] | None:
+    def last_contact_of_duplicate(self, seen: PeerSeen) -> tuple[int, str] | None:
         """The tick of the last message from another process of the node, and its address; None if none is connected."""
         found = [
             (self.ticks - link.silent_ticks, link.address)
@@ -314,11 +314,11 @@ class PeerTransport:
         self._receive(node_id, value)
 
     def link_time(self) -> TimeMessage | None:
-        return None if self._timekeeper is None else self._timekeeper.word()
+        return None if self._timekeeper is None else self._timekeeper.time_message()
 
     def link_pong(self, link: Link, pong: Pong) -> None:
         dialler = self._diallers.get(_node_id(link))
-        trip_ms = None if dialler is None else dialler.answered(link, pong.number)
+        trip_ms = None if dialler is None else dialler.on_pong(link, pong.number)
         if trip_ms is not None and pong.time is not None and self._timekeeper is not None:
             self._timekeeper.receive(_node_id(link), pong.time, trip_ms)
 

@@ -31,9 +31,8 @@ from shoal.devices.discovery_responder import Responder
 from shoal.devices.fleet import Fleet
 from shoal.errors import AlreadyExists, ConfigError, DataDirLocked, ShoalError
 from shoal.http import Connections, Service
-from shoal.http.protocol.context import ServedCluster
-from shoal.http.routes.admin.board_health import Health, read_health
-from shoal.http.routes.admin.diagnostics import Diagnostics
+from shoal.http.board_health import Health, read_health
+from shoal.http.protocol.context import Diagnostics, ServedCluster
 from shoal.http.tls import ServedCertificate
 from shoal.node.backups import Backups
 from shoal.node.node import Dependencies, Node
@@ -285,7 +284,7 @@ class Shoald:
             cluster_id=info["cluster_id"],
             node_id=info["node_id"],
             addresses=cluster.members.place.addresses,
-            boot_counter=cluster.recognition.life.boot,
+            boot_counter=cluster.stale_members.instance.boot,
             sequence=0,
         )
         secret = await asyncio.to_thread(read_secret, config.discovery)

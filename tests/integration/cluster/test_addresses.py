@@ -111,10 +111,10 @@ async def test_who_names_an_http_port_for_boards_is_told_the_right_one(
     http, peer = first.board.url.removeprefix("http://"), cluster.peer_address("n1")
     await cluster.start("n2", seeds=[http])
     told = (
-        f"{http} is an HTTP port, for clients. The board's port for other boards is {peer[10:]}: write {peer}"
+        f"{http} is an HTTP port, for clients. The node's port for other nodes is {peer[10:]}: write {peer}"
     )
     await until(lambda: told in str(cluster.up["n2"].node.obstacle()))
-    monkeypatch.setattr(members, "MEET_S", 0.5)
+    monkeypatch.setattr(members, "DISCOVERY_TIMEOUT_S", 0.5)
     await cluster.ready("n1")
     joining = await first.board.call("POST", "/v1/cluster/join", {"address": http})
     assert (joining.status, joining.json["detail"]) == (404, told)

@@ -25,7 +25,7 @@ async def test_a_leader_tries_again_to_create_a_store(
     async with reef(tmp_path, monkeypatch) as cluster:
         first = await cluster.grow(2)
         await first.node.node.drop_store("main")
-        monkeypatch.setattr(leadership, "AGAIN_S", 0)
+        monkeypatch.setattr(leadership, "RETRY_S", 0)
         monkeypatch.setattr(Stores, "make", fails_at_first)
         await first.change("transfer-leader", node_id="n2")
         await until(lambda: not failures and "main" in first.node.node.stores)

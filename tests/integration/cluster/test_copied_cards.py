@@ -50,11 +50,11 @@ async def test_copies_of_a_card_name_each_other_until_they_are_renamed(
         await cluster.start(card, bootstrap_expect=2, seeds=addresses)
     for card, other in zip(("n1", "n2"), reversed(addresses), strict=True):
         board, node = cluster.up[card].board, cluster.up[card].node
-        await until(node._twins.conflict)
+        await until(node._duplicates.conflict)
         ready = await board.call("GET", "/readyz")
         told = ready.json["detail"]
         assert (ready.status, ready.code) == (503, "no-leader")
-        assert told.startswith(f"another board, at {other}, has the same identity as this one, n1. ")
+        assert told.startswith(f"another node, at {other}, has the same identity as this one, n1. ")
         assert "shoal ca rename" in told
         assert (await board.call("GET", "/v1/cluster")).json["conflict"] == told
         assert (await board.call("GET", "/v1/health")).json["conflict"] == told
@@ -105,13 +105,13 @@ async def test_a_copy_of_a_living_member_does_not_take_its_place(cluster: Reef) 
         await until(lambda copy=copy: address in str(copy.node.obstacle()))  # type: ignore[misc] # bound now
         await until(lambda: address in first.node.view()["conflict"])
         told = str(copy.node.obstacle())
-        assert f"another board, at {address}, has the same identity as n3, which is at" in told
+        assert f"another node, at {address}, has the same identity as n3, which is at" in told
         assert "shoal ca rename" in told
-        await until(lambda copy=copy: copy.node.recognition.life.forgot)  # type: ignore[misc] # bound now
+        await until(lambda copy=copy: copy.node.stale_members.instance.forgot)  # type: ignore[misc] # bound now
         await cluster.stop("copy")
     assert first.node.members.where()["n3"][0] == original
     assert third.node.obstacle() is None
-    assert not third.node.recognition.life.forgot
+    assert not third.node.stale_members.instance.forgot
     assert voters(first) == 3
 
 
@@ -123,11 +123,13 @@ async def test_a_member_comes_back_though_its_old_connection_still_stands(
     await cluster.stop("n3")
     with monkeypatch.context() as standing:
         for node_id in ("n1", "n2"):
-            standing.setattr(cluster.up[node_id].node.transport, "other_heard", lambda _: (0, "n3:4590"))
+            standing.setattr(
+                cluster.up[node_id].node.transport, "last_contact_of_duplicate", lambda _: (0, "n3:4590")
+            )
         third = await cluster.start("n3")
         await until(lambda: "an earlier connection of n3 has not ended yet" in caplog.text)
     await cluster.ready("n3")
-    assert (third.node.recognition.life.forgot, first.node.view()["conflict"], voters(first)) == (
+    assert (third.node.stale_members.instance.forgot, first.node.view()["conflict"], voters(first)) == (
         False,
         "",
         3,

@@ -58,14 +58,14 @@ async def test_a_key_that_was_renewed_lets_nobody_in_any_more(
 async def test_a_new_leader_that_knows_the_old_key_only_brings_it_not_back(cluster: Reef) -> None:
     """Another leader has heard of the new one, and had it agreed upon: whoever holds the old one would be in again."""
     leader = await cluster.grow()
-    heard = leader.node.members.met["n2"]
+    heard = leader.node.members.discovered["n2"]
     tls_dir = cluster.directory / "tls" / "n2"
     await asyncio.to_thread(partial(issue, cluster.authority, "n2", tls_dir, renew=True))
     new = await asyncio.to_thread(load_identity, tls_dir)
     cluster.up["n2"].node._use_identity(new)
     members = leader.node.members
     await until(lambda: retired(leader, "n2", heard.key_hash))
-    members.met["n2"] = heard
+    members.discovered["n2"] = heard
     await members.reconcile()
     member = members.find("n2")
     assert member is not None
@@ -125,16 +125,16 @@ async def test_the_key_of_a_removed_board_is_not_that_of_another_with_its_name(
     await cluster.start("n3")
     members = leader.node.members
     new = await asyncio.to_thread(load_identity, tls_dir)
-    await until(lambda: "n3" in members.met and members.met["n3"].key_hash == new.key_hash)
-    thief = structs.replace(members.met["n3"], key_hash=old.key_hash)
-    assert not members.meet(thief), "it would be added in the place of the new board"
+    await until(lambda: "n3" in members.discovered and members.discovered["n3"].key_hash == new.key_hash)
+    thief = structs.replace(members.discovered["n3"], key_hash=old.key_hash)
+    assert not members.on_hello(thief), "it would be added in the place of the new board"
     await leader.change("join", node_id="n3")
     await until(lambda: voters(leader) == 3)
     assert retired(leader, "n3", old.key_hash)
     refusal = members.refusal(thief)
     assert refusal is not None
     assert refusal.reason == OLD_KEY
-    assert members.refusal(members.met["n3"]) is None
+    assert members.refusal(members.discovered["n3"]) is None
     assert caplog.text.count(f"refused a connection from {thief.address} with a replaced key of n3") == 1
 
 

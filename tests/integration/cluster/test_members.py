@@ -78,7 +78,7 @@ async def test_an_empty_board_says_what_it_waits_for(cluster: Reef, caplog: pyte
         leader = await cluster.start("n2", bootstrap_expect=1)
         await cluster.ready("n2")
         await leader.change("join", address=cluster.peer_address("n1"))
-        await until(lambda: "this board is a member of the cluster now" in caplog.text)
+        await until(lambda: "this node is a member of the cluster now" in caplog.text)
 
 
 async def test_a_store_that_has_not_come_yet_is_no_missing_one(cluster: Reef) -> None:
@@ -122,7 +122,7 @@ async def test_a_removed_board_says_so_and_disturbs_nobody(
     ready = await out.board.call("GET", "/readyz")
     assert (ready.status, ready.code) == (503, "unavailable")
     assert "shoal cluster add n3" in ready.json["detail"]
-    await until(lambda: "this board was removed from the cluster" in caplog.text)
+    await until(lambda: "this node was removed from the cluster" in caplog.text)
     term = leader.node._driver.term
     await until(lambda: out.node._driver.core.role == "pre-candidate")  # it would like to lead
     assert (await leader.board.append("s", 1)).status == 201
@@ -169,7 +169,7 @@ async def test_a_board_that_was_met_and_turned_off_is_forgotten_after_a_while(
         leader.node.members.forget_gone()
     assert [met["id"] for met in (await leader.view())["met"]] == ["n3"], "it may only be starting anew"
     monkeypatch.setattr(cluster_members, "SILENT_MS", 0)
-    await until(lambda: not leader.node.members.strangers())
+    await until(lambda: not leader.node.members.non_members())
     assert leader.node.members.find("n2") is not None
     monkeypatch.undo()
     await cluster.start("n3", seeds=[cluster.peer_address("n1")])
@@ -219,7 +219,7 @@ async def test_a_learner_stays_one_until_it_is_promoted(cluster: Reef) -> None:
 
 
 async def test_nobody_is_added_whom_nobody_met(cluster: Reef, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shoal.cluster.members.MEET_S", 0.05)
+    monkeypatch.setattr("shoal.cluster.members.DISCOVERY_TIMEOUT_S", 0.05)
     leader = await cluster.grow(1)
     reply = await leader.board.call("POST", "/v1/cluster/join", {"node_id": "n7"})
     assert (reply.status, reply.code) == (404, "not-found")
@@ -243,13 +243,13 @@ async def test_a_leader_is_not_added_to_itself(cluster: Reef) -> None:
 async def test_a_board_that_was_removed_and_wiped_is_added_at_once(cluster: Reef) -> None:
     """What the leader remembers of it is of its life before."""
     leader = await cluster.grow()
-    met = leader.node.members.met["n3"]
+    met = leader.node.members.discovered["n3"]
     remembered = structs.replace(met, hello=structs.replace(met.hello, empty=False))
     await leader.change("leave", node_id="n3")
     await cluster.stop("n3")
     await cluster.wipe("n3")
     await cluster.start("n3", seeds=[])
-    leader.node.members.met["n3"] = remembered
+    leader.node.members.discovered["n3"] = remembered
     await leader.change("join", node_id="n3", address=cluster.peer_address("n3"))
     await until(lambda: voters(leader) == 3)
 
@@ -299,7 +299,7 @@ async def test_a_removed_board_says_so_to_whoever_writes(
     await until(lambda: gone.node.watch.removed)
     refused = await asyncio.wait_for(gone.board.append("s", 1), 2)
     assert (refused.status, refused.code, refused.json["outcome"]) == (503, "unavailable", "not-applied")
-    assert "this board was removed from the cluster" in refused.json["detail"]
+    assert "this node was removed from the cluster" in refused.json["detail"]
 
 
 async def test_the_last_to_end_waits_for_nobody(cluster: Reef) -> None:
@@ -387,11 +387,11 @@ async def test_a_feature_level_is_confirmed_when_every_member_understands_it(
     asked = await cluster.up["n2"].board.call("GET", "/v1/cluster/level")
     assert asked.json["changes"] == ["Everything is new."]
     assert asked.json["waits_for"] == [
-        f"n2 runs a release that understands levels up to {now}",
-        f"n3 runs a release that understands levels up to {now}",
+        f"n2 runs a release that supports levels up to {now}",
+        f"n3 runs a release that supports levels up to {now}",
     ]
-    old_hello = structs.replace(members.met["n2"].hello, feature_level=1)
-    refusal = members.refusal(structs.replace(members.met["n2"], hello=old_hello))
+    old_hello = structs.replace(members.discovered["n2"].hello, feature_level=1)
+    refusal = members.refusal(structs.replace(members.discovered["n2"], hello=old_hello))
     assert refusal is not None
     assert refusal.reason == OLD_RELEASE
     await members.reconcile()
@@ -418,5 +418,5 @@ async def test_a_feature_level_is_confirmed_when_every_member_understands_it(
     await until(lambda: cluster.up["n2"].node.members.configuration.feature_level == later)
     await cluster.stop("n2")
     monkeypatch.setattr(feature_levels, "LATEST_LEVEL", now)
-    with pytest.raises(StorageError, match=f"understands levels up to {now}"):
+    with pytest.raises(StorageError, match=f"supports levels up to {now}"):
         await cluster.start("n2")

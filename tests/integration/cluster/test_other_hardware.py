@@ -43,7 +43,7 @@ async def move(cluster: Reef, node_id: str) -> Member:
 
 
 def waits(member: Member) -> bool:
-    return member.node.recognition.life.hardware.waits
+    return member.node.stale_members.instance.hardware.waits
 
 
 async def shoal(member: Member, *words: str) -> str:
@@ -108,7 +108,7 @@ async def test_who_waits_acknowledges_nothing_to_boards_that_would_count_it(
     """An earlier release refuses nobody for his hardware."""
     first = await cluster.grow()
     for node_id in ("n1", "n2"):
-        monkeypatch.setattr(cluster.up[node_id].node.recognition, "objection", lambda _: None)
+        monkeypatch.setattr(cluster.up[node_id].node.stale_members, "objection", lambda _: None)
     third = await move(cluster, "n3")
     await until(lambda: first.node.is_alive("n3") and third.node.is_alive("n1"))
     had = third.node._driver.core.log.last_index
@@ -205,9 +205,9 @@ async def test_an_old_copy_in_another_machine_is_accepted_and_learns_what_it_for
     image.rename(cluster.directory / "n3")
     cluster.serials["n3"] = ("another board",)
     third = await cluster.start("n3")
-    await until(lambda: waits(third) and third.node.recognition.life.forgot)
+    await until(lambda: waits(third) and third.node.stale_members.instance.forgot)
     await until(lambda: "shoal cluster accept n3" in first.node.view()["conflict"])
     await first.change("accept", node_id="n3")
-    await until(lambda: not third.node.recognition.life.forgot and voters(first) == 3)
+    await until(lambda: not third.node.stale_members.instance.forgot and voters(first) == 3)
     await cluster.ready("n3")
     assert (await third.board.call("GET", "/v1/streams/s")).status == 200

@@ -53,7 +53,7 @@ async def grow_and_forget(cluster: Reef) -> None:
 async def all_is_well(cluster: Reef) -> None:
     """All boards have the event, and vote."""
     nodes = [member.node for member in cluster.up.values()]
-    await until(lambda: not any(node.recognition.life.forgot for node in nodes))
+    await until(lambda: not any(node.stale_members.instance.forgot for node in nodes))
     await until(lambda: all(voters(member) == 3 for member in cluster.up.values()))
     await until(lambda: all(node.is_alive(other) for node in nodes for other in cluster.up))
     for node_id in cluster.up:
@@ -71,7 +71,7 @@ async def test_an_old_image_that_meets_another_board_first_loses_no_event(cluste
     await cluster.start("n2")
     await cluster.stop("n2")
     second, third = await cluster.start("n2"), await cluster.start("n3")
-    await until(lambda: second.node._driver.leader or second.node.recognition.life.forgot)
+    await until(lambda: second.node._driver.leader or second.node.stale_members.instance.forgot)
     assert (second.node._driver.leader, third.node._driver.leader) == (None, None)
     ready = await second.board.call("GET", "/readyz")
     assert (ready.status, "lacks entries that it had acknowledged" in ready.json["detail"]) == (503, True)
@@ -84,7 +84,7 @@ async def test_a_board_that_was_told_that_it_forgot_does_not_forget_that(cluster
     """n1 tells n2 and goes; after a restart n2 still gives no vote to n3, which knows nothing of it."""
     await grow_and_forget(cluster)
     second = await cluster.start("n2")
-    await until(lambda: second.node.recognition.life.forgot)
+    await until(lambda: second.node.stale_members.instance.forgot)
     await cluster.stop("n1")
     await cluster.stop("n2")
     (cluster.directory / "n3" / MEMBER_STARTS_FILE).unlink()
@@ -122,6 +122,8 @@ async def test_a_restart_is_no_old_image(cluster: Reef) -> None:
         await cluster.stop(node_id)
         member = await cluster.start(node_id)
         await cluster.ready(node_id)
-        assert not member.node.recognition.life.forgot
+        assert not member.node.stale_members.instance.forgot
     changes = cluster.up["n1"].node.node._journal.configurations
-    assert all(len(membership.voters(configuration)) == 3 for index, configuration in changes if index >= grown)
+    assert all(
+        len(membership.voters(configuration)) == 3 for index, configuration in changes if index >= grown
+    )

@@ -68,7 +68,7 @@ async def test_a_reader_that_leaves_makes_room_for_the_next_one(tmp_path: Path) 
                 await answer.content.readexactly(300_000)
                 second = await board.call("GET", "/v1/backup")
                 assert (second.status, second.code) == (429, "too-busy")
-                assert "another backup of this board is being made" in second.json["detail"]
+                assert "another backup of this node is being made" in second.json["detail"]
                 answer.close()
             async with asyncio.timeout(20):
                 while (await board.call("GET", "/v1/backup")).status == 429:  # noqa: ASYNC110 - the board tells nobody
@@ -148,7 +148,7 @@ class TestSince:
         for config in (small(tmp_path / "b"), await restored([whole], tmp_path / "new")):
             async with opened(config) as node:
                 with pytest.raises(
-                    InvalidRequest, match=r"whole is a backup of another board .* without --since"
+                    InvalidRequest, match=r"whole is a backup of another node .* without --since"
                 ):
                     await back_up(node, tmp_path / "increment", whole)
 
@@ -162,7 +162,7 @@ class TestSince:
             await node.store("main").streams.append("s", ANY_VERSION, events(2))
             whole = await back_up(node, tmp_path / "whole")
         async with opened(small(copy)) as node:
-            with pytest.raises(Unavailable, match="does not have everything yet that is in whole"):
+            with pytest.raises(Unavailable, match="does not yet have everything that is in whole"):
                 await back_up(node, tmp_path / "increment", whole)
             await node.store("main").streams.append("t", ANY_VERSION, events(4))
             await node.store("main").streams.append("t", ANY_VERSION, events(4))

@@ -265,7 +265,7 @@ async def test_another_node_at_the_address_is_not_talked_to(
 
 async def test_a_clone_of_this_node_is_told_from_itself(cluster: Reef) -> None:
     twins: list[PeerSeen] = []
-    one = await cluster.node("one", twin=twins.append)
+    one = await cluster.node("one", duplicate=twins.append)
     clone = await cluster.node("one", one.identity)
     clone.said = structs.replace(one.said, life=ProcessInstance(b"of the clone"))
     one.transport.probe([one.address, clone.address])

@@ -90,7 +90,7 @@ async def test_a_lone_board_is_told_the_time(tmp_path: Path, monkeypatch: pytest
         )  # the machine did not start again
     monkeypatch.setattr("shoal.server.shoald.boot_id", lambda: "another")
     async with Shoald(configured(tmp_path), means) as shoald:
-        assert shoald._node.clock.word().source == "unknown"
+        assert shoald._node.clock.time_message().source == "unknown"
 
 
 def test_a_kept_time_that_is_damaged_is_passed_over(tmp_path: Path) -> None:
@@ -124,7 +124,7 @@ async def test_the_time_that_one_board_is_told_spreads(
         now = {"time": timestamp(time.time_ns() // 1000)}
         reply = await second.board.call("POST", "/v1/cluster/time", now)
         assert (reply.status, reply.json["source"]) == (200, "told")
-        await until(lambda: first.node.node.clock.word().source == "peer")
+        await until(lambda: first.node.node.clock.time_message().source == "peer")
         assert off_us(await appended(first.board)) < NEAR_US
         seen = await view(first)
         assert {board["id"]: (board["source"], board["known_by"]) for board in seen["boards"]} == {

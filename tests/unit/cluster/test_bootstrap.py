@@ -238,7 +238,7 @@ class TestCounts:
         fleet.meet_all()
         fleet.settle()
         assert fleet.groups() == [[]] * 4
-        said = "4 of 3 boards are known: a, b, c, d, more than bootstrap_expect, so no cluster is formed"
+        said = "4 of 3 nodes are known: a, b, c, d, more than bootstrap_expect, so no cluster is formed"
         assert all(board.machine.status().startswith(said) for board in fleet.boards.values())
 
     def test_it_asks_only_when_nobody_came_or_went_for_a_while(self) -> None:
@@ -266,7 +266,7 @@ class TestCounts:
         machine = Bootstrap(candidate("b", cluster_id="reef"), 3)
         for name, cluster_id in (("a", "pond"), ("c", "reef"), ("d", ""), ("e", "pond")):
             machine.receive(candidate(name, cluster_id=cluster_id), 0)
-        assert "2 of 3 boards are known: b, c; waiting for 1 more" in machine.status()
+        assert "2 of 3 nodes are known: b, c; waiting for 1 more" in machine.status()
         assert "with another cluster_id: a, d, e" in machine.status()
         machine.receive(candidate("f", cluster_id="reef"), 0)
         machine.handle_deadline(STABLE_MS)
@@ -278,7 +278,7 @@ class TestCounts:
         machine.receive(candidate("c", empty=False, cluster_id="reef"), 0)
         machine.handle_deadline(STABLE_MS)
         assert machine.to_save is None
-        assert "c already contain data: add this board" in machine.status()
+        assert "c already contain data: add this node" in machine.status()
 
     def test_the_status_names_who_has_not_promised_and_why(self) -> None:
         machine = promised("a")
@@ -323,7 +323,7 @@ class TestRestart:
     def test_the_promise_of_an_earlier_incarnation_is_void(self) -> None:
         machine = Bootstrap(candidate("b", life=2), 3, Promise(MEMBERS, begun=True))
         assert (machine.begun, machine.deadline_ms) == (None, None)
-        assert "1 of 3 boards are known: b" in machine.status()
+        assert "1 of 3 nodes are known: b" in machine.status()
 
     def test_a_new_key_alone_does_not_free_a_board(self) -> None:
         own = msgspec.structs.replace(candidate("b"), key_hash=b"new")

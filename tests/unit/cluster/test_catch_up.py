@@ -59,7 +59,7 @@ async def test_what_nobody_foresaw_ends_the_node_instead_of_the_copying(error: E
 
 
 async def test_after_a_full_disk_it_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(catch_up, "AGAIN_S", 0)
+    monkeypatch.setattr(catch_up, "RETRY_S", 0)
     receiver = Receiver(raising(DiskFull("full")))
     for count in (1, 2):
         receiver.copies.fetch("leader")

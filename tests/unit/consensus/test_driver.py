@@ -221,13 +221,13 @@ async def test_a_full_disk_promises_nothing_and_is_tried_again(monkeypatch: pyte
     await board.receive("A", append(4, (1, 1), (2, 4)))
     monkeypatch.setattr(board.driver._loop, "call_later", lambda _, call, *a: later.append(lambda: call(*a)))
     board.disk()
-    assert (board.did, board.failures, board.driver.no_room) == ([], [], True)
+    assert (board.did, board.failures, board.driver.disk_full) == ([], [], True)
     board.error = None
     monkeypatch.undo()
     later[-1]()
     board.disk()
     assert board.sent(Appended)[-1].matched == 2
-    assert not board.driver.no_room
+    assert not board.driver.disk_full
 
 
 async def test_what_had_no_room_is_not_written_behind_the_beginning_alone(

@@ -39,7 +39,7 @@ def test_a_far_peer_counts_until_it_is_near_again() -> None:
 def measured(*trips_ms: int) -> RoundTrips:
     trips = RoundTrips()
     for trip_ms in trips_ms:
-        trips.answered(trips.sent(0), trip_ms)
+        trips.on_pong(trips.sent(0), trip_ms)
     return trips
 
 
@@ -59,9 +59,9 @@ def test_one_stall_is_measured_once_however_long_it_is() -> None:
     trips = RoundTrips()
     first = trips.sent(0)
     assert [trips.sent(ms) for ms in (1_000, 2_000)] == [0, 0]
-    trips.answered(0, 2_900)
+    trips.on_pong(0, 2_900)
     assert trips.usual_ms() is None
-    trips.answered(first, 3_000)
+    trips.on_pong(first, 3_000)
     assert trips.usual_ms() == 3_000
 
 
@@ -70,6 +70,6 @@ def test_a_ping_that_went_with_its_connection_is_not_waited_for() -> None:
     lost = trips.sent(0)
     trips.broken()
     following = trips.sent(9_000)
-    trips.answered(lost, 9_001)
-    trips.answered(following, 9_002)
+    trips.on_pong(lost, 9_001)
+    trips.on_pong(following, 9_002)
     assert trips.usual_ms() == 2

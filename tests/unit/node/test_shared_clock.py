@@ -33,7 +33,7 @@ class Boards:
     def pass_s(self, seconds: int) -> None:
         for _ in range(seconds):
             self._advance(1000 - TRIP_MS // 2)
-            said = {name: self.clocks[name].word() for name in self.up}
+            said = {name: self.clocks[name].time_message() for name in self.up}
             self._advance(TRIP_MS // 2)
             for name in self.up:
                 for other in self.up:
@@ -53,7 +53,7 @@ class Boards:
         return abs(self.clocks[name].wall().epoch_us - right_us)
 
     def source(self, name: str) -> str:
-        return self.clocks[name].word().source
+        return self.clocks[name].time_message().source
 
 
 def test_a_board_without_a_clock_takes_the_time_of_one_that_is_synchronised() -> None:
@@ -151,10 +151,10 @@ def test_a_synchronised_board_that_is_gone_is_not_synchronised_for_ever_by_hears
     boards = Boards(a=(START_US, "ntp"), b=(0, "unknown"), c=(0, "unknown"), d=(0, "unknown"))
     boards.apart = {frozenset("ac"), frozenset("ad"), frozenset("bd")}  # a chain
     boards.pass_s(10)
-    assert [boards.clocks[name].word().hops for name in "abcd"] == [0, 1, 2, 3]
+    assert [boards.clocks[name].time_message().hops for name in "abcd"] == [0, 1, 2, 3]
     boards.up.remove("a")
     boards.pass_s(10 * LIVE_MS // 1000)
-    assert all(boards.clocks[name].word().age_s * 1000 > LIVE_MS for name in "bcd")
+    assert all(boards.clocks[name].time_message().age_s * 1000 > LIVE_MS for name in "bcd")
     boards.clocks["d"].tell(START_US + DAY_US)  # what is told now counts for more
     boards.pass_s(5)
     assert boards.off_us("b", START_US + DAY_US + 5_000_000) < NEAR_US

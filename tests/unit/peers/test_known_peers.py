@@ -44,7 +44,7 @@ class TestFile:
     ) -> None:
         (tmp_path / PEERS_FILE).write_bytes(content)
         assert load_peers(tmp_path) == ()
-        assert "passed over and written anew" in caplog.text
+        assert "replaced by a new file" in caplog.text
         save_peers(tmp_path, TWO)
         assert load_peers(tmp_path) == TWO
 

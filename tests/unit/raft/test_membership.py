@@ -85,7 +85,7 @@ def test_one_change_at_a_time() -> None:
     """Thesis 4.1: while one is not committed there is no other."""
     cluster = led_by_a()
     cluster.change("A", configuration("ABCD"))
-    with pytest.raises(ChangeRefused, match="under way"):
+    with pytest.raises(ChangeRefused, match="in progress"):
         cluster.change("A", configuration("ABC"))
     cluster.deliver()
     assert cluster.change("A", configuration("ABC")) > 0

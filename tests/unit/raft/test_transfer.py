@@ -106,7 +106,7 @@ def test_who_cannot_lead_is_no_target() -> None:
     """Learners, witnesses, strangers, the leader itself; and nobody where nobody is alive."""
     cluster = led_by_a("ABLW", members=configuration("AB", "L", "W"))
     for target in ("L", "W", "X", "A"):
-        with pytest.raises(ChangeRefused, match="cannot lead"):
+        with pytest.raises(ChangeRefused, match="cannot become the leader"):
             transfer(cluster, "A", target)
     cluster.wait(cluster["A"].timeout_ms + 1)
     with pytest.raises(ChangeRefused, match="alive"):

@@ -208,7 +208,7 @@ async def test_close_does_not_wait_for_ever(caplog: pytest.LogCaptureFixture) ->
     await watch.close()
     assert "shoal stubborn was cancelled, but did not end within 50 ms" in caplog.text
     release.set()
-    await asyncio.wait(watch._keepers.values())
+    await asyncio.wait(watch._tasks.values())
 
 
 async def test_close_is_not_fooled_by_a_task_that_raises_when_cancelled(
