@@ -46,9 +46,9 @@ class DuplicateIdentities:
         if not addresses:
             return ""
         return (
-            f"another node, at {', '.join(addresses)}, has the same identity as {self._description}. Its card is a copy, and "
-            "only one of them may be in a cluster. Make each copy a board of its own: stop it, and run `shoal ca "
-            "rename NEW_NAME --to TLS_DIR --data-dir DATA_DIR` on its card"
+            f"another node, at {', '.join(addresses)}, has the same identity as {self._description}. "
+            "Its card is a copy, and only one of them may be in a cluster. Give each copy its own identity: stop "
+            "it, and run `shoal ca rename NEW_NAME --to TLS_DIR --data-dir DATA_DIR` on its card"
         )
 
 

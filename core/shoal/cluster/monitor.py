@@ -263,8 +263,8 @@ class ClusterMonitor:
             where = members.where()
             announced = "; ".join(f"{node_id} at {' '.join(where[node_id])}" for node_id in running)
             return counted + (
-                f"These nodes run, but this node cannot connect to the addresses that they announce: {announced}. Check "
-                "firewalls, or start them with an address that can be reached, --advertise-peer HOST:PORT"
+                f"These nodes run, but this node cannot connect to the addresses that they announce: {announced}. "
+                "Check firewalls, or start them with an address that can be reached, --advertise-peer HOST:PORT"
             )
         if conflict := self._conflict():
             return counted + conflict

@@ -268,8 +268,8 @@ class StaleMemberDetector:
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
             raise Unavailable(
-                f"{node_id} could not be notified within {ACCEPT_S:.0f} s that it is accepted: check that it runs, and try "
-                "again"
+                f"{node_id} could not be notified within {ACCEPT_S:.0f} s that it is accepted: check that it runs, "
+                "and try again"
             ) from None
         finally:
             self._update_hardware(accepts=())

@@ -173,9 +173,8 @@ class Stores:
     async def _begin(self, name: str, made: StoreMemory) -> None:
         self._sequencer.decider.flush()
         await run_job(self._writer, _nothing)  # the writer has applied the entry, so the file exists
-        if (
-            self._sequencer.decider.stores.get(name) is not made
-        ):  # dropped meanwhile, and perhaps created again
+        if self._sequencer.decider.stores.get(name) is not made:
+            # The store was dropped meanwhile, and perhaps created again.
             await self._remove_files()
         elif name not in self._open:
             self.serve(name, made.since)

@@ -399,7 +399,7 @@ class PeerTransport:
         except ssl.SSLError as error:
             await self._explain(link, f"no TLS, is it of another cluster? {error}")
         except (OSError, ValueError) as error:
-            _log.debug("nobody at %s: %s", address, error)
+            _log.debug("no node at %s: %s", address, error)
 
     async def _explain(self, link: Link, otherwise: str) -> None:
         """Report an address at which no peer responded. Check once whether it is an HTTP port for clients."""

@@ -42,7 +42,7 @@ def _right_port(host: str, response: bytes) -> str:
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         peer_port = None
     if peer_port is None:
-        return f"Name the port for other nodes, {DEFAULT_PEER_PORT} unless peer_listen says otherwise there"
+        return f"Use the port for other nodes, {DEFAULT_PEER_PORT} unless that node sets peer_listen"
     return f"The node's port for other nodes is {peer_port}: write {join_address(host, peer_port)}"
 
 

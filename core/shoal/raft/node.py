@@ -395,8 +395,7 @@ class RaftNode:
         now_ms = state.now_ms
         given_up = leading.give_up_transfer()
         if self.stalled(now_ms) and leading.target is None and not self.is_alone:
-            # Heartbeats do not wait for the disk, so a leader whose disk hangs must give up leadership
-            # itself.
+            # Heartbeats do not wait for the disk, so a leader whose disk hangs must step down by itself.
             target = None if given_up else leading.best_target()
             if target is None:
                 self._follow(state.term)

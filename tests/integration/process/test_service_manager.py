@@ -67,7 +67,7 @@ async def test_a_board_tells_its_manager_how_it_goes(tmp_path: Path) -> None:
         )
         try:
             ready = await systemd.until(READY="1")
-            assert ready["STATUS"] == f"answers at http://{listen}"
+            assert ready["STATUS"] == f"serving at http://{listen}"
             await systemd.until(WATCHDOG="1")
             process.send_signal(signal.SIGHUP)
             assert int((await systemd.until(RELOADING="1"))["MONOTONIC_USEC"]) > 0

@@ -82,7 +82,7 @@ class Board:
     async def lead(self) -> int:
         """Be elected by B, with everything durable; the no-op's index."""
         self.clock.advance(5_000)
-        self.driver._on_time()
+        self.driver._on_timer()
         await self.receive("B", Vote(self.driver.term + 1, granted=True, pre=True))
         self.disk()
         await self.receive("B", Vote(self.driver.term, granted=True))
@@ -332,7 +332,7 @@ async def test_a_leader_without_room_hands_over_and_then_says_so() -> None:
     for _ in range(6):
         board.clock.advance(500)
         await board.hold(index)
-        board.driver._on_time()
+        board.driver._on_timer()
     assert board.driver.serves  # nobody took over
     board.propose()
     board.disk()

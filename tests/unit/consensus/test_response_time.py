@@ -51,7 +51,7 @@ def test_stalls_do_not_count_and_a_slow_network_does_while_it_is_slow() -> None:
     slow = measured(*fast, *[400] * (RTT_SAMPLES // 2))
     assert slow.usual_ms() == 400
     for _ in range(RTT_SAMPLES):
-        slow.answered(slow.sent(0), 1)
+        slow.on_pong(slow.sent(0), 1)
     assert slow.usual_ms() == 1
 
 

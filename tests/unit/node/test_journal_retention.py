@@ -32,11 +32,12 @@ class Made:
         self.journal = journal
         self.core = SimpleNamespace(is_witness=False, everywhere=0, log=SimpleNamespace(commit=0, durable=0))
         self.dropped = []
+        self.core.dropped = self.dropped.append
         self.journal_worker, self.helper = Later(), Later()
         self.retention = JournalRetention(
             journal,
             SimpleNamespace(make_durable=lambda done: None),
-            SimpleNamespace(core=self.core, dropped=self.dropped.append),
+            SimpleNamespace(core=self.core),
             journal_worker=self.journal_worker,
             helper=self.helper,
             failed=pytest.fail,

@@ -31,13 +31,13 @@ def test_what_is_too_large_is_neither_sent_nor_taken() -> None:
         encode(bytes(1_000))
     endless = b"\0\0\0\x64\x04" + bytes(99)
     decoder = Decoder(100)
-    with pytest.raises(FrameError, match="goes on"):
+    with pytest.raises(FrameError, match="continues"):
         for _ in range(11):
             decoder.feed(endless)
 
 
 def test_who_has_not_said_hello_may_not_go_on() -> None:
-    with pytest.raises(FrameError, match="goes on"):
+    with pytest.raises(FrameError, match="continues"):
         Decoder(50).feed(b"\0\0\0\x02\x04\0")
 
 

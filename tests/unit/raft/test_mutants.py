@@ -18,7 +18,7 @@ FEW = (
     "any entry is counted",
     "votes leave at once",
     "whatever comes truncates",
-    "promises leave before the write",
+    "acknowledgements are sent before the write",
     "no round",
     "it votes",
 )

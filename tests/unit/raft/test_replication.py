@@ -59,7 +59,7 @@ def test_what_is_committed_is_never_replaced() -> None:
 def test_entries_with_a_hole_are_refused() -> None:
     """A message that is no run of entries comes from a defect."""
     cluster = Cluster()
-    with pytest.raises(ProtocolViolation, match="entry 4 came where 3 belongs"):
+    with pytest.raises(ProtocolViolation, match="entry 4 arrived instead of 3"):
         cluster.tell("B", "A", append(2, (1, 1), (2, 2), (4, 2)))
 
 
