@@ -81,8 +81,8 @@ class _EventProbe(Probe[C]):
     ) -> None:
         """Call `take` for each matching event of a stream, backward from the version `start` or from the end.
 
-        `take` returns the time before which events cannot change its result, or None if no further event can. Versions up
-        to `known` are left out.
+        `take` returns the time before which events cannot change its result, or None if no further event can. Versions
+        up to `known` are left out.
         """
         types, since, position = self._selection.types, None, None
         count, read = min(FIRST_PAGE, self._page), 0

@@ -51,7 +51,7 @@ async function clusterWarnings(element) {
   }
   const { members, quorum, disk_full, conflict, status: trouble } = status.cluster;
   const sentences = [
-    ...members.filter((member) => !member.alive).map((member) => `${member.id} is away.`),
+    ...members.filter((member) => !member.alive).map((member) => `${member.id} is unreachable.`),
     quorum.margin < 0 && "Too few nodes respond, so no events can be stored.",
     disk_full && "The disk is full, so appends are refused.",
     conflict || trouble,

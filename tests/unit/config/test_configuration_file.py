@@ -77,5 +77,5 @@ def test_an_embedding_program_is_told_how_to_use_utf8(tmp_path: Path) -> None:
         capture_output=True,
     )
     assert (
-        b"ConfigError: data_dir: the locale has no letters for 'k\\xfcche': start Python with" in ended.stderr
+        b"ConfigError: data_dir: the locale cannot encode 'k\\xfcche': start Python with" in ended.stderr
     )
