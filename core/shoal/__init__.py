@@ -1,7 +1,7 @@
 """shoal: an event store for small boards.
 
-`shoal.open` opens a store in this process, and `shoal.connect` uses one on other boards. `shoal.sync` has both without
-`await`. Importing `shoal` is fast, because most modules are loaded when they are first used.
+`shoal.open` opens a store in this process, and `shoal.connect` connects to a store over HTTP. `shoal.sync` offers both
+with blocking calls. Importing `shoal` is fast, because most modules are loaded on first use.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Folds events into one state in the caller's process; the tags `Sum` and `Overwrite` say how fields are combined."""
+"""Folds events into one state in the caller's process.
+
+A value tagged with `Sum` is added to the field's current value. Any other value, with or without the tag `Overwrite`,
+replaces it.
+"""
 
 from __future__ import annotations
 

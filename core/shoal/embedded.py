@@ -44,21 +44,25 @@ def open_store(
     config: Config | None = None,
     means: Dependencies | None = None,
 ) -> _Opening:
-    """Open a store in this process, without HTTP, and without a network unless `config` has the mode `cluster`.
+    """Open the store `name` in this process, and create it in `data_dir` if it does not exist.
 
-    `async with shoal.open("my_store", data_dir="./data") as store: ...`. `config` has further settings; its `data_dir`
-    and `stores` are replaced. Raises ConfigError, and DataDirLocked if this or another process has opened the
-    directory.
+        async with shoal.open("my_store", data_dir="./data") as store: ...
 
-    An embedded member of a cluster does not restart by itself, which is necessary after it has received a copy of all
-    data from another board. Where that may happen, use `shoald`.
+    You can also await the result and call the store's `close` yourself. The store serves no HTTP, and uses the network
+    only if `config` has the mode `cluster`. `config` holds further settings, but its `data_dir` and `stores` are
+    ignored. `means` is for tests: it replaces the node's clock, files and other dependencies.
+
+    An embedded cluster member must be restarted after it receives a Raft snapshot, and cannot restart itself. Use
+    `shoald` if that can happen.
+
+    Raises ConfigError, and DataDirLocked if this process or another has already opened the directory.
     """
     if not str(data_dir or "").strip():
-        raise ConfigError("data_dir", f"write a directory, not {data_dir!r}")
+        raise ConfigError("data_dir", f"must be the path of a directory, not {data_dir!r}")
     try:
         os.fsencode(data_dir)
     except UnicodeEncodeError as error:
-        advice = f"the locale has no letters for {str(data_dir)!a}: start Python with PYTHONUTF8=1"
+        advice = f"the locale cannot encode {str(data_dir)!a}: start Python with PYTHONUTF8=1"
         raise ConfigError("data_dir", advice) from error
     settings = msgspec.structs.replace(
         config or Config(), data_dir=Path(data_dir), stores=(StoreConfig(name),)
@@ -76,7 +80,7 @@ def open_store(
 
 
 async def _open_in_cluster(config: Config, name: str, means: Dependencies | None) -> LocalStore:
-    """Open the store as a member of a cluster. Waits until the cluster has created it."""
+    """Open the store as a member of a cluster. Waits until the cluster has created the store."""
     from shoal.cluster.cluster_node import ClusterNode
 
     member = await ClusterNode.open(config, means=means)

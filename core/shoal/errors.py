@@ -1,4 +1,4 @@
-"""All errors that users of shoal can get, as one tree.
+"""The errors that shoal raises, with their codes.
 
     ShoalError
     ├── InvalidRequest            invalid-request        the caller's mistake, with a pointer to the field
@@ -8,8 +8,8 @@
     ├── WrongExpectedVersion      wrong-expected-version
     ├── ConditionFailed           condition-failed
     ├── EventIdReused             event-id-reused
-    ├── OtherHistory              other-history          the store was restored, recovered or made anew
-    ├── EventDeleted              event-deleted          the event of that id was deleted with its stream
+    ├── OtherHistory              other-history          the store was restored, recovered or created again
+    ├── EventDeleted              event-deleted          the event with that id was deleted with its stream
     ├── StreamNotFound            stream-not-found
     ├── StreamTombstoned          stream-tombstoned
     ├── BeginningRemoved          beginning-removed      an aggregate would lack the events that were removed
@@ -19,21 +19,21 @@
     ├── LeaseExpired              lease-expired
     ├── Unauthorized              unauthorized
     ├── Forbidden                 forbidden
-    ├── EnrolmentRefused          enrolment-refused      a board asked for a certificate and gets none
-    ├── Unavailable               (the store's state, not the request; retryable)
+    ├── EnrolmentRefused          enrolment-refused      a node was refused a certificate
+    ├── Unavailable               (the request is valid and can be retried)
     │   ├── TooBusy               too-busy
     │   ├── DiskFull              disk-full
     │   ├── NoLeader              no-leader
     │   ├── NoQuorum              no-quorum
     │   ├── ShuttingDown          shutting-down
     │   ├── Timeout               timeout
-    │   │   └── OutcomeUnknown    outcome-unknown        (client side: no answer says whether it was stored)
-    │   └── Unreachable           unreachable            (client side: no board answered)
+    │   │   └── OutcomeUnknown    outcome-unknown        (client side: the write may or may not be stored)
+    │   └── Unreachable           unreachable            (client side: no node responded)
     ├── StorageError              storage-error          the stored files cannot be used
     │   ├── JournalCorrupt        journal-corrupt
     │   ├── DatabaseCorrupt       database-corrupt
     │   ├── StateDiverged         state-diverged         the databases differ from the leader's
-    │   ├── TransferRefused       transfer-refused       a part of a raft_snapshot is not the expected one
+    │   ├── TransferRefused       transfer-refused       a chunk of a Raft snapshot is not the expected one
     │   └── DataDirLocked         data-dir-locked
     ├── ConfigError               config-error
     ├── OtherProcess              other-process          the store was opened before the process was forked
@@ -53,7 +53,12 @@ Outcome = Literal["not-applied", "applied", "unknown"]
 
 
 class ShoalError(Exception):
-    """Base of all errors raised by shoal. `str(error)` is one sentence for a person."""
+    """The base class of all errors that shoal raises.
+
+    `str(error)` is a message for people, and `code` is a stable identifier for programs. `retryable` says whether the
+    same request may succeed later. `outcome` says whether a write was `applied`, `not-applied` or has an `unknown`
+    result. `facts` is a dict of further details.
+    """
 
     code: ClassVar[str] = "internal-error"
     title: ClassVar[str] = "Something went wrong"
@@ -92,14 +97,17 @@ class UnsupportedMediaType(InvalidRequest):
 
 
 class NotAcceptable(InvalidRequest):
-    """This resource cannot answer with any media type in the request's Accept header."""
+    """This resource cannot respond with any media type in the request's Accept header."""
 
     code = "not-acceptable"
     title = "No acceptable media type"
 
 
 class WrongExpectedVersion(ShoalError):
-    """The stream is not at the version that the caller expected. Nothing was stored."""
+    """The stream is not at the version that the caller expected. Nothing was stored.
+
+    `expected` and `actual` hold the two versions. Read the new events, decide again, and retry the append.
+    """
 
     code = "wrong-expected-version"
     title = "The stream is not at the expected version"
@@ -117,7 +125,11 @@ class WrongExpectedVersion(ShoalError):
 
 
 class ConditionFailed(ShoalError):
-    """An event after the given position matches the append's condition, or one that was `removed` may have."""
+    """An event after the condition's position matches the condition, so nothing was stored.
+
+    `position` is the position of that event. If `removed` is true, events up to `position` were removed and may have
+    matched.
+    """
 
     code = "condition-failed"
     title = "The append's condition does not hold"
@@ -127,7 +139,7 @@ class ConditionFailed(ShoalError):
         if removed:
             text = (
                 f"events up to position {position} were removed from the beginning of their streams, and the condition "
-                f"may match some of them: decide by what is there now, then append after position {position} or later"
+                f"may match some of them: check the remaining events, then append after position {position} or later"
             )
         super().__init__(text, position=position)
         if removed:
@@ -137,7 +149,7 @@ class ConditionFailed(ShoalError):
 
 
 class EventIdReused(ShoalError):
-    """The event id is already in the stream with other content, or only some events of the append are there."""
+    """The stream already has this event id with different content, or has only some events of the append."""
 
     code = "event-id-reused"
     title = "The event id is already used"
@@ -146,8 +158,8 @@ class EventIdReused(ShoalError):
         why = (
             "with other content: send the event as it was stored, or give it a new id"
             if other_content
-            else "with other content or not together with the other events of this append: append the same events "
-            "again as they were, give new ones new ids, or store only the new ones with skip_known"
+            else "with other content or not together with the other events of this append: repeat the original append "
+            "unchanged, give new events new ids, or store only the new events with skip_known"
         )
         super().__init__(
             f"event id {event_id!r} is already in stream {stream_id!r}, {why}",
@@ -159,7 +171,7 @@ class EventIdReused(ShoalError):
 
 
 class OtherHistory(ShoalError):
-    """The position belongs to another history of the store, in which it may stand for another event."""
+    """The position was saved in another history of the store, so it may now refer to a different event."""
 
     code = "other-history"
     title = "The position belongs to another history of the store"
@@ -168,7 +180,7 @@ class OtherHistory(ShoalError):
         super().__init__(
             f"the position belongs to history {expected_history[:40]!r} and the store to {actual_history!r}: it was "
             "restored from a backup, recovered on one board, or dropped and created again, and may lack events that "
-            "were seen before. Connect anew, and read again from the beginning or from what the application knows",
+            "were seen before. Reconnect, and read again from the beginning or from an event known to be stored",
             expected_history=expected_history,
             actual_history=actual_history,
         )
@@ -177,10 +189,9 @@ class OtherHistory(ShoalError):
 
 
 class EventDeleted(ShoalError):
-    """The stream had an event with that id, which was deleted. Nothing was stored.
+    """An event with this id was deleted with its stream. Nothing was stored.
 
-    `reuse_ids` identifies the deletion. An append that passes it stores the events anew, unless they were deleted
-    again.
+    To store the event again on purpose, pass `reuse_ids` to the append. The value is valid for this deletion only.
     """
 
     code = "event-deleted"
@@ -189,7 +200,7 @@ class EventDeleted(ShoalError):
     def __init__(self, stream_id: str, event_id: str, reuse_ids: int | None = None) -> None:
         super().__init__(
             f"event {event_id!r} was in stream {stream_id!r} and was deleted with it, so this may be a late retry; to "
-            f"store it anew on purpose, append it with reuse_ids={reuse_ids}",
+            f"store it again on purpose, append it with reuse_ids={reuse_ids}",
             stream_id=stream_id,
             event_id=event_id,
             reuse_ids=reuse_ids,
@@ -211,20 +222,20 @@ class StreamNotFound(ShoalError):
 
 
 class StreamTombstoned(ShoalError):
-    """The stream was deleted for ever."""
+    """The stream was deleted permanently."""
 
     code = "stream-tombstoned"
-    title = "The stream was deleted for ever"
+    title = "The stream was deleted permanently"
 
     def __init__(self, stream_id: str) -> None:
-        super().__init__(f"stream {stream_id!r} was deleted for ever", stream_id=stream_id)
+        super().__init__(f"stream {stream_id!r} was deleted permanently", stream_id=stream_id)
         self.stream_id = stream_id
 
 
 class BeginningRemoved(ShoalError):
     """The stream's first events were removed, and no snapshot covers them.
 
-    Folding the others would give a wrong state.
+    Folding the remaining events would give a wrong state. `first_version` is the version of the first remaining event.
     """
 
     code = "beginning-removed"
@@ -235,7 +246,7 @@ class BeginningRemoved(ShoalError):
             detail
             or f"stream {stream_id!r} begins at version {first_version}: the events before it were removed, and no "
             f"usable snapshot covers them. Save a snapshot of version {first_version - 1} or later if the state is "
-            "known, or read the events that are there",
+            "known, or read the remaining events",
             stream_id=stream_id,
             first_version=first_version,
         )
@@ -244,52 +255,52 @@ class BeginningRemoved(ShoalError):
 
 
 class Ambiguous(ShoalError):
-    """Several streams have an event with that id. `candidates` lists them."""
+    """Several streams have an event with this id. The fact `candidates` lists them."""
 
     code = "ambiguous"
-    title = "More than one event answers to this id"
+    title = "More than one event has this id"
 
 
 class NotFound(ShoalError):
-    """The store, snapshot, event, route or other thing of that name does not exist."""
+    """The requested store, snapshot, event, route or other resource does not exist."""
 
     code = "not-found"
     title = "Not found"
 
 
 class AlreadyExists(ShoalError):
-    """Something with that name exists and has another definition."""
+    """A resource with this name already exists and has a different definition."""
 
     code = "already-exists"
-    title = "It exists already"
+    title = "The resource already exists"
 
 
 class LeaseExpired(ShoalError):
-    """A lease is no longer held, or never was, so nothing in the call was settled. `leases` names these leases."""
+    """A lease has expired or is unknown, so the call settled nothing. The fact `leases` lists such leases."""
 
     code = "lease-expired"
-    title = "The lease is not held any more"
+    title = "The lease has expired"
 
 
 class Unauthorized(ShoalError):
-    """There is no token, or it is unknown."""
+    """The request has no token, or its token is unknown."""
 
     code = "unauthorized"
     title = "A valid token is needed"
 
 
 class Forbidden(ShoalError):
-    """The token does not permit this."""
+    """The token does not permit this request."""
 
     code = "forbidden"
     title = "The token does not allow this"
 
 
 class EnrolmentRefused(ShoalError):
-    """A board has asked for its certificate and was refused. `reason` is a fixed word for programs."""
+    """A node's request for a certificate was refused. `reason` is a stable identifier for programs."""
 
     code = "enrolment-refused"
-    title = "The board was not enrolled"
+    title = "The node was not enrolled"
 
     def __init__(self, detail: str = "", *, reason: str = "refused", **facts: Any) -> None:
         super().__init__(detail, reason=reason, **facts)
@@ -297,10 +308,10 @@ class EnrolmentRefused(ShoalError):
 
 
 class Unavailable(ShoalError):
-    """The store cannot do this now. The request itself is valid."""
+    """The request is valid, but the store cannot serve it now."""
 
     code = "unavailable"
-    title = "Not possible right now"
+    title = "The store is temporarily unavailable"
     retryable = True
 
 
@@ -312,7 +323,7 @@ class TooBusy(Unavailable):
 
 
 class DiskFull(Unavailable):
-    """There is no room for another journal segment. Reads and deletes still work."""
+    """There is no free space for another journal segment. Reads and deletes still work."""
 
     code = "disk-full"
     title = "The disk is full"
@@ -340,35 +351,35 @@ class ShuttingDown(Unavailable):
 
 
 class Timeout(Unavailable):
-    """There was no answer within the store's timeout. `outcome` says whether the request may have been applied."""
+    """There was no response within the timeout. `outcome` says whether the request may have been applied."""
 
     code = "timeout"
-    title = "No answer in time"
+    title = "The request timed out"
 
 
 class OutcomeUnknown(Timeout):
-    """A write was sent, and no answer says whether it was applied. It may also be applied later.
+    """A write was sent, but no response confirmed or refused it. It may have been applied, or be applied later.
 
-    `outcome` is always `unknown`, and `__cause__` is the last failure. For an append, `facts["event_ids"]` names the
-    events. Look for them, or append them again with these ids, which never stores anything twice.
+    `outcome` is always `unknown`, and `__cause__` is the last failure. For an append, `facts["event_ids"]` lists the
+    events. Search for them, or append them again with the same ids, which never stores an event twice.
     """
 
     code = "outcome-unknown"
-    title = "It is not known whether it was applied"
+    title = "The outcome of the write is unknown"
 
     def __init__(self, detail: str = "", **facts: Any) -> None:
         super().__init__(detail, **{**facts, "outcome": "unknown"})
 
 
 class Unreachable(Unavailable):
-    """No board answered (raised by the client)."""
+    """The client could not reach any node."""
 
     code = "unreachable"
-    title = "No board answered"
+    title = "No node responded"
 
 
 class StorageError(ShoalError):
-    """The data directory cannot be used as it is."""
+    """The data directory cannot be used in its current state."""
 
     code = "storage-error"
     title = "The storage cannot be used"
@@ -396,10 +407,10 @@ class StateDiverged(StorageError):
 
 
 class TransferRefused(StorageError):
-    """A part of a raft_snapshot is not the expected one. The existing data is unchanged."""
+    """A chunk of a Raft snapshot is not the expected one. The existing data is unchanged."""
 
     code = "transfer-refused"
-    title = "The raft_snapshot was refused"
+    title = "The Raft snapshot was refused"
     retryable = True
 
 
@@ -429,7 +440,7 @@ class OtherProcess(ShoalError):
 
 
 class InternalError(ShoalError):
-    """A defect in shoal, or an answer that the client could not understand."""
+    """shoal has a bug, or the client could not understand a response."""
 
     code = "internal-error"
     title = "Internal error"
@@ -449,7 +460,7 @@ _FACT_OF_ARGUMENT: Final = {"expected": "expected_version", "actual": "actual_ve
 
 
 def rebuild(code: str, detail: str, facts: Mapping[str, Any]) -> ShoalError:
-    """Recreate an error that another process raised. Never raises.
+    """Recreate an error that another process raised.
 
     Returns an InternalError if the code is unknown or facts are missing.
     """
@@ -468,7 +479,7 @@ def rebuild(code: str, detail: str, facts: Mapping[str, Any]) -> ShoalError:
     try:
         error = cls(**arguments)
     except TypeError:
-        return InternalError(f"the board's answer {code!r} lacks facts: {detail}")
+        return InternalError(f"the node's error response {code!r} lacks required fields: {detail}")
     if detail:
         error.detail = detail
         error.args = (detail,)

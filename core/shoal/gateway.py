@@ -1,20 +1,20 @@
-"""A client with the function names of the reference implementation, to make it easy to port programs from there.
+"""A client with the function names of the Erlang event store erl-esdb, which makes programs easy to port from it.
 
     from shoal.gateway import Gateway
 
     async with Gateway("http://board-1:4589", "http://board-2:4589") as gateway:
         version = await gateway.append_events("main", "user-1", -1, [NewEvent("user_created", {})])
 
-Every function takes the id of the store first, and makes one call of a `shoal.connect` store, which its docstring
-names. Some behaviour of the reference could lose or duplicate events, and is different here:
+Most methods take the name of a store first, and call the method of `shoal.store.api` that their docstring names. Ported
+programs must allow for these rules, which prevent lost and duplicated events:
 
 - Errors are raised (`shoal.errors`), not returned. Every call waits for its result.
 - Expected versions are exact: -1 means no stream, -2 any version, -4 an existing stream, and N exactly version N. In
-  the reference, 0 also matches a missing stream, and -2 and -4 are refused.
-- Retries end with the timeout of the call, and a version conflict is never retried.
+  particular, 0 does not match a missing stream.
+- Retries end when the call times out, and a version conflict is never retried.
 
-There are no functions for schemas, links, causation and channels. Calls that only `shoal.connect` has, such as
-`streams.scavenge` and appends with `skip_known`, can be made through `Gateway.store`.
+There are no methods for schemas, links, causation and channels. Use `Gateway.store` for the operations that have no
+method here, such as `streams.scavenge` and appends with `skip_known`.
 """
 
 from __future__ import annotations
@@ -44,10 +44,10 @@ from shoal.types import (
     SubscriptionType,
 )
 
-_WORDS: Final = {"any": ANY_VERSION, "no_stream": NO_STREAM, "stream_exists": STREAM_EXISTS}
+_EXPECTED_VERSIONS: Final = {"any": ANY_VERSION, "no_stream": NO_STREAM, "stream_exists": STREAM_EXISTS}
 _NO_OPTIONS: Final[Mapping[str, Any]] = MappingProxyType({})
 BATCH: Final = 1_000
-"""The default number of events for reads by types or tags, as in the reference. None reads all."""
+"""The default number of events for reads by types or tags. None reads all."""
 _DEFAULT_BATCH: Final = DefaultCount(BATCH)
 
 
@@ -57,7 +57,10 @@ _log = logging.getLogger(__name__)
 
 
 class Gateway:
-    """A client for the boards at `urls`. `options` are those of `shoal.connect`."""
+    """A client for all stores on the nodes at `urls`. `options` are passed to `shoal.connect`.
+
+    Use it with `async with`, or call `close`.
+    """
 
     def __init__(self, *urls: str, **options: Any) -> None:
         self._urls = urls
@@ -66,7 +69,7 @@ class Gateway:
         self._serving: dict[tuple[str, str], asyncio.Task[None]] = {}
 
     def store(self, store_id: str) -> RemoteStore:
-        """The `shoal.connect` store with this id, for calls that have no function here."""
+        """Return the remote store with this name, for operations that the gateway has no method for."""
         if store_id not in self._stores:
             self._stores[store_id] = connect(*self._urls, store=store_id, **self._options)
         return self._stores[store_id]
@@ -87,15 +90,18 @@ class Gateway:
     # -- streams ---------------------------------------------------------------------------------
 
     async def append_events(self, store_id: str, stream_id: str, *expected_and_events: Any) -> Appended:
-        """`streams.append`, called with `events`, or with `expected_version, events`. Returns the stream's new version.
+        """Append events with `streams.append`, and return the stream's new version.
 
-        The expected version can also be a word of the reference: "any", "no_stream" or "stream_exists".
+        The remaining arguments are either `events`, or `expected_version, events`. The expected version is a number,
+        "any" (the default), "no_stream" or "stream_exists".
         """
         match expected_and_events:
             case (events,):
                 expected: Any = ANY_VERSION
             case (expected, events):
-                expected = _WORDS.get(expected, expected) if isinstance(expected, str) else expected
+                expected = (
+                    _EXPECTED_VERSIONS.get(expected, expected) if isinstance(expected, str) else expected
+                )
             case _:
                 raise InvalidRequest("give events, or an expected version and events", pointer="events")
         return await self.store(store_id).streams.append(stream_id, expected, events)
@@ -103,27 +109,30 @@ class Gateway:
     async def get_events(
         self, store_id: str, stream_id: str, start: int, count: int, direction: Direction = "forward"
     ) -> list[Event]:
-        """`streams.read`: versions from `start` on. Raises StreamNotFound."""
+        """Return up to `count` events from version `start`, using `streams.read`. Raises StreamNotFound."""
         return await self.store(store_id).streams.read(stream_id, start, count, direction)
 
     async def stream_forward(self, store_id: str, stream_id: str, start: int, count: int) -> list[Event]:
-        """`streams.read`, ascending. Raises StreamNotFound."""
+        """Return up to `count` events from version `start` in ascending order. Raises StreamNotFound."""
         return await self.get_events(store_id, stream_id, start, count, "forward")
 
     async def stream_backward(self, store_id: str, stream_id: str, start: int, count: int) -> list[Event]:
-        """`streams.read`, descending. A `start` after the last event means the last event. Raises StreamNotFound."""
+        """Return up to `count` events from version `start` in descending order. Raises StreamNotFound.
+
+        If `start` is beyond the end of the stream, the read begins with the last event.
+        """
         return await self.get_events(store_id, stream_id, start, count, "backward")
 
     async def get_version(self, store_id: str, stream_id: str) -> int:
-        """`streams.get_version`: -1 if the stream does not exist."""
+        """Return the stream's version, or -1 if the stream does not exist, using `streams.get_version`."""
         return await self.store(store_id).streams.get_version(stream_id)
 
     async def get_streams(self, store_id: str) -> list[str]:
-        """`streams.list_streams`: the ids of all streams."""
+        """Return the ids of all streams, using `streams.list_streams`."""
         return await self.store(store_id).streams.list_streams()
 
     async def delete_stream(self, store_id: str, stream_id: str) -> None:
-        """`streams.delete`. The stream can be appended to again."""
+        """Soft-delete a stream with `streams.delete`. The stream can be appended to again."""
         await self.store(store_id).streams.delete(stream_id)
 
     async def read_by_event_types(
@@ -132,7 +141,10 @@ class Gateway:
         event_types: Sequence[str],
         batch_size: int | Mapping[str, Any] | None = _DEFAULT_BATCH,
     ) -> list[Event]:
-        """`streams.read_by_event_types`: the first events by position. Raises InvalidRequest if there are no types."""
+        """Return the first `batch_size` events that have one of the types, using `streams.read_by_event_types`.
+
+        The default is 1,000 events, and None reads all. Raises InvalidRequest if `event_types` is empty.
+        """
         return await self.store(store_id).streams.read_by_event_types(event_types, batch_size)
 
     async def read_by_tags(
@@ -142,17 +154,17 @@ class Gateway:
         match: Literal["any", "all"] = "any",
         batch_size: int | None = _DEFAULT_BATCH,
     ) -> list[Event]:
-        """`streams.read_by_tags`: the first events by position."""
+        """Return the first `batch_size` events (default: 1,000) with any or all tags, using `streams.read_by_tags`."""
         return await self.store(store_id).streams.read_by_tags(tags, match, batch_size)
 
     async def read_all_global(self, store_id: str, offset: int, limit: int) -> list[Event]:
-        """`streams.read_all`: of all streams, after position `offset`."""
+        """Return up to `limit` events of all streams after position `offset`, using `streams.read_all`."""
         return await self.store(store_id).streams.read_all(offset, limit)
 
     async def read_until(
         self, store_id: str, stream_id: str, timestamp: Moment, opts: Mapping[str, Any] = _NO_OPTIONS
     ) -> list[Event]:
-        """`streams.read_until`: all events up to a time. `opts` may have `direction` and `limit`."""
+        """Return a stream's events up to a time, using `streams.read_until`. `opts` may set `direction` and `limit`."""
         return await self.store(store_id).streams.read_until(stream_id, timestamp, *_limited(opts))
 
     async def read_range(
@@ -163,44 +175,47 @@ class Gateway:
         to_timestamp: Moment,
         opts: Mapping[str, Any] = _NO_OPTIONS,
     ) -> list[Event]:
-        """`streams.read_range`: both times are included. `opts` are as in `read_until`."""
+        """Return a stream's events in a time range that includes both ends, using `streams.read_range`.
+
+        `opts` may set `direction` and `limit`.
+        """
         streams = self.store(store_id).streams
         return await streams.read_range(stream_id, from_timestamp, to_timestamp, *_limited(opts))
 
     async def version_at(self, store_id: str, stream_id: str, timestamp: Moment) -> int:
-        """`streams.version_at`: -1 before the first event. Raises StreamNotFound."""
+        """Return the stream's version at a time (-1 before its first event), using `streams.version_at`."""
         return await self.store(store_id).streams.version_at(stream_id, timestamp)
 
     async def has_events(self, store_id: str) -> bool:
-        """`streams.read_all`: whether the store has any event."""
+        """Return whether the store has at least one event."""
         return bool(await self.read_all_global(store_id, 0, 1))
 
     # -- subscriptions ---------------------------------------------------------------------------
 
     async def get_subscriptions(self, store_id: str) -> list[Subscription]:
-        """`subscriptions.list`."""
+        """Return all subscriptions sorted by name, using `subscriptions.list`."""
         return await self.store(store_id).subscriptions.list()
 
     async def get_subscription(self, store_id: str, subscription_name: str) -> Subscription:
-        """`subscriptions.get`. Raises NotFound."""
+        """Return the subscription with this name, using `subscriptions.get`. Raises NotFound."""
         return await self.store(store_id).subscriptions.get(subscription_name)
 
     async def save_subscription(
         self,
         store_id: str,
-        type: SubscriptionType,  # noqa: A002 - its name in the contract
+        type: SubscriptionType,  # noqa: A002 - a released parameter name
         selector: Any,
         subscription_name: str,
         start_from: Beginning | int | None = None,
         subscriber: Subscriber | None = None,
         **options: Any,
     ) -> Subscription:
-        """`subscriptions.create`, and `subscribe(...).run` if there is a `subscriber`.
+        """Create a subscription with `subscriptions.create`, and deliver its events to `subscriber` if one is given.
 
-        The subscriber is an `async def` function or an asyncio.Queue. It gets the events until the subscription is
+        The subscriber is an `async def` function or an asyncio.Queue. Delivery continues until the subscription is
         removed or saved with another subscriber, or until the gateway is closed. An event is acknowledged when the
-        function returns, or when it is in the queue. Raises AlreadyExists if the subscription exists with another
-        definition.
+        function returns, or when the event is in the queue. Raises AlreadyExists if the subscription exists with a
+        different definition.
         """
         handle = subscriber.put if isinstance(subscriber, asyncio.Queue) else subscriber
         if handle is not None and not callable(handle):
@@ -227,11 +242,11 @@ class Gateway:
     async def remove_subscription(
         self,
         store_id: str,
-        type: SubscriptionType,  # noqa: A002 - its name in the contract
-        selector: Any,  # noqa: ARG002 - the reference's argument; a name is unique here
+        type: SubscriptionType,  # noqa: A002 - a released parameter name
+        selector: Any,  # noqa: ARG002 - the name alone identifies a subscription
         subscription_name: str,
     ) -> None:
-        """`subscriptions.unsubscribe`. Succeeds also if it does not exist."""
+        """Delete a subscription with `subscriptions.unsubscribe`. Does nothing if it does not exist."""
         await self._stop_serving(store_id, subscription_name)
         try:
             await self.store(store_id).subscriptions.unsubscribe(type, subscription_name)
@@ -242,82 +257,82 @@ class Gateway:
     async def ack_event(
         self, store_id: str, stream_id: str, subscription_name: str, event_number: int
     ) -> int:
-        """`subscriptions.ack`, for one event. Returns the checkpoint. Raises LeaseExpired, NotFound."""
+        """Acknowledge one event with `subscriptions.ack`, and return the checkpoint. Raises LeaseExpired, NotFound."""
         return await self.store(store_id).subscriptions.ack(stream_id, subscription_name, event_number)
 
-    # -- snapshots: `source_uuid` is accepted and ignored, as in the reference -----------------------
+    # -- snapshots -------------------------------------------------------------------------------
 
     async def record_snapshot(
         self,
         store_id: str,
-        source_uuid: str,  # noqa: ARG002 - the reference's argument
+        source_uuid: str,  # noqa: ARG002 - accepted for ported programs
         stream_id: str,
         version: int,
         data: Any,
         metadata: Mapping[str, Any] | None = None,
     ) -> None:
-        """`snapshots.save`."""
+        """Save the state of a stream at `version` with `snapshots.save`. `source_uuid` is ignored."""
         await self.store(store_id).snapshots.save(stream_id, version, data, metadata)
 
     async def read_snapshot(
         self,
         store_id: str,
-        source_uuid: str,  # noqa: ARG002 - the reference's argument
+        source_uuid: str,  # noqa: ARG002 - accepted for ported programs
         stream_id: str,
         version: int,
     ) -> Snapshot:
-        """`snapshots.load_at`. Raises NotFound."""
+        """Return the snapshot of `version`, using `snapshots.load_at`. `source_uuid` is ignored. Raises NotFound."""
         return await self.store(store_id).snapshots.load_at(stream_id, version)
 
     async def delete_snapshot(
         self,
         store_id: str,
-        source_uuid: str,  # noqa: ARG002 - the reference's argument
+        source_uuid: str,  # noqa: ARG002 - accepted for ported programs
         stream_id: str,
         version: int,
     ) -> None:
-        """`snapshots.delete_at`. Succeeds also if it does not exist."""
+        """Delete the snapshot of `version` if it exists, using `snapshots.delete_at`. `source_uuid` is ignored."""
         await self.store(store_id).snapshots.delete_at(stream_id, version)
 
     async def list_snapshots(
         self,
         store_id: str,
-        source_uuid: str,  # noqa: ARG002 - the reference's argument
+        source_uuid: str,  # noqa: ARG002 - accepted for ported programs
         stream_id: str,
     ) -> list[Snapshot]:
-        """`snapshots.list`: ascending by version."""
+        """Return the stream's snapshots ordered by version, using `snapshots.list`. `source_uuid` is ignored."""
         return await self.store(store_id).snapshots.list(stream_id)
 
-    # -- the boards ------------------------------------------------------------------------------
+    # -- the cluster -----------------------------------------------------------------------------
 
     async def list_stores(self) -> list[str]:
-        """`GET /v1/stores`: the names of the stores. Needs the role admin."""
-        answer = await self._any().ask("GET", "/v1/stores")
-        return [store["name"] for store in answer["stores"]]
+        """Return the names of all stores (`GET /v1/stores`). The token must have the role admin."""
+        response = await self._any().ask("GET", "/v1/stores")
+        return [store["name"] for store in response["stores"]]
 
     async def health(self) -> dict[str, Any]:
-        """`GET /v1/health` of one board."""
+        """Return the health report of one node (`GET /v1/health`)."""
         return await self._any().ask("GET", "/v1/health")
 
     async def quick_health_check(self) -> dict[str, Any]:
-        """`GET /readyz` of one board. Raises Unavailable while it is not ready."""
+        """Check that one node is ready (`GET /readyz`). Raises Unavailable if it is not."""
         return await self._any().ask("GET", "/readyz")
 
     async def verify_cluster_consistency(self) -> dict[str, Any]:
-        """`GET /v1/cluster`: `quorum` says how many voters are alive, and `members` how far each member is."""
+        """Return the cluster's status (`GET /v1/cluster`), including its `quorum` and the progress of its `members`."""
         return await self._any().ask("GET", "/v1/cluster")
 
     async def verify_membership_consensus(self) -> list[dict[str, Any]]:
-        """`GET /v1/cluster`: its members."""
+        """Return the members of the cluster, as listed by `GET /v1/cluster`."""
         members: list[dict[str, Any]] = (await self.verify_cluster_consistency())["members"]
         return members
 
     async def check_raft_log_consistency(self) -> dict[str, Any]:
-        """`POST /v1/verify` of one board, which checks its stored data for damage. Needs the role admin."""
+        """Check one node's stored data for damage (`POST /v1/verify`). The token must have the role admin."""
         return await self._any().ask("POST", "/v1/verify")
 
     def _any(self) -> RemoteStore:
-        """Any store, for requests about the board itself."""
+        """Any store, for requests about the node itself."""
         return next(iter(self._stores.values()), None) or self.store("main")
 
 

@@ -1,7 +1,7 @@
-"""The values that users get and give: events to append, recorded events, pages and results.
+"""The values that the API accepts and returns: new events, recorded events, pages and results.
 
-All are plain data. Payloads are kept as bytes, and `Event.data` decodes them when it is first read. So a reader that
-only forwards events never decodes them.
+All of them are plain data. Payloads are kept as bytes until `Event.data` is first read, so code that only forwards
+events never decodes them.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ NO_STREAM: Final = -1
 ANY_VERSION: Final = -2
 STREAM_EXISTS: Final = -4
 MAX_VERSION: Final = 2**53 - 1
-"""The limit of versions and positions, up to which every JSON reader keeps integers exact."""
+"""The highest version or position. Every JSON parser keeps integers exact up to this value."""
 
 JSON: Final = "application/json"
 CBOR: Final = "application/cbor"
@@ -28,11 +28,11 @@ Direction = Literal["forward", "backward"]
 Moment = int | str | datetime
 """Microseconds since 1970, RFC 3339 with a time zone, or an aware datetime."""
 Consistency = Literal["local", "leader", "linearizable"]
-"""How recent a read must be: as this board has the data, as the leader has it, or as a quorum confirms it."""
+"""How recent a read must be: as recent as this node's data, as the leader's, or as confirmed by a quorum."""
 
 
 class DefaultCount(int):
-    """The number of events for a read whose caller gave none. The read warns if there are more."""
+    """Marks the `count` of a read as the default, so that the read warns if it leaves events out."""
 
     __slots__ = ()
 
@@ -56,10 +56,14 @@ def decode_payload(raw: bytes, content_type: str | None) -> Any:
 class NewEvent(msgspec.Struct, frozen=True, gc=False):
     """An event to append.
 
-    `data` is any JSON value, or `bytes`, which are stored unchanged. For bytes, `data_content_type` is their media type
-    (default: application/octet-stream). Numbers that a float would round can be given as `Decimal`. Data and metadata
-    can also be JSON text in a `msgspec.Raw`. Without an `event_id`, the store makes a UUIDv7. `occurred_at` is for an
-    event that is recorded later than it happened, and becomes its `clock_time`.
+    - `event_type`: the name of what happened, such as `user_created`.
+    - `data`: any JSON value, or `bytes`, which are stored unchanged. Use `Decimal` for numbers that a float would
+      round, and `msgspec.Raw` for text that is already JSON.
+    - `metadata`: a mapping, or its JSON text in a `msgspec.Raw`.
+    - `tags`: strings by which reads, conditions and subscriptions can select the event.
+    - `event_id`: the id by which a retried append is recognised (default: a new UUIDv7).
+    - `data_content_type`: the media type if `data` is bytes (default: application/octet-stream).
+    - `occurred_at`: when the event happened, if it is appended later. This becomes its `clock_time`.
     """
 
     event_type: str
@@ -76,21 +80,21 @@ NewEventLike = NewEvent | Mapping[str, Any]
 
 
 class _Clocked(msgspec.Struct, kw_only=True):
-    """Fields that are given by name only, so that positional arguments of `Event` and its subclasses never change."""
+    """Keyword-only fields, which leave the positional arguments of `Event` and its subclasses unchanged."""
 
     clock_raw: int | None = None
 
 
-class Event(_Clocked):  # noqa: PLW1641 - its fields can be set, so it has no hash
+class Event(_Clocked):  # noqa: PLW1641 - events are mutable, so they are not hashable
     """A recorded event.
 
-    `version` is its place in the stream (from 0), and `position` its place in the store (from 1). `epoch_us` is in
-    microseconds since 1970 and orders events: it never decreases with `position`, whatever clocks did. `clock_time`
-    says when the event happened, as far as is known.
+    `version` is the event's number in its stream (from 0), and `position` its number in the store (from 1). `epoch_us`
+    is a timestamp in microseconds since 1970 that never decreases with `position`, even if a clock is set back.
+    `clock_time` is the best known time at which the event happened.
 
-    The raw fields have what the store holds. `id_raw` is 16 bytes for a UUID, otherwise text, and `data_raw` has the
-    bytes of the payload. A content type of None means application/json, and a `clock_raw` of None means the time of
-    `epoch_us`.
+    The fields that end in `_raw` hold the stored form, which the properties decode. `id_raw` is 16 bytes for a UUID,
+    and text for any other id. A content type of None means application/json, and a `clock_raw` of None means that the
+    event happened at `epoch_us`.
     """
 
     stream_id: str
@@ -107,7 +111,7 @@ class Event(_Clocked):  # noqa: PLW1641 - its fields can be set, so it has no ha
     _data: Any = msgspec.UNSET
 
     def __eq__(self, other: object) -> bool:
-        """Whether the stored content of both is equal, no matter if one of them was decoded already."""
+        """Compare the stored content, regardless of whether a payload has been decoded."""
         if type(self) is not type(other):
             return NotImplemented
         fields = (name for name in self.__struct_fields__ if name != "_data")
@@ -115,20 +119,20 @@ class Event(_Clocked):  # noqa: PLW1641 - its fields can be set, so it has no ha
 
     @classmethod
     def of_row(cls, row: tuple[Any, ...], **more: Any) -> Self:
-        """The event in a row of the store. `more` has the additional fields of a subclass."""
+        """Create an event from a stored row. `more` holds the additional fields of a subclass."""
         event = cls(*row[:11], **more)
         event.clock_raw = row[11] if row[12] is None else row[12]  # faster than a keyword argument
         return event
 
     @property
     def event_id(self) -> str:
-        """The id as text."""
+        """The event's id as a string."""
         raw = self.id_raw
         return raw if isinstance(raw, str) else str(UUID(bytes=raw))
 
     @property
     def data(self) -> Any:
-        """The decoded payload. It is decoded once and then kept."""
+        """The payload, which is decoded on first use. It is bytes unless its media type is JSON or CBOR."""
         if self._data is msgspec.UNSET:
             self._data = decode_payload(self.data_raw, self.content_type)
         return self._data
@@ -148,12 +152,12 @@ class Event(_Clocked):  # noqa: PLW1641 - its fields can be set, so it has no ha
 
     @property
     def data_content_type(self) -> str:
-        """Media type of the payload."""
+        """The media type of the payload."""
         return self.content_type or JSON
 
     @property
     def metadata_content_type(self) -> str:
-        """Media type of the metadata."""
+        """The media type of the metadata."""
         return self.metadata_type or JSON
 
     @property
@@ -163,7 +167,7 @@ class Event(_Clocked):  # noqa: PLW1641 - its fields can be set, so it has no ha
 
     @property
     def clock_us(self) -> int:
-        """When the event happened, as far as is known: microseconds since 1970."""
+        """The best known time at which the event happened, in microseconds since 1970."""
         return self.epoch_us if self.clock_raw is None else self.clock_raw
 
     @property
@@ -173,23 +177,24 @@ class Event(_Clocked):  # noqa: PLW1641 - its fields can be set, so it has no ha
 
 
 def timestamp(epoch_us: int) -> str:
-    """RFC 3339 in UTC, with microseconds."""
+    """Format microseconds since 1970 as RFC 3339 in UTC."""
     seconds, micros = divmod(epoch_us, 1_000_000)
     return f"{_second(seconds)}.{micros:06d}Z"
 
 
 @lru_cache(maxsize=64)
 def _second(seconds: int) -> str:
-    """Format a second. It is cached, because events close together share it and formatting is slow."""
+    """Format a whole second. The result is cached, because formatting is slow and nearby events share a second."""
     return datetime.fromtimestamp(seconds, UTC).isoformat().removesuffix("+00:00")
 
 
 class Appended(int):
-    """The version of a stream after an append, with further results.
+    """The result of an append: an `int` that is the stream's new version, with further attributes.
 
-    It is an `int`, so `version = await store.streams.append(...)` works as in the reference. `position` is that of the
-    last event of the append. `duplicate` says that all events were stored already. After an append without events,
-    `first_version` is `version + 1`. `skipped` is the number of known events that `skip_known` left out.
+    - `first_version`: the version of the first appended event, or `version + 1` if the append had no events.
+    - `position`: the position of the last appended event.
+    - `duplicate`: whether all events were already stored, so that nothing was written.
+    - `skipped`: the number of already stored events that `skip_known` left out.
     """
 
     stream_id: str
@@ -223,7 +228,7 @@ class Appended(int):
 
 
 class AppendedMany(msgspec.Struct, frozen=True):
-    """The result of an append to several streams. `position` is that of the last event."""
+    """The result of `append_many`. `results` has one item for each write, and `position` is the last event's."""
 
     position: int
     results: list[Appended]
@@ -236,7 +241,7 @@ class AppendedMany(msgspec.Struct, frozen=True):
 
 
 class StreamWrite(msgspec.Struct, frozen=True):
-    """The events for one stream in an append to several. `reuse_ids` is as in `append` (shoal.store.api)."""
+    """The events for one stream in `append_many`. The fields mean the same as the arguments of `append`."""
 
     stream_id: str
     expected_version: int
@@ -245,14 +250,14 @@ class StreamWrite(msgspec.Struct, frozen=True):
 
 
 class QueryItem(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Matches events of any of `types` (or of all types if it is empty) that have all of `tags`."""
+    """Matches events that have one of `types` (any type if it is empty) and all of `tags`."""
 
     types: tuple[str, ...] = ()
     tags: tuple[str, ...] = ()
 
 
 class Query(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Matches events that any of its items matches."""
+    """Matches events that match at least one of `items`."""
 
     items: tuple[QueryItem, ...]
 
@@ -265,11 +270,14 @@ class Condition(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
 
 class EventFilter(msgspec.Struct, frozen=True):
-    """Selects events in a read over all streams. Empty fields select everything.
+    """Selects events in a read over all streams. An event must satisfy every field that is set.
 
-    An event must have one of `types`, and any of `tags`, or all of them with `tags_match="all"`. `stream_pattern` is a
-    wildcard for the stream id (`*`: any characters, `?`: one character). `system` includes streams whose id begins with
-    `$`. `since` and `until` limit when the events happened (their `clock_time`), both included.
+    - `types`: the event has one of these types.
+    - `tags`: the event has any of these tags, or all of them if `tags_match` is "all".
+    - `stream_pattern`: the stream id matches this wildcard (`*`: any characters, `?`: one character).
+    - `query`: the event matches this query.
+    - `system`: also include the system streams, whose ids begin with `$`.
+    - `since`, `until`: the event's `clock_time` is in this range, including both ends.
     """
 
     types: tuple[str, ...] = ()
@@ -283,9 +291,9 @@ class EventFilter(msgspec.Struct, frozen=True):
 
 
 class StreamPage(msgspec.Struct, frozen=True):
-    """A page of one stream. `next` is the version to continue from, or None at the end.
+    """A page of one stream. `version` is the stream's version, and `next` the next page's `start` (None at the end).
 
-    If events were removed from the beginning of the stream, `begins_at` is the version of the first one that is left.
+    If events were removed from the beginning of the stream, `begins_at` is the version of the first remaining event.
     """
 
     stream_id: str
@@ -296,9 +304,9 @@ class StreamPage(msgspec.Struct, frozen=True):
 
 
 class EventsPage(msgspec.Struct, frozen=True):
-    """A page over all streams. `head` is the last position in the store, and `next` is the `after` for the next page.
+    """A page of events from all streams. `head` is the store's last position, and `next` the next page's `after`.
 
-    A page before the head may have fewer events than asked for, or none. Continue until `next` equals `head`.
+    A page may have fewer events than requested, or none, even if more follow. Continue until `next` equals `head`.
     """
 
     events: list[Event]
@@ -307,7 +315,7 @@ class EventsPage(msgspec.Struct, frozen=True):
 
 
 class StreamInfo(msgspec.Struct, frozen=True):
-    """A stream and its head version."""
+    """The id of a stream and the version of its last event."""
 
     stream_id: str
     version: int
@@ -353,11 +361,11 @@ class AggregateResult(msgspec.Struct, frozen=True):
 
 
 class Scavenged(msgspec.Struct, frozen=True):
-    """What was removed from the beginning of a stream, or would be removed by a `dry_run`.
+    """Reports what was removed from the beginning of a stream, or what would be removed if `dry_run` is set.
 
-    `first_version` is the version of the first event that stays. `left` is the number of events that remain to be
-    removed by another call, if there was a `limit`. The subscriptions in `held_by` have not settled further events,
-    which were therefore kept.
+    `events` and `bytes` are the amounts removed, and `first_version` is the version of the first remaining event.
+    `left` counts the events that were not removed because of `limit`. `held_by` names the subscriptions whose unsettled
+    events prevented further removal.
     """
 
     stream_id: str
@@ -370,11 +378,11 @@ class Scavenged(msgspec.Struct, frozen=True):
 
 
 class ScavengedStreams(msgspec.Struct, frozen=True):
-    """What was removed from the streams that a pattern matches, or would be removed by a `dry_run`.
+    """Reports what was removed from the streams that match a pattern, or what a `dry_run` would remove.
 
-    `streams` has the streams that lose events, or would lose them if no subscription kept them. The streams in
-    `uncovered` were left unchanged, because no snapshot covers what would be removed. `next` is the stream to continue
-    with, or None at the end.
+    `streams` lists the streams that lost events or whose events a subscription holds. The streams in `uncovered` were
+    left unchanged, because no snapshot covers the events to remove. `next` is the stream to continue with, or None at
+    the end.
     """
 
     streams: list[Scavenged]
@@ -383,7 +391,7 @@ class ScavengedStreams(msgspec.Struct, frozen=True):
 
 
 class RetentionPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Which events are removed automatically from each stream that `pattern` matches: too old ones, or too many.
+    """Limits the age, number and total size of the events in each stream that matches `pattern`.
 
     A limit of None does not apply. The last event of a stream always stays.
     """
@@ -396,14 +404,13 @@ class RetentionPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RetentionPlan(RetentionPolicy, frozen=True, forbid_unknown_fields=False, kw_only=True):
-    """A policy, and how many streams, events and bytes it would remove from now.
+    """A policy, with the number of `streams`, `events` and `bytes` that enforcing it now would affect.
 
-    While `age_counts` is false, no event is removed because of its age. The clock of the board must first be
-    synchronised for 24 hours.
+    `age_counts` is false until the node's clock has been synchronised for 24 hours. Until then, no event is removed
+    because of its age. `notes` explains why removal by age is delayed or blocked.
 
-    All policies apply, so the strictest one decides. `overrules` names the policies whose streams can lose events to
-    this one that they would keep, and `overruled_by` those that can remove events that this one would keep. `notes`
-    explains why removal by age is waiting or blocked.
+    All policies apply, so the strictest one wins. `overrules` names the policies that are more lenient than this one
+    for some streams, and `overruled_by` names those that are stricter.
     """
 
     streams: int
@@ -429,15 +436,21 @@ Beginning = Literal["beginning", "end"]
 
 
 class SubscriptionOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """How a subscription delivers events. Every option can be changed later.
+    """The options that control how a subscription delivers events. Every option can be changed later.
 
-    At most `max_in_flight` events are delivered and not yet settled. If a consumer works on an event for longer than
-    `ack_timeout_ms` without settling or extending it, others may get it. An event is parked when it has failed
-    `max_retries` times after its first failure. The n-th retry waits for the n-th time in `backoff_ms`, further ones
-    for the last; without any, retries do not wait. A consumer is removed when it shows no sign of life for
-    `consumer_timeout_ms`. With a lazy `ack_durability`, acks are answered from memory and stored every
-    `checkpoint_interval_ms`. Unsettled events are protected from retention for `retention_hold_max_ms` at most (None:
-    30 days).
+    - `ack_timeout_ms`: how long a consumer may hold an event without settling it or extending its lease. After that,
+      other consumers may get the event.
+    - `max_in_flight`: the maximum number of events that are delivered and not yet settled.
+    - `max_retries`: how often a failed event is retried before it is parked.
+    - `backoff_ms`: the delays before the first, second and later retries. The last delay repeats. If there is none,
+      retries are immediate.
+    - `strategy`: whether one consumer gets all events (`single`), consumers take turns (`round_robin`), or each stream
+      is assigned to one consumer (`by_stream`).
+    - `ordered`: whether the events of each stream must be processed in order, even if one of them fails.
+    - `ack_durability`: with `lazy`, acks are confirmed from memory and stored every `checkpoint_interval_ms`.
+    - `consumer_timeout_ms`: how long a consumer may be inactive before it is removed.
+    - `pool_size`: the number of workers in `Consumer.run`.
+    - `retention_hold_max_ms`: how long unsettled events are protected from removal (None: 30 days).
     """
 
     ack_timeout_ms: int = 30_000
@@ -454,7 +467,7 @@ class SubscriptionOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
 
 
 class Subscription(msgspec.Struct, frozen=True):
-    """A subscription as stored. Every event up to position `checkpoint` that `selector` matches is settled."""
+    """A stored subscription. Every event up to position `checkpoint` that matches `selector` is settled."""
 
     name: str
     type: SubscriptionType
@@ -468,11 +481,13 @@ class Subscription(msgspec.Struct, frozen=True):
 class SubscriptionStats(msgspec.Struct, frozen=True):
     """The progress of a subscription.
 
-    `lag` is the number of matching events that are not settled. Each call searches a limited part of the store, and the
-    next continues there. Until the search is complete, `lag` includes `uncounted` events that may or may not match.
-    `in_flight` events are delivered and not settled, and `waiting` ones wait for their next delivery. `delivered` and
-    `redeliveries` are counted since the node started. The subscription protects events after position `holds_after`
-    from removal, or none if that is None.
+    - `lag`: the number of matching events that are not settled.
+    - `uncounted`: the events in `lag` that have not yet been checked against the selector. Each call checks some more.
+    - `in_flight`: the number of events that are delivered and not settled.
+    - `waiting`: the number of events that are waiting for their next delivery.
+    - `delivered`, `redeliveries`: the totals since the node started.
+    - `holds_after`: the position after which the subscription protects events from removal, or None if it protects
+      none.
     """
 
     name: str
@@ -490,14 +505,14 @@ class SubscriptionStats(msgspec.Struct, frozen=True):
 
 
 class Delivered(Event):
-    """An event delivered by a subscription. Settle it by its `lease`. `attempt` counts its deliveries from 1."""
+    """An event that a subscription has delivered. `lease` identifies the delivery, and `attempt` counts from 1."""
 
     lease: str = ""
     attempt: int = 1
 
 
 class ParkedEvent(Event):
-    """An event that a subscription has parked, and the reason. `replaying` says that it is being delivered again."""
+    """An event that a subscription has parked, with the `reason`. While it is redelivered, `replaying` is true."""
 
     reason: str = ""
     attempts: int = 0
@@ -512,7 +527,7 @@ class ParkedPage(msgspec.Struct, frozen=True):
 
 
 class Limits(msgspec.Struct, frozen=True):
-    """The limits of a request. Bytes of text are UTF-8 bytes."""
+    """The limits that a node applies to requests. Strings are measured in UTF-8 bytes."""
 
     body_bytes: int = 16 * 1024 * 1024
     event_bytes: int = 4 * 1024 * 1024

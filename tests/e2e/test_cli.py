@@ -114,7 +114,7 @@ async def test_a_stream_deleted_for_ever_is_called_so_by_every_command(board: Sh
     await shoal("delete", "s", "--hard", "--yes", "--url", board.url)
     for command in ("read", "aggregate", "tail"):
         ended = await shoal(command, "s", "--url", board.url)
-        assert (ended.code, "deleted for ever" in ended.err) == (4, True), ended
+        assert (ended.code, "deleted permanently" in ended.err) == (4, True), ended
     assert the_json(await shoal("delete", "s", "--json", "--url", board.url))["deleted"] == "hard"
 
 

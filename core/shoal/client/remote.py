@@ -1,4 +1,4 @@
-"""`shoal.connect`: a store on one or several boards, used like an embedded one."""
+"""`shoal.connect`: a store on one or several nodes, with the same interface as an embedded store."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from shoal.model.machine.payload import check_stream_id
 from shoal.model.time.timestamps import as_sent, moment
 from shoal.security.tokens import check_sendable
 from shoal.store.api import Retention, Snapshots, Store, Streams, Subscriptions, documented_by
-from shoal.store.streams.aggregation import Folder, Folding
+from shoal.store.streams.aggregation import AggregateRequest, Aggregation
 from shoal.types import AggregateResult, Consistency, Moment, decode_payload
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 @documented_by(Store)
 class RemoteStore:
-    """A store on other boards. Implements `shoal.store.api.Store`. Use it with `async with`, or call `close`."""
+    """A `shoal.store.api.Store` that is accessed over HTTP. Use it with `async with`, or call `close`."""
 
     def __init__(self, name: str, transport: HttpTransport, ids: EventIds) -> None:
         self.name = name
@@ -58,7 +58,7 @@ class RemoteStore:
 
     @property
     def alarms(self) -> RemoteAlarms:
-        """The store's alarms. An embedded store has none, because only shoald judges them."""
+        """The store's alarms. An embedded store has none, because only shoald evaluates alarms."""
         from shoal.client.alarms import RemoteAlarms
 
         return RemoteAlarms(self._transport)
@@ -87,12 +87,12 @@ class RemoteStore:
         except InvalidRequest as error:
             if error.facts.get("pointer") != "exact":
                 raise
-            # Nodes of feature levels 1 and 2 know neither parameter, and always add as floats.
+            # Nodes of feature levels 1 and 2 support neither `exact` nor `until`, and always add numbers as floats.
             if exact or until is not None:
-                folder = Folder(
-                    self.streams, Folding(stream_id, finalize, fold, at, until, exact), consistency
+                aggregation = Aggregation(
+                    self.streams, AggregateRequest(stream_id, finalize, fold, at, until, exact), consistency
                 )
-                return await folder.result(partial(folder.snapshot_among, self.snapshots))
+                return await aggregation.result(partial(aggregation.snapshot_among, self.snapshots))
             reply = await self._transport.call(request(params=params))
         folded = wire.decode(reply.body, wire.FoldedAnswer)
         state: dict[str, Any] = (exact_value if exact else decode_payload)(bytes(folded.state), None)
@@ -101,10 +101,7 @@ class RemoteStore:
         return AggregateResult(folded.version, state)
 
     async def ask(self, method: str, path: str) -> dict[str, Any]:
-        """The answer to a request about the board itself that changes nothing, such as `GET /v1/health`.
-
-        Raises ShoalError.
-        """
+        """Send a read-only request about the node itself, such as `GET /v1/health`, and return the response body."""
         reply = await self._transport.call(Request(method, path, of_node=True))
         return wire.decode(reply.body, dict[str, Any])
 
@@ -135,21 +132,28 @@ def connect(
     random: Callable[[], float] = chance.random,
     on_tail: Callable[[ShoalError | None], None] = nobody_listens,
 ) -> RemoteStore:
-    """Use the store `store` on the boards at `urls`. Nothing is sent before the first call. Raises ConfigError.
+    """Return a client for the store named `store` (default: `main`) on the nodes at `urls`. Raises ConfigError.
 
-    Without `urls`, the environment is used as by the command line: SHOAL_URL, and unless an argument replaces them,
-    SHOAL_TOKEN or SHOAL_TOKEN_FILE, SHOAL_CA_FILE and SHOAL_STORE. With `urls` it is ignored, so that its token never
-    goes to another address. The default store is `main`.
+        async with shoal.connect("http://board-1:4589") as store: ...
 
-    The client also finds the other members of their cluster. It reads from each board in turn, and sends writes to the
-    leader if it is known.
+    Nothing is sent before the first call. The client discovers the other members of the cluster, spreads reads over the
+    nodes, and sends writes to the leader if it is known.
 
-    - `timeout_ms`: the longest time for a call, including retries. If a board has not answered after `attempt_ms`,
-      another one is asked as well. A write that may or may not have been applied raises OutcomeUnknown.
-    - `heartbeat_timeout_ms`: a tail that receives nothing for this long connects again.
-    - `on_tail`: called with the error when a tail loses its connection, and with None when it has one again.
-    - `ca_file`: the certificates by which `https` is checked, such as the `ca.pem` of the cluster. Instead, `tls` takes
-      a whole TLS context. Without both, the certificates of the system are used.
+    Without `urls`, the client reads SHOAL_URL, as the command line does. SHOAL_TOKEN or SHOAL_TOKEN_FILE, SHOAL_CA_FILE
+    and SHOAL_STORE then provide defaults for the other arguments. With `urls`, the environment is ignored, so that its
+    token is never sent to another address.
+
+    - `token`: the bearer token that is sent with every request.
+    - `ca_file`: the CA certificates that verify `https` nodes, such as the cluster's `ca.pem`. Alternatively, `tls`
+      takes a complete TLS context. By default, the system's certificates are used.
+    - `timeout_ms`: the time limit of a call, including retries. A write that may or may not have been applied raises
+      OutcomeUnknown.
+    - `attempt_ms`: if a node has not responded after this time, the request is also sent to another node.
+    - `connect_timeout_ms`: the time limit for opening a connection.
+    - `heartbeat_timeout_ms`: a tail reconnects if it receives nothing for this long.
+    - `retry`: the policy for retrying failed requests.
+    - `on_tail`: called with the error when a tail loses its connection, and with None when the tail has reconnected.
+    - `clock`, `sleep`, `random`: replace time and randomness in tests.
     """
     if not urls:
         urls = urls_of(os.environ)
@@ -162,7 +166,9 @@ def connect(
         check_sendable(token)
     if ca_file is not None:
         if tls is not None:
-            raise ConfigError("ca_file", "leave it out, or tls: both say what https is checked by")
+            raise ConfigError(
+                "ca_file", "give either ca_file or tls, because both set the trusted certificates"
+            )
         tls = trusting(Path(ca_file))
     clock = clock or SystemClock()
     options = Options(
@@ -183,5 +189,5 @@ def connect(
 
 def _base(url: str) -> str:
     if not is_base(url):
-        raise ConfigError("urls", f"{url!r} is not a board's address, such as http://board-1:4589")
+        raise ConfigError("urls", f"{url!r} is not the URL of a node, such as http://board-1:4589")
     return url.rstrip("/")

@@ -22,7 +22,7 @@ BOUNDLESS = Limits(
     query_items=2**31,
     writes_per_append=2**31,
 )
-"""Limits for checks in the client, which does not know those of the board: only what cannot be sent is refused."""
+"""Limits for checks in the client, which does not know the node's limits and refuses only what cannot be sent."""
 
 
 def stream_path(stream_id: str) -> str:
@@ -31,14 +31,14 @@ def stream_path(stream_id: str) -> str:
 
 
 def whole(value: Any, pointer: str) -> int:
-    """Check that a value is an int; the board checks its range. Raises InvalidRequest."""
+    """Check that a value is an int; the node checks its range. Raises InvalidRequest."""
     if not isinstance(value, int) or isinstance(value, bool):
         raise InvalidRequest(f"{pointer} must be an int, not {type(value).__name__}", pointer=pointer)
     return int(value)
 
 
 def fits_parameters(selection: EventFilter) -> bool:
-    """Whether query parameters can express the filter: not if it has a query, or a comma in a type or tag."""
+    """Whether query parameters can express the filter. They cannot express a query, or a comma in a type or tag."""
     return selection.query is None and not any("," in text for text in (*selection.types, *selection.tags))
 
 

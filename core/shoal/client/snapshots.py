@@ -61,7 +61,7 @@ class RemoteSnapshots(Snapshots):
     async def _one_by_one(
         self, stream_id: str, versions: Sequence[int], consistency: Consistency | None
     ) -> builtins.list[Snapshot]:
-        """Read snapshots that are too large for one answer, except those that are deleted meanwhile."""
+        """Read snapshots that are too large for one response, skipping any that are deleted meanwhile."""
         found = []
         for version in versions:
             with suppress(NotFound):
@@ -78,7 +78,7 @@ class RemoteSnapshots(Snapshots):
         try:
             await self.load(stream_id, consistency=consistency)
         except NotFound:
-            # Raises if the store itself is missing.
+            # `list` raises NotFound if the store itself is missing.
             return bool(await self.list(stream_id, consistency=consistency))
         return True
 

@@ -42,7 +42,7 @@ from shoal.model.reads.query import (
 )
 from shoal.model.time.timestamps import as_sent, moment
 from shoal.store.api import Streams
-from shoal.store.common.checks import check_each, check_flag
+from shoal.store.common.checks import check_each, check_flag, plain_version
 from shoal.types import (
     ANY_VERSION,
     NO_STREAM,
@@ -65,7 +65,7 @@ from shoal.types import (
     StreamWrite,
 )
 
-_SCAVENGED: Final = 100_000
+_SCAVENGE_BATCH: Final = 100_000
 """The maximum number of events that one request removes, so that the node responds in time."""
 
 
@@ -93,15 +93,15 @@ class RemoteStreams(Streams):
         )
         body = wire.append_body(write.events, write.expected_version, _deletion(reuse_ids, "reuse_ids"))
         reply = await self._append(stream_path(stream_id), body, [write], skip_known=skip_known)
-        answer = wire.decode(reply.body, wire.AppendedAnswer)
-        self._transport.saw(answer.position)
+        response = wire.decode(reply.body, wire.AppendedAnswer)
+        self._transport.saw(response.position)
         return Appended(
-            answer.stream_id,
-            answer.first_version,
-            answer.version,
-            answer.position,
-            answer.duplicate,
-            answer.skipped,
+            response.stream_id,
+            response.first_version,
+            response.version,
+            response.position,
+            response.duplicate,
+            response.skipped,
         )
 
     async def append_many(
@@ -120,11 +120,11 @@ class RemoteStreams(Streams):
             reuse_ids.append(_deletion(write.reuse_ids, f"/writes/{index}/reuse_ids"))
         body = wire.append_many_body(prepared, condition, reuse_ids)
         reply = await self._append(
-            "/append", body, prepared, skip_known=skip_known, names_place=_names_place(condition)
+            "/append", body, prepared, skip_known=skip_known, names_place=_refers_to_position(condition)
         )
-        answer = wire.decode(reply.body, wire.AppendedManyAnswer)
-        self._transport.saw(answer.position)
-        return _appended_many(answer, prepared)
+        response = wire.decode(reply.body, wire.AppendedManyAnswer)
+        self._transport.saw(response.position)
+        return _appended_many(response, prepared)
 
     async def delete(
         self, stream_id: str, *, hard: bool = False, expected_version: int = ANY_VERSION
@@ -150,7 +150,7 @@ class RemoteStreams(Streams):
         dry_run: bool = False,
     ) -> Scavenged:
         check_stream_id(stream_id, BOUNDLESS)
-        asked = _asked(
+        fields = _removal_fields(
             before_version,
             before,
             keep_versions,
@@ -160,9 +160,9 @@ class RemoteStreams(Streams):
         )
         events = size = 0
         while True:
-            most = _SCAVENGED if limit is None else limit - events
-            asked["limit"] = limit if dry_run else most
-            done = await self._remove(f"{stream_path(stream_id)}/scavenge", {}, asked, Scavenged)
+            batch_size = _SCAVENGE_BATCH if limit is None else limit - events
+            fields["limit"] = limit if dry_run else batch_size
+            done = await self._remove(f"{stream_path(stream_id)}/scavenge", {}, fields, Scavenged)
             events, size = events + done.events, size + done.bytes
             if not done.left or not done.events or events == limit or dry_run:
                 return msgspec.structs.replace(done, events=events, bytes=size)
@@ -181,7 +181,7 @@ class RemoteStreams(Streams):
         dry_run: bool = False,
     ) -> ScavengedStreams:
         check_stream_id(pattern, BOUNDLESS, "pattern")
-        asked = _asked(
+        fields = _removal_fields(
             before_version,
             before,
             keep_versions,
@@ -189,12 +189,12 @@ class RemoteStreams(Streams):
             force=force,
             dry_run=dry_run,
         )
-        asked["limit"] = limit
+        fields["limit"] = limit
         streams: dict[str, Scavenged] = {}
         uncovered: list[str] = []
         while True:
             params = {"pattern": pattern} | ({} if start is None else {"from": start})
-            page = await self._remove("/scavenge", params, asked, ScavengedStreams)
+            page = await self._remove("/scavenge", params, fields, ScavengedStreams)
             for each in page.streams:
                 streams[each.stream_id] = _joined(streams.get(each.stream_id), each)
             uncovered += page.uncovered
@@ -203,11 +203,11 @@ class RemoteStreams(Streams):
                 return ScavengedStreams([*streams.values()], uncovered, start)
 
     async def _remove(
-        self, path: str, params: dict[str, str], asked: dict[str, Any], answer: type[wire.T]
+        self, path: str, params: dict[str, str], fields: dict[str, Any], result_type: type[wire.T]
     ) -> wire.T:
-        body = wire.plain_body({name: value for name, value in asked.items() if value is not None})
+        body = wire.plain_body({name: value for name, value in fields.items() if value is not None})
         request = Request("POST", path, Effect.KEYED, params, body=body.raw, content_type=body.content_type)
-        return wire.decode((await self._transport.call(request)).body, answer)
+        return wire.decode((await self._transport.call(request)).body, result_type)
 
     # -- one stream ------------------------------------------------------------------------------
 
@@ -250,7 +250,7 @@ class RemoteStreams(Streams):
             return await self._version_by_reading(stream_id, consistency)
 
     async def _version_by_reading(self, stream_id: str, consistency: Consistency | None) -> int:
-        """Get the version with GET, whose answer, unlike that to HEAD, can have a body that explains an error."""
+        """Get the version with GET, because a response to HEAD has no body that could explain an error."""
         try:
             page = await self.read_page(stream_id, None, 1, "backward", consistency=consistency)
         except (StreamNotFound, StreamTombstoned):
@@ -349,10 +349,9 @@ class RemoteStreams(Streams):
         }
         params = {name: value for name, value in given.items() if value is not None}
         reply = await self._get("/streams", params | {"limit": str(whole(count, "count"))}, consistency)
-        page = wire.decode(reply.body, wire.StreamNames)
-        return StreamsPage(page.streams, page.next)
+        return wire.decode(reply.body, StreamsPage)
 
-    # -- plumbing --------------------------------------------------------------------------------
+    # -- requests --------------------------------------------------------------------------------
 
     def _prepare(self, events: Sequence[NewEventLike], pointer: str) -> list[ProposedEvent]:
         """Validate the events and assign missing ids here, so that a repeated request has the same ids."""
@@ -385,7 +384,7 @@ class RemoteStreams(Streams):
         except InvalidRequest as error:
             if error.pointer == "skip_known" and "is not a parameter" in error.detail:
                 raise InvalidRequest(
-                    "the node runs a release without skip_known: update every board, and then confirm the update "
+                    "the node runs a release without skip_known: update every node, and then confirm the update "
                     "with `shoal cluster confirm`",
                     pointer="skip_known",
                 ) from error
@@ -433,31 +432,36 @@ def _deletion(reuse_ids: int | None, pointer: str) -> int | None:
     return None if reuse_ids is None else whole(reuse_ids, pointer)
 
 
-def _names_place(condition: Condition | None) -> bool:
-    """Whether a condition has a position that depends on the history, which 0 does not."""
+def _refers_to_position(condition: Condition | None) -> bool:
+    """Whether the condition refers to a position, which is valid in one history only. Position 0 is valid in all."""
     return condition is not None and condition.after > 0
 
 
-def _appended_many(answer: wire.AppendedManyAnswer, writes: Sequence[Write]) -> AppendedMany:
+def _appended_many(response: wire.AppendedManyAnswer, writes: Sequence[Write]) -> AppendedMany:
     """The result, with the position of each stream's last event.
 
-    The node sends these only with `skip_known`. Otherwise all events of an append have consecutive positions.
+    The node sends these positions only with `skip_known`. Otherwise all events of an append have consecutive positions.
     """
-    position = answer.position
+    position = response.position
     results: list[Appended] = []
-    for part, write in zip(reversed(answer.results), reversed(writes), strict=True):
-        place = (part.first_version, part.version, part.position or position)
-        results.insert(0, Appended(part.stream_id, *place, answer.duplicate, part.skipped))
+    for part, write in zip(reversed(response.results), reversed(writes), strict=True):
+        numbers = (part.first_version, part.version, part.position or position)
+        results.insert(0, Appended(part.stream_id, *numbers, response.duplicate, part.skipped))
         position -= len(write.events) - part.skipped
-    return AppendedMany(answer.position, results, answer.duplicate)
+    return AppendedMany(response.position, results, response.duplicate)
 
 
-def _asked(
+def _removal_fields(
     before_version: int | None, before: Moment | None, keep_versions: int | None, **flags: bool
 ) -> dict[str, Any]:
     """The fields of a request to remove events. Raises InvalidRequest."""
     time = None if before is None else as_sent(moment(before, "before"))
-    return {"before_version": before_version, "before": time, "keep_versions": keep_versions, **flags}
+    return {
+        "before_version": plain_version(before_version),
+        "before": time,
+        "keep_versions": keep_versions,
+        **flags,
+    }
 
 
 def _joined(earlier: Scavenged | None, later: Scavenged) -> Scavenged:

@@ -1,17 +1,19 @@
-"""The interface of a store, whether it is embedded or remote. Users, the HTTP layer and the command line call it.
+"""The interface of a store. `shoal.open` returns an embedded store, `shoal.connect` a remote one. Both behave alike.
 
-`shoal.open` returns an embedded store, `shoal.connect` a remote one. Both pass the same contract tests. An expected
-version is `NO_STREAM` (-1), `ANY_VERSION` (-2), `STREAM_EXISTS` (-4), or an exact one from 0.
+An expected version is `NO_STREAM` (-1), `ANY_VERSION` (-2), `STREAM_EXISTS` (-4), or an exact version from 0.
 
-The `consistency` of a read says which events it must see. `local`: those that the board asked has. `leader`: those that
-its leader had when it answered. `linearizable`, the default: all that were acknowledged to any client before the read.
-On a single board all three are the same.
+The `consistency` of a read determines which events the read must see. On a single node all three levels are equal.
 
-`since` and `until` select events by the time at which they happened, as described for `read`.
+- `local`: the events that the queried node has.
+- `leader`: the events that the leader had when it responded.
+- `linearizable` (the default): all events that were acknowledged to any client before the read began.
 
-A read that returns a list and is given no `count` returns at most 100 events, and issues a TruncatedReadWarning if it
-left some out. With `count=None` it returns all. A read that returns a page never warns, because the page says
-where to continue.
+`since` and `until` select events by `Event.clock_time`, and both bounds are inclusive. A time is given in microseconds
+since 1970, as an RFC 3339 string, or as an aware datetime. A number that looks like seconds or milliseconds is refused,
+unless the store has events from 1970.
+
+A read that returns a list of events returns at most 100 by default, and issues a TruncatedReadWarning if there are
+more. With `count=None` it returns all. A read that returns a page never warns, because the page says where to continue.
 """
 
 from __future__ import annotations
@@ -63,7 +65,7 @@ _Class = TypeVar("_Class", bound=type)
 
 
 class Streams(Protocol):
-    """Appending to and reading from streams."""
+    """Appends to streams, reads them and deletes them. The reads that return lists are built on the paged reads."""
 
     async def append(
         self,
@@ -74,15 +76,16 @@ class Streams(Protocol):
         reuse_ids: int | None = None,
         skip_known: bool = False,
     ) -> Appended:
-        """Append all `events` atomically and durably. Returns the new version of the stream, which is an int.
+        """Append all `events` atomically and durably, and return the new version of the stream.
 
-        If events with the same ids are stored already, the append is a repetition and stores nothing. The ids of events
-        that were deleted with their stream are refused for 30 days, because the append may be a late retry. To store
-        such events again on purpose, catch EventDeleted and pass its `reuse_ids`, which is valid for that deletion.
+        The append succeeds only if the stream is at `expected_version`. Retrying is safe: if events with the same ids
+        are already stored, nothing is stored again. The ids of events that were deleted with their stream are refused
+        for 30 days, because the append may be a late retry. To store such events again on purpose, catch EventDeleted
+        and pass its `reuse_ids`, which is valid for that deletion only.
 
-        An append of which only some events are stored already is refused, unless `skip_known` is set. Then the others
-        are stored, and the result says how many were `skipped`. A known id with other content is always refused.
-        `expected_version` is checked unless all events are known. This needs feature level 3.
+        If only some of the events are already stored, the append is refused unless `skip_known` is set, which needs
+        feature level 3. With `skip_known`, the new events are stored and the result counts the others as `skipped`. A
+        known id with different content is always refused. `expected_version` is checked unless all events are known.
 
         Raises WrongExpectedVersion, EventIdReused, EventDeleted, StreamTombstoned, InvalidRequest, TooBusy, DiskFull,
         and Timeout, whose `outcome` says whether the events may still be stored.
@@ -91,9 +94,10 @@ class Streams(Protocol):
     async def append_many(
         self, writes: Sequence[StreamWrite], condition: Condition | None = None, *, skip_known: bool = False
     ) -> AppendedMany:
-        """Append to several streams atomically, if no event matches `condition`. Can also raise ConditionFailed.
+        """Append to several streams atomically, provided that no stored event matches `condition`.
 
-        `skip_known` is as in `append`. The condition and all expected versions are checked if any event is new.
+        `skip_known` works as in `append`. The condition and all expected versions are checked if any event is new.
+        Raises ConditionFailed and the errors of `append`.
         """
 
     async def read(
@@ -107,13 +111,11 @@ class Streams(Protocol):
         until: Moment | None = None,
         consistency: Consistency | None = None,
     ) -> list[Event]:
-        """Events from version `start` on (default: the beginning, or backward the head). Raises StreamNotFound.
+        """Return up to `count` events of a stream, beginning with version `start`.
 
-        Without a `count`, at most 100 are returned, with a TruncatedReadWarning if there are more. None reads all.
-
-        With `since` and `until`, only events that happened within that time: microseconds since 1970, RFC 3339, or an
-        aware datetime. A number that looks like seconds or milliseconds is refused, unless the store has events of
-        1970.
+        By default, a forward read starts at the first event and a backward read at the last. Without a `count`, at most
+        100 events are returned, with a TruncatedReadWarning if there are more. `count=None` reads all. `since` and
+        `until` select events by the time at which they happened. Raises StreamNotFound and StreamTombstoned.
         """
         level = await self._page_consistency(consistency)
 
@@ -136,12 +138,12 @@ class Streams(Protocol):
         until: Moment | None = None,
         consistency: Consistency | None = None,
     ) -> StreamPage:
-        """Read like `read`, and also return the stream's head version and the version to continue from."""
+        """Return one page of what `read` returns, with the stream's version and the version to continue from."""
 
     async def read_event(
         self, stream_id: str, version: int, *, consistency: Consistency | None = None
     ) -> Event:
-        """One event. Raises StreamNotFound, and NotFound if the stream has no such version."""
+        """Return the event with this version. Raises StreamNotFound, or NotFound if there is no such version."""
 
     async def read_until(
         self,
@@ -152,10 +154,10 @@ class Streams(Protocol):
         *,
         consistency: Consistency | None = None,
     ) -> list[Event]:
-        """All events up to a time, or the first `count` of them in that direction, to reconstruct an earlier state.
+        """Return the events of a stream that happened up to a time, to reconstruct an earlier state.
 
-        Raises StreamNotFound, and BeginningRemoved if the first events of the stream were removed. `read` returns the
-        others.
+        `count` limits the number of events. Raises StreamNotFound, and BeginningRemoved if the first events of the
+        stream were removed. Use `read` to get the remaining events in that case.
         """
         events = await self.read(stream_id, None, count, direction, until=until, consistency=consistency)
         first = min((event.version for event in events), default=1)
@@ -175,13 +177,13 @@ class Streams(Protocol):
         *,
         consistency: Consistency | None = None,
     ) -> list[Event]:
-        """All events within a span of time, or the first `count` in that direction. Raises StreamNotFound."""
+        """Return the events of a stream from `since` to `until`, at most `count` of them. Raises StreamNotFound."""
         return await self.read(
             stream_id, None, count, direction, since=since, until=until, consistency=consistency
         )
 
     async def version_at(self, stream_id: str, at: Moment, *, consistency: Consistency | None = None) -> int:
-        """The version of the last event up to a time, or -1 if there was none. Raises StreamNotFound."""
+        """Return the version of the last event up to the time `at`, or -1 if there is none. Raises StreamNotFound."""
         latest = await self.read(
             stream_id, None, 1, "backward", until=moment(at, "at"), consistency=consistency
         )
@@ -197,7 +199,7 @@ class Streams(Protocol):
         until: Moment | None = None,
         consistency: Consistency | None = None,
     ) -> list[Event]:
-        """Events of all streams after position `after`, in the order of their positions."""
+        """Return the events of all streams after position `after`, ordered by position. `count` works as in `read`."""
         selection = EventFilter(since=since, until=until)
         return await self._read_selected(selection, after, count, direction, consistency)
 
@@ -211,9 +213,10 @@ class Streams(Protocol):
         until: Moment | None = None,
         consistency: Consistency | None = None,
     ) -> list[Event]:
-        """Events of any of `types`, in the order of their positions. Raises InvalidRequest if `types` is empty.
+        """Return the events after position `after` that have any of `types`, ordered by position.
 
-        As in the reference, `count` may be a mapping with `after` and one of `count`, `limit` and `batch_size`.
+        `count` works as in `read`. It may also be a mapping with the key `after` and one of the keys `count`, `limit`
+        and `batch_size`. Raises InvalidRequest if `types` is empty.
         """
         selection = types_filter(types, since, until)
         return await self._read_selected(selection, *batch(count, after), "forward", consistency)
@@ -229,9 +232,9 @@ class Streams(Protocol):
         until: Moment | None = None,
         consistency: Consistency | None = None,
     ) -> list[Event]:
-        """Events with any or all of `tags`, in the order of their positions.
+        """Return the events after position `after` that have any or all of `tags`, ordered by position.
 
-        Raises InvalidRequest if `tags` is empty.
+        `count` works as in `read`. Raises InvalidRequest if `tags` is empty.
         """
         selection = tags_filter(tags, match, since, until)
         return await self._read_selected(selection, after, count, "forward", consistency)
@@ -247,7 +250,7 @@ class Streams(Protocol):
         consistency: Consistency | None = None,
         history: str | None = None,
     ) -> EventsPage:
-        """Events that match `query`, in the order of their positions. `history` is as in `read_events`."""
+        """Return a page of the events that match `query`, ordered by position. `history` works as in `read_events`."""
 
     async def read_events(
         self,
@@ -259,10 +262,11 @@ class Streams(Protocol):
         consistency: Consistency | None = None,
         history: str | None = None,
     ) -> EventsPage:
-        """The general read over all streams. All other reads over several streams are special cases of it.
+        """Return a page of the events of all streams that match `selection`, continuing from position `after`.
 
-        `history` is the value that `Store.history` had when `after` was saved. Raises OtherHistory if it is different
-        now, and InvalidRequest (with `head`) for a position after the head.
+        If `after` is a saved position, pass as `history` the value of `Store.history` that was saved with it. Raises
+        OtherHistory if the history has changed, and InvalidRequest (with the fact `head`) if `after` is beyond the
+        head.
         """
 
     def tail(
@@ -273,24 +277,27 @@ class Streams(Protocol):
         *,
         history: str | None = None,
     ) -> AsyncIterator[Event | CaughtUp]:
-        """Yield all events after position `after` (None: only new ones), then new events as they are appended.
+        """Yield the stored events after position `after`, and then new events as they are appended.
 
-        No event is missing or repeated. `CaughtUp` is yielded once, when all stored events were yielded. With
-        `stream_id`, only events of that stream are yielded, and StreamTombstoned is raised when it is deleted for ever.
-        For a consumer that is slow, events are read from disk. If the selection has a `since` and `after` is None, the
-        tail begins at that time. `history` is as in `read_events`.
+        If `after` is None, the tail begins at `selection.since`, or with the next new event if that is not set. No
+        event is missed or repeated, even if the caller is slow. `CaughtUp` is yielded once, after the last stored
+        event. With `stream_id`, only events of that stream are yielded, and StreamTombstoned is raised if the stream is
+        deleted permanently. `history` works as in `read_events`.
         """
 
     async def find_event(
         self, event_id: str, stream_id: str | None = None, *, consistency: Consistency | None = None
     ) -> Event:
-        """The event with that id. Raises NotFound, or Ambiguous (with `candidates`) if several streams have it."""
+        """Return the event with this id, searching only `stream_id` if that is given.
+
+        Raises NotFound, or Ambiguous (with the fact `candidates`) if several streams have an event with the id.
+        """
 
     async def get_version(self, stream_id: str, *, consistency: Consistency | None = None) -> int:
-        """The head version, or -1 if the stream does not exist or is deleted."""
+        """Return the version of the stream's last event, or -1 if the stream does not exist or is deleted."""
 
     async def exists(self, stream_id: str, *, consistency: Consistency | None = None) -> bool:
-        """Whether the stream has events that can be read."""
+        """Return whether the stream has events that can be read."""
         return await self.get_version(stream_id, consistency=consistency) != NO_STREAM
 
     async def list_streams(
@@ -303,7 +310,11 @@ class Streams(Protocol):
         system: bool = False,
         consistency: Consistency | None = None,
     ) -> list[str]:
-        """Stream ids sorted by their bytes. Those that begin with `$` need `system`, or a prefix that begins so."""
+        """Return the stream ids that begin with `prefix` and match `pattern`, sorted by their UTF-8 bytes.
+
+        The list begins after the id `after`. System streams, whose ids begin with `$`, are listed only with `system`,
+        or if `prefix` begins with `$`.
+        """
 
         async def read(at: str | None, left: int) -> tuple[list[str], str | None]:
             page = await self.list_page(prefix, pattern, at, left, system=system, consistency=consistency)
@@ -321,15 +332,16 @@ class Streams(Protocol):
         system: bool = False,
         consistency: Consistency | None = None,
     ) -> StreamsPage:
-        """List like `list_streams`, and also return the versions and where to continue."""
+        """Return one page of what `list_streams` returns, with each stream's version and the id to continue from."""
 
     async def delete(
         self, stream_id: str, *, hard: bool = False, expected_version: int = ANY_VERSION
     ) -> None:
-        """Delete a stream. Does nothing if it does not exist. The events are removed from the disk.
+        """Delete a stream and remove its events from the disk. Does nothing if the stream does not exist.
 
-        After a soft delete, the stream can be appended to again, and its versions continue. The ids of its events are
-        refused for 30 days. After a `hard` delete, the stream can never be used again.
+        After a soft delete (the default), the stream can be appended to again, and its versions continue. The ids of
+        its events are refused for 30 days. After a `hard` delete, the stream id can never be used again. Raises
+        WrongExpectedVersion.
         """
 
     async def scavenge(
@@ -344,18 +356,19 @@ class Streams(Protocol):
         limit: int | None = None,
         dry_run: bool = False,
     ) -> Scavenged:
-        """Remove the oldest events: those before a version, those before a time, or all but the last `keep_versions`.
+        """Remove a stream's oldest events: those before a version or a time, or all but the last `keep_versions`.
 
-        If several limits are given, the one that removes the fewest events applies. The last event always stays.
-        `before` is compared with `Event.clock_time`: events are removed up to the first one that happened then or
-        later. A time that is later than the event's arrival by a trusted clock counts as its arrival.
+        If several bounds are given, the one that removes the fewest events applies. The last event always stays.
+        `before` is compared with `Event.clock_time`, and the removal stops at the first event that is not older. If an
+        event is dated later than its arrival according to a trusted clock, the time of arrival is used.
 
-        Versions, positions and the head do not change, and reads begin with the first event that is left. Raises
-        InvalidRequest if no snapshot covers the removed events, because the stream could not be aggregated any more;
-        `require_snapshot=False` removes them nevertheless. Events that a subscription has not settled are kept for its
-        `retention_hold_max_ms` at most, unless `force` is given. The stream `$retention` records what subscriptions
-        have lost. `limit` is the highest number of events to remove. `dry_run` only reports what would be removed.
-        Raises StreamNotFound, StreamTombstoned.
+        Versions and positions do not change, and reads begin with the first remaining event. Events that a subscription
+        has not settled are kept for at most its `retention_hold_max_ms`, unless `force` is set. The stream `$retention`
+        records which events subscriptions have lost. `limit` is the maximum number of events to remove. `dry_run` only
+        reports what would be removed.
+
+        Raises StreamNotFound and StreamTombstoned. Raises InvalidRequest if no snapshot covers the removed events,
+        because the stream could then no longer be aggregated. `require_snapshot=False` turns this check off.
         """
 
     async def scavenge_matching(
@@ -371,11 +384,11 @@ class Streams(Protocol):
         limit: int | None = None,
         dry_run: bool = False,
     ) -> ScavengedStreams:
-        """Call `scavenge` for each stream that `pattern` matches (`*`: any characters, `?`: one), by ascending id.
+        """Call `scavenge` for each stream whose id matches `pattern` (`*`: any characters, `?`: one), in order of id.
 
-        Streams are left unchanged if no snapshot covers what would be removed, and the result names them. A call with a
-        `limit` ends when that many events are removed, or after some hundred streams. The `next` in its result is the
-        `start` for the call that continues.
+        A stream is left unchanged, and listed in the result, if no snapshot covers the events to remove. With a
+        `limit`, the call ends after that many events or after a few hundred streams. To continue, pass the result's
+        `next` as `start`.
         """
 
     async def _read_selected(
@@ -400,7 +413,7 @@ class Streams(Protocol):
 
 
 class Snapshots(Protocol):
-    """Saved states of aggregates."""
+    """Saves and loads the state of an aggregate at a version, so that its events need not be replayed."""
 
     async def save(
         self,
@@ -409,22 +422,22 @@ class Snapshots(Protocol):
         data: Any,
         metadata: Mapping[str, Any] | None = None,
     ) -> None:
-        """Save the state at `version`, and replace an earlier snapshot of that version.
+        """Save `data` as the state of the stream at `version`, replacing any earlier snapshot of that version.
 
-        The stream or the version need not exist yet, but such a snapshot is not used to continue an aggregate. Raises
-        StreamNotFound for a deleted stream, StreamTombstoned, and InvalidRequest for a version that was deleted.
+        The stream or the version need not exist yet, but `Store.aggregate` ignores such a snapshot. Raises
+        StreamNotFound if the stream was deleted, StreamTombstoned, and InvalidRequest if the version was deleted.
         """
 
     async def load(self, stream_id: str, *, consistency: Consistency | None = None) -> Snapshot:
-        """The snapshot with the highest version. Raises NotFound."""
+        """Return the stream's snapshot with the highest version. Raises NotFound."""
 
     async def load_at(
         self, stream_id: str, version: int, *, consistency: Consistency | None = None
     ) -> Snapshot:
-        """The snapshot of exactly that version. Raises NotFound."""
+        """Return the snapshot of exactly this version. Raises NotFound."""
 
     async def list(self, stream_id: str, *, consistency: Consistency | None = None) -> list[Snapshot]:
-        """All usable snapshots, in the order of their versions."""
+        """Return the stream's snapshots, ordered by version."""
 
     async def delete(self, stream_id: str) -> None:
         """Delete all snapshots of the stream. Does nothing if there are none."""
@@ -433,71 +446,65 @@ class Snapshots(Protocol):
         """Delete the snapshot of that version. Does nothing if there is none."""
 
     async def exists(self, stream_id: str, *, consistency: Consistency | None = None) -> bool:
-        """Whether the stream has a usable snapshot."""
+        """Return whether the stream has a snapshot."""
 
     async def exists_at(
         self, stream_id: str, version: int, *, consistency: Consistency | None = None
     ) -> bool:
-        """Whether the stream has a usable snapshot of exactly that version."""
+        """Return whether the stream has a snapshot of exactly this version."""
 
 
 MAX_WORK_MS = 600_000
-"""How long `Consumer.run` keeps an event for its handler by default."""
+"""The default for how long `Consumer.run` extends the lease of an event whose handler is still running."""
 
 
 class Consumer(Protocol):
-    """One consumer of a subscription, as returned by `subscribe`.
+    """One consumer of a subscription, as returned by `Subscriptions.subscribe`.
 
-    `async with` creates the subscription if it does not exist, and returns the leased events at the end. `async for`
-    yields events without end. Each event is delivered at least once: an event that is not acked is delivered again, to
-    this or another consumer.
+    `async with` creates the subscription if it does not exist, and releases the leased events on exit. `async for`
+    yields events indefinitely. Delivery is at least once: an event that is not acknowledged is delivered again, to this
+    consumer or to another.
     """
 
     def __await__(self) -> Generator[Any, None, str]:
-        """Create the subscription if it does not exist, without consuming.
-
-        Returns its key, the name, as in the reference.
-        """
+        """Create the subscription if it does not exist, and return its name. No event is consumed."""
 
     async def __aenter__(self) -> Self:
-        """Create the subscription if it does not exist.
-
-        Raises AlreadyExists for another definition, and InvalidRequest.
-        """
+        """Create the subscription if it does not exist. Raises InvalidRequest, or AlreadyExists if it differs."""
 
     async def __aexit__(self, *exc: object) -> None:
-        """Send the acks that are waiting, and return the leased events, so that others get them at once."""
+        """Send the pending acks and release the leased events, so that other consumers get them at once."""
 
     def __aiter__(self) -> Self: ...
 
     async def __anext__(self) -> Delivered: ...
 
     async def ack(self, event: Delivered) -> None:
-        """Settle an event. Raises LeaseExpired.
+        """Acknowledge that an event was processed. Raises LeaseExpired.
 
-        Acks are sent together. They are durable once the last event that was fetched is acked, after `flush`, and at
-        the end.
+        Acks are sent in batches. They are durable once the last fetched event is acknowledged, after `flush`, and when
+        the `with` block ends.
         """
 
     async def nack(
         self, event: Delivered, action: NackAction = "retry", delay_ms: int | None = None, reason: str = ""
     ) -> None:
-        """Retry an event (after `delay_ms`, or if it is None as `backoff_ms` says), park it, or skip it."""
+        """Reject an event: retry it, park it, or skip it. A retry waits for `delay_ms` (default: `backoff_ms`)."""
 
     async def extend(self, event: Delivered) -> None:
-        """Keep an event for another `ack_timeout_ms`, because the work on it takes longer. Raises LeaseExpired."""
+        """Extend the lease of an event by `ack_timeout_ms`, to have more time to process it. Raises LeaseExpired."""
 
     async def flush(self) -> None:
-        """Make all acks durable now."""
+        """Send the pending acks, and wait until they are durable."""
 
     async def run(
         self, handler: Callable[[Delivered], Awaitable[None]], *, max_work_ms: int = MAX_WORK_MS
     ) -> None:
         """Call `handler` for each event, with `pool_size` workers. Events of one stream go to one worker, in order.
 
-        An event is acked when its handler returns. If the handler raises, the event is retried, with the error as the
-        reason. While a handler works, its lease is extended, but not for longer than `max_work_ms`, so that others get
-        the events of a handler that hangs.
+        An event is acknowledged when the handler returns. If the handler raises an exception, the event is retried,
+        with the exception as the reason. The lease is extended while the handler runs, but for at most `max_work_ms`,
+        so that other consumers get the event if the handler hangs.
         """
 
 
@@ -510,7 +517,7 @@ class Subscriptions(Protocol):
 
     def subscribe(
         self,
-        type: SubscriptionType,  # noqa: A002 - its name in the contract
+        type: SubscriptionType,  # noqa: A002 - a released parameter name
         selector: Any,
         name: str,
         options: Mapping[str, Any] | None = None,
@@ -519,15 +526,16 @@ class Subscriptions(Protocol):
         start_from: Beginning | int | None = None,
         **named: Any,
     ) -> Consumer:
-        """A consumer of the subscription, which is created when the consumer starts if it does not exist.
+        """Return a consumer of the subscription. The consumer creates the subscription on start if it is missing.
 
-        `consumer` is the consumer's name (default: a new unique one). Options are those of SubscriptionOptions. They
-        are given by name or, as in the reference, in a mapping that may also have `consumer` and `start_from`.
+        `type` and `selector` choose the events. `consumer` names the consumer (default: a new unique name). The fields
+        of SubscriptionOptions are given as keyword arguments or in the mapping `options`, which may also contain
+        `consumer` and `start_from`.
         """
 
     async def create(
         self,
-        type: SubscriptionType,  # noqa: A002 - its name in the contract
+        type: SubscriptionType,  # noqa: A002 - a released parameter name
         selector: Any,
         name: str,
         options: Mapping[str, Any] | None = None,
@@ -535,56 +543,56 @@ class Subscriptions(Protocol):
         start_from: Beginning | int | None = None,
         **named: Any,
     ) -> Subscription:
-        """Create a subscription, or return an existing equal one.
+        """Create a subscription that starts after position `start_from` (default: the beginning), and return it.
 
-        It starts after position `start_from` (default: beginning).
-
-        Options are given as in `subscribe`. Raises InvalidRequest, and AlreadyExists if there is one with another
-        definition or other values of the given options.
+        Options are given as in `subscribe`. If an equal subscription exists, it is returned. Raises InvalidRequest, and
+        AlreadyExists if the existing subscription has a different definition or different values for the given options.
         """
 
     async def update(self, name: str, **options: Any) -> Subscription:
-        """Change options. Raises NotFound, InvalidRequest."""
+        """Change the given options of a subscription, and return it. Raises NotFound and InvalidRequest."""
 
     async def unsubscribe(self, *key: str) -> None:
         """Delete a subscription and its parked events, and end its consumers. Raises NotFound."""
 
     async def get(self, *key: str) -> Subscription:
-        """The definition, options and checkpoint of a subscription. Raises NotFound."""
+        """Return the definition, options and checkpoint of a subscription. Raises NotFound."""
 
     async def exists(self, *key: str) -> bool:
-        """Whether the subscription exists."""
+        """Return whether the subscription exists."""
 
     async def list(self) -> builtins.list[Subscription]:
-        """All subscriptions, sorted by name."""
+        """Return all subscriptions, sorted by name."""
 
     async def pull(
         self, name: str, count: int = 100, wait_ms: int = 0, consumer: str = "default"
     ) -> builtins.list[Delivered]:
-        """Lease up to `count` events: those that are available now, or else the first that arrive within `wait_ms`.
+        """Lease and return up to `count` events. If none is available, wait up to `wait_ms` for the first ones.
 
-        With strategy `single`, only the first consumer gets events until it is gone. Raises NotFound, InvalidRequest,
-        and AlreadyExists if another call of a consumer with that name is open.
+        With the strategy `single`, only the first consumer gets events until it leaves. Raises NotFound,
+        InvalidRequest, and AlreadyExists if a consumer with the same name has another call in flight.
         """
 
     async def ack(self, stream_id: str, name: str, event_number: int) -> int:
-        """Settle the event of that version, as in the reference. Raises LeaseExpired, NotFound.
+        """Acknowledge the event of `stream_id` whose version is `event_number`, and return the checkpoint.
 
-        Returns the checkpoint. The ack is durable unless the subscription is lazy.
+        The ack is durable unless the subscription's `ack_durability` is `lazy`. Raises LeaseExpired and NotFound.
         """
 
     async def ack_leases(self, name: str, leases: Sequence[str]) -> int:
-        """Settle leased events, all or none.
+        """Acknowledge the events with these leases atomically, and return the checkpoint.
 
-        An ack is accepted however late it comes, unless an event was delivered again in the meantime. LeaseExpired is
-        raised then.
+        A late ack is accepted, unless one of the events was delivered again in the meantime, which raises LeaseExpired.
         """
 
     async def ack_through(self, name: str, position: int) -> int:
-        """Settle every event delivered up to a position. Raises InvalidRequest if the position is beyond these."""
+        """Acknowledge every delivered event up to `position`, and return the checkpoint.
+
+        Raises InvalidRequest if the position is beyond the delivered events.
+        """
 
     async def ack_events(self, name: str, events: Sequence[tuple[str, int]]) -> int:
-        """Settle events given as (stream id, version), all or none."""
+        """Acknowledge events given as (stream id, version) atomically, and return the checkpoint."""
 
     async def nack(
         self,
@@ -594,36 +602,36 @@ class Subscriptions(Protocol):
         delay_ms: int | None = None,
         reason: str = "",
     ) -> int:
-        """Retry leased events after `delay_ms`, park them, or skip them, which settles them without processing."""
+        """Reject leased events: retry them after `delay_ms`, park them, or skip them. Returns the checkpoint."""
 
     async def extend(self, name: str, leases: Sequence[str]) -> int:
-        """Keep leased events for another `ack_timeout_ms`, all or none. Returns the checkpoint. Raises LeaseExpired."""
+        """Extend the leases atomically by `ack_timeout_ms`, and return the checkpoint. Raises LeaseExpired."""
 
     async def leave(self, name: str, consumer: str) -> None:
-        """Remove a consumer. Its leased events are delivered again at once. Does nothing if it is not known."""
+        """Remove a consumer, whose leased events are delivered again at once. An unknown consumer is ignored."""
 
     async def reset(self, name: str, to: Beginning | int) -> Subscription:
-        """Start again after position `to`. All leases end, and parked events after that position are forgotten."""
+        """Restart delivery after position `to`. All leases end, and later events are no longer parked."""
 
     async def stats(self, name: str) -> SubscriptionStats:
-        """The progress of the subscription: checkpoint, lag, events in flight and parked, and consumers."""
+        """Return the progress of a subscription: checkpoint, lag, events in flight, parked events and consumers."""
 
     async def all_stats(self) -> builtins.list[SubscriptionStats]:
-        """The progress of each subscription, sorted by name."""
+        """Return the progress of every subscription, sorted by name."""
 
     async def parked(
         self, name: str, after: int = 0, count: int | None = DEFAULT_COUNT
     ) -> builtins.list[ParkedEvent]:
-        """Parked events after position `after`, in the order of their positions. `count` is as in `read`."""
+        """Return the parked events after position `after`, ordered by position. `count` works as in `Streams.read`."""
 
     async def parked_page(self, name: str, after: int = 0, count: int = 100) -> ParkedPage:
-        """Read like `parked`, and also return where to continue."""
+        """Return one page of what `parked` returns, with the position to continue from."""
 
     async def replay_parked(self, name: str, limit: int | None = None, *, position: int | None = None) -> int:
         """Deliver parked events again: all, the first `limit`, or the one at `position`. Returns their number.
 
-        The checkpoint stays. In an ordered subscription, raises InvalidRequest if the event at `position` would
-        overtake a parked event of its stream.
+        The checkpoint does not change. In an ordered subscription, InvalidRequest is raised if the event at `position`
+        would overtake an earlier parked event of its stream.
         """
 
     async def skip_parked(self, name: str, *, position: int | None = None) -> int:
@@ -645,31 +653,31 @@ class Retention(Protocol):
         max_count: int | None = None,
         max_bytes: int | None = None,
     ) -> RetentionPlan:
-        """Set the greatest age, number and total size of events to keep in each matching stream.
+        """Limit the age, number and total size of the events in each stream that matches `pattern`.
 
-        The result says what that removes now. The removal begins within seconds. A policy with the same `name`
-        (default: the pattern) is replaced. Raises InvalidRequest.
+        The result reports what the policy removes now, and the removal begins within seconds. A policy with the same
+        `name` (default: the pattern) is replaced. Raises InvalidRequest.
 
-        All policies that match a stream apply, so the strictest one decides. Check `overrules` and `overruled_by` in
-        the result, which name the other policies that this concerns.
+        All policies that match a stream apply, so the strictest one wins. `overrules` and `overruled_by` in the result
+        name the policies that conflict with this one.
 
-        Age is counted from `Event.clock_time`, or from the event's arrival by a trusted clock if that is earlier. Age
-        and number leave the events after a stream's latest snapshot, if they are 10,000 at most, so that the stream can
-        still be aggregated. The size applies regardless of snapshots.
+        Age is counted from `Event.clock_time`, or from the event's arrival according to a trusted clock if that is
+        earlier. The limits on age and number spare the events after a stream's latest snapshot if there are at most
+        10,000, so that the stream can still be aggregated. The limit on size applies regardless of snapshots.
         """
 
     async def get(self, name: str) -> RetentionPlan:
-        """A policy, and what it would remove now. Raises NotFound."""
+        """Return a policy and what it would remove now. Raises NotFound."""
 
     async def list(self) -> builtins.list[RetentionPolicy]:
-        """All policies, sorted by name."""
+        """Return all policies, sorted by name."""
 
     async def remove(self, name: str) -> None:
         """Remove a policy. Raises NotFound."""
 
 
 class Store(Protocol):
-    """One store, to be used with `async with`. Closing it waits for acknowledged events, and refuses new calls."""
+    """An event store, to be used with `async with`. Closing waits for acknowledged events and refuses new calls."""
 
     @property
     def name(self) -> str:
@@ -677,27 +685,27 @@ class Store(Protocol):
 
     @property
     def history(self) -> str:
-        """The id of the history that the store's positions belong to. Save it together with any position that you save.
+        """The id of the history that the store's positions belong to. Save it with every position that you save.
 
-        A new history begins if the store may have lost acknowledged events, because it was restored from a backup or
-        recovered on one board, and if it is dropped and created again. A remote store has it after its first answer.
+        A new history begins when the store is restored from a backup, recovered on a single node, or dropped and
+        created again, because it may then lack acknowledged events. A remote store returns "" until its first response.
         """
 
     @property
     def streams(self) -> Streams:
-        """Appending to and reading from streams."""
+        """The operations on streams: append, read, tail, delete and scavenge."""
 
     @property
     def snapshots(self) -> Snapshots:
-        """Saved states of aggregates."""
+        """The operations on snapshots, which are saved states of aggregates."""
 
     @property
     def subscriptions(self) -> Subscriptions:
-        """Persistent subscriptions."""
+        """The operations on persistent subscriptions."""
 
     @property
     def retention(self) -> Retention:
-        """The policies by which old events are removed automatically."""
+        """The policies that remove old events automatically."""
 
     async def aggregate(
         self,
@@ -710,12 +718,14 @@ class Store(Protocol):
         consistency: Consistency | None = None,
         exact: bool = False,
     ) -> AggregateResult:
-        """Fold the events of a stream (up to version `at`), starting from its latest usable snapshot.
+        """Fold the events of a stream up to version `at` into one state, starting from the latest usable snapshot.
 
-        With `until`, only the events that had happened by then are folded, in the order of their versions. NotFound is
-        raised if there are none. With `exact`, numbers are added as they are written, so that 0.1 and 0.2 give 0.3, and
-        those that a float would round are `Decimal` in the state.
-        Raises StreamNotFound, StreamTombstoned, and BeginningRemoved if events that it needs were removed.
+        The rules are those of `shoal.aggregator`. `finalize=False` keeps the `Sum` and `Overwrite` tags in the state,
+        and `fold="right"` folds from the last event to the first. With `until`, only the events that had happened by
+        then are folded, and NotFound is raised if there are none. With `exact`, numbers are added as decimals, so that
+        0.1 + 0.2 is 0.3, and numbers that a float would round are returned as `Decimal`.
+
+        Raises StreamNotFound, StreamTombstoned, and BeginningRemoved if required events were removed.
         """
 
     async def __aenter__(self) -> Self: ...

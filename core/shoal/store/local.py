@@ -12,7 +12,7 @@ from shoal.store.documents import PrivateDocument
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.retention import LocalRetention
 from shoal.store.revised_documents import RevisedDocuments
-from shoal.store.streams.aggregation import Folder, Folding
+from shoal.store.streams.aggregation import AggregateRequest, Aggregation
 from shoal.store.streams.scans import LocalScans
 from shoal.store.streams.snapshots import LocalSnapshots
 from shoal.store.streams.streams import LocalStreams
@@ -23,7 +23,7 @@ from shoal.types import AggregateResult, Consistency, Moment
 
 @documented_by(Store)
 class LocalStore:
-    """One store. `close`, or leaving `async with`, calls `on_close` if its owner has set that."""
+    """A store in this process. Closing the store calls `on_close`, if the owner of the store has set it."""
 
     def __init__(self, context: StoreContext) -> None:
         self._context = context
@@ -45,7 +45,7 @@ class LocalStore:
 
     @property
     def head(self) -> int:
-        """The last position that was given, or 0 if the store is empty."""
+        """The position of the last event, or 0 if the store is empty."""
         return self._context.memory.state.position
 
     @property
@@ -54,7 +54,7 @@ class LocalStore:
         return self._context.memory.deletes
 
     def private_document(self, name: str) -> PrivateDocument:
-        """A document that this node can keep in the store for as long as it leads."""
+        """A document that this node can keep in the store for as long as it is the leader."""
         return PrivateDocument(self._context, name)
 
     @property
@@ -72,12 +72,14 @@ class LocalStore:
         consistency: Consistency | None = None,
         exact: bool = False,
     ) -> AggregateResult:
-        folder = Folder(
-            self.streams, Folding(stream_id, finalize, fold, at, until, exact), turn=self._context.folds.take
+        aggregation = Aggregation(
+            self.streams,
+            AggregateRequest(stream_id, finalize, fold, at, until, exact),
+            turn=self._context.folds.take,
         )
         check_stream_id(stream_id, self._context.limits)
         await self._context.read_barrier(consistency)
-        return await folder.result(self.snapshots.latest_up_to)
+        return await aggregation.result(self.snapshots.latest_up_to)
 
     async def __aenter__(self) -> Self:
         """Return the store itself."""

@@ -1,7 +1,6 @@
 """Removes old events automatically. The leader evaluates the policies every few seconds and proposes the removals.
 
-No board removes events by its own clock. What a policy means for a stream becomes a command, as if a user had asked for
-it.
+Followers never remove events by their own clocks. Each removal is a replicated command, as if a user had requested it.
 """
 
 from __future__ import annotations
@@ -29,30 +28,30 @@ from shoal.store.streams.streams import LocalStreams
 from shoal.types import RetentionPlan, RetentionPolicy, StreamInfo
 
 INTERVAL_S: Final = 10.0
-REST: Final = 20
+PAUSE_FACTOR: Final = 20
 """The pause after each evaluation, as a multiple of the time that it took."""
-AT_ONCE: Final = 1_000
-SHARE: Final = 16
-"""Fewer than AT_ONCE events are removed only if they are at least one in SHARE of their stream.
+MIN_EVENTS: Final = 1_000
+MIN_FRACTION: Final = 16
+"""Fewer than MIN_EVENTS events are removed only if they are at least 1/MIN_FRACTION of their stream.
 
-Each removal causes some writes of its own.
+Small removals are postponed, because each removal causes disk writes.
 """
 
 HELD_S: Final = 600.0
 """How long a stream is skipped after subscriptions have kept events in it."""
 
 NOTES_MAX: Final = 10
-"""For how many streams a plan explains why old events stay."""
+"""The maximum number of streams for which a plan explains why old events stay."""
 
 _log = logging.getLogger("shoal.store")
 
 
 class _Found(NamedTuple):
-    """What a policy removes of one stream. By age alone it would remove the events before version `young`."""
+    """What a policy removes from one stream. The age limit alone would remove the events before version `recent`."""
 
     stream_id: str
     surplus: Surplus
-    young: int
+    recent: int
 
 
 class LocalRetention(Retention):
@@ -62,12 +61,12 @@ class LocalRetention(Retention):
         self._context = context
         self._streams = streams
         self._loop = asyncio.get_running_loop()
-        self._looking: asyncio.Task[None] | None = None
+        self._evaluation: asyncio.Task[None] | None = None
         self._took_s = 0.0
         self._held: dict[str, float] = {}
         self._logged_wait: bool | None = None
-        """Whether the clock was synchronised when the log last said that age does not count. None if it counts."""
-        self._timer = self._loop.call_later(INTERVAL_S, self._look)
+        """Whether the clock was synchronised when a delay of removal by age was last logged. None without a delay."""
+        self._timer = self._loop.call_later(INTERVAL_S, self._poll)
 
     async def set(
         self,
@@ -134,13 +133,13 @@ class LocalRetention(Retention):
         return with_conflicts(plan, self._context.memory.state.policies)
 
     async def _obstacle(self, found: _Found, before_us: int) -> str | None:
-        """What keeps events of a stream that are too old, if anything does."""
-        stream_id, (first, end, last, _), young = found
-        if (old_end := min(end, young)) > first:
+        """The reason why expired events of a stream cannot be removed, or None."""
+        stream_id, (first, end, last, _), recent = found
+        if (old_end := min(end, recent)) > first:
             unsettled = await backlogs(self._context, stream_id, first, old_end)
             if names := sorted(repr(each.subscription) for each in unsettled if each.held < old_end):
                 return f"subscriptions have not processed them: {', '.join(names)}"
-        if end < young:
+        if end < recent:
             return "its latest snapshot does not cover them: save a newer one with `shoal snapshot save`"
         if end < last:
             until = Exact(before_us - 1)
@@ -161,7 +160,7 @@ class LocalRetention(Retention):
         return max(EARLIEST_US + 1, now_us - policy.max_age_ms * 1_000)
 
     async def _surpluses(self, policy: RetentionPolicy, before_us: int | None) -> AsyncIterator[_Found]:
-        """What the policy removes of each matching stream."""
+        """What the policy removes from each matching stream."""
         context, after = self._context, None
         system = policy.pattern.startswith("$")
         while True:
@@ -179,13 +178,13 @@ class LocalRetention(Retention):
             after = page.next
 
     async def _surplus(self, policy: RetentionPolicy, stream: StreamInfo, before_us: int | None) -> _Found:
-        """What the policy removes of one stream. Raises StreamNotFound, StreamTombstoned."""
+        """What the policy removes from one stream. Raises StreamNotFound, StreamTombstoned."""
         context, stream_id, last = self._context, stream.stream_id, stream.version
-        end = young = 0
+        end = recent = 0
         if before_us is not None:
             head = await live_head(context, stream_id)
             since = await first_retained(context, stream_id, head, before_us)
-            end = young = last if since is None else min(last, since)
+            end = recent = last if since is None else min(last, since)
         if policy.max_count is not None:
             end = max(end, last + 1 - policy.max_count)
         if end > 0 and end > (first := (await live_head(context, stream_id)).visible_from):
@@ -194,19 +193,19 @@ class LocalRetention(Retention):
         surplus = await context.read_applied(
             context.queries.surplus, stream_id, None, None, policy.max_bytes, end
         )
-        return _Found(stream_id, surplus, young)
+        return _Found(stream_id, surplus, recent)
 
     # -- automatic removal -----------------------------------------------------------------------
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         context = self._context
-        context.steady_us()  # every board observes its clock, so that the next leader knows if it is reliable
+        context.steady_us()  # every node samples its clock, so that a new leader knows whether to trust it
         if not (context.is_open and context.leadership.serves and context.memory.state.policies):
-            self._timer = self._loop.call_later(INTERVAL_S, self._look)
+            self._timer = self._loop.call_later(INTERVAL_S, self._poll)
             return
         self._log_wait()
-        self._looking = self._loop.create_task(self._remove_old())
-        self._looking.add_done_callback(self._looked)
+        self._evaluation = self._loop.create_task(self._remove_old())
+        self._evaluation.add_done_callback(self._on_evaluated)
 
     def _log_wait(self) -> None:
         """Log why removal by age is waiting, whenever the reason changes."""
@@ -219,9 +218,9 @@ class LocalRetention(Retention):
             self._logged_wait = synchronised
             _log.log(logging.INFO if synchronised else logging.WARNING, "store %s: %s", context.name, reason)
 
-    def _looked(self, task: asyncio.Task[None]) -> None:
+    def _on_evaluated(self, task: asyncio.Task[None]) -> None:
         """Schedule the next evaluation, and log the error if this one failed."""
-        self._looking = None
+        self._evaluation = None
         if task.cancelled():
             return
         if (error := task.exception()) is not None:
@@ -229,11 +228,11 @@ class LocalRetention(Retention):
                 _log.error("retention of store %s failed", self._context.name, exc_info=error)
             elif not error.retryable:
                 _log.warning("retention of store %s: %s", self._context.name, error)
-        pause_s = max(INTERVAL_S, REST * self._took_s)
-        self._timer = self._loop.call_later(pause_s, self._look)
+        pause_s = max(INTERVAL_S, PAUSE_FACTOR * self._took_s)
+        self._timer = self._loop.call_later(pause_s, self._poll)
 
     async def _remove_old(self) -> None:
-        """Remove what the policies say. Events that subscriptions keep are removed only if the disk is full."""
+        """Enforce the policies. Events that subscriptions protect are removed only if the disk is full."""
         began = self._loop.time()
         if not await self._remove_surplus(force=False) and self._context.sequencer.disk_full is not None:
             await self._remove_surplus(force=True)
@@ -246,8 +245,10 @@ class LocalRetention(Retention):
         for policy in self._context.memory.state.policies:
             async for stream_id, found, _ in self._surpluses(policy, self._before_us(policy)):
                 events = found.end - found.first
-                is_much = events >= AT_ONCE or events * SHARE >= found.version + 1 - found.first
-                if not events or not is_much or (stream_id in self._held and not force):
+                is_worthwhile = (
+                    events >= MIN_EVENTS or events * MIN_FRACTION >= found.version + 1 - found.first
+                )
+                if not events or not is_worthwhile or (stream_id in self._held and not force):
                     continue
                 with suppress(StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
                     done = await self._streams.scavenge(
@@ -261,6 +262,6 @@ class LocalRetention(Retention):
     async def close(self) -> None:
         """Stop the automatic removal."""
         self._timer.cancel()
-        if self._looking is not None:
-            self._looking.cancel()
-            await asyncio.wait([self._looking])
+        if self._evaluation is not None:
+            self._evaluation.cancel()
+            await asyncio.wait([self._evaluation])

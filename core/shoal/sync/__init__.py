@@ -6,7 +6,7 @@
         version = store.streams.append("user-123", shoal.NO_STREAM, [shoal.NewEvent("user_created", {})])
 
 Each store runs an event loop in its own thread, and any thread may call it. If Ctrl-C interrupts a write, the events
-may be stored or not, as with any write whose answer does not arrive.
+may be stored or not, as with any write whose response does not arrive.
 """
 
 from shoal.sync.consumer import Consumer

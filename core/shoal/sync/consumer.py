@@ -24,7 +24,7 @@ class _Job(NamedTuple):
     event: Delivered
     failure: Future[Exception | None]
 
-    def do(self, handler: Callable[[Delivered], None]) -> None:
+    def run(self, handler: Callable[[Delivered], None]) -> None:
         """Call the handler, unless the result is no longer needed."""
         if not self.failure.set_running_or_notify_cancel():
             return
@@ -49,7 +49,7 @@ class Consumer(Iterator[Delivered]):
         return self
 
     def __exit__(self, *exc: object) -> None:
-        self._loop.let_go(self._consumer.__aexit__(*exc))
+        self._loop.call_to_close(self._consumer.__aexit__(*exc))
 
     def __next__(self) -> Delivered:
         return self._loop.call(self._next())
@@ -72,18 +72,20 @@ class Consumer(Iterator[Delivered]):
         self._loop.call(self._consumer.flush())
 
     def run(self, handler: Callable[[Delivered], None], *, max_work_ms: int = api.MAX_WORK_MS) -> None:
-        """As the asynchronous `run`, but `handler` is a plain function, called in this thread for one event at a time.
+        """Call `handler`, a plain function, for each event. The calls run in this thread, one at a time.
 
-        `pool_size` therefore has no effect. Ends with an error of the store, or with an interrupt such as Ctrl-C, also
-        inside `handler`. Raises TypeError if `handler` is an `async def` function.
+        An event is acknowledged when the handler returns, and retried if the handler raises an exception. The lease is
+        extended while the handler runs, for at most `max_work_ms`. `pool_size` has no effect. The method runs until the
+        store raises an error or the thread is interrupted, for example by Ctrl-C. Raises TypeError if `handler` is an
+        `async def` function.
         """
-        if iscoroutinefunction(handler) or iscoroutinefunction(getattr(handler, "__call__", None)):  # noqa: B004 - is it one?
+        if iscoroutinefunction(handler) or iscoroutinefunction(getattr(handler, "__call__", None)):  # noqa: B004 - this inspects `__call__`, and is not a test for callables
             raise TypeError(
                 "the handler must be a plain function here; for an `async def` one use shoal.open or connect"
             )
         jobs: SimpleQueue[_Job | None] = SimpleQueue()
 
-        async def hand_over(event: Delivered) -> None:
+        async def enqueue(event: Delivered) -> None:
             job = _Job(event, Future())
             jobs.put(job)
             failure = await asyncio.wrap_future(job.failure)
@@ -92,11 +94,11 @@ class Consumer(Iterator[Delivered]):
 
         def work() -> None:
             while (job := jobs.get()) is not None:
-                job.do(handler)
+                job.run(handler)
             call.outcome()
 
-        call = LoopCall(self._run(hand_over, max_work_ms), ended=partial(jobs.put, None))
-        self._loop.attend(call, work)
+        call = LoopCall(self._run(enqueue, max_work_ms), ended=partial(jobs.put, None))
+        self._loop.run_while(call, work)
 
     async def _run(self, handler: Callable[[Delivered], Any], max_work_ms: int) -> None:
         await self._consumer.run(handler, max_work_ms=max_work_ms)

@@ -1,6 +1,6 @@
 """Runs an event loop in its own thread, and coroutines on it for other threads.
 
-The garbage collector can run in any thread at any moment, and can finalize objects that close a store, a tail or a
+The garbage collector can run in any thread at any time, and can finalize objects that close a store, a tail or a
 consumer. To avoid deadlocks, nothing here waits for a lock that the same thread may hold, or for a loop that may be
 waiting for the same thread.
 """
@@ -43,14 +43,14 @@ class LoopCall(Generic[T]):
         self._task: asyncio.Task[T] | None = None
         self._abandoned = False
         self._warnings: list[Warning] = []
-        self._ends: SimpleQueue[asyncio.Task[T] | None] = SimpleQueue()
+        self._finished: SimpleQueue[asyncio.Task[T] | None] = SimpleQueue()
 
     def start(self) -> None:
         """Start the coroutine. To be called on the loop's thread."""
         if self._abandoned:
             self._coroutine.close()
             return
-        deferred.set(self._warnings)  # in the context of this callback, which the task copies
+        deferred.set(self._warnings)  # the task inherits this context variable
         self._task = asyncio.get_running_loop().create_task(self._coroutine)
         self._task.add_done_callback(self._end)
 
@@ -67,12 +67,12 @@ class LoopCall(Generic[T]):
             self._end(None)
 
     def _end(self, task: asyncio.Task[T] | None) -> None:
-        self._ends.put(task)
+        self._finished.put(task)
         self._ended()
 
     def outcome(self) -> T:
         """Wait for the result. Raises what the coroutine raised, or ShuttingDown if the store was closed."""
-        task = self._ends.get()
+        task = self._finished.get()
         if task is None:
             raise ShuttingDown("the store is closed; open it again")
         if task.cancelled():
@@ -89,7 +89,7 @@ class LoopThread:
         self.at_end: Callable[[], Awaitable[object]] = _nothing_to_close
         """Called by `stop`, to close the store."""
         self._calls: set[LoopCall[Any]] = set()
-        self._over = self._ended = self._inherited = False
+        self._refusing = self._ended = self._inherited = False
         self._running = threading.Lock()
         self._running.acquire()
         self._failure: Exception | None = None
@@ -105,9 +105,9 @@ class LoopThread:
     def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run `coroutine` on the loop, and wait for its result. Raises what it raises."""
         call = LoopCall(coroutine)
-        return self.attend(call, call.outcome)
+        return self.run_while(call, call.outcome)
 
-    def attend(self, call: LoopCall[Any], wait: Callable[[], R]) -> R:
+    def run_while(self, call: LoopCall[Any], wait: Callable[[], R]) -> R:
         """Run `call` on the loop while this thread executes `wait`.
 
         If `wait` raises an error, the call is cancelled.
@@ -120,7 +120,7 @@ class LoopThread:
             raise RuntimeError("shoal.sync would wait for itself here; use the async store on an event loop")
         self._calls.add(call)
         try:
-            if self._over or not self._submit(call.start):
+            if self._refusing or not self._submit(call.start):
                 call.refuse()
             return wait()
         except BaseException:
@@ -130,8 +130,8 @@ class LoopThread:
         finally:
             self._calls.discard(call)
 
-    def let_go(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        """As `call`, to close a part of the store. Works on any thread, and if the store is already closed."""
+    def call_to_close(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine that closes a tail or consumer. This is safe on any thread, and after the store is closed."""
         call = LoopCall(coroutine)
         if self._inherited:
             call.refuse()
@@ -140,7 +140,7 @@ class LoopThread:
                 call.refuse()
         else:
             try:
-                self.attend(call, call.outcome)
+                self.run_while(call, call.outcome)
             except ShuttingDown:
                 return
 
@@ -148,16 +148,16 @@ class LoopThread:
         """Schedule `callback` on the loop. Returns False if the loop is closed."""
         try:
             self._loop.call_soon_threadsafe(callback)
-        except RuntimeError:  # it is closed
+        except RuntimeError:  # the loop is closed
             return False
         return True
 
     # -- the end ---------------------------------------------------------------------------------
 
     def stop(self) -> None:
-        """Call `at_end`, cancel the remaining calls, and end the thread. Does nothing if it has ended.
+        """Call `at_end`, cancel the remaining calls, and end the thread. Does nothing if the thread has ended.
 
-        Returns when this is done, and raises what `at_end` raised. On a thread that works for the loop it returns at
+        Returns when this is done, and raises what `at_end` raised. On one of the loop's own threads it returns at
         once, because the loop may need that thread to finish. In a forked child it does nothing.
         """
         if self._inherited:
@@ -174,7 +174,7 @@ class LoopThread:
             raise failure
 
     def inherited(self) -> None:
-        """See shoal.base.processes."""
+        """Mark this object as inherited by a forked child process, in which its thread does not exist."""
         self._inherited = True
 
     # -- the thread ------------------------------------------------------------------------------
@@ -187,7 +187,7 @@ class LoopThread:
         try:
             loop.run_until_complete(self._serve(started))
         finally:
-            # `asyncio.run` would start a thread to wait for these, which is impossible while the interpreter exits.
+            # `asyncio.run` would start a thread to wait for the pool, which is impossible while the interpreter exits.
             helpers.shutdown(wait=False, cancel_futures=True)
             loop.close()
             for call in list(self._calls):
@@ -204,7 +204,7 @@ class LoopThread:
             await self.at_end()
         except Exception as error:  # noqa: BLE001 - `stop` raises it
             self._failure = error
-        self._over = True
+        self._refusing = True
         while left := asyncio.all_tasks() - {asyncio.current_task()}:
             for task in left:
                 task.cancel()

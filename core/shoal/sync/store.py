@@ -45,7 +45,6 @@ class Store:
 
     @property
     def retention(self) -> Retention:
-        """The policies by which old events are removed automatically."""
         return Retention(self._loop, self._store.retention)
 
     def aggregate(
@@ -86,13 +85,19 @@ class Store:
         self.close()
 
 
-def open(name: str = "main", data_dir: str | Path = "./shoal-data", **overrides: Any) -> Store:  # noqa: A001 - as users expect
-    """As `shoal.open`, with blocking calls. The store is open when this returns. Raises ShoalError."""
+def open(name: str = "main", data_dir: str | Path = "./shoal-data", **overrides: Any) -> Store:  # noqa: A001 - the name that users expect
+    """Open a store in this process and return it, with blocking calls. The arguments are those of `shoal.open`.
+
+    Use the store with `with`, or call `close`. Raises ConfigError, and DataDirLocked if the directory is in use.
+    """
     import shoal
 
     return Store(lambda: shoal.open(name, data_dir, **overrides))
 
 
 def connect(*urls: str, **options: Any) -> Store:
-    """As `shoal.connect`, with blocking calls."""
+    """Return a client for a remote store, with blocking calls. The arguments are those of `shoal.connect`.
+
+    Use the store with `with`, or call `close`. Raises ConfigError.
+    """
     return Store(lambda: client.connect(*urls, **options))

@@ -43,7 +43,7 @@ class Tail(Iterator[Event | CaughtUp]):
 
     def close(self) -> None:
         """End the tail, also while another thread iterates over it. Does nothing if it has ended."""
-        self._loop.let_go(self._close())
+        self._loop.call_to_close(self._close())
 
     async def _close(self) -> None:
         self._closed = True

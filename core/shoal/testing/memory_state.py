@@ -1,4 +1,4 @@
-"""What a store in memory holds, and the state machine's view of it."""
+"""The data of an in-memory store, in the form that the state machine reads."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ class Memory:
         check_reached(position, self.state.position, pointer)
 
     def readable(self) -> list[Row]:
-        """Rows of live streams, by position."""
+        """The rows that are not deleted, ordered by position."""
         return [row for row in self.rows if self.visible(row)]
 
     def visible(self, row: Row) -> bool:
@@ -107,7 +107,7 @@ class Memory:
         return head.live and row[VERSION] >= head.visible_from
 
     async def run(self, command: StoreCommand) -> AppendedMany | SubscriptionResult | None:
-        """Decide and apply one command, and wake who waits for events."""
+        """Evaluate and apply one command, and wake the tasks that wait for events."""
         now_us = self.clock.wall().epoch_us
         decision = decide(self.state, self, command, now_us, now_us)
         match decision.change:
@@ -144,7 +144,7 @@ class Memory:
         return decision.result
 
     def removable(self, stream_id: str, end: int) -> tuple[list[Row], Removed]:
-        """The readable events of a stream before version `end`, and what conditions must know of them."""
+        """The readable events of a stream before version `end`, and the summary of their types and tags."""
         rows = [row for row in self.readable() if row[STREAM_ID] == stream_id and row[VERSION] < end]
         tags = {tag: row[POSITION] for row in rows if row[TAGS] is not None for tag in decode_tags(row[TAGS])}
         last = rows[-1][POSITION] if rows else 0
@@ -179,7 +179,7 @@ class MemoryCorrections:
 
 
 def selected(matches: Callable[[str, str, Sequence[str]], bool], row: Row, when: Span = ALWAYS) -> bool:
-    """Whether an event is among those that match, and of that time."""
+    """Whether an event matches the predicate and happened within the time range."""
     return matches(
         row[STREAM_ID], row[EVENT_TYPE], () if row[TAGS] is None else decode_tags(row[TAGS])
     ) and when.has(happened(row))

@@ -51,14 +51,14 @@ from shoal.model.rows import (
 from shoal.model.time.steady_time import ClockState
 from shoal.model.time.timestamps import ALWAYS, beginning_of, between, happened, moment, span_of
 from shoal.store.api import Retention, Snapshots, Store, documented_by
-from shoal.store.common.checks import check_writes
+from shoal.store.common.checks import check_writes, plain_version
 from shoal.store.common.time_bounds import check_bounds
-from shoal.store.streams.aggregation import Folder, Folding
+from shoal.store.streams.aggregation import AggregateRequest, Aggregation
 from shoal.store.streams.in_process import InProcessStreams
 from shoal.store.streams.removals import (
     check_removal,
     end_of_removal,
-    first_young,
+    first_recent,
     require_cover,
 )
 from shoal.testing.memory_state import Memory, MemoryCorrections, selected
@@ -85,7 +85,7 @@ from shoal.types import (
 )
 
 if TYPE_CHECKING:
-    from shoal.http.protocol.served_subscriptions import ServedSubscriptions
+    from shoal.store.subscriptions.subscriptions import LocalSubscriptions
 
 
 class MemoryStreams(InProcessStreams):
@@ -113,7 +113,7 @@ class MemoryStreams(InProcessStreams):
             append_command(self._memory.name, writes, condition, reuse_ids, skip_known=skip_known)
         )
         if not isinstance(result, AppendedMany):
-            raise AssertionError("an append always has a result")  # noqa: TRY004 - no caller's mistake
+            raise AssertionError("an append always has a result")  # noqa: TRY004 - this is a bug, not a wrong argument
         return result
 
     async def read_page(
@@ -266,14 +266,15 @@ class MemoryStreams(InProcessStreams):
         dry_run: bool = False,
     ) -> Scavenged:
         check_stream_id(stream_id, self._limits)
+        before_version = plain_version(before_version)
         check_removal(before_version, before, keep_versions, limit)
         head = self._head(stream_id)
-        young = None
+        recent = None
         if before is not None:
             await check_bounds(self, {"before": before}, None)
             own = (row for row in self._memory.readable() if row[STREAM_ID] == stream_id)
-            young = first_young(own, moment(before, "before"), ClockState(self._memory.clock.wall()))
-        end = end_of_removal(head, before_version, young, keep_versions)
+            recent = first_recent(own, moment(before, "before"), ClockState(self._memory.clock.wall()))
+        end = end_of_removal(head, before_version, recent, keep_versions)
         if require_snapshot and end > head.visible_from:
             require_cover(stream_id, self._memory.covering(stream_id, head.version), end)
         stop = end if limit is None else min(end, head.visible_from + limit)
@@ -298,12 +299,18 @@ class MemorySnapshots(Snapshots):
         metadata_raw, metadata_type = encode_metadata(metadata, self._limits)
         await self.save_encoded(
             SaveSnapshot(
-                self._memory.name, stream_id, version, raw, content_type, metadata_raw, metadata_type
+                self._memory.name,
+                stream_id,
+                plain_version(version),
+                raw,
+                content_type,
+                metadata_raw,
+                metadata_type,
             )
         )
 
     async def save_encoded(self, command: SaveSnapshot) -> None:
-        """Save a snapshot whose payload is checked and encoded already."""
+        """Save a snapshot whose payload is already checked and encoded."""
         await self._memory.run(command)
 
     async def load(self, stream_id: str, **_: Any) -> Snapshot:
@@ -324,7 +331,7 @@ class MemorySnapshots(Snapshots):
         return [self._memory.saved[key] for key in sorted(self._memory.saved) if key[0] == stream_id]
 
     async def sizes(self, stream_id: str) -> dict[int, int]:
-        """Bytes of each snapshot by its version."""
+        """The size in bytes of each snapshot, by version."""
         saved = await self.list(stream_id)
         return {each.version: len(each.data_raw) + len(each.metadata_raw or b"") for each in saved}
 
@@ -375,7 +382,7 @@ class MemoryRetention(Retention):
         await self._memory.run(RemoveRetention(self._memory.name, name))
 
     def _plan(self, policy: RetentionPolicy) -> RetentionPlan:
-        """By count and bytes only: a fake clock is never synchronised."""
+        """Evaluate the limits on count and bytes. Age is ignored, because a fake clock is never synchronised."""
         matches, streams, events, size = compile_wildcard(policy.pattern), 0, 0, 0
         for name, head in self._memory.heads.items():
             sizes = [
@@ -405,7 +412,7 @@ class MemoryStore:
     A test can change `history` to simulate a restored store.
     """
 
-    subscriptions: ServedSubscriptions
+    subscriptions: LocalSubscriptions
 
     def __init__(self, name: str, clock: Clock, limits: Limits | None = None) -> None:
         limits = limits or Limits()
@@ -418,12 +425,12 @@ class MemoryStore:
 
     @property
     def head(self) -> int:
-        """The last position assigned."""
+        """The position of the last event."""
         return self._memory.state.position
 
     @property
     def history(self) -> str:
-        """The id of the history that its positions belong to."""
+        """The id of the history that the store's positions belong to."""
         return self._memory.history
 
     @history.setter
@@ -435,11 +442,11 @@ class MemoryStore:
         self._memory.require(history, 0)
 
     async def require_reached(self, position: int, pointer: str) -> None:
-        """Raises InvalidRequest with `head` for a position after it."""
+        """Raises InvalidRequest if the position is beyond the head."""
         self._memory.require(None, position, pointer)
 
     async def wait_for(self, position: int, timeout_ms: int) -> None:
-        """Until `position` is there. Raises Timeout."""
+        """Wait until the head has reached `position`. Raises Timeout."""
         memory = self._memory
         try:
             async with asyncio.timeout(timeout_ms / 1000), memory.grown:
@@ -461,8 +468,8 @@ class MemoryStore:
         exact: bool = False,
         **_: Any,
     ) -> AggregateResult:
-        folder = Folder(self.streams, Folding(stream_id, finalize, fold, at, until, exact))
-        return await folder.result(partial(folder.snapshot_among, self.snapshots))
+        aggregation = Aggregation(self.streams, AggregateRequest(stream_id, finalize, fold, at, until, exact))
+        return await aggregation.result(partial(aggregation.snapshot_among, self.snapshots))
 
     async def __aenter__(self) -> Self:
         return self

@@ -406,7 +406,7 @@ async def test_a_store_made_dropped_and_made_anew_before_its_file_was_there_read
         for version in range(-1, 2):
             await store.streams.append("s", version, events(1))
         await commit(node)
-        node.sequencer.stores["x"]._heads.clear()  # as if others had needed the room
+        node.sequencer.decider.stores["x"]._heads.clear()  # as if others had needed the room
         assert len(await store.streams.read("s")) == 3
         assert await store.streams.get_version("s") == 2
         with pytest.raises(WrongExpectedVersion):

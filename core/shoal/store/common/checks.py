@@ -1,24 +1,26 @@
-"""Checks of arguments that the parts of a local store share."""
+"""Argument checks that the local store, the client and the HTTP layer share."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 from shoal.errors import BodyTooLarge, InvalidRequest
 from shoal.model.encoding.names import check_stream_id
 from shoal.types import ANY_VERSION, MAX_VERSION, NO_STREAM, STREAM_EXISTS, Appended, Limits
+
+V = TypeVar("V")
 
 
 def check_expected_version(value: Any) -> None:
     """Accept -1, -2, -4 or an exact version. Raises InvalidRequest."""
     if type(value) is not int or (value < 0 and value not in (NO_STREAM, ANY_VERSION, STREAM_EXISTS)):
         raise InvalidRequest(
-            "expected_version is -1 (no stream), -2 (any), -4 (stream exists) or a version",
+            "expected_version must be -1 (no stream), -2 (any), -4 (stream exists) or a version",
             pointer="expected_version",
         )
     if value > MAX_VERSION:
-        raise InvalidRequest(f"expected_version is at most {MAX_VERSION}", pointer="expected_version")
+        raise InvalidRequest(f"expected_version must be at most {MAX_VERSION}", pointer="expected_version")
 
 
 def check_event_count(count: int, limits: Limits, pointer: str) -> None:
@@ -56,18 +58,18 @@ def check_range(name: str, value: Any, low: int, high: int) -> None:
 
 
 def check_flag(name: str, value: object) -> None:
-    """Refuse anything but a bool, because a text such as "false" would count as true. Raises InvalidRequest."""
+    """Refuse anything but a bool, because a string such as "false" would count as true. Raises InvalidRequest."""
     if type(value) is not bool:
         raise InvalidRequest(f"{name} must be True or False, not {value!r:.40}", pointer=name)
 
 
-def page_size(name: str, asked: Any, limits: Limits) -> int:
-    """The size of a page: as many as were asked for, but at most the limit of the board.
+def page_size(name: str, requested: Any, limits: Limits) -> int:
+    """The size of a page: the requested size, capped at the node's limit.
 
     Raises InvalidRequest if the argument is not a positive number.
     """
-    check_range(name, asked, 1, MAX_VERSION)
-    return min(int(asked), limits.page_events)
+    check_range(name, requested, 1, MAX_VERSION)
+    return min(int(requested), limits.page_events)
 
 
 def check_each(values: Any, kind: type | tuple[type, ...], pointer: str) -> None:
@@ -90,16 +92,16 @@ def check_events(events: Any, limits: Limits) -> None:
             raise InvalidRequest(f"{where} must be a stream id and a version", pointer=where)
         stream_id, version = event
         check_stream_id(stream_id, limits, where)
-        check_range(where, version, 0, MAX_VERSION)
+        check_range(where, plain_version(version), 0, MAX_VERSION)
 
 
 def is_backward(direction: Any) -> bool:
     """Whether the direction is backward. Raises InvalidRequest unless it is forward or backward."""
     if direction not in ("forward", "backward"):
-        raise InvalidRequest("direction is forward or backward", pointer="direction")
+        raise InvalidRequest("direction must be forward or backward", pointer="direction")
     return bool(direction == "backward")
 
 
-def plain_version(value: int) -> int:
-    """A version as a plain int. Callers may pass the result of an append as the next expected version."""
+def plain_version(value: V) -> V | int:
+    """Convert the result of an append, which callers may pass as any version, to a plain int. Other values stay."""
     return value.version if isinstance(value, Appended) else value

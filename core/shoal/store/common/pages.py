@@ -1,6 +1,6 @@
 """Pages of results: their size, and how to continue after one.
 
-Their size is limited in bytes too, because ten thousand events of 4 MiB would not fit in the memory of a board.
+A page is also limited in bytes, because ten thousand events of 4 MiB would not fit in the memory of a board.
 """
 
 from __future__ import annotations
@@ -16,32 +16,32 @@ from shoal.model.rows import Row
 from shoal.types import CaughtUp, DefaultCount, Direction, Event, EventsPage
 
 T = TypeVar("T")
-At = TypeVar("At")
+Cursor = TypeVar("Cursor")
 
 PAGE_OF_ALL: Final = 10_000
-"""The page size for reading everything. Nodes with the first release refuse more."""
+"""The page size for reading everything. Nodes that run the first release refuse larger pages."""
 
 
 async def follow(
-    read: Callable[[At, int], Awaitable[tuple[list[T], At | None]]], start: At, count: int | None
+    read: Callable[[Cursor, int], Awaitable[tuple[list[T], Cursor | None]]], start: Cursor, count: int | None
 ) -> list[T]:
-    """Collect up to `count` items (None: all) from several pages, because a page may have fewer than were asked for.
+    """Collect up to `count` items (None: all) from several pages, because a page may have fewer than requested.
 
-    `read` gets a place and a count, and returns a page and the place of the next one, or None at the end. If `count` is
+    `read` takes a cursor and a count, and returns a page and the next cursor, which is None at the end. If `count` is
     a DefaultCount and items are left out, the caller gets a TruncatedReadWarning.
     """
     is_default = isinstance(count, DefaultCount)
     if count is not None and is_default:
         count = int(count)
-    found, at = await read(start, PAGE_OF_ALL if count is None else count)
-    while at is not None and (count is None or len(found) < count):
-        before = at
-        more, at = await read(before, PAGE_OF_ALL if count is None else count - len(found))
+    found, cursor = await read(start, PAGE_OF_ALL if count is None else count)
+    while cursor is not None and (count is None or len(found) < count):
+        before = cursor
+        more, cursor = await read(before, PAGE_OF_ALL if count is None else count - len(found))
         found += more
-        if at == before:  # no progress, so asking again would never end
+        if cursor == before:  # the cursor did not advance, so the loop would never end
             return found
     # With a filter, a next page does not prove that another item matches.
-    if is_default and at is not None and await follow(read, at, 1):
+    if is_default and cursor is not None and await follow(read, cursor, 1):
         warn_caller(
             TruncatedReadWarning(
                 f"this read has no count, so it returned only {count} events and left out the others: pass "
@@ -72,7 +72,7 @@ async def events_of(
 
 
 def take(rows: Iterable[Any], max_bytes: int) -> tuple[list[Row], bool]:
-    """Take rows until their size exceeds `max_bytes`, but at least one. Returns whether it was exceeded."""
+    """Take rows until their size exceeds `max_bytes`, but at least one. Also returns whether the size was exceeded."""
     taken: list[Row] = []
     size = 0
     for row in rows:

@@ -1,4 +1,4 @@
-"""What the store needs from other packages: consensus, the database, and readers. These implement the protocols."""
+"""The interfaces through which the store uses consensus and the database. Other packages implement them."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ T = TypeVar("T")
 
 
 class Proposed(msgspec.Struct, frozen=True):
-    """The place of a proposal in the log, once it is committed and durable on this node."""
+    """The index and term of a proposal that is committed and durable on this node."""
 
     index: int
     term: int
 
 
 class Superseded(Exception):
-    """The proposal will never be applied: the leader has changed, or an entry of a later `term` has its place."""
+    """The proposal will never be applied, because the leader changed or an entry of a later `term` replaced it."""
 
     def __init__(self, term: int) -> None:
         super().__init__(f"superseded in term {term}")
@@ -45,7 +45,7 @@ class Consensus(Protocol):
 
     @property
     def serves(self) -> bool:
-        """Whether this node leads, and has delivered every entry that was committed before it became the leader."""
+        """Whether this node is the leader and has delivered every entry that was committed before its election."""
 
     @property
     def leader(self) -> str | None:
@@ -56,27 +56,23 @@ class Consensus(Protocol):
         """The current term."""
 
     async def read_index(self, *, confirmed: bool) -> int:
-        """The index of the entry that must be applied before a read.
+        """The index of the entry that must be applied before a read. Raises NoLeader.
 
-        With `confirmed`, a quorum must confirm the leader.
-
-        Raises NoLeader.
+        With `confirmed`, a quorum must confirm that the leader is still current.
         """
 
     def propose(
         self, payload: bytes, done: Callable[[Proposed | BaseException], None], *, use_reserve: bool = False
     ) -> None:
-        """Propose one entry.
+        """Propose one entry. `done` is called on the event loop once the entry is committed and locally durable.
 
-        `done` is called on the event loop when it is committed, and durable in this node's journal.
-
-        If `done` gets DiskFull, nothing was written. If it gets Superseded, the entry will never be applied. After any
-        other error, the outcome is unknown.
+        If `done` receives DiskFull, nothing was written. If it receives Superseded, the entry will never be applied.
+        After any other error, the outcome is unknown.
         """
 
 
 class StoreChanges(msgspec.Struct):
-    """The changes of entries in one store, and the state of the store after them."""
+    """The changes that a log entry makes to one store, and the resulting state of the store."""
 
     store: str
     changes: list[Change]
@@ -84,7 +80,7 @@ class StoreChanges(msgspec.Struct):
 
 
 class ApplyEntry(msgspec.Struct, frozen=True):
-    """A decided entry for the database. `size` is the size of its payload in the journal, in bytes."""
+    """An evaluated log entry, ready to be written to the database. `size` is its payload size in bytes."""
 
     index: int
     term: int
@@ -98,7 +94,7 @@ class Applier(Protocol):
     """The queue of the writer thread."""
 
     def apply(self, entries: Sequence[ApplyEntry]) -> None:
-        """Add the changes of decided entries to the open transaction, in the order of the entries."""
+        """Add the changes of evaluated entries to the open transaction, in log order."""
 
     @property
     def backlog(self) -> int:
@@ -106,7 +102,7 @@ class Applier(Protocol):
 
 
 class Need(msgspec.Struct):
-    """What must be read from one store's database to decide an entry: heads, event ids, revisions of documents."""
+    """The heads, event ids and document revisions to read from a store's database before evaluating an entry."""
 
     store: str
     heads: set[str] = msgspec.field(default_factory=set)
@@ -127,10 +123,10 @@ class ReadSet(msgspec.Struct):
 
 
 class Search(msgspec.Struct, frozen=True):
-    """A search for the first match of a condition, from position `low` to `high` in the database of a store.
+    """A search for the first event that matches a condition, from position `low` to `high` in a store's database.
 
-    `hidden` and `removed` have what the database has not committed yet: for deleted streams, the first version that can
-    be read, and what conditions must know about removed events.
+    Two fields describe changes that the database has not committed yet. `hidden` maps deleted streams to their first
+    readable version, and `removed` summarises the types and tags of removed events.
     """
 
     store: str
@@ -153,7 +149,7 @@ class Hit(NamedTuple):
 
 
 class Fetcher(Protocol):
-    """Reads from the database what decisions need."""
+    """Reads the data that the state machine needs from the database."""
 
     def fetch(
         self, needs: Sequence[Need], done: Callable[[dict[str, ReadSet] | BaseException], None]
@@ -181,16 +177,16 @@ class Bounds(NamedTuple):
 
 
 class Scope(NamedTuple):
-    """The streams that match one of `patterns`, or all if there are none. Those of the store itself need `system`."""
+    """The streams that match one of `patterns` (all if it is empty). System streams are included only with `system`."""
 
     patterns: tuple[str, ...] = ()
     system: bool = False
 
 
 class ScanView(NamedTuple):
-    """What a scan sees: the database up to position `base`, then `tail`, the rows in memory that it has selected.
+    """The data that a scan reads: the database up to position `base`, and then the in-memory rows in `tail`.
 
-    `hidden` is as in `Search`. All are copies, which a reader thread can use while the store changes.
+    `hidden` is as in `Search`. The fields are copies, so a reader thread can use them while the store changes.
     """
 
     scope: Scope
@@ -207,7 +203,7 @@ class Relation(NamedTuple):
 
 
 class Removable(msgspec.Struct, frozen=True):
-    """Events to be removed: their size, and what conditions must know about them."""
+    """The size of the events to remove, and the summary of their types and tags that append conditions need."""
 
     bytes: int = 0
     removed: Removed = NOTHING_REMOVED
@@ -231,7 +227,7 @@ class Surplus(NamedTuple):
 
 
 class Queries(Protocol):
-    """Reads of a store's database. Each takes a connection first. Rows have the order of `Event`'s fields."""
+    """Queries on a store's database. Each takes a connection first. `shoal.model.rows` describes the rows."""
 
     def head(self, connection: Any, stream_id: str) -> Head | None:
         """The head of a stream."""
@@ -242,10 +238,10 @@ class Queries(Protocol):
     def stream_rows_within(
         self, connection: Any, stream_id: str, low: int, high: int, bounds: Bounds, span: Span
     ) -> tuple[list[Row], int | None]:
-        """Read like `stream_rows` within a time span. Also returns the version to continue from, None at the end."""
+        """Like `stream_rows`, within a time range. Also returns the version to continue from, or None at the end."""
 
     def removable(self, connection: Any, stream_id: str, low: int, high: int) -> Removable:
-        """What must be known about the events with versions from `low` to `high` before they are removed."""
+        """The size, types and tags of the events with versions from `low` to `high`, which are about to be removed."""
 
     def surplus(
         self,
@@ -259,7 +255,7 @@ class Queries(Protocol):
         """The first events that were recorded before a time or a version, or exceed the count or the bytes to keep."""
 
     def version_after(self, connection: Any, stream_id: str, position: int) -> int | None:
-        """The version of the stream's first event after a position, or else its next version. None if it is unknown."""
+        """The version of the stream's first event after a position, else its next version. None if it is unknown."""
 
     def event_rows(self, connection: Any, selection: EventFilter, bounds: Bounds) -> tuple[list[Row], int]:
         """Readable events that match, and the last position that was searched, in the requested order."""
@@ -272,10 +268,10 @@ class Queries(Protocol):
     def matching_positions(
         self, connection: Any, selector: Selector, bounds: Bounds, hidden: Mapping[str, int]
     ) -> list[int]:
-        """The first positions that the selector's stream or `selection` matches. For `hidden` see `first_match`."""
+        """The first positions that match the selector's stream or `selection`. `hidden` is as in `Search`."""
 
     def series(self, connection: Any, view: ScanView, query: SeriesQuery) -> Series:
-        """A numeric field over time. Limited in rows and bytes; beyond the limits it is computed from a sample."""
+        """The values of a numeric field over time. If a limit on rows or bytes is exceeded, a sample is used."""
 
     def events_of_id(
         self, connection: Any, event_id: bytes | str, stream_id: str | None, patterns: Sequence[str] = ()
@@ -317,15 +313,15 @@ class Queries(Protocol):
         """
 
     def parked_positions(self, connection: Any, name: str, after: int, count: int, through: int) -> list[int]:
-        """The positions of `parked_in_range`."""
+        """The positions of the events that `parked_in_range` would return."""
 
     def parked_in_range(
         self, connection: Any, name: str, after: int, through: int, count: int
     ) -> dict[int, str]:
-        """The streams, by ascending position, of the parked events in a range that are not being replayed."""
+        """Maps the positions of the parked events in a range to their streams. Events being replayed are left out."""
 
     def parked_before(self, connection: Any, name: str, position: int) -> int | None:
-        """The first earlier position that is parked, and not being replayed, in the stream of a parked event."""
+        """The first earlier parked position in the same stream as the event at `position`, ignoring replayed events."""
 
     def replaying(self, connection: Any, name: str, after: int, count: int) -> list[tuple[int, str, int]]:
         """(position, stream, failures) of parked events after `after` that are being replayed."""
@@ -339,7 +335,7 @@ class Queries(Protocol):
     def events_at(
         self, connection: Any, positions: Iterable[int], max_bytes: int
     ) -> tuple[list[Row], int | None]:
-        """Readable events at `positions`, limited by bytes, and the last position that was read, or None for all."""
+        """Readable events at `positions`, up to `max_bytes`, and the last position read (None if all were read)."""
 
 
 class Reader(Protocol):
@@ -352,4 +348,4 @@ class Reader(Protocol):
         """
 
     async def run_on_writer(self, query: Callable[..., T], *arguments: Any) -> T:
-        """Run a query on the writer's connection, which also sees what is decided and not committed. Raises Timeout."""
+        """Run a query on the writer's connection, which also sees uncommitted changes. Raises Timeout."""

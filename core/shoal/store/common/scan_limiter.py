@@ -10,22 +10,22 @@ from shoal.errors import Timeout, TooBusy
 
 
 class Turns:
-    """Lets `running` callers work at once. Up to `waiting` more wait in the order of their arrival, without a thread.
+    """Limits concurrent reads to `running`. Up to `waiting` more callers wait in a queue, without using a thread.
 
-    `work` names the reads in errors, in the plural.
+    `work` is the plural noun for these reads in error messages.
     """
 
     def __init__(self, work: str, *, running: int, waiting: int, timeout_ms: int) -> None:
         self._work = work
         self._slots = asyncio.Semaphore(running)
-        self._most_waiting = waiting
+        self._max_waiting = waiting
         self._timeout_ms = timeout_ms
         self._waiting = 0
 
     @asynccontextmanager
     async def take(self) -> AsyncIterator[None]:
-        """Wait for a turn. Raises TooBusy at once if too many wait, and Timeout if none becomes free in time."""
-        if self._waiting >= self._most_waiting:
+        """Hold a slot. Raises TooBusy at once if the queue is full, and Timeout if no slot becomes free in time."""
+        if self._waiting >= self._max_waiting:
             raise TooBusy(
                 f"{self._waiting} {self._work} are waiting already; send fewer at once, or try again later"
             )

@@ -1,4 +1,4 @@
-"""Refuses the bounds of a query by time if they are numbers in the wrong unit, which would select nothing or all."""
+"""Refuses time bounds that are numbers in the wrong unit, which would select no events or all of them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from shoal.types import Consistency, Direction, Event, EventFilter, EventsPage, 
 
 
 class ReadsEvents(Protocol):
-    """The read that finds out whether a store has events of 1970."""
+    """The part of `shoal.store.api.Streams` that is needed to search for events from 1970."""
 
     async def read_events(
         self,
@@ -24,8 +24,7 @@ class ReadsEvents(Protocol):
         consistency: Consistency | None = None,
         history: str | None = None,
     ) -> EventsPage:
-        """See shoal.store.api.Streams."""
-        ...
+        """Return a page of the events that match `selection`."""
 
 
 async def check_bounds(
@@ -36,8 +35,8 @@ async def check_bounds(
 ) -> None:
     """Raise InvalidRequest for a number that means a time around 1970, unless the store has events of that time.
 
-    `bounds` has the times by the names of their parameters. With `patterns`, only matching streams count, so that the
-    refusal reveals nothing about the others.
+    `bounds` maps parameter names to times. With `patterns`, only matching streams are searched, so that the error
+    reveals nothing about other streams.
     """
     for name, value in bounds.items():
         if value is not None and is_doubtful_bound(time_us := moment(value, name)):

@@ -11,7 +11,7 @@ from shoal.errors import BeginningRemoved, InvalidRequest, NotFound
 from shoal.model.reads import aggregates
 from shoal.model.time.timestamps import LATEST_US, Exact, moment
 from shoal.store.api import Snapshots, Streams
-from shoal.store.common.checks import check_range
+from shoal.store.common.checks import check_range, plain_version
 from shoal.types import (
     MAX_VERSION,
     AggregateResult,
@@ -25,11 +25,11 @@ from shoal.types import (
 
 FOLD_PAGE: Final = 1_000
 
-Covering = Callable[[str, int], Awaitable[Snapshot | None]]
+FindSnapshot = Callable[[str, int], Awaitable[Snapshot | None]]
 """Finds a stream's latest snapshot, up to a version, from which folding can continue."""
 
 
-class Folding(NamedTuple):
+class AggregateRequest(NamedTuple):
     """The arguments of shoal.store.api.Store.aggregate."""
 
     stream_id: str
@@ -40,41 +40,42 @@ class Folding(NamedTuple):
     exact: bool
 
 
-class Folder:
-    """Computes one aggregate. Each page is read and folded within a `turn`. Raises InvalidRequest."""
+class Aggregation:
+    """Computes one aggregate. `turn` limits concurrency, and is held for each page. Raises InvalidRequest."""
 
     def __init__(
         self,
         streams: Streams,
-        asked: Folding,
+        request: AggregateRequest,
         consistency: Consistency | None = "local",
         turn: Callable[[], AbstractAsyncContextManager[object]] = nullcontext,
     ) -> None:
-        if asked.fold not in ("left", "right"):
-            raise InvalidRequest("fold is left or right", pointer="fold")
-        if asked.at is not None:
-            check_range("at", asked.at, 0, MAX_VERSION)
+        if request.fold not in ("left", "right"):
+            raise InvalidRequest("fold must be left or right", pointer="fold")
+        if request.at is not None:
+            request = request._replace(at=plain_version(request.at))
+            check_range("at", request.at, 0, MAX_VERSION)
         self._streams = streams
-        self._asked = asked
+        self._request = request
         self._turn = turn
         self._consistency = consistency
-        self._until_us = None if asked.until is None else moment(asked.until, "until")
-        self._decode = exact_value if asked.exact else decode_payload
+        self._until_us = None if request.until is None else moment(request.until, "until")
+        self._decode = exact_value if request.exact else decode_payload
 
-    async def result(self, covering: Covering) -> AggregateResult:
+    async def result(self, find_snapshot: FindSnapshot) -> AggregateResult:
         """The aggregate. Raises the errors of shoal.store.api.Store.aggregate."""
-        asked = self._asked
+        request = self._request
         async with self._turn():
-            last, unbroken = await self._versions()
-        if asked.fold == "right":
+            last, snapshot_limit = await self._versions()
+        if request.fold == "right":
             state = await self._fold_right(last)
         else:
-            snapshot = await covering(asked.stream_id, unbroken) if unbroken >= 0 else None
+            snapshot = await find_snapshot(request.stream_id, snapshot_limit) if snapshot_limit >= 0 else None
             state = await self._fold_left(snapshot, last)
-        return AggregateResult(last, aggregates.finalize(state) if asked.finalize else state)
+        return AggregateResult(last, aggregates.finalize(state) if request.finalize else state)
 
     async def snapshot_among(self, snapshots: Snapshots, stream_id: str, last: int) -> Snapshot | None:
-        """A `Covering` for any store. A snapshot that was saved before the event of its version covers nothing."""
+        """A `FindSnapshot` for any store. It ignores snapshots that were saved before the event of their version."""
         for snapshot in reversed(await snapshots.list(stream_id, consistency=self._consistency)):
             if snapshot.version <= last:
                 events = await self._streams.read(
@@ -85,18 +86,18 @@ class Folder:
         return None
 
     async def _versions(self) -> tuple[int, int]:
-        """The last version to fold, and the version up to which all events are to be folded.
+        """The last version to fold, and the highest version of a snapshot that may be used.
 
-        A snapshot beyond the second includes an event that happened after `until`.
+        A later snapshot would include an event that happened after `until`.
         """
-        stream_id, at, until_us = self._asked.stream_id, self._asked.at, self._until_us
+        stream_id, at, until_us = self._request.stream_id, self._request.at, self._until_us
         read, consistency = self._streams.read, self._consistency
         first = await self._streams.read_page(stream_id, None, 1, consistency=consistency)
         last = first.version if at is None else min(at, first.version)
         if until_us is None:
             return last, last
         begins_at = first.begins_at
-        # The times of removed events are gone. They had certainly happened only when the next event arrived.
+        # The times of removed events are unknown, except that they precede the arrival of the first remaining event.
         certain_us = max((max(event.epoch_us, event.clock_us) for event in first.events), default=until_us)
         if begins_at is not None and until_us < certain_us:
             raise BeginningRemoved(
@@ -124,8 +125,8 @@ class Folder:
         at = None if snapshot is None else snapshot.version + 1
         while at is None or at <= last:
             async with self._turn():
-                state, following = await self._fold_page(state, at, last, "forward")
-            at = last + 1 if following is None else following
+                state, next_version = await self._fold_page(state, at, last, "forward")
+            at = last + 1 if next_version is None else next_version
         return state
 
     async def _fold_right(self, last: int) -> dict[str, Any]:
@@ -139,8 +140,8 @@ class Folder:
     async def _fold_page(
         self, state: dict[str, Any], at: int | None, last: int, direction: Direction
     ) -> tuple[dict[str, Any], int | None]:
-        """The state with the page that begins at version `at`, and the version of the next page."""
-        stream_id, until_us = self._asked.stream_id, self._until_us
+        """Fold the page that begins at version `at` into `state`. Also returns the version of the next page."""
+        stream_id, until_us = self._request.stream_id, self._until_us
         page = await self._streams.read_page(
             stream_id, at, FOLD_PAGE, direction, consistency=self._consistency
         )
@@ -154,4 +155,4 @@ class Folder:
             e for e in page.events if e.version <= last and (until_us is None or e.clock_us <= until_us)
         )
         fields = aggregates.fields(wanted, self._decode)
-        return aggregates.foldl(fields, state, exact=self._asked.exact), page.next
+        return aggregates.foldl(fields, state, exact=self._request.exact), page.next

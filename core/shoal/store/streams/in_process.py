@@ -49,7 +49,7 @@ from shoal.types import (
 
 
 class InProcessStreams(Streams):
-    """The base of streams whose state is in this process, so that they need no request for a call."""
+    """The base class of the `Streams` implementations whose state is in this process."""
 
     def __init__(self, limits: Limits, ids: EventIds) -> None:
         self._limits = limits
@@ -66,10 +66,10 @@ class InProcessStreams(Streams):
     ) -> Appended:
         proposed = payload.prepare_all(events, self._limits, self._ids)
         write = Write(stream_id, plain_version(expected_version), proposed)
-        answer = await self.append_proposed(
+        appended = await self.append_proposed(
             [write], reuse_ids=() if reuse_ids is None else (reuse_ids,), skip_known=skip_known
         )
-        return answer.results[0]
+        return appended.results[0]
 
     async def append_many(
         self, writes: Sequence[StreamWrite], condition: Condition | None = None, *, skip_known: bool = False
@@ -160,16 +160,17 @@ class InProcessStreams(Streams):
         limit: int | None = None,
         dry_run: bool = False,
     ) -> ScavengedStreams:
+        before_version = plain_version(before_version)
         check_removal(before_version, before, keep_versions, limit)
         done: list[Scavenged] = []
         uncovered: list[str] = []
-        events = looked_at = 0
+        events = visited = 0
         async for stream_id in self._matching(pattern, start):
-            if limit is not None and (events >= limit or looked_at == removals.STREAMS_AT_ONCE):
+            if limit is not None and (events >= limit or visited == removals.STREAMS_AT_ONCE):
                 return ScavengedStreams(done, uncovered, stream_id)
-            looked_at += 1
+            visited += 1
             try:
-                one = await self.scavenge(
+                result = await self.scavenge(
                     stream_id,
                     before_version=before_version,
                     before=before,
@@ -179,15 +180,15 @@ class InProcessStreams(Streams):
                     limit=None if limit is None or dry_run else limit - events,
                     dry_run=dry_run,
                 )
-            except (StreamNotFound, StreamTombstoned):  # it was deleted during the call
+            except (StreamNotFound, StreamTombstoned):  # the stream was deleted during the call
                 continue
             except NotCovered:
                 uncovered.append(stream_id)
                 continue
-            if one.events or one.held_by:
-                done.append(one)
-            events += one.events
-            if one.left:
+            if result.events or result.held_by:
+                done.append(result)
+            events += result.events
+            if result.left:
                 return ScavengedStreams(done, uncovered, stream_id)
         return ScavengedStreams(done, uncovered, None)
 

@@ -1,4 +1,4 @@
-"""Rules for removing events that all stores share: how many are removed, and how matching streams are processed."""
+"""The rules that determine how many events `scavenge` removes from the beginning of a stream."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from shoal.types import (
 )
 
 STREAMS_AT_ONCE: Final = 200
-"""How many streams a call with a limit looks at, so that it is answered in time even if there is little to remove."""
+"""How many streams a call with a limit visits, so that the call returns in time even if there is little to remove."""
 
-DOUBT_US: Final = 365 * 86_400_000_000
-"""How far a clock that is not yet steady is assumed to be behind at most."""
+MAX_CLOCK_LAG_US: Final = 365 * 86_400_000_000
+"""The maximum amount by which a clock that is not yet trusted is assumed to be behind."""
 
 
 class NotCovered(InvalidRequest):
@@ -37,47 +37,48 @@ class NotCovered(InvalidRequest):
 def check_removal(
     before_version: int | None, before: Moment | None, keep_versions: int | None, limit: int | None
 ) -> None:
-    """Raise InvalidRequest if the arguments do not say how much to remove."""
+    """Raise InvalidRequest if the arguments do not specify how much to remove."""
     if before_version is None and before is None and keep_versions is None:
         raise InvalidRequest(
-            "say what is to be removed: before_version, before or keep_versions", pointer="before_version"
+            "specify which events to remove with before_version, before or keep_versions",
+            pointer="before_version",
         )
     if before is not None:
         moment(before, "before")
-    for name, value, least in (
+    for name, value, minimum in (
         ("before_version", before_version, 0),
         ("keep_versions", keep_versions, 1),
         ("limit", limit, 1),
     ):
         if value is not None:
-            check_range(name, value, least, MAX_VERSION)
+            check_range(name, value, minimum, MAX_VERSION)
 
 
-def first_young(rows: Iterable[Row], before_us: int, clock: ClockState) -> int | None:
+def first_recent(rows: Iterable[Row], before_us: int, clock: ClockState) -> int | None:
     """The version of the first event that happened at `before_us` or later, or None if there is none.
 
-    A time that is later than the event's arrival by a trusted clock counts as its arrival.
+    If an event is dated later than its arrival according to a trusted clock, the time of arrival is used.
     """
     now_us, quality = clock.reading
     trust: tuple[int | None, int]
     if clock.steady_us is not None:
         trust = now_us, clock.since_us
-    else:  # the sender may know the time better than the board, so only an absurd time is overridden
-        trust = None if quality == "unknown" else max(now_us, before_us) + DOUBT_US, MAX_VERSION
+    else:  # the sender may know the time better than the node, so only an absurd time is overridden
+        trust = None if quality == "unknown" else max(now_us, before_us) + MAX_CLOCK_LAG_US, MAX_VERSION
     return next(
         (row[VERSION] for row in rows if capped_us(happened(row), row[CLOCK_US], *trust) >= before_us), None
     )
 
 
 def end_of_removal(
-    head: Head, before_version: int | None, young: int | None, keep_versions: int | None
+    head: Head, before_version: int | None, recent: int | None, keep_versions: int | None
 ) -> int:
-    """The first version to keep. `young` is the version of the first event that is recent enough, if there is one."""
+    """The first version to keep. `recent` is the version of the first event that is recent enough, if there is one."""
     end = head.version
     if before_version is not None:
         end = min(end, before_version)
-    if young is not None:
-        end = min(end, young)
+    if recent is not None:
+        end = min(end, recent)
     if keep_versions is not None:
         end = min(end, head.version + 1 - keep_versions)
     return max(end, head.visible_from)
@@ -94,7 +95,7 @@ def require_cover(stream_id: str, latest: Snapshot | None, end: int) -> None:
         has = "no snapshot" if latest is None else f"no snapshot later than version {latest.version}"
         raise NotCovered(
             f"stream {stream_id!r} has {has}, and without one it could not be aggregated after the removal. Save a "
-            f"snapshot of version {end - 1} or later first (`shoal snapshot save`), or say that you need none "
+            f"snapshot of version {end - 1} or later first (`shoal snapshot save`), or turn this check off "
             "(--no-snapshot, over HTTP require_snapshot: false)",
             pointer="require_snapshot",
         )

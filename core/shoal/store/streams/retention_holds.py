@@ -1,4 +1,4 @@
-"""Finds the events that subscriptions have not settled, and therefore keep from being removed."""
+"""Finds the events that subscriptions have not settled, which are protected from removal."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ RECORDED_AT_ONCE: Final = 1_000
 
 
 class Backlog(NamedTuple):
-    """Events of a stream that a subscription has not settled: those from version `first` on.
+    """The events of a stream that a subscription has not settled.
 
-    It keeps those from `held` on.
+    `first` is the first unsettled version, and `held` the first version that is still protected from removal.
     """
 
     subscription: str
@@ -37,9 +37,9 @@ class Backlog(NamedTuple):
 
 
 def hold_expired_us(context: StoreContext, state: SubscriptionState) -> int | None:
-    """The current time if the subscription has settled nothing for so long that it keeps only recent events, else None.
+    """The current time if the subscription has been stalled so long that it protects only recent events, else None.
 
-    Like every rule about age, this one applies only while the time is reliable. A clock that is corrected by a year
+    Like every rule about age, this one applies only while the clock is trusted. A clock that is corrected by a year
     must not end the protection.
     """
     now_us = context.steady_us()
@@ -50,7 +50,7 @@ def hold_expired_us(context: StoreContext, state: SubscriptionState) -> int | No
 
 
 async def backlogs(context: StoreContext, stream_id: str, first: int, end: int) -> list[Backlog]:
-    """What subscriptions may not have settled of the events from version `first` to before `end`."""
+    """The backlog of each subscription that may have unsettled events among the versions from `first` to `end - 1`."""
     found: list[Backlog] = []
     removed: Removed | None = None
     for each in list(context.memory.subscriptions.values()):
@@ -67,8 +67,8 @@ async def backlogs(context: StoreContext, stream_id: str, first: int, end: int) 
             continue
         held = begin
         if (now_us := hold_expired_us(context, each)) is not None:
-            young_us = now_us - hold_ms(each) * 1_000
-            old = await context.read_applied(context.queries.surplus, stream_id, None, young_us, None)
+            cutoff_us = now_us - hold_ms(each) * 1_000
+            old = await context.read_applied(context.queries.surplus, stream_id, None, cutoff_us, None)
             held = max(begin, old.end)
         found.append(Backlog(each.name, begin, held))
     return found
@@ -108,7 +108,7 @@ async def record_losses(context: StoreContext, stream_id: str, lost: Sequence[Ba
     """Record in a system stream what subscriptions lose when the events before version `end` are removed.
 
     The record is durable before the removal, even if the disk is full (`shoal.store.pipeline.proposal.needs_space`).
-    Raises DiskFull if even the reserve has no room. Then nothing may be removed.
+    Raises DiskFull if even the reserve has no free space, in which case nothing may be removed.
     """
     for start in range(0, len(lost), RECORDED_AT_ONCE):
         part = lost[start : start + RECORDED_AT_ONCE]

@@ -1,4 +1,4 @@
-"""Reads that look into the payloads of many events: a field over time, and events with a value in their metadata."""
+"""Reads that scan the payloads of many events: time series of a field, and searches for a value in the metadata."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ from shoal.store.pipeline.context import StoreContext
 from shoal.types import MAX_VERSION, Direction, Event, EventFilter, EventsPage
 
 CONCURRENT_SCANS: Final = 2
-"""Further scans wait without a thread, so that a page full of charts leaves readers and cores to other requests."""
+"""Further scans wait without a thread, so that a dashboard with many charts does not block other requests."""
 WAITING_SCANS: Final = 64
 
 
 class LocalScans:
-    """The scans of one store. They read what this node has, so the caller waits for the consistency that it needs."""
+    """The scans of one store. They read local data, so the caller must first pass the read barrier."""
 
     def __init__(self, context: StoreContext) -> None:
         self._context = context
-        self._turns = Turns(
+        self._limiter = Turns(
             "scans", running=CONCURRENT_SCANS, waiting=WAITING_SCANS, timeout_ms=context.timeout_ms
         )
 
     async def series(self, query: SeriesQuery, scope: Scope) -> Series:
-        """A numeric field over time, from a sample if the board is too slow for all events. Raises Timeout, TooBusy."""
+        """A numeric field over time, from a sample if reading all events times out. Raises Timeout, TooBusy."""
         context = self._context
         types = () if query.event_type is None else (query.event_type,)
         selection = EventFilter(types, system=scope.system, since=query.since_us, until=query.until_us)
-        async with self._turns.take():
+        async with self._limiter.take():
             view = self._view(scope, selection, query.stream_id)
             try:
                 return await context.reader.run(context.queries.series, view, query)
@@ -51,7 +51,7 @@ class LocalScans:
         backward = direction == "backward"
         if after is not None:
             await context.require_reached(after - 1 if backward else after, "after")
-        async with self._turns.take():
+        async with self._limiter.take():
             head = context.memory.state.position
             bounds = Bounds(1, head, direction, count, context.limits.page_bytes)
             if after is not None:

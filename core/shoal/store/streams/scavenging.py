@@ -1,4 +1,4 @@
-"""Removes the beginning of a stream: finds the events to remove, and what conditions must know about them."""
+"""Removes the beginning of a stream: finds the events to remove, measures them, and submits the commands."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from shoal.model.time.timestamps import Span
 from shoal.store.common.ports import Bounds, Removable
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams.removals import (
-    first_young,
+    first_recent,
 )
 from shoal.store.streams.retention_holds import SCAN_LIMIT
 
@@ -20,7 +20,7 @@ NAMES_BYTES: Final = 256 * 1024
 
 
 async def first_retained(context: StoreContext, stream_id: str, head: Head, before_us: int) -> int | None:
-    """The version of the first event that is too young for a removal before that time, if there is one."""
+    """The version of the first event that is too recent for a removal before `before_us`, or None."""
     count = 1
     at: int | None = head.visible_from
     while at is not None:
@@ -28,14 +28,14 @@ async def first_retained(context: StoreContext, stream_id: str, head: Head, befo
         rows, at = await context.read_applied(
             context.queries.stream_rows_within, stream_id, at, head.version, bounds, Span(before_us)
         )
-        if (found := first_young(rows, before_us, context.clock_state())) is not None:
+        if (found := first_recent(rows, before_us, context.clock_state())) is not None:
             return found
-        count = min(2 * count, context.limits.page_events)  # nearly always the first one is young enough
+        count = min(2 * count, context.limits.page_events)  # the first candidate nearly always qualifies
     return None
 
 
 async def size_before(context: StoreContext, stream_id: str, head: Head, end: int) -> int:
-    """The bytes of the events before version `end`. For many events it is an estimate that reads none of them."""
+    """The size in bytes of the events before version `end`. For many events it is estimated without a scan."""
     start = head.visible_from
     if end - start <= SCAN_LIMIT:
         part = await context.read_applied(context.queries.removable, stream_id, start, end - 1)
@@ -45,10 +45,7 @@ async def size_before(context: StoreContext, stream_id: str, head: Head, end: in
 
 
 async def remove_range(context: StoreContext, stream_id: str, start: int, end: int) -> int:
-    """Remove the events from version `start` to before `end` with as few commands as possible.
-
-    Returns their bytes.
-    """
+    """Remove the versions from `start` to `end - 1` with as few commands as possible. Returns their size in bytes."""
     size, at, width = 0, start, SCAN_LIMIT
     found = Removable()
     while at < end:

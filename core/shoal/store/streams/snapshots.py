@@ -13,7 +13,7 @@ from shoal.errors import BodyTooLarge, NotFound
 from shoal.model.machine import payload
 from shoal.model.machine.commands import DeleteSnapshots, SaveSnapshot
 from shoal.store.api import Snapshots
-from shoal.store.common.checks import check_range
+from shoal.store.common.checks import check_range, plain_version
 from shoal.store.pipeline.context import StoreContext
 from shoal.types import MAX_VERSION, Consistency, Snapshot
 
@@ -29,6 +29,7 @@ class LocalSnapshots(Snapshots):
     ) -> None:
         context = self._context
         payload.check_writable_stream_id(stream_id, context.limits)
+        version = plain_version(version)
         check_range("version", version, 0, MAX_VERSION)
         raw, content_type = payload.encode_value(data, context.limits, "/data")
         meta, meta_type = payload.encode_metadata(metadata, context.limits, "/metadata")
@@ -39,10 +40,10 @@ class LocalSnapshots(Snapshots):
     async def save_encoded(self, command: SaveSnapshot) -> None:
         """Save a snapshot whose payload is already checked and encoded."""
         started = time.perf_counter_ns()
-        size, most = len(command.data) + len(command.metadata or b""), self._context.limits.body_bytes
-        if size > most:
+        size, limit = len(command.data) + len(command.metadata or b""), self._context.limits.body_bytes
+        if size > limit:
             raise BodyTooLarge(
-                f"data and metadata have {size} bytes, a snapshot holds at most {most}", pointer="/data"
+                f"data and metadata have {size} bytes, but a snapshot allows at most {limit}", pointer="/data"
             )
         await self._context.submit(command, command.stream_id, size)
         self._observe(telemetry.SNAPSHOT_CREATED, command.stream_id, command.version, size, started)
@@ -60,6 +61,7 @@ class LocalSnapshots(Snapshots):
     async def load_at(
         self, stream_id: str, version: int, *, consistency: Consistency | None = None
     ) -> Snapshot:
+        version = plain_version(version)
         check_range("version", version, 0, MAX_VERSION)
         found = await self._find(stream_id, version, consistency, latest=False)
         if not found:
@@ -71,7 +73,7 @@ class LocalSnapshots(Snapshots):
         return found[0]
 
     async def latest_up_to(self, stream_id: str, version: int) -> Snapshot | None:
-        """The latest snapshot up to `version` from which folding can continue, because it covers all events before."""
+        """The latest snapshot up to `version` that covers all earlier events, so that folding can continue from it."""
         context = self._context
         return await context.read_applied(context.queries.covering_snapshot, stream_id, version)
 
@@ -79,7 +81,7 @@ class LocalSnapshots(Snapshots):
         return await self._find(stream_id, None, consistency, latest=False)
 
     async def sizes(self, stream_id: str) -> dict[int, int]:
-        """The size in bytes of each snapshot that `list` would return from this board now, by version."""
+        """The size in bytes of each snapshot that `list` would return on this node now, by version."""
         context = self._context
         payload.check_stream_id(stream_id, context.limits)
         return await context.read_applied(context.queries.snapshot_sizes, stream_id)
@@ -88,6 +90,7 @@ class LocalSnapshots(Snapshots):
         await self._delete(stream_id, None)
 
     async def delete_at(self, stream_id: str, version: int) -> None:
+        version = plain_version(version)
         check_range("version", version, 0, MAX_VERSION)
         await self._delete(stream_id, version)
 
@@ -97,6 +100,7 @@ class LocalSnapshots(Snapshots):
     async def exists_at(
         self, stream_id: str, version: int, *, consistency: Consistency | None = None
     ) -> bool:
+        version = plain_version(version)
         check_range("version", version, 0, MAX_VERSION)
         return bool(await self._find(stream_id, version, consistency, latest=False))
 

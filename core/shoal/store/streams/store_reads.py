@@ -70,9 +70,9 @@ async def read_backward(
 async def tail_all(
     context: StoreContext, selection: EventFilter, at: int
 ) -> AsyncIterator[tuple[list[Event], int | None]]:
-    """Yield pages without end.
+    """Yield pages of the selected events after position `at` indefinitely.
 
-    At the head of the store, its position is yielded too, and the caller waits for more.
+    A page that reaches the store's head is yielded with the head's position, and the caller then waits for new events.
     """
     limits = context.limits
     count, page_bytes = min(TAIL_PAGE, limits.page_events), min(TAIL_BYTES, limits.page_bytes)
@@ -83,7 +83,7 @@ async def tail_all(
 
 
 def _still_readable(memory: StoreMemory, rows: list[Row], deletes: int) -> list[Row]:
-    """Remove the rows of streams that were deleted while SQLite was read. Their rows in memory were taken before."""
+    """Drop the rows of streams that were deleted during the SQLite query, which includes rows taken from memory."""
     if memory.deletes == deletes:
         return rows
     return [row for row in rows if memory.is_readable(row[STREAM_ID], row[VERSION], memory.deletes)]

@@ -1,4 +1,4 @@
-"""Reads of one stream. Versions before the first one in the tail come from SQLite, the others from memory."""
+"""Reads of one stream. Recent events come from the in-memory tail, and older ones from SQLite."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ from shoal.types import (
 
 TAIL_PAGE = 500
 TAIL_BYTES = 256 * 1024
-"""The pages of a tail are small, because a board may serve hundreds of tails at once."""
+"""The pages of a tail are small, because a node may serve hundreds of tails at once."""
 
 
 async def read_page(
     context: StoreContext, stream_id: str, start: int | None, count: int, page_bytes: int, *, backward: bool
 ) -> StreamPage:
-    """A page of a stream. Versions before the first one in the tail come from SQLite, the others from the tail."""
+    """A page of a stream, joined from SQLite and the in-memory tail."""
     memory = context.memory
     head = await live_head(context, stream_id)
-    low, high = _asked(head, start, backward=backward)
+    low, high = _version_range(head, start, backward=backward)
     edge = _last_stored(memory, stream_id, head)
     in_tail = memory.tail.of_stream(stream_id, max(low, edge + 1), high, count, backward=backward)
     rows = in_tail
@@ -63,10 +63,10 @@ async def read_page_within(
     when: Span,
     backward: bool,
 ) -> StreamPage:
-    """Read like `read_page`, but only events within a span of time. A page may be short although more follow."""
+    """Read like `read_page`, but only events within a time range. A page may be short although more follow."""
     memory = context.memory
     head = await live_head(context, stream_id)
-    low, high = _asked(head, start, backward=backward)
+    low, high = _version_range(head, start, backward=backward)
     edge = _last_stored(memory, stream_id, head)
     candidates = memory.tail.of_stream(stream_id, max(low, edge + 1), high, MAX_VERSION, backward=backward)
     in_tail = [row for row in candidates if when.has(happened(row))]
@@ -78,21 +78,23 @@ async def read_page_within(
         query = context.queries.stream_rows_within
         return await context.reader.run(query, stream_id, low, min(high, edge), bounds, when)
 
-    following: int | None
+    next_version: int | None
     if backward:
         rows, full = take(in_tail[:count], page_bytes)
-        following = rows[-1][VERSION] - 1 if full or len(rows) == count else None
-        if following is None:
-            more, following = await stored(count - len(rows), page_bytes - sum(map(row_bytes, rows)))
+        next_version = rows[-1][VERSION] - 1 if full or len(rows) == count else None
+        if next_version is None:
+            more, next_version = await stored(count - len(rows), page_bytes - sum(map(row_bytes, rows)))
             rows += more
     else:
-        rows, following = await stored(count, page_bytes)
-        if following is None:
+        rows, next_version = await stored(count, page_bytes)
+        if next_version is None:
             rows, full = take(rows + in_tail[: count - len(rows)], page_bytes)
-            following = rows[-1][VERSION] + 1 if full or len(rows) == count else None
-    if following is not None and not low <= following <= high:
-        following = None
-    return StreamPage(stream_id, head.version, [Event.of_row(row) for row in rows], following, head.begins_at)
+            next_version = rows[-1][VERSION] + 1 if full or len(rows) == count else None
+    if next_version is not None and not low <= next_version <= high:
+        next_version = None
+    return StreamPage(
+        stream_id, head.version, [Event.of_row(row) for row in rows], next_version, head.begins_at
+    )
 
 
 async def live_head(context: StoreContext, stream_id: str) -> Head:
@@ -123,7 +125,7 @@ async def _fetch_head(context: StoreContext, stream_id: str) -> Head | None:
 async def tail_stream(
     context: StoreContext, stream_id: str, at: int, when: Span
 ) -> AsyncIterator[tuple[list[Event], int | None]]:
-    """Yield pages of a stream's events after position `at` without end, as `store_reads.tail_all` does."""
+    """Yield pages of a stream's events after position `at` indefinitely, as `store_reads.tail_all` does."""
     found = await context.reader.run(context.queries.version_after, stream_id, at)
     version: int | None = found
     if version is None:
@@ -139,13 +141,13 @@ async def tail_stream(
         except StreamNotFound:
             yield [], head
             continue
-        # In place, so that the caller frees the events by clearing the list.
+        # The list is changed in place, so that the caller frees the events by clearing the list.
         page.events[:] = [event for event in page.events if event.position > at]
         version = max(version or 0, page.version + 1) if page.next is None else page.next
         yield page.events, head if page.next is None else None
 
 
-def _asked(head: Head, start: int | None, *, backward: bool) -> tuple[int, int]:
+def _version_range(head: Head, start: int | None, *, backward: bool) -> tuple[int, int]:
     """The first and the last version that a read from `start` may return."""
     low, high = head.visible_from, head.version
     if start is None:
@@ -160,7 +162,7 @@ def _last_stored(memory: StoreMemory, stream_id: str, head: Head) -> int:
 
 
 def listed(prefix: str, pattern: str | None, after: str | None, *, system: bool) -> Callable[[str], bool]:
-    """A test whether a stream in memory belongs in a list. It decides as `Queries.streams` does in SQL."""
+    """A predicate that filters the ids of in-memory streams in the same way as `Queries.streams` does in SQL."""
     matches = None if pattern is None else compile_wildcard(pattern)
     hidden = "" if system or prefix.startswith(payload.SYSTEM_PREFIX) else payload.SYSTEM_PREFIX
     return lambda name: (
@@ -174,7 +176,7 @@ def listed(prefix: str, pattern: str | None, after: str | None, *, system: bool)
 def _join(
     stored: list[Row], in_tail: list[Row], expected: int, count: int, *, backward: bool, last: int
 ) -> list[Row]:
-    """Join the rows from SQLite and from the tail, unless SQLite's part was ended by the limit of bytes."""
+    """Join the rows from SQLite and from the tail, unless the byte limit truncated the rows from SQLite."""
     if backward:
         return in_tail + stored
     cut_short = len(stored) < min(expected, count) and (not stored or stored[-1][VERSION] < last)
@@ -182,10 +184,12 @@ def _join(
 
 
 def _stream_page(stream_id: str, head: Head, rows: list[Row], low: int, *, backward: bool) -> StreamPage:
-    following: int | None = None
+    next_version: int | None = None
     if rows:
         edge = rows[-1][VERSION]
-        following = edge - 1 if backward else edge + 1
-        if not (low <= following <= head.version):
-            following = None
-    return StreamPage(stream_id, head.version, [Event.of_row(row) for row in rows], following, head.begins_at)
+        next_version = edge - 1 if backward else edge + 1
+        if not (low <= next_version <= head.version):
+            next_version = None
+    return StreamPage(
+        stream_id, head.version, [Event.of_row(row) for row in rows], next_version, head.begins_at
+    )

@@ -109,27 +109,27 @@ class LocalStreams(InProcessStreams):
         return context.submit(command, writes[0].stream_id, size)
 
     async def _append_observed(self, command: Append, size: int) -> AppendedMany:
-        """Append with telemetry for each write. A Span for every append would cost more than the handlers."""
+        """Append with telemetry for each write. A `telemetry.Span` would cost more than the handlers do."""
         store_id, writes = command.store, command.writes
         if telemetry.enabled(telemetry.STREAM_WRITE_START):
-            _tell_started(command)
+            _emit_started(command)
         started = time.monotonic_ns()
         try:
-            answer: AppendedMany = await self._context.submit(command, writes[0].stream_id, size)
+            appended: AppendedMany = await self._context.submit(command, writes[0].stream_id, size)
         except ShoalError as error:
-            _tell_failed(command, started, error.code)
+            _emit_failed(command, started, error.code)
             raise
         except asyncio.CancelledError:
-            _tell_failed(command, started, "cancelled")
+            _emit_failed(command, started, "cancelled")
             raise
         duration = time.monotonic_ns() - started
-        for write, result in zip(writes, answer.results, strict=True):
+        for write, result in zip(writes, appended.results, strict=True):
             telemetry.emit(
                 telemetry.STREAM_WRITE_STOP,
                 {"duration": duration, "event_count": len(write.events) - result.skipped},
                 {"store_id": store_id, "stream_id": write.stream_id, "new_version": result.version},
             )
-        return answer
+        return appended
 
     def _check_reuse(self, deletion: int) -> None:
         check_range("reuse_ids", deletion, 0, MAX_VERSION)
@@ -170,13 +170,13 @@ class LocalStreams(InProcessStreams):
             count += len(write.events)
             size += sum(map(proposed_bytes, write.events))
         check_event_count(count, limits, "/events")
-        # A character may take four bytes, and each event has some overhead. So only large appends are encoded here.
+        # The encoded size is less than eight times the estimate, so only large appends need to be measured exactly.
         if 8 * size > limits.body_bytes:
-            whole = entry_bytes(writes)
+            encoded = entry_bytes(writes)
             # An HTTP body has some overhead of its own.
-            if whole > limits.body_bytes + limits.body_bytes // 16:
+            if encoded > limits.body_bytes + limits.body_bytes // 16:
                 raise BodyTooLarge(
-                    f"the events have {whole} bytes, an append holds at most {limits.body_bytes}",
+                    f"the events have {encoded} bytes, but an append allows at most {limits.body_bytes}",
                     pointer="/events",
                 )
         return size + EVENT_OVERHEAD * count
@@ -204,21 +204,22 @@ class LocalStreams(InProcessStreams):
     ) -> Scavenged:
         context = self._context
         check_stream_id(stream_id, context.limits)
+        before_version = plain_version(before_version)
         check_removal(before_version, before, keep_versions, limit)
         if context.leadership.feature_level < CUTS:
             raise InvalidRequest(
-                f"the beginning of a stream can be removed from feature level {CUTS} on: confirm it with "
+                f"removing the beginning of a stream needs feature level {CUTS}: confirm it with "
                 "`shoal cluster confirm`"
             )
         await context.read_barrier(None)
         await check_bounds(self, {"before": before}, "local")
         head = await stream_reads.live_head(context, stream_id)
-        young = (
+        retained = (
             None
             if before is None
             else await scavenging.first_retained(context, stream_id, head, moment(before, "before"))
         )
-        end = end_of_removal(head, before_version, young, keep_versions)
+        end = end_of_removal(head, before_version, retained, keep_versions)
         unsettled = (
             [] if end == head.visible_from else await backlogs(context, stream_id, head.visible_from, end)
         )
@@ -253,14 +254,15 @@ class LocalStreams(InProcessStreams):
         payload.check_stream_id(stream_id, context.limits)
         backward = is_backward(direction)
         if start is not None:
+            start = plain_version(start)
             check_range("from", start, 0, MAX_VERSION)
         count = page_size("limit", count, context.limits)
         when = between(since, until)
-        asked = (stream_id, start, count, context.limits.page_bytes)
-        read = partial(stream_reads.read_page, context, *asked, backward=backward)
+        arguments = (stream_id, start, count, context.limits.page_bytes)
+        read = partial(stream_reads.read_page, context, *arguments, backward=backward)
         if when is not None:
             await check_bounds(self, {"since": since, "until": until}, consistency)
-            read = partial(stream_reads.read_page_within, context, *asked, when=when, backward=backward)
+            read = partial(stream_reads.read_page_within, context, *arguments, when=when, backward=backward)
         if not telemetry.enabled_any(telemetry.STREAM_READ):
             return await context.read_consistently(consistency, read)
         with telemetry.Span(
@@ -285,7 +287,7 @@ class LocalStreams(InProcessStreams):
         return NO_STREAM if head is None else head.actual
 
     async def is_tombstoned(self, stream_id: str) -> bool:
-        """Whether the stream was deleted for ever, as far as this node has decided."""
+        """Whether the stream was deleted permanently, according to the entries applied on this node."""
         head = await stream_reads.find_head(self._context, stream_id)
         return head is not None and head.tombstoned
 
@@ -376,13 +378,13 @@ class LocalStreams(InProcessStreams):
         if len(rows) > 1:
             candidates = [{"stream_id": row[STREAM_ID], "version": row[VERSION]} for row in rows]
             raise Ambiguous(
-                f"{len(rows)} streams hold an event {event_id!r}; name one with stream=",
+                f"{len(rows)} streams have an event {event_id!r}; choose one with stream=",
                 candidates=candidates,
             )
         return Event.of_row(rows[0])
 
     async def events_with_ids(self, event_ids: Sequence[str]) -> list[Event]:
-        """The readable events of all streams that have one of these ids, as far as this node has decided."""
+        """The readable events on this node that have one of these ids, in any stream."""
         find = self._context.queries.events_of_id
         rows = await self._context.read_applied(
             lambda connection: [row for each in event_ids for row in find(connection, pack(each), None)]
@@ -426,7 +428,7 @@ class LocalStreams(InProcessStreams):
                 deletes = context.memory.deletes
 
 
-def _tell_started(command: Append) -> None:
+def _emit_started(command: Append) -> None:
     now = telemetry.system_time()
     for write in command.writes:
         telemetry.emit(
@@ -441,7 +443,7 @@ def _tell_started(command: Append) -> None:
         )
 
 
-def _tell_failed(command: Append, started_ns: int, reason: str) -> None:
+def _emit_failed(command: Append, started_ns: int, reason: str) -> None:
     duration = time.monotonic_ns() - started_ns
     for write in command.writes:
         telemetry.emit(

@@ -17,7 +17,7 @@ class LocalCorrections:
 
     @property
     def all(self) -> Corrections:
-        """The corrections in force, as far as this board knows."""
+        """The corrections in force, as known to this node."""
         return self._context.memory.state.corrections
 
     async def add(self, new: Correction) -> None:
@@ -35,8 +35,8 @@ class LocalCorrections:
                 f"corrections need feature level {TIMES_CORRECTED}: confirm it with `shoal cluster confirm`"
             )
         await context.submit(command, "", 0)
-        await context.read_applied(_nothing)  # then this board's database has the change, and reads see it
+        await context.read_applied(_nothing)  # waits until this node's database has the change
 
 
 def _nothing(_connection: object) -> None:
-    """Does nothing. The call returns when all earlier queries are done."""
+    """An empty query, which completes after all earlier work of the writer thread."""

@@ -243,7 +243,7 @@ def test_a_delete_says_whether_there_was_anything_to_delete(shoal: Shell) -> Non
 @pytest.mark.parametrize("options", [(), ("--after", "0")])
 def test_a_tail_of_a_stream_that_is_gone_for_ever_ends(shoal: Shell, options: tuple[str, ...]) -> None:
     shoal("delete", "count-1", "--hard", "--yes")
-    assert "was deleted for ever" in shoal("tail", "count-1", *options, code=4).stderr
+    assert "was deleted permanently" in shoal("tail", "count-1", *options, code=4).stderr
 
 
 def test_scavenge_says_what_it_removes_and_does_nothing_by_accident(shoal: Shell) -> None:
