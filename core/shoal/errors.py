@@ -179,7 +179,7 @@ class OtherHistory(ShoalError):
     def __init__(self, expected_history: str, actual_history: str) -> None:
         super().__init__(
             f"the position belongs to history {expected_history[:40]!r} and the store to {actual_history!r}: it was "
-            "restored from a backup, recovered on one board, or dropped and created again, and may lack events that "
+            "restored from a backup, recovered on one node, or dropped and created again, and may lack events that "
             "were seen before. Reconnect, and read again from the beginning or from an event known to be stored",
             expected_history=expected_history,
             actual_history=actual_history,

@@ -32,7 +32,7 @@ async def test_skip_known_waits_for_its_level_and_then_survives_a_crash(
     try:
         await old.start()
         await append(old, "a", skip_known=False)
-        with pytest.raises(InvalidRequest, match="update every board"):
+        with pytest.raises(InvalidRequest, match="update every node"):
             await append(old, "b", skip_known=True)
         await old.stop()
 
