@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 from urllib.parse import quote
 
+from shoal import response_json
 from shoal.client import wire
 from shoal.client.http_request import Reply
 from shoal.client.retry import Effect
@@ -111,7 +112,7 @@ class RemoteSubscriptions(Subscriptions):
                     return
                 await self._transport.options.sleep(FIRST_KEEP_ALIVE_MS / 1_000)
                 continue
-            active = wire.decode(reply.body, wire.AttendedAnswer).active
+            active = wire.decode(reply.body, response_json.Attended).active
             if active is not None and active != logged:
                 _log.warning(
                     "subscription %r: consumer %r gets nothing while %r is there: one consumer at a time is active",
@@ -280,11 +281,11 @@ class RemoteSubscriptions(Subscriptions):
 
     async def replay_parked(self, name: str, limit: int | None = None, *, position: int | None = None) -> int:
         body = await self._change_parked(name, "replay", limit=limit, position=position)
-        return wire.decode(body, wire.ReplayedAnswer).replayed
+        return wire.decode(body, response_json.Replayed).replayed
 
     async def skip_parked(self, name: str, *, position: int | None = None) -> int:
         body = await self._change_parked(name, "skip", position=position)
-        return wire.decode(body, wire.SkippedAnswer).skipped
+        return wire.decode(body, response_json.Skipped).skipped
 
     async def _change_parked(self, name: str, action: str, **numbers: int | None) -> bytes:
         params = {key: str(whole(value, key)) for key, value in numbers.items() if value is not None}
@@ -303,7 +304,9 @@ class RemoteSubscriptions(Subscriptions):
 
     async def all_stats(self) -> builtins.list[SubscriptionStats]:
         try:
-            return wire.decode((await self._get("/subscription-stats")).body, wire.AllStats).subscriptions
+            return wire.decode(
+                (await self._get("/subscription-stats")).body, response_json.AllStats
+            ).subscriptions
         except NotFound:  # the node runs an earlier release without this route, or the store does not exist
             return [await self.stats(each.name) for each in await self.list()]
 
@@ -329,7 +332,7 @@ class RemoteSubscriptions(Subscriptions):
 
     async def _settle(self, path: str, fields: dict[str, Any]) -> int:
         reply = await self._send("POST", path, Effect.KEYED, fields, names_place=True)
-        return wire.decode(reply.body, wire.CheckpointAnswer).checkpoint
+        return wire.decode(reply.body, response_json.Checkpoint).checkpoint
 
 
 def _definition(kind: Any, selector: Any) -> Definition:

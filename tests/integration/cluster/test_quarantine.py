@@ -110,7 +110,7 @@ async def test_a_board_whose_databases_are_damaged_comes_back_with_a_copy(cluste
     path.write_bytes(raw)
     mark_damaged(directory)
     back = await cluster.start("n3", **{"storage.segment_bytes": 64 * 1024})
-    assert any("comes anew from the leader" in note for note in back.node.node.notes)
+    assert any("is copied again from the leader" in note for note in back.node.node.notes)
     await until(back.node.must_reopen.is_set)
     await cluster.stop("n3")
     back = await cluster.start("n3", **{"storage.segment_bytes": 64 * 1024})

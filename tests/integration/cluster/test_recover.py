@@ -85,7 +85,7 @@ async def test_a_board_that_the_others_removed_is_not_recovered_beside_them(clus
     await until(lambda: out.node.members.margin < 0)
     refused = await out.board.call("POST", "/v1/cluster/recover", {"node_id": "n3", "cluster_id": "reef"})
     assert (refused.status, refused.code) == (400, "invalid-request")
-    assert "report that this board was removed" in refused.json["detail"]
+    assert "report that this node was removed" in refused.json["detail"]
     assert voters(leader) == 2
 
 
@@ -127,7 +127,7 @@ async def test_boards_outside_with_data_are_a_split_brain(cluster: Reef) -> None
         await until(lambda: last.node._driver.leader is None and last.node.members.margin < 0)
         await last.change("recover", node_id="n2", cluster_id="reef")
         await cluster.ready("n2")
-        await until(lambda: not last.node.members.met)  # nobody is there yet, and so nobody is told of
+        await until(lambda: not last.node.members.discovered)  # nobody is there yet, and so nobody is told of
         assert heard == []
         await cluster.start("n1")
         await cluster.start("n3")

@@ -125,7 +125,7 @@ async def test_at_its_limit_it_acknowledges_no_more_and_forgets_nothing(
     limit = witness.node.node.journal_only
     stored, appending = await fill(first, witness)
     assert stored > 20
-    assert "acknowledges no more: start the board that is down" in caplog.text
+    assert "acknowledges no more: start the node that is down" in caplog.text
     view = await witness.view()
     assert view["disk_full"]
     assert "storage.witness_bytes" in view["status"]
