@@ -1,7 +1,7 @@
-"""Takes the board's readings and appends them, retrying until the store answers.
+"""Takes the board's readings and appends them, retrying until the store acknowledges them.
 
-Two tasks share an `Outbox`. One fills it at fixed intervals, and the other empties it as the store
-acknowledges. Neither waits for the other, so a restart of the store loses no readings unless the outbox fills
+Two tasks share an `Outbox`. One fills it at fixed intervals, and the other empties it as appends are
+acknowledged. Neither waits for the other, so a restart of the store loses no readings unless the outbox fills
 up.
 """
 
@@ -31,16 +31,16 @@ from shoal.types import ANY_VERSION, NewEvent
 from shoal_device.outbox import Outbox
 from shoal_device.readings import MEASURED, STARTED, Board, measured
 
-HOPELESS = (InvalidRequest, Unauthorized, Forbidden, NotFound, StreamTombstoned, EventIdReused)
+FATAL_ERRORS = (InvalidRequest, Unauthorized, Forbidden, NotFound, StreamTombstoned, EventIdReused)
 """Errors that retrying the batch cannot fix. The agent exits and leaves the decision to supervisor and operator."""
 
 BACKOFF_FIRST_S = 0.25
-BACKOFF_MOST_S = 10.0
-FAREWELL_S = 2.0
+BACKOFF_MAX_S = 10.0
+FINAL_FLUSH_S = 2.0
 RETRY_OCCURRED_AT_MS = 3_600_000
 """A store refuses `occurred_at` until its upgrade is confirmed, so the field is tried again after this time."""
 FIRST_READING_MS = 100
-"""The first event does not wait for a whole interval, only until the processor's use can be measured."""
+"""The delay before the first reading. It is shorter than an interval, but long enough to measure CPU usage."""
 
 
 class Sink(Protocol):
@@ -61,13 +61,13 @@ class Settings:
 
     @property
     def stream_id(self) -> str:
-        """Where the readings go."""
+        """The stream that receives the readings."""
         return f"board-{self.node}"
 
 
 @dataclass(frozen=True, slots=True)
 class Dependencies:
-    """The agent's external dependencies: time, randomness, the machine, and where it reports to."""
+    """The agent's external dependencies: the hardware, time, randomness and the log."""
 
     board: Board
     clock: Clock
@@ -78,7 +78,11 @@ class Dependencies:
 
 
 class OccurredAtFallback:
-    """Wraps a sink. A batch once sent without times is retried without them, so that the store recognises it."""
+    """Appends events with `occurred_at`, and omits the field while the store does not accept it.
+
+    A batch that was once sent without the field is also retried without it, so that the store detects the
+    duplicate.
+    """
 
     def __init__(self, sink: Sink, clock: Clock) -> None:
         self._sink = sink
@@ -103,25 +107,25 @@ class OccurredAtFallback:
 
 
 class Monitor:
-    """Reads the board and appends what it read until told to `stop`."""
+    """Takes readings and appends them until `stop` is called."""
 
-    def __init__(self, sink: Sink, settings: Settings, surroundings: Dependencies) -> None:
-        self._sink = OccurredAtFallback(sink, surroundings.clock)
+    def __init__(self, sink: Sink, settings: Settings, dependencies: Dependencies) -> None:
+        self._sink = OccurredAtFallback(sink, dependencies.clock)
         self._settings = settings
-        self._around = surroundings
+        self._dependencies = dependencies
         self._outbox = Outbox(settings.capacity, settings.batch_events)
-        self._news = asyncio.Event()
+        self._queued = asyncio.Event()
         self._stopping = asyncio.Event()
         self._failures = 0
 
     def stop(self) -> None:
-        """Take no more readings; `run` returns once the store has what was read, or after `FAREWELL_S`."""
+        """Stop taking readings. `run` returns once the queued readings are stored, or after `FINAL_FLUSH_S`."""
         self._stopping.set()
 
     async def run(self) -> None:
         """Run until `stop`. Raises an error from the store if retrying cannot fix it."""
-        described = self._around.board.describe() | {"interval_s": self._settings.interval_s}
-        self._put(STARTED, described, self._around.clock.wall())
+        described = self._dependencies.board.describe() | {"interval_s": self._settings.interval_s}
+        self._put(STARTED, described, self._dependencies.clock.wall())
         sampling = asyncio.create_task(self._sample(), name="agent-sample")
         sending = asyncio.create_task(self._send(), name="agent-send")
         stopping = asyncio.create_task(self._stopping.wait(), name="agent-stop")
@@ -130,7 +134,7 @@ class Monitor:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             sampling.cancel()
             if stopping.done() and not sending.done():
-                await self._farewell(sending)
+                await self._flush(sending)
         finally:
             for task in tasks:
                 task.cancel()
@@ -139,11 +143,13 @@ class Monitor:
             if isinstance(outcome, Exception):
                 raise outcome
 
-    async def _farewell(self, sending: asyncio.Task[None]) -> None:
-        self._news.set()
-        await asyncio.wait((sending,), timeout=FAREWELL_S)
+    async def _flush(self, sending: asyncio.Task[None]) -> None:
+        self._queued.set()
+        await asyncio.wait((sending,), timeout=FINAL_FLUSH_S)
         if len(self._outbox):
-            self._around.report(f"{len(self._outbox)} readings were not stored: the store did not answer")
+            self._dependencies.report(
+                f"{len(self._outbox)} readings were not stored: the store did not respond"
+            )
 
     async def _sample(self) -> None:
         """Take readings at fixed intervals, skipping those missed while the board was suspended.
@@ -151,12 +157,12 @@ class Monitor:
         The first reading is only the baseline for the counters and does not become an event.
         """
         interval_ms = round(self._settings.interval_s * 1000)
-        clock, board = self._around.clock, self._around.board
+        clock, board = self._dependencies.clock, self._dependencies.board
         before = await board.read()
         now_ms = clock.monotonic_ms()
         due_ms = now_ms + FIRST_READING_MS
         while True:
-            await self._around.sleep((due_ms - now_ms) / 1000)
+            await self._dependencies.sleep((due_ms - now_ms) / 1000)
             now = await board.read()
             wall = clock.wall()
             self._put(MEASURED, measured(now, before, wall.epoch_us), wall)
@@ -165,27 +171,29 @@ class Monitor:
             due_ms += interval_ms * max(1, -(-(now_ms - due_ms) // interval_ms))
 
     def _put(self, event_type: str, data: dict[str, Any], wall: WallReading) -> None:
-        """Queue an event. It gets its own time only from a synchronised clock, because that time is never corrected."""
+        """Queue an event. `occurred_at` is set only from a synchronised clock, because it is never corrected."""
         occurred_at = wall.epoch_us if wall.quality == "ntp" else None
-        self._outbox.put(NewEvent(event_type, data, event_id=self._around.new_id(), occurred_at=occurred_at))
-        self._news.set()
+        self._outbox.put(
+            NewEvent(event_type, data, event_id=self._dependencies.new_id(), occurred_at=occurred_at)
+        )
+        self._queued.set()
 
     async def _send(self) -> None:
-        """Append batch after batch; returns only when stopping and nothing is left."""
+        """Append the queued batches. Returns only when the monitor is stopping and the queue is empty."""
         while True:
-            self._news.clear()
+            self._queued.clear()
             while batch := self._outbox.batch():
                 await self._append(batch)
             if self._stopping.is_set():
                 return
-            await self._news.wait()
+            await self._queued.wait()
 
     async def _append(self, batch: Sequence[NewEvent]) -> None:
         try:
             await self._sink.append(self._settings.stream_id, ANY_VERSION, batch)
-        except HOPELESS:
+        except FATAL_ERRORS:
             raise
-        except EventDeleted:  # it was stored by an earlier try, and deleted before this one
+        except EventDeleted:  # an earlier attempt stored the batch, which has since been deleted
             self._outbox.mark_stored()
             self._succeeded()
         except ShoalError as error:
@@ -196,13 +204,13 @@ class Monitor:
 
     def _succeeded(self) -> None:
         if self._failures:
-            self._around.report("the store answers again")
+            self._dependencies.report("the store accepts readings again")
         self._failures = 0
 
     async def _wait_after(self, error: ShoalError) -> None:
         """Exponential backoff, with jitter so that the agents of a site do not all retry at once."""
         if not self._failures:
-            self._around.report(f"the store does not take readings, keeping them meanwhile: {error}")
+            self._dependencies.report(f"the store does not accept readings, keeping them in memory: {error}")
         self._failures += 1
-        jitter = self._around.random.random()
-        await self._around.sleep(backoff(self._failures, BACKOFF_FIRST_S, BACKOFF_MOST_S, jitter))
+        jitter = self._dependencies.random.random()
+        await self._dependencies.sleep(backoff(self._failures, BACKOFF_FIRST_S, BACKOFF_MAX_S, jitter))

@@ -25,7 +25,7 @@ from tests.support.simulation.seeds import quick_first
 
 async def test_real_readings_arrive_and_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:
     async with up(tmp_path / "data", "--agent", "--interval", "0.2") as process:
-        answers = await line_of(process, having="answers at http://127.0.0.1:")
+        answers = await line_of(process, having="listens at http://127.0.0.1:")
         assert str(tmp_path / "data") in await line_of(process)
         hint = await line_of(process, having=" tail board-")
         url = answers.split()[-1]
@@ -120,7 +120,7 @@ async def test_the_first_token_of_a_running_board_does_not_end_its_agent(tmp_pat
         await line_of(process, having="cpu")
         await asyncio.to_thread(file.add, "admin", name="mine")
         said = await asyncio.wait_for(process.stderr.readline(), PATIENCE_S)
-        assert said == b"shoal: the board asks for tokens now; the agent goes on with one of its own\n"
+        assert said == b"shoal: the node now requires tokens; the agent continues with its own token\n"
         begun = number(await line_of(process, having="cpu"))
         while number(await line_of(process, having="cpu")) < begun + 10:
             pass  # more than was on its way when the first agent ended

@@ -247,14 +247,14 @@ async def test_a_person_kills_boards_and_starts_them_and_the_readings_go_on(tmp_
     """Also after the first token was made: agent, readings and "leads now" go on with tokens made for them."""
     async with terminal(tmp_path / "data", "--agent", "--interval", "0.2") as screen:
         assert screen.process.stderr is not None
-        assert b"starting 3 boards" in await asyncio.wait_for(screen.process.stderr.readline(), PATIENCE_S)
+        assert b"starting 3 nodes" in await asyncio.wait_for(screen.process.stderr.readline(), PATIENCE_S)
         leads = await screen.shows(" leads; ")
         leader = leads.split()[0]
         assert "k2 and Enter kill board 2" in await screen.shows("k2")
         await screen.shows("cpu")
         await asyncio.to_thread(TokenFile(tmp_path / "data" / "n1").add, "admin", name="mine")
         said = await asyncio.wait_for(screen.process.stderr.readline(), PATIENCE_S)
-        assert b"the agent goes on with one of its own" in said
+        assert b"the agent continues with its own token" in said
         seen = number(await screen.shows("cpu"))
         screen.types(f"k{leader[1:]}")
         await screen.shows(f"{leader} was killed and stays down")
@@ -290,9 +290,9 @@ async def test_ctrl_c_while_they_start_leaves_nothing_behind(tmp_path: Path) -> 
     ("first", "then", "said"),
     quick_first(
         [
-            ([], ["--nodes", "3"], b"holds a board of its own"),
-            (["--nodes", "3"], [], b"holds a cluster of 3 boards, write --nodes 3"),
-            (["--nodes", "3"], ["--nodes", "5"], b"holds a cluster of 3 boards, write --nodes 3"),
+            ([], ["--nodes", "3"], b"holds a single node"),
+            (["--nodes", "3"], [], b"holds a cluster of 3 nodes, use --nodes 3"),
+            (["--nodes", "3"], ["--nodes", "5"], b"holds a cluster of 3 nodes, use --nodes 3"),
         ]
     ),
 )

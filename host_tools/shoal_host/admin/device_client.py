@@ -25,12 +25,12 @@ T = TypeVar("T")
 
 _PREFIX: Final = "/v1/device"
 _CONNECT_MS: Final = 10_000
-_ANSWER_MS: Final = 60_000
+_RESPONSE_MS: Final = 60_000
 _CHUNK_TRIES: Final = 8
 
 
 class DeviceClient:
-    """Talks to one board. Paths are relative to `/v1/device`."""
+    """A client for one board. Paths are relative to `/v1/device`."""
 
     def __init__(self, url: str, exchange: HttpExchange) -> None:
         self.url = url.rstrip("/")
@@ -41,14 +41,14 @@ class DeviceClient:
         return await self.get("", DeviceStatus)
 
     async def log(self, service: str, cursor: str | None = None) -> LogText:
-        """The output of a service, or what it wrote since the answer with `cursor`."""
+        """The output of a service. With the `cursor` of an earlier response, only the output since then."""
         return await self.get(
             f"/logs/{quote(service, safe='')}", LogText, **({"cursor": cursor} if cursor else {})
         )
 
     async def get(self, path: str, shape: type[T], **query: str) -> T:
         """Read a resource."""
-        return await self._ask(Outgoing("GET", _PREFIX + path, query), shape)
+        return await self._request(Outgoing("GET", _PREFIX + path, query), shape)
 
     async def change(self, method: str, path: str, body: msgspec.Struct | None = None, **query: str) -> None:
         """Request a change. It is sent only once."""
@@ -58,13 +58,16 @@ class DeviceClient:
         await self._exchange.send(self.url, outgoing, SLOWEST_ANSWER_S * 1000 + _CONNECT_MS, _CONNECT_MS)
 
     async def upload(self, collection: str, file: Path, progress: Callable[[int, int], None]) -> str:
-        """Send what the board lacks of a file, and return its SHA-256. `progress` gets bytes there and in all."""
+        """Upload the part of a file that the board does not have yet, and return the file's SHA-256.
+
+        `progress` is called with the number of bytes that the board has, and the file's size.
+        """
         sha256, total = await asyncio.to_thread(_describe, file)
         path, size = f"{collection}/{sha256}", CHUNK_BYTES
         state = await self.get(path, Upload)
         while not state.complete:
             progress(state.received_bytes, total)
-            # A board that restarted just before checking the whole file does so when it gets the end again.
+            # If the board restarted just before verifying the file, resending the last byte triggers the check.
             start = min(state.received_bytes, total - 1)
             try:
                 state = await self._put(path, await asyncio.to_thread(_read, file, start, size), start, total)
@@ -85,19 +88,19 @@ class DeviceClient:
         outgoing = Outgoing("PUT", _PREFIX + path, {}, chunk, "application/octet-stream", headers=headers)
         for attempt in range(1, _CHUNK_TRIES):
             try:
-                return await self._ask(outgoing, Upload)
+                return await self._request(outgoing, Upload)
             except DiskFull:
                 raise
             except Unavailable:
                 await asyncio.sleep(backoff(attempt, first=0.25, longest=16.0))
-        return await self._ask(outgoing, Upload)
+        return await self._request(outgoing, Upload)
 
-    async def _ask(self, outgoing: Outgoing, shape: type[T]) -> T:
-        reply = await self._exchange.send(self.url, outgoing, _ANSWER_MS, _CONNECT_MS)
+    async def _request(self, outgoing: Outgoing, shape: type[T]) -> T:
+        reply = await self._exchange.send(self.url, outgoing, _RESPONSE_MS, _CONNECT_MS)
         try:
             return msgspec.json.decode(reply.body, type=shape)
         except msgspec.DecodeError as error:
-            raise Failure(f"{self.url} does not answer as a shoal board does: {error}") from error
+            raise Failure(f"{self.url} did not send the response of a shoal board: {error}") from error
 
 
 def _describe(file: Path) -> tuple[str, int]:
@@ -139,5 +142,5 @@ def with_device(target: Target, use: Callable[[DeviceClient], Awaitable[T]]) -> 
     try:
         return asyncio.run(run())
     except Unreachable as error:
-        error.add_note(f"a board that needs repair answers on port {REPAIR_PORT}")
+        error.add_note(f"a board that needs repair listens on port {REPAIR_PORT}")
         raise

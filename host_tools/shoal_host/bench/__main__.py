@@ -25,12 +25,18 @@ Examples:
 """,
 )
 @json_option
-@click.option("--quick", is_flag=True, help="A few minutes: smaller stores, shorter phases.")
 @click.option(
-    "--only", multiple=True, metavar="NAME", type=click.Choice(_NAMES), help="Only this scenario; repeat."
+    "--quick", is_flag=True, help="Finish in a few minutes, with smaller stores and shorter phases."
 )
-@click.option("--cluster", is_flag=True, help="Only what three nodes do, beside etcd and NATS.")
-@click.option("--list", "as_list", is_flag=True, help="Say what there is to measure.")
+@click.option(
+    "--only",
+    multiple=True,
+    metavar="NAME",
+    type=click.Choice(_NAMES),
+    help="Run only this scenario. Repeatable.",
+)
+@click.option("--cluster", is_flag=True, help="Run only the three-node scenarios, with etcd and NATS.")
+@click.option("--list", "as_list", is_flag=True, help="List the scenarios.")
 @click.option(
     "--data-dir",
     type=click.Path(file_okay=False, exists=True, path_type=Path),
@@ -39,10 +45,10 @@ Examples:
 def bench(
     *, as_json: bool, quick: bool, only: tuple[str, ...], cluster: bool, as_list: bool, data_dir: Path | None
 ) -> int:
-    """Measure shoal on this machine's disk, beside fdatasync, raw SQLite and other stores.
+    """Measure shoal on this machine's disk, compared with fdatasync, raw SQLite and other stores.
 
-    Every append is durable before its answer, in every store. Progress goes to stderr. Exit code 0: all was
-    measured, whether targets were met or not; 1: something could not be measured.
+    In every store, each append is durable before it is acknowledged. Progress goes to stderr. The exit code is 0 if
+    everything was measured, whether or not the targets were met, and 1 otherwise.
     """
     if as_list:
         for scenario in SCENARIOS.values():
@@ -53,7 +59,7 @@ def bench(
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run with these arguments; the result is the exit code. Raises click.UsageError."""
+    """Run the command and return its exit code. Raises click.UsageError."""
     code: int = bench.main(list(arguments), prog_name="shoal bench", standalone_mode=False)
     return code
 

@@ -34,10 +34,12 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         Scenario("read-pages", "a stream in pages of 1,000", reads.pages),
         Scenario("read-type", "events of a type among few and many", reads.by_type),
         Scenario("append-long-stream", "append to a long stream against a new one", reads.long_stream),
-        Scenario("subscription-latency", "an append until a waiting consumer has it", subscriptions.latency),
-        Scenario("subscription-catch-up", "one consumer, and 50, of a full store", subscriptions.catch_up),
+        Scenario("subscription-latency", "time from an append to its delivery", subscriptions.latency),
+        Scenario(
+            "subscription-catch-up", "1 and 50 consumers catch up with a full store", subscriptions.catch_up
+        ),
         Scenario("subscription-live-sse", "events pushed over HTTP as they are appended", push.live),
-        Scenario("subscription-idle", "1,000 subscriptions that wait, beside 64 writers", idle.idle),
+        Scenario("subscription-idle", "1,000 idle subscriptions and 64 writers", idle.idle),
         Scenario("subscription-acks", "acks one by one, together, and lazy", acks.acks),
         Scenario("memory", "RSS of shoald, idle and after many events", footprint.resident),
         Scenario("start", "start of a process to its first append", footprint.first_append),
@@ -46,12 +48,14 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         Scenario(
             "cluster", "three nodes: on the leader, through a follower, linearizable reads", embedded.rows
         ),
-        Scenario("cluster-http", "three nodes, 64 connections, beside etcd and NATS", comparison.appends),
-        Scenario("cluster-killed", "three nodes: the leader killed, again and again", outages.killed),
+        Scenario(
+            "cluster-http", "three nodes, 64 connections, compared with etcd and NATS", comparison.appends
+        ),
+        Scenario("cluster-killed", "three nodes: the leader killed repeatedly", outages.killed),
         Scenario("cluster-paused", "three nodes: the leader paused", outages.paused),
         Scenario("cluster-slow-disk", "three nodes on slow disks that stall: no election", disks.slow),
         Scenario("cluster-hung-disk", "three nodes: a sync of the leader hangs for 10 s", disks.hung),
-        Scenario("backup", "backups, and appends meanwhile", backup.rows),
+        Scenario("backup", "backups, and appends during them", backup.rows),
         Scenario("removal", "appends while many old events are removed", removal.rows),
         Scenario("microcontroller", "events from MicroPython, against the HTTP API", microcontroller.rows),
         Scenario("peers", "the same appends in eventsourcing and umadb", other_stores.others),

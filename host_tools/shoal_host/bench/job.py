@@ -1,7 +1,7 @@
 """Runs one function in this fresh process: `python -m shoal_host.bench.job MODULE FUNCTION ARGUMENTS`.
 
 The arguments are a JSON array; the result goes to stdout as one line of JSON. Each phase gets such a
-process, so that no measurement inherits the heap, the threads or the caches of the one before.
+process, so that no measurement inherits the heap, the threads or the caches of an earlier one.
 """
 
 from __future__ import annotations

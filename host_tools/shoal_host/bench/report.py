@@ -18,26 +18,26 @@ _MARKS: Final = {True: "met", False: "NOT MET", None: ""}
 
 
 def document(rows: Sequence[Row], machine: dict[str, Any], *, quick: bool, seconds: float) -> dict[str, Any]:
-    """Everything that was measured, and where."""
-    judged = [row.met for row in rows if row.met is not None]
+    """The JSON document, with all rows and a description of the machine."""
+    verdicts = [row.met for row in rows if row.met is not None]
     return {
         "shoal": shoal.__version__,
         "quick": quick,
         "seconds": round(seconds, 1),
         "machine": machine,
-        "met": sum(judged),
-        "judged": len(judged),
+        "met": sum(verdicts),
+        "judged": len(verdicts),
         "rows": [{**msgspec.to_builtins(row), "met": row.met} for row in rows],
     }
 
 
 def as_json(found: dict[str, Any]) -> str:
-    """The document, indented; numbers as measured."""
+    """Format the document as indented JSON, without rounding."""
     return msgspec.json.format(msgspec.json.encode(found), indent=2).decode() + "\n"
 
 
 def as_text(rows: Sequence[Row], found: dict[str, Any]) -> str:
-    """Machine, table and verdict."""
+    """Format the report as text: the machine, the table, and the number of targets met."""
     machine = found["machine"]
     title = (
         f"{machine['cpu']}, {machine['cores']} cores, {machine['memory_bytes'] / 2**30:.1f} GiB, "
@@ -55,16 +55,16 @@ def _busy(percent: float) -> str:
     """A note if other processes disturbed the run, since blocked threads then wait for a CPU instead of the disk."""
     if percent < _BUSY_PERCENT:
         return ""
-    return f"The machine was {percent:.0f} % busy with other things: rates are low and ratios mean little.\n"
+    return f"The machine was {percent:.0f} % busy with other processes: rates are low, ratios unreliable.\n"
 
 
 def one_line(row: Row) -> str:
-    """A row, for progress."""
+    """Format a row as one line of progress output."""
     return "  ".join(cell for cell in _lines(row)[0] if cell)
 
 
 def _lines(row: Row) -> list[tuple[str, ...]]:
-    """A line for each target; the first one carries the values."""
+    """The table lines of a row, one for each target. The first line holds the values."""
     if row.problem is not None or row.value is None:
         return [(row.what, "not measured", "", row.problem or "", "", "")]
     value = row.value

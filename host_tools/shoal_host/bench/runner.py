@@ -25,7 +25,7 @@ EXIT_INTERRUPTED: Final = 130
 
 
 def measure(*, as_json: bool, quick: bool, only: Sequence[str], data_dir: Path | None) -> int:
-    """See shoal_host.bench.run."""
+    """Run the chosen scenarios in a temporary directory, print the report, and return the exit code."""
     scenarios = _chosen(only)
     with tempfile.TemporaryDirectory(
         prefix="shoal-bench-", dir=data_dir or Path.cwd(), ignore_cleanup_errors=True
@@ -33,11 +33,11 @@ def measure(*, as_json: bool, quick: bool, only: Sequence[str], data_dir: Path |
         directory = Path(place)
         machine = probe.machine(directory)
         began = time.monotonic()
-        bench = Bench(directory, QUICK if quick else FULL, _say, build_large)
+        bench = Bench(directory, QUICK if quick else FULL, print_line, build_large)
         try:
             rows = run_until_signalled(_measure_all(bench, scenarios))
         except KeyboardInterrupt:
-            _say("interrupted: nothing is left in the data directory")
+            print_line("interrupted: nothing is left in the data directory")
             return EXIT_INTERRUPTED
     document = report.document(rows, machine, quick=quick, seconds=time.monotonic() - began)
     sys.stdout.write(report.as_json(document) if as_json else report.as_text(rows, document))
@@ -47,18 +47,18 @@ def measure(*, as_json: bool, quick: bool, only: Sequence[str], data_dir: Path |
 def _chosen(only: Sequence[str]) -> list[Scenario]:
     unknown = [name for name in only if name not in SCENARIOS]
     if unknown:
-        raise ValueError(f"there is no scenario {unknown[0]!r}; there are {', '.join(SCENARIOS)}")
+        raise ValueError(f"there is no scenario {unknown[0]!r}; choose from {', '.join(SCENARIOS)}")
     return [scenario for name, scenario in SCENARIOS.items() if not only or name in only]
 
 
 async def _measure_all(bench: Bench, scenarios: list[Scenario]) -> list[Row]:
-    """All rows. When it is cancelled, processes end first, then files go."""
+    """Run the scenarios and return their rows. Cancellation stops their processes before files are removed."""
     rows: list[Row] = []
     for number, scenario in enumerate(scenarios, start=1):
-        _say(f"[{number}/{len(scenarios)}] {scenario.name}: {scenario.about}")
+        print_line(f"[{number}/{len(scenarios)}] {scenario.name}: {scenario.about}")
         found = await _rows(bench, scenario)
         for row in found:
-            _say(f"    {report.one_line(row)}")
+            print_line(f"    {report.one_line(row)}")
         rows += found
     return rows
 
@@ -69,7 +69,3 @@ async def _rows(bench: Bench, scenario: Scenario) -> list[Row]:
         return await scenario.measure(bench)
     except (JobFailed, OSError) as error:
         return [Row(scenario.name, scenario.about, problem=str(error))]
-
-
-def _say(text: str) -> None:
-    print_line(text)

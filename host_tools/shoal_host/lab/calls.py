@@ -19,13 +19,13 @@ from shoal_host.lab.recorder import OperationRecord, Recorder
 
 
 def content_of(event_type: str, data: Any) -> str:
-    """What a history keeps of an event: a digest, the same however its JSON is written."""
+    """A digest of an event's type and data that does not depend on the JSON formatting."""
     text = msgspec.json.encode([event_type, data], order="deterministic")
     return hashlib.sha256(text).hexdigest()[:16]
 
 
 def name_of(client: str, number: int) -> str:
-    """What a history calls an event: its id, where the client gave it one."""
+    """An event's name in the history. It is also the event's id if the client sets one."""
     return f"{client}-{number}"
 
 
@@ -55,7 +55,7 @@ class Caller:
     session: aiohttp.ClientSession
 
     def begin(self, kind: Kind, **fields: Any) -> Call:
-        """An operation at one of the nodes."""
+        """Start an operation at a random node."""
         return Call(self, kind, **fields)
 
 
@@ -69,17 +69,17 @@ class Call:
         self._fields = fields | {"kind": kind, "client": caller.name}
         self._number = self._recorder.number()
         self._invoked_us = self._recorder.now_us()
-        self.answered = True
+        self.responded = True
 
     async def send(self, method: str, path: str, body: Any = None) -> dict[str, Any]:
-        """The answer of a node. Raises ShoalError, which is recorded then."""
+        """Send the request and return the response. A ShoalError other than StreamNotFound is recorded, then raised."""
         try:
             return await self._send(method, path, body)
         except StreamNotFound:
             raise
         except ShoalError as error:
-            told = {"version": error.actual} if isinstance(error, WrongExpectedVersion) else {}
-            self.end(error.outcome, error=error.code, **told)
+            details = {"version": error.actual} if isinstance(error, WrongExpectedVersion) else {}
+            self.end(error.outcome, error=error.code, **details)
             raise
 
     def end(self, outcome: Outcome, **fields: Any) -> None:
@@ -99,18 +99,18 @@ class Call:
         try:
             async with self._session.request(
                 method, self._node.url + path, json=body, headers=self._node.headers
-            ) as answer:
-                raw = await answer.read()
-                if answer.status >= 400:
-                    raise error_of(answer.status, raw)
+            ) as response:
+                raw = await response.read()
+                if response.status >= 400:
+                    raise error_of(response.status, raw)
                 value: dict[str, Any] = msgspec.json.decode(raw)
                 return value
         except aiohttp.ClientConnectorError as error:
-            self.answered = False
+            self.responded = False
             raise NotSent(str(error)) from error
         except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError) as error:
-            self.answered = False
-            raise NoAnswer(str(error) or "no answer in time") from error
+            self.responded = False
+            raise NoResponse(str(error) or "no response in time") from error
 
 
 class NotSent(ShoalError):
@@ -120,11 +120,11 @@ class NotSent(ShoalError):
     title = "No connection"
 
 
-class NoAnswer(ShoalError):
-    """The connection broke, or nothing came in time."""
+class NoResponse(ShoalError):
+    """The connection broke, or no response arrived in time."""
 
     code = "no-answer"
-    title = "No answer"
+    title = "No response"
 
     def __init__(self, detail: str) -> None:
         super().__init__(detail, outcome="unknown")

@@ -22,7 +22,7 @@ from shoal_host.local.cluster_layout import Place, shoald_options
 READY_S: Final = 30.0
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=1.0)
 _STOP_S: Final = 10.0
-_LAB_TOKEN: Final = "shoal lab"  # noqa: S105 - its name, not its text
+_LAB_TOKEN: Final = "shoal lab"  # noqa: S105 - this is the token's name, not its secret
 
 # The limits are small, so that the behaviour at the limits is exercised constantly.
 _STORAGE: Final = {
@@ -50,62 +50,62 @@ class LabNode:
         self._session = session
         self._child: Child | None = None
         self._watching: asyncio.Task[None] | None = None
-        self._told_to_end = False
+        self._exit_expected = False
         self._log = place.data_dir.with_name(f"{place.node_id}.log")
 
     @property
     def node_id(self) -> str:
-        """Its name."""
+        """The node's name."""
         return self.place.node_id
 
     @property
     def url(self) -> str:
-        """Where clients reach it."""
+        """The node's URL for clients."""
         return self.place.url
 
     @property
     def headers(self) -> dict[str, str]:
-        """What a request to it needs."""
+        """The headers that a request to the node needs."""
         return {"Authorization": f"Bearer {self.token}"} if self.token else {}
 
     @property
     def running(self) -> bool:
-        """Whether there is a process, paused or not."""
+        """Whether the process exists, even if it is paused."""
         return self._child is not None and self._child.running
 
     async def start(self) -> None:
-        """Start the process; `ready` waits for it."""
+        """Start the process. Call `ready` to wait until it serves requests."""
         if not self.place.listen.startswith("127.") and self.token is None:
             self.token = await asyncio.to_thread(TokenFile(self.place.data_dir).add, "admin", name=_LAB_TOKEN)
-        self._told_to_end = False
+        self._exit_expected = False
         self._child = await Child.start(
             self.node_id,
             ["-m", "shoal_host.lab.node", *self._options],
             environ=_environ(os.environ),
-            heard=self._write_log,
+            on_output=self._write_log,
         )
         self._watching = asyncio.create_task(self._watch(self._child))
 
     async def ready(self) -> None:
-        """Wait until it answers. Raises Unavailable."""
+        """Wait until the node is ready. Raises Unavailable."""
         try:
             await asyncio.wait_for(poll(self._is_ready), READY_S)
         except TimeoutError:
-            said = "; ".join(self._child.last_lines) if self._child is not None else ""
+            output = "; ".join(self._child.last_lines) if self._child is not None else ""
             raise Unavailable(
-                f"{self.node_id} was not ready within {READY_S:g} s; it said last: {said}"
+                f"{self.node_id} was not ready within {READY_S:g} s; its last output: {output}"
             ) from None
 
     async def kill(self) -> None:
-        """SIGKILL, and wait for its end."""
-        self._told_to_end = True
+        """Send SIGKILL, and wait until the process has exited."""
+        self._exit_expected = True
         if self._child is not None:
             self._child.kill()
             await self._child.ended()
 
     async def stop(self) -> None:
         """Send SIGTERM, and SIGKILL if the process does not exit."""
-        self._told_to_end = True
+        self._exit_expected = True
         if self._child is not None:
             self.resume()
             await self._child.stop(_STOP_S)
@@ -113,23 +113,23 @@ class LabNode:
             await self._watching
 
     def pause(self) -> None:
-        """SIGSTOP."""
+        """Send SIGSTOP."""
         self._signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """SIGCONT."""
+        """Send SIGCONT."""
         self._signal(signal.SIGCONT)
 
-    async def tell_disk(self, faults: DiskFaults) -> None:
-        """Give its disk these faults from now on."""
+    async def set_disk_faults(self, faults: DiskFaults) -> None:
+        """Replace the faults of the node's disk."""
         await asyncio.to_thread(self._disk.tell, faults)
 
     async def ask(self, path: str) -> dict[str, Any] | None:
-        """What it answers to a GET; None when it does not."""
+        """The body of the response to a GET request, or None if the request fails."""
         with suppress(aiohttp.ClientError, TimeoutError):
-            async with self._session.get(self.url + path, headers=self.headers, timeout=_TIMEOUT) as answer:
-                if answer.status == 200:
-                    value: dict[str, Any] = await answer.json()
+            async with self._session.get(self.url + path, headers=self.headers, timeout=_TIMEOUT) as response:
+                if response.status == 200:
+                    value: dict[str, Any] = await response.json()
                     return value
         return None
 
@@ -138,10 +138,10 @@ class LabNode:
 
     async def _watch(self, child: Child) -> None:
         code = await child.ended()
-        if not self._told_to_end:
+        if not self._exit_expected:
             how = f"signal {-code}" if code < 0 else f"exit code {code}"
-            said = "; ".join(list(child.last_lines)[-3:])
-            self._died(f"{self.node_id} ended by itself ({how}); it said last: {said}")
+            output = "; ".join(list(child.last_lines)[-3:])
+            self._died(f"{self.node_id} exited unexpectedly ({how}); its last output: {output}")
 
     def _signal(self, number: signal.Signals) -> None:
         if self._child is not None:
@@ -153,7 +153,7 @@ class LabNode:
 
 
 class LabCluster:
-    """Nodes on a network. Use as `async with`: it starts them, and leaves nothing running."""
+    """Nodes on a network. `async with` starts them, and stops them all on exit."""
 
     def __init__(self, places: Sequence[Place], network: Network, died: Callable[[str], None]) -> None:
         self._places = places
@@ -168,7 +168,7 @@ class LabCluster:
             await self.network.start()
             for number, place in enumerate(self._places):
                 self.nodes.append(LabNode(place, self._options(number), self._died, self._session))
-                await self.nodes[-1].tell_disk(DiskFaults())
+                await self.nodes[-1].set_disk_faults(DiskFaults())
             await self.start_all()
         except BaseException:
             await self.close()
@@ -179,13 +179,13 @@ class LabCluster:
         await self.close()
 
     async def close(self) -> None:
-        """End the nodes, then their network."""
+        """Stop the nodes, then remove their network."""
         await asyncio.gather(*(node.stop() for node in self.nodes))
         await self.network.close()
         await self._session.close()
 
     async def start_all(self) -> None:
-        """Start those that do not run; wait until one leads, and all have their stores. Raises Unavailable."""
+        """Start the nodes that are down, and wait for a leader and for every node's stores. Raises Unavailable."""
         for node in self.nodes:
             if not node.running:
                 await node.start()
@@ -193,14 +193,14 @@ class LabCluster:
         try:
             await asyncio.wait_for(poll(self._is_ready), READY_S)
         except TimeoutError:
-            raise Unavailable(f"no node leads {READY_S:g} s after all were ready") from None
+            raise Unavailable(f"there is no leader {READY_S:g} s after all nodes were ready") from None
 
     async def _is_ready(self) -> bool:
         infos = await self.infos()
         return leader_index(infos) is not None and all(info and info["stores"] for info in infos)
 
     async def leader(self) -> int | None:
-        """The number of the node that says it leads, the one of the highest term if several do."""
+        """The index of the leader, or None if no node claims to lead."""
         return leader_index(await self.infos())
 
     async def term(self) -> int:
@@ -208,7 +208,7 @@ class LabCluster:
         return max((info["node"]["term"] for info in await self.infos() if info), default=0)
 
     async def infos(self) -> list[dict[str, Any] | None]:
-        """What each node says of itself; None for one that does not answer."""
+        """Each node's `/v1/info`, or None for a node that does not respond."""
         return await asyncio.gather(*(node.ask("/v1/info") for node in self.nodes))
 
     def _options(self, number: int) -> list[str]:

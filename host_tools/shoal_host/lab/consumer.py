@@ -14,7 +14,7 @@ _DEFINITION: Final = {
     "type": "all",
     "start_from": "beginning",
     "ack_timeout_ms": 2_000,
-    "max_retries": 1_000,  # nothing is to be parked
+    "max_retries": 1_000,  # so that no event is parked
     "backoff_ms": [100],
     "strategy": "round_robin",
 }
@@ -28,7 +28,7 @@ class Consumer:
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
-        self._made = False
+        self._subscribed = False
 
     @property
     def name(self) -> str:
@@ -43,18 +43,18 @@ class Consumer:
 
     async def take(self) -> list[dict[str, Any]] | None:
         """Pull once and acknowledge most of the events. Returns them, or None if the pull failed."""
-        if not self._made:
-            made = self._caller.begin("subscribe")
-            if await _answer(made, "PUT", _PATH, _DEFINITION) is None:
+        if not self._subscribed:
+            subscribe = self._caller.begin("subscribe")
+            if await _try_send(subscribe, "PUT", _PATH, _DEFINITION) is None:
                 return None
-            made.end("applied")
-            self._made = True
+            subscribe.end("applied")
+            self._subscribed = True
         pull = self._caller.begin("pull")
         sent = {"count": _COUNT, "wait_ms": _WAIT_MS, "consumer": self.name}
-        answer = await _answer(pull, "POST", f"{_PATH}/pull", sent)
-        if answer is None:
+        response = await _try_send(pull, "POST", f"{_PATH}/pull", sent)
+        if response is None:
             return None
-        events: list[dict[str, Any]] = answer["events"]
+        events: list[dict[str, Any]] = response["events"]
         pull.end("applied", events=tuple(map(placed_event, events)))
         if events and (self.name == DRAIN or self._caller.rng.random() < 0.9):
             await self._ack(events)
@@ -63,19 +63,19 @@ class Consumer:
     async def _ack(self, events: list[dict[str, Any]]) -> None:
         ack = self._caller.begin("ack", events=tuple(map(placed_event, events)))
         leases = [event["lease"] for event in events]
-        if await _answer(ack, "POST", f"{_PATH}/ack", {"leases": leases}) is not None:
+        if await _try_send(ack, "POST", f"{_PATH}/ack", {"leases": leases}) is not None:
             ack.end("applied")
 
 
 async def drain(caller: Caller) -> None:
-    """Take what is left, once all is healed. Raises what a pull fails with."""
+    """Consume the remaining events after all faults have been healed."""
     consumer = Consumer(caller)
     while await consumer.take():
         pass
 
 
-async def _answer(call: Call, method: str, path: str, body: dict[str, Any]) -> dict[str, Any] | None:
-    """What a node answers; None for an error, which is recorded."""
+async def _try_send(call: Call, method: str, path: str, body: dict[str, Any]) -> dict[str, Any] | None:
+    """The node's response, or None after an error, which is recorded."""
     try:
         return await call.send(method, path, body)
     except ShoalError:

@@ -22,7 +22,7 @@ _POLL_S: Final = 0.2
 
 
 async def read_final(nodes: Sequence[LabNode]) -> tuple[list[Placed], list[str]]:
-    """The events of the first node, and a sentence for each node that has others. Raises Unavailable."""
+    """The events of the first node, and a message for each node whose events differ. Raises Unavailable."""
     found = await _converge(nodes)
     stores = await asyncio.gather(*(_events(node) for node in nodes))
     digests = {node.node_id: digest(store) for node, store in zip(nodes, stores, strict=True)}
@@ -33,7 +33,7 @@ async def read_final(nodes: Sequence[LabNode]) -> tuple[list[Placed], list[str]]
 
 
 def digest(events: Sequence[Placed]) -> str:
-    """A digest of all events and their places."""
+    """A digest of all events, including their versions and positions."""
     return hashlib.sha256(msgspec.json.encode(events)).hexdigest()
 
 
@@ -48,8 +48,8 @@ async def _converge(nodes: Sequence[LabNode]) -> list[str]:
                     return []
                 await asyncio.sleep(_POLL_S)
     except TimeoutError:
-        told = ", ".join(f"{node.node_id} {head}" for node, head in zip(nodes, heads, strict=False))
-        return [f"{CONVERGE_S:g} s after all was healed the nodes have not the same head: {told}"]
+        summary = ", ".join(f"{node.node_id} {head}" for node, head in zip(nodes, heads, strict=False))
+        return [f"{CONVERGE_S:g} s after all faults were healed, the nodes' heads still differ: {summary}"]
 
 
 async def _head(node: LabNode) -> int | None:
@@ -69,10 +69,10 @@ async def _events(node: LabNode) -> list[Placed]:
 
 
 async def _page(node: LabNode, path: str) -> dict[str, Any]:
-    """What the node answers, once it does. Raises Unavailable."""
+    """Retry a request until the node responds. Raises Unavailable."""
     with suppress(TimeoutError):
         return await asyncio.wait_for(poll(lambda: node.ask(path), _POLL_S), CONVERGE_S)
-    raise Unavailable(f"{node.node_id} does not tell its events, though all is healed")
+    raise Unavailable(f"{node.node_id} does not return its events, although all faults are healed")
 
 
 def _difference(one: LabNode, store: Sequence[Placed], other: LabNode, others: Sequence[Placed]) -> str:

@@ -11,13 +11,13 @@ from shoal_host.lab.schedule import Fault
 
 
 class Injector:
-    """Injects faults into one cluster, and reports each action to `tell`."""
+    """Injects faults into one cluster, and reports each action to `log`."""
 
-    def __init__(self, cluster: LabCluster, tell: Callable[[str], None]) -> None:
+    def __init__(self, cluster: LabCluster, log: Callable[[str], None]) -> None:
         self._cluster = cluster
-        self._tell = tell
+        self._log = log
         self._stalls = 0
-        self._begun: list[tuple[Fault, int]] = []
+        self._active: list[tuple[Fault, int]] = []
 
     async def begin(self, faults: tuple[Fault, ...]) -> list[str]:
         """Inject the faults. The result names the affected nodes."""
@@ -26,17 +26,17 @@ class Injector:
             target = fault.target
             if target is None:
                 target = await self._leading(taken)
-            self._begun.append((fault, target))
+            self._active.append((fault, target))
             await self._begin(fault, target)
-        return [self._cluster.nodes[target].node_id for _, target in self._begun]
+        return [self._cluster.nodes[target].node_id for _, target in self._active]
 
     async def end(self) -> None:
-        """Take back all that has begun, and wait until nodes that are down answer again. Raises Unavailable."""
-        begun, self._begun = self._begun, []
+        """Revert all injected faults, restart the nodes that are down, and wait for them. Raises Unavailable."""
+        active, self._active = self._active, []
         await self._cluster.network.heal()
-        for _, target in begun:
+        for _, target in active:
             self._cluster.nodes[target].resume()
-            await self._cluster.nodes[target].tell_disk(DiskFaults())
+            await self._cluster.nodes[target].set_disk_faults(DiskFaults())
         down = [node for node in self._cluster.nodes if not node.running]
         for node in down:
             await node.start()
@@ -50,7 +50,7 @@ class Injector:
 
     async def _begin(self, fault: Fault, target: int) -> None:
         node = self._cluster.nodes[target]
-        self._tell(f"{fault} at {node.node_id}")
+        self._log(f"{fault} at {node.node_id}")
         match fault.kind:
             case "kill":
                 await node.kill()
@@ -65,11 +65,11 @@ class Injector:
                 await self._cluster.network.delay(target, fault.amount_ms)
             case "slow-disk" if fault.once:
                 self._stalls += 1
-                await node.tell_disk(DiskFaults(stall=self._stalls, stall_ms=fault.amount_ms))
+                await node.set_disk_faults(DiskFaults(stall=self._stalls, stall_ms=fault.amount_ms))
             case "slow-disk":
-                await node.tell_disk(DiskFaults(sync_delay_ms=fault.amount_ms))
+                await node.set_disk_faults(DiskFaults(sync_delay_ms=fault.amount_ms))
             case "full-disk":
-                await node.tell_disk(DiskFaults(full=True))
+                await node.set_disk_faults(DiskFaults(full=True))
 
     async def _cut(self, target: int, *, outwards: bool) -> None:
         for other in range(len(self._cluster.nodes)):

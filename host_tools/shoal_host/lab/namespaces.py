@@ -21,7 +21,7 @@ import psutil
 
 from shoal_host.terminal.exits import Failure
 
-_NOBODY: Final = "02:00:00:00:00:00"
+_UNUSED_MAC: Final = "02:00:00:00:00:00"
 _NET: Final = "198.18"
 """This range is reserved for benchmarks (RFC 2544), so no real network uses it."""
 _NAMESPACE: Final = re.compile(r"shoal-lab-(\d+)-\d+")
@@ -29,7 +29,7 @@ _LINK: Final = re.compile(r"shl(\d+)(?:b|n\d+)")
 
 
 class Namespaces:
-    """Nodes at 198.18.X.2 and up; the lab itself reaches them from 198.18.X.1."""
+    """Gives the nodes the addresses from 198.18.X.2 up. The lab itself uses 198.18.X.1."""
 
     name = "namespaces"
 
@@ -65,7 +65,7 @@ class Namespaces:
     async def cut(self, source: int, target: int) -> None:
         self._cuts.add((source, target))
         await self._inside(
-            source, "neigh", "replace", self.host(target), "lladdr", _NOBODY, "nud", "permanent"
+            source, "neigh", "replace", self.host(target), "lladdr", _UNUSED_MAC, "nud", "permanent"
         )
 
     async def delay(self, node: int, delay_ms: int) -> None:
@@ -99,7 +99,7 @@ class Namespaces:
 
 
 async def why_not(*, delays: bool) -> str:
-    """Why this process cannot make namespaces, with delays in them if they are wanted; empty when it can."""
+    """The reason why this process cannot create namespaces (with `delays`, if requested), or "" if it can."""
     if os.geteuid() != 0:
         return "namespaces need root"
     if shutil.which("ip") is None or shutil.which("tc") is None:
@@ -119,12 +119,12 @@ async def why_not(*, delays: bool) -> str:
 
 
 async def remove_leftovers() -> None:
-    """Remove what labs have left that were killed."""
+    """Remove the namespaces and links that killed labs have left behind."""
     found = {
-        int(hit[1])
+        int(match[1])
         for name in await _names()
-        for hit in [_NAMESPACE.fullmatch(name) or _LINK.fullmatch(name)]
-        if hit
+        for match in [_NAMESPACE.fullmatch(name) or _LINK.fullmatch(name)]
+        if match
     }
     for pid in found:
         if not psutil.pid_exists(pid):
@@ -132,13 +132,13 @@ async def remove_leftovers() -> None:
 
 
 async def _remove(pid: int) -> None:
-    """Remove all that the lab of this process id has made; a namespace takes its links along."""
+    """Remove the namespaces and links of the lab with this process id."""
     for name in await _names():
         namespace, link = _NAMESPACE.fullmatch(name), _LINK.fullmatch(name)
         if namespace is not None and int(namespace[1]) == pid:
             await _output("ip", "netns", "del", name)
         elif link is not None and int(link[1]) == pid:
-            await _output("ip", "link", "del", name)  # one that went with its namespace is no error
+            await _output("ip", "link", "del", name)  # it may have been removed with its namespace
 
 
 async def _names() -> Iterable[str]:
@@ -146,11 +146,11 @@ async def _names() -> Iterable[str]:
     _, namespaces, _ = await _output("ip", "netns", "list")
     _, links, _ = await _output("ip", "-o", "link", "show")
     first = [line.split()[0] for line in namespaces.splitlines() if line.split()]
-    return [*first, *(hit[1] for hit in re.finditer(r"^\d+: ([^:@\s]+)", links, re.MULTILINE))]
+    return [*first, *(match[1] for match in re.finditer(r"^\d+: ([^:@\s]+)", links, re.MULTILINE))]
 
 
 async def ip(*arguments: str) -> None:
-    """One change by iproute2. Raises Failure."""
+    """Run the `ip` command. Raises Failure."""
     await _run("ip", *arguments)
 
 

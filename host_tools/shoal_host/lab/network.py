@@ -1,4 +1,4 @@
-"""The port for the network between the nodes, implemented by in-process proxies or by kernel namespaces."""
+"""The interface of the network between the nodes, implemented by in-process proxies or by kernel namespaces."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from shoal_host.lab.proxy import Direction, Proxy
 
 
 class Network(Protocol):
-    """The network between nodes 0 to n-1. A way is one direction between two nodes."""
+    """The network between nodes 0 to n-1."""
 
     name: str
-    """What a report calls it."""
+    """The network's name in the report."""
 
     async def start(self) -> None:
         """Create the network."""
@@ -31,7 +31,7 @@ class Network(Protocol):
         """Block the traffic in one direction between two nodes."""
 
     async def delay(self, node: int, delay_ms: int) -> None:
-        """Let all that a node sends to others arrive later."""
+        """Delay everything that a node sends to other nodes."""
 
     async def heal(self) -> None:
         """Undo all cuts and delays."""
@@ -44,16 +44,16 @@ class Proxies:
 
     def __init__(self, peers: Sequence[str]) -> None:
         self._peers = list(peers)
-        self._ways: dict[tuple[int, int], Direction] = {}
+        self._directions: dict[tuple[int, int], Direction] = {}
         self._proxies: dict[tuple[int, int], Proxy] = {}
 
     async def start(self) -> None:
         numbers = range(len(self._peers))
         pairs = [(source, target) for source in numbers for target in numbers if source != target]
-        self._ways = {pair: Direction() for pair in pairs}
+        self._directions = {pair: Direction() for pair in pairs}
         for source, target in pairs:
             host, port = split_address(self._peers[target])
-            out, back = self._ways[source, target], self._ways[target, source]
+            out, back = self._directions[source, target], self._directions[target, source]
             self._proxies[source, target] = proxy = Proxy(host, port, out, back)
             await proxy.start()
 
@@ -61,7 +61,7 @@ class Proxies:
         for proxy in self._proxies.values():
             await proxy.close()
 
-    def host(self, node: int) -> str:  # noqa: ARG002 - they share one
+    def host(self, node: int) -> str:  # noqa: ARG002 - all nodes share one address
         return "127.0.0.1"
 
     def node_options(self, node: int) -> list[str]:
@@ -72,13 +72,13 @@ class Proxies:
         return options
 
     async def cut(self, source: int, target: int) -> None:
-        self._ways[source, target].cut()
+        self._directions[source, target].cut()
 
     async def delay(self, node: int, delay_ms: int) -> None:
-        for (source, _), way in self._ways.items():
+        for (source, _), direction in self._directions.items():
             if source == node:
-                way.delay_s = delay_ms / 1000
+                direction.delay_s = delay_ms / 1000
 
     async def heal(self) -> None:
-        for way in self._ways.values():
-            way.heal()
+        for direction in self._directions.values():
+            direction.heal()

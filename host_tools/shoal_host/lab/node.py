@@ -1,8 +1,8 @@
-"""A node of the lab: `shoald` on a disk with faults, which may dial its peers through proxies or live in a namespace.
+"""A lab node: `shoald` with a faulty disk. It dials its peers through proxies, or runs in a network namespace.
 
     python -m shoal_host.lab.node --faults FILE [--dial HOST:PORT=HOST:PORT ...] [--namespace NAME] -- SHOALD_OPTIONS
 
-Unlike `shoald` it ends at once when the lab does: a node that is paused could not end by itself.
+The node gets SIGKILL when the lab exits, because a paused node could not handle SIGTERM.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class DetouringLoop(asyncio.SelectorEventLoop):
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the node; the result is its exit code."""
+    """Run the node and return its exit code."""
     own = _parser().parse_args(arguments)
     _end_with_parent()
     if own.namespace:
@@ -61,21 +61,21 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except ConfigError as error:
         sys.stderr.write(f"shoald: {error}\n")
         return shoald.EXIT_USAGE
-    means = Dependencies(files=FaultyFiles(FaultFile(own.faults)))
+    dependencies = Dependencies(files=FaultyFiles(FaultFile(own.faults)))
     loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None
     if own.dial:
         loop_factory = partial(DetouringLoop, dict(own.dial))
-    return shoald.run(config, means=means, loop_factory=loop_factory)
+    return shoald.run(config, means=dependencies, loop_factory=loop_factory)
 
 
 def detour(text: str) -> tuple[Address, Address]:
     """Parse a redirection written as `HOST:PORT=HOST:PORT`. Raises ValueError."""
-    asked, _, instead = text.partition("=")
-    return split_address(asked), split_address(instead)
+    original, _, replacement = text.partition("=")
+    return split_address(original), split_address(replacement)
 
 
 def enter_namespace(name: str) -> None:
-    """Move this process, threads made from now on included, into a network namespace. Raises OSError."""
+    """Move this process, and the threads that it starts later, into a network namespace. Raises OSError."""
     libc = ctypes.CDLL(None, use_errno=True)
     with (NAMESPACES / name).open("rb") as file:
         if libc.setns(file.fileno(), _CLONE_NEWNET) != 0:
@@ -89,12 +89,12 @@ def _end_with_parent() -> None:
 
 
 def _parser() -> argparse.ArgumentParser:
-    made = argparse.ArgumentParser(prog="shoal_host.lab.node", allow_abbrev=False)
-    made.add_argument("--faults", type=Path, required=True)
-    made.add_argument("--dial", type=detour, action="append", default=[])
-    made.add_argument("--namespace")
-    made.add_argument("shoald", nargs="*")
-    return made
+    result = argparse.ArgumentParser(prog="shoal_host.lab.node", allow_abbrev=False)
+    result.add_argument("--faults", type=Path, required=True)
+    result.add_argument("--dial", type=detour, action="append", default=[])
+    result.add_argument("--namespace")
+    result.add_argument("shoald", nargs="*")
+    return result
 
 
 if __name__ == "__main__":

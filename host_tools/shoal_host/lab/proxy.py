@@ -14,7 +14,7 @@ from typing import Final
 
 _CHUNK: Final = 64 * 1024
 _WAITING_CHUNKS: Final = 64
-"""What one connection holds back before it reads no more, as a socket's buffer would."""
+"""The number of chunks that a connection buffers before it stops reading, like a socket buffer."""
 
 
 class Direction:
@@ -27,20 +27,20 @@ class Direction:
 
     @property
     def is_cut(self) -> bool:
-        """Whether nothing passes."""
+        """Whether traffic is blocked."""
         return not self._open.is_set()
 
     def cut(self) -> None:
-        """Let nothing pass."""
+        """Block the traffic."""
         self._open.clear()
 
     def heal(self) -> None:
-        """Let everything pass at once, what was held back first."""
+        """Remove the cut and the delay. Buffered data is forwarded first."""
         self.delay_s = 0.0
         self._open.set()
 
     async def passable(self) -> None:
-        """Wait until it is not cut."""
+        """Wait until this direction is not cut."""
         await self._open.wait()
 
 
@@ -56,25 +56,25 @@ class Proxy:
         self.address = ""
 
     async def start(self) -> None:
-        """Listen on a free port of loopback; `address` says which."""
+        """Listen on a free loopback port, and set `address`."""
         self._server = await asyncio.start_server(self._accept, "127.0.0.1", 0, limit=_CHUNK)
         self.address = "{}:{}".format(*self._server.sockets[0].getsockname())
 
     async def close(self) -> None:
-        """End all connections."""
+        """Stop listening and close all connections."""
         if self._server is not None:
             self._server.close()
         self.drop()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def drop(self) -> None:
-        """End all connections there are, as a router that restarts does."""
+        """Close all current connections, as a restarting router would."""
         for task in self._tasks:
             task.cancel()
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
-        assert task is not None  # noqa: S101 - a coroutine of a task
+        assert task is not None  # noqa: S101 - the server runs this callback in a task
         self._tasks.add(task)
         try:
             with suppress(asyncio.CancelledError):  # `drop` cancels it, which needs no report
@@ -84,34 +84,36 @@ class Proxy:
             writer.transport.abort()
 
     async def _connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await self._out.passable()  # a SYN
-        await self._back.passable()  # and its answer
+        await self._out.passable()  # the SYN
+        await self._back.passable()  # the SYN-ACK
         try:
             far_reader, far_writer = await asyncio.open_connection(*self._target, limit=_CHUNK)
         except OSError:
             return
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(_Pump(self._out, reader, far_writer).run())
-                group.create_task(_Pump(self._back, far_reader, writer).run())
+                group.create_task(_Forwarder(self._out, reader, far_writer).run())
+                group.create_task(_Forwarder(self._back, far_reader, writer).run())
         except* OSError:
             pass
         finally:
             far_writer.transport.abort()
 
 
-class _Pump:
-    """One direction of one connection: read, wait, write."""
+class _Forwarder:
+    """Forwards one direction of one connection, applying delays and cuts."""
 
-    def __init__(self, way: Direction, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._way = way
+    def __init__(
+        self, direction: Direction, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        self._direction = direction
         self._reader = reader
         self._writer = writer
         self._waiting: deque[tuple[float, bytes]] = deque()
         self._changed = asyncio.Condition()
 
     async def run(self) -> None:
-        """Until the reader's end has been written. Raises OSError when a side is gone."""
+        """Forward data until the end of the stream. Raises OSError if either side disconnects."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._read())
             group.create_task(self._write())
@@ -120,7 +122,7 @@ class _Pump:
         while True:
             data = await self._reader.read(_CHUNK)
             async with self._changed:
-                self._waiting.append((time.monotonic() + self._way.delay_s, data))
+                self._waiting.append((time.monotonic() + self._direction.delay_s, data))
                 self._changed.notify_all()
                 await self._changed.wait_for(lambda: len(self._waiting) < _WAITING_CHUNKS)
             if not data:
@@ -133,7 +135,7 @@ class _Pump:
                 due_s, data = self._waiting.popleft()
                 self._changed.notify_all()
             await asyncio.sleep(due_s - time.monotonic())
-            await self._way.passable()
+            await self._direction.passable()
             if not data:
                 with suppress(OSError):
                     self._writer.write_eof()

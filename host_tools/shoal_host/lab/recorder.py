@@ -86,13 +86,13 @@ class Recorder:
         return next(self._numbers)
 
     def add(self, line: Line) -> None:
-        """Keep a line."""
+        """Record a line in memory and in the file."""
         self.lines.append(line)
         self._file.write(msgspec.json.encode(line) + b"\n")
 
 
 def read_lines(path: Path) -> list[Line]:
-    """The lines of a file. Raises ConfigError for one that is no history."""
+    """Read a history file. Raises ConfigError if it is not one."""
     lines: list[Line] = []
     decode = msgspec.json.Decoder[Any](Line).decode
     with path.open("rb") as file:
@@ -101,6 +101,6 @@ def read_lines(path: Path) -> list[Line]:
                 lines.append(decode(text))
             except (msgspec.MsgspecError, UnicodeDecodeError) as error:
                 raise ConfigError(
-                    "--check", f"{path}, line {number} is no line of a history: {error}"
+                    "--check", f"{path}, line {number} is not a history record: {error}"
                 ) from error
     return lines

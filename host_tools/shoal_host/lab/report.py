@@ -18,7 +18,7 @@ from shoal_host.lab.schedule import NONE
 QUORUM_FROM: Final = 3
 """The smallest cluster that stays available while one node is faulty."""
 ELECTED_MS: Final = 10_000
-"""Twice the longest election timeout, after which a new leader is certain. Shorter faults may end before that."""
+"""Twice the longest election timeout. A fault that lasts longer must have led to a new leader."""
 
 
 class FaultRow(msgspec.Struct, frozen=True):
@@ -55,7 +55,7 @@ class Report(msgspec.Struct, frozen=True):
     history: str = ""
 
 
-def judge(lines: Sequence[Line], *, elections: int | None = None, history: str = "") -> Report:
+def evaluate(lines: Sequence[Line], *, elections: int | None = None, history: str = "") -> Report:
     """Compute the statistics and run the checkers."""
     began = next((line for line in lines if isinstance(line, Began)), Began(0, 0, 0, (), ""))
     operations = [line.operation for line in lines if isinstance(line, OperationRecord)]
@@ -63,7 +63,7 @@ def judge(lines: Sequence[Line], *, elections: int | None = None, history: str =
     rows = fault_rows(operations, [line for line in lines if isinstance(line, FaultRecord)], began)
     found = [line.what for line in lines if isinstance(line, Found)]
     if not any(isinstance(line, Found) and line.fatal for line in lines):
-        found += [*idle(rows, began.nodes), *check(History(operations, final))]
+        found += [*untested_faults(rows, began.nodes), *check(History(operations, final))]
     return Report(
         seed=began.seed,
         nodes=began.nodes,
@@ -83,21 +83,24 @@ def judge(lines: Sequence[Line], *, elections: int | None = None, history: str =
 def fault_rows(
     operations: Sequence[Operation], faults: Sequence[FaultRecord], began: Began
 ) -> list[FaultRow]:
-    """One row for each kind of fault there should have been, and one for the time before the first."""
+    """One row for each planned kind of fault, and one for the time before the first fault."""
     acks_us = sorted(operation.completed_us or 0 for operation in operations if _acked(operation))
     begun_us = sorted(operation.invoked_us for operation in operations)
     rows = []
     for kind in (NONE, *began.faults):
-        stays = [stay for stay in faults if kind in stay.kinds]
+        records = [record for record in faults if kind in record.kinds]
         rows.append(
             FaultRow(
                 kind,
-                len(stays),
-                sum(_count(begun_us, stay.begin_us, stay.over_us) for stay in stays),
-                sum(_count(acks_us, stay.begin_us, stay.over_us) for stay in stays),
-                sum(_count(acks_us, stay.begin_us, stay.end_us) for stay in stays),
-                sum(stay.end_us - stay.begin_us for stay in stays) // 1_000,
-                max((_longest_gap_us(acks_us, stay) for stay in stays if len(stay.kinds) == 1), default=0)
+                len(records),
+                sum(_count(begun_us, record.begin_us, record.over_us) for record in records),
+                sum(_count(acks_us, record.begin_us, record.over_us) for record in records),
+                sum(_count(acks_us, record.begin_us, record.end_us) for record in records),
+                sum(record.end_us - record.begin_us for record in records) // 1_000,
+                max(
+                    (_longest_gap_us(acks_us, record) for record in records if len(record.kinds) == 1),
+                    default=0,
+                )
                 // 1_000,
             )
         )
@@ -108,26 +111,26 @@ def _count(sorted_us: Sequence[int], begin_us: int, end_us: int) -> int:
     return bisect_left(sorted_us, end_us) - bisect_left(sorted_us, begin_us)
 
 
-def idle(rows: Iterable[FaultRow], nodes: int) -> list[str]:
-    """A fault under which nothing was tried or nothing succeeded proves nothing: that is a failure of the run."""
+def untested_faults(rows: Iterable[FaultRow], nodes: int) -> list[str]:
+    """Report each fault during which no operation ran or succeeded, because such a run proves nothing."""
     found = []
     for row in rows:
         if row.times == 0:
-            found.append(f"the fault {row.fault} did not come")
+            found.append(f"the fault {row.fault} was never injected")
         elif row.operations == 0 or row.acked == 0:
             found.append(
                 f"under {row.fault} there were {row.operations} operations and {row.acked} acknowledgements"
             )
         elif row.acked_during == 0 and nodes >= QUORUM_FROM and row.stayed_ms > ELECTED_MS:
-            found.append(f"while {row.fault} stayed, nothing was acknowledged, though most nodes were well")
+            found.append(f"during {row.fault} nothing was acknowledged, although a majority was healthy")
     return found
 
 
-def _longest_gap_us(acks_us: Sequence[int], stay: FaultRecord) -> int:
+def _longest_gap_us(acks_us: Sequence[int], record: FaultRecord) -> int:
     """The longest time without an acknowledgement that begins or ends while the fault is active."""
-    first, last = bisect_left(acks_us, stay.begin_us), bisect_left(acks_us, stay.over_us)
-    after = acks_us[last] if last < len(acks_us) else stay.over_us
-    marks = [stay.begin_us, *acks_us[first:last], after]
+    first, last = bisect_left(acks_us, record.begin_us), bisect_left(acks_us, record.over_us)
+    after = acks_us[last] if last < len(acks_us) else record.over_us
+    marks = [record.begin_us, *acks_us[first:last], after]
     return max(later - earlier for earlier, later in pairwise(marks))
 
 

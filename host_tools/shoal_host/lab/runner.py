@@ -16,7 +16,7 @@ from shoal_host.lab.final import read_final
 from shoal_host.lab.injector import Injector
 from shoal_host.lab.network import Network, Proxies
 from shoal_host.lab.recorder import Began, FaultRecord, Found, Kept, Recorder
-from shoal_host.lab.report import Report, judge
+from shoal_host.lab.report import Report, evaluate
 from shoal_host.lab.schedule import NONE, Episode, Kind, plan
 from shoal_host.lab.workload import Workload, drain_all
 from shoal_host.local.cluster_layout import Place, free_ports, issue_identities
@@ -31,7 +31,7 @@ NetworkName = Literal["auto", "namespaces", "proxies"]
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What to run."""
+    """The parameters of one run."""
 
     nodes: int
     seconds: float
@@ -40,13 +40,13 @@ class Plan:
     data_dir: Path
     network: NetworkName = "auto"
     clients: int = 8
-    asked: bool = False
+    kinds_requested: bool = False
     """Whether these kinds of fault were explicitly requested, so that none may be skipped."""
 
 
-async def run(plan_: Plan, tell: Callable[[str], None]) -> Report:
-    """Run the plan and report progress to `tell`. Raises ShoalError if the nodes or network cannot be set up."""
-    plan_ = await _without_what_cannot_be(plan_, tell)
+async def run(plan_: Plan, log: Callable[[str], None]) -> Report:
+    """Run the plan and report progress to `log`. Raises ShoalError if the nodes or network cannot be set up."""
+    plan_ = await _without_unsupported_faults(plan_, log)
     episodes = plan(plan_.seed, plan_.nodes, plan_.seconds, plan_.kinds)
     require_empty(plan_.data_dir)
     network, places = await _place(plan_)
@@ -55,34 +55,34 @@ async def run(plan_: Plan, tell: Callable[[str], None]) -> Report:
         recorder.add(Began(plan_.seed, plan_.nodes, plan_.seconds, plan_.kinds, network.name))
 
         def died(what: str) -> None:
-            tell(what)
+            log(what)
             recorder.add(Found(what))
 
-        tell(f"starting {plan_.nodes} node(s) on {network.name}, seed {plan_.seed}, in {plan_.data_dir}")
+        log(f"starting {plan_.nodes} node(s) on {network.name}, seed {plan_.seed}, in {plan_.data_dir}")
         async with LabCluster(places, network, died) as cluster:
             first_term = await cluster.term()
             elections = None
             try:
-                await _torment(cluster, plan_, episodes, recorder, tell)
+                await _run_episodes(cluster, plan_, episodes, recorder, log)
                 elections = await cluster.term() - first_term
-                tell("all nodes are killed and started again, then their events are compared")
+                log("all nodes are killed and started again, then their events are compared")
                 await _restart_all(cluster)
-                await _look(cluster, plan_, recorder)
-            except Unavailable as error:  # a node that does not come back is what the lab is there to find
-                recorder.add(Found(f"the run could not go on: {error}", fatal=True))
-    tell(f"judging {sum(1 for _ in recorder.lines):,} lines of history")
-    return judge(recorder.lines, elections=elections, history=str(path))
+                await _record_final_state(cluster, plan_, recorder)
+            except Unavailable as error:  # a node that does not recover is a finding of the run
+                recorder.add(Found(f"the run could not continue: {error}", fatal=True))
+    log(f"checking {len(recorder.lines):,} lines of history")
+    return evaluate(recorder.lines, elections=elections, history=str(path))
 
 
-async def _torment(
+async def _run_episodes(
     cluster: LabCluster,
     plan_: Plan,
     episodes: Sequence[Episode],
     recorder: Recorder,
-    tell: Callable[[str], None],
+    log: Callable[[str], None],
 ) -> None:
     """Run all episodes under load. A late episode keeps its length and delays the following ones."""
-    injector = Injector(cluster, lambda what: tell(f"{recorder.now_us() / 1e6:6.1f} s  {what}"))
+    injector = Injector(cluster, lambda what: log(f"{recorder.now_us() / 1e6:6.1f} s  {what}"))
     async with Workload(plan_.clients, plan_.seed, cluster.nodes, recorder, consumers=CONSUMERS) as workload:
         begin_us = recorder.now_us()
         await asyncio.sleep(episodes[0].begin_s)
@@ -104,7 +104,7 @@ async def _torment(
         workload.check()
 
 
-async def _look(cluster: LabCluster, plan_: Plan, recorder: Recorder) -> None:
+async def _record_final_state(cluster: LabCluster, plan_: Plan, recorder: Recorder) -> None:
     """Read the store's final contents and drain its subscription."""
     final, differences = await read_final(cluster.nodes)
     await drain_all(plan_.seed, cluster.nodes, recorder)
@@ -121,7 +121,7 @@ async def _restart_all(cluster: LabCluster) -> None:
 
 
 async def _place(plan_: Plan) -> tuple[Network, list[Place]]:
-    """The network, and where each node is in it."""
+    """Choose the network, and lay out the nodes in it."""
     numbers = range(plan_.nodes)
     node_ids = [f"n{number + 1}" for number in numbers]
     tls: dict[str, Path] = {}
@@ -147,28 +147,28 @@ async def _place(plan_: Plan) -> tuple[Network, list[Place]]:
     return network, places
 
 
-async def _without_what_cannot_be(plan_: Plan, tell: Callable[[str], None]) -> Plan:
+async def _without_unsupported_faults(plan_: Plan, log: Callable[[str], None]) -> Plan:
     """Drop delay faults if namespaces are wanted and the kernel cannot delay, unless they were requested."""
-    if plan_.network != "namespaces" or plan_.asked or "delay" not in plan_.kinds:
+    if plan_.network != "namespaces" or plan_.kinds_requested or "delay" not in plan_.kinds:
         return plan_
     if await namespaces.why_not(delays=False) or not await namespaces.why_not(delays=True):
         return plan_
-    tell("delays are left out: this kernel has no netem; --network proxies has them")
+    log("delays are left out: this kernel has no netem; --network proxies supports delays")
     return replace(plan_, kinds=tuple(kind for kind in plan_.kinds if kind != "delay"))
 
 
 async def _has_namespaces(plan_: Plan) -> bool:
-    """Whether the nodes get namespaces of their own. Raises ConfigError where they are asked for and cannot be had."""
+    """Whether each node gets its own namespace. Raises ConfigError if namespaces are requested but unavailable."""
     if plan_.network == "proxies" or (plan_.network == "auto" and plan_.nodes == 1):
         return False
     reason = await namespaces.why_not(delays="delay" in plan_.kinds)
     if plan_.network == "namespaces" and reason:
-        raise ConfigError("--network", f"{reason}; proxies need nothing of it")
+        raise ConfigError("--network", f"{reason}; use --network proxies instead")
     return not reason
 
 
 def require_empty(data_dir: Path) -> None:
-    """Make the directory. Raises ConfigError for one that holds something."""
+    """Create the directory. Raises ConfigError if it exists and is not empty."""
     data_dir.mkdir(parents=True, exist_ok=True)
     if any(data_dir.iterdir()):
-        raise ConfigError("--data-dir", f"{data_dir} is not empty: the lab begins with empty nodes")
+        raise ConfigError("--data-dir", f"{data_dir} is not empty: choose an empty directory")

@@ -13,13 +13,13 @@ from shoal.errors import ConfigError
 Kind = Literal["kill", "pause", "cut", "one-way", "delay", "slow-disk", "full-disk"]
 KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
 BETWEEN_NODES: Final = frozenset[Kind]({"cut", "one-way", "delay"})
-"""Faults of the network, which one node alone does not have."""
+"""The network faults, which need more than one node."""
 
 NONE: Final = "none"
-"""What the time before the first fault is called in a report."""
+"""The report's name for the time before the first fault."""
 
 _TOGETHER: Final = 0.2
-"""How often a second fault comes with the first."""
+"""The probability that a second fault is injected together with the first."""
 _BEFORE_S: Final = 2.0
 
 
@@ -39,9 +39,11 @@ class Fault(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         details = {
-            "one-way": "what it sends is lost" if self.outwards else "what is sent to it is lost",
+            "one-way": "outgoing traffic is lost" if self.outwards else "incoming traffic is lost",
             "delay": f"{self.amount_ms} ms each way",
-            "slow-disk": f"one stall of {self.amount_ms} ms" if self.once else f"{self.amount_ms} ms a sync",
+            "slow-disk": f"one stall of {self.amount_ms} ms"
+            if self.once
+            else f"{self.amount_ms} ms per sync",
         }
         detail = details.get(self.kind)
         return f"{self.kind} ({detail})" if detail else self.kind
@@ -57,22 +59,22 @@ class Episode(msgspec.Struct, frozen=True):
 
 
 def choose_kinds(wanted: Sequence[str], nodes: int) -> tuple[Kind, ...]:
-    """The faults of a run; those wanted, or all that `nodes` can have. Raises ConfigError."""
+    """The requested kinds of fault, or by default all that apply to this many nodes. Raises ConfigError."""
     possible = [kind for kind in KINDS if nodes > 1 or kind not in BETWEEN_NODES]
     for kind in wanted:
         if kind not in KINDS:
-            raise ConfigError("--faults", f"{kind!r} is none of {', '.join(KINDS)}")
+            raise ConfigError("--faults", f"{kind!r} is not one of {', '.join(KINDS)}")
         if kind not in possible:
-            raise ConfigError("--faults", f"{kind} is a fault between nodes, ask for --nodes 3")
+            raise ConfigError("--faults", f"{kind} is a fault between nodes, use --nodes 3")
     return tuple(kind for kind in possible if not wanted or kind in wanted)
 
 
 def plan(seed: int, nodes: int, seconds: float, kinds: Sequence[Kind]) -> list[Episode]:
-    """The episodes of a run. Each kind comes once before any comes again; every run has each at least once.
+    """Generate the episodes of a run. Every kind of fault occurs once before any kind is repeated.
 
-    Raises ConfigError for a run that is too short for that.
+    Raises ConfigError if the run is too short to include every kind.
     """
-    rng = random.Random(seed)  # noqa: S311 - a seed is to give the same run again
+    rng = random.Random(seed)  # noqa: S311 - the same seed must give the same run
     shortest = (seconds - _BEFORE_S) / len(kinds)
     if shortest < 3.0:
         needed = (3.0 * len(kinds) + _BEFORE_S) / 60
@@ -93,7 +95,7 @@ def plan(seed: int, nodes: int, seconds: float, kinds: Sequence[Kind]) -> list[E
 
 
 def _faults(rng: random.Random, nodes: int, kind: Kind, kinds: Sequence[Kind]) -> tuple[Fault, ...]:
-    """One fault, sometimes two of different kinds at different nodes."""
+    """Choose one fault, or sometimes two of different kinds at different nodes."""
     targets: list[int | None] = list(rng.sample(range(nodes), min(nodes, 2)))
     others = [other for other in kinds if other != kind]
     if nodes > 2 and others and rng.random() < _TOGETHER:

@@ -22,7 +22,7 @@ from shoal_host.lab.consumer import Consumer, drain
 from shoal_host.lab.recorder import Recorder
 
 TIMEOUT_S: Final = 2.0
-"""How long a client waits for an answer before the outcome counts as unknown."""
+"""How long a client waits for a response before the outcome counts as unknown."""
 DRAIN_S: Final = 20.0
 _SHARED: Final = ("shared-1", "shared-2", "shared-3")
 _CONSISTENCIES: Final[tuple[Consistency, ...]] = ("linearizable", "linearizable", "leader", "local")
@@ -50,7 +50,7 @@ class Client:
         return self._name
 
     async def run(self, stop: asyncio.Event) -> None:
-        """One operation after another until `stop` is set."""
+        """Perform operations until `stop` is set."""
         while not stop.is_set():
             pause_s = _PAUSE_S * self._rng.random()
             if not await self._one():
@@ -58,7 +58,7 @@ class Client:
             await asyncio.sleep(pause_s)
 
     async def _one(self) -> bool:
-        """One operation; whether it was answered."""
+        """Perform one operation, and return whether the node responded."""
         if self._in_doubt is not None and self._rng.random() < 0.5:
             stream_id, events, expected = self._in_doubt
             self._in_doubt = None
@@ -107,47 +107,47 @@ class Client:
         call = self._caller.begin("append", stream_id=stream_id, events=sent, expected_version=expected)
         path = f"/v1/streams/{stream_id}?expected_version={expected}"
         try:
-            answer = await call.send("POST", path, events)
+            response = await call.send("POST", path, events)
         except ShoalError as error:
             self._refused(error, stream_id, events, expected)
-            return call.answered
-        version, position = answer["version"], answer["position"]
-        there = placed(sent, answer["first_version"], position)
-        call.end("applied", events=there, version=version, position=position)
-        self._saw(stream_id, version)
+            return call.responded
+        version, position = response["version"], response["position"]
+        stored = placed(sent, response["first_version"], position)
+        call.end("applied", events=stored, version=version, position=position)
+        self._remember_version(stream_id, version)
         return True
 
     def _refused(
         self, error: ShoalError, stream_id: str, events: list[dict[str, Any]], expected: int
     ) -> None:
         if isinstance(error, WrongExpectedVersion):
-            self._saw(stream_id, error.actual)
+            self._remember_version(stream_id, error.actual)
         elif error.outcome == "unknown":
             if "event_id" in events[0]:  # events without ids must not be retried
                 self._in_doubt = stream_id, events, expected
             if stream_id == self._name:
                 self._own_version = None
 
-    def _saw(self, stream_id: str, version: int) -> None:
+    def _remember_version(self, stream_id: str, version: int) -> None:
         self._seen[stream_id] = version
         if stream_id == self._name:
             self._own_version = version
 
     async def _read(self, stream_id: str, consistency: Consistency) -> bool:
-        """The last events of a stream as it was seen, and what came since."""
+        """Read the last known events of a stream, and any newer ones."""
         after = max(0, self._seen.get(stream_id, NO_STREAM) - 3)
         call = self._caller.begin("read", stream_id=stream_id, consistency=consistency, after=after)
         path = f"/v1/streams/{stream_id}?from={after}&limit={_PAGE}&consistency={consistency}"
         try:
-            answer = await call.send("GET", path)
+            response = await call.send("GET", path)
         except StreamNotFound:
             call.end("applied", version=NO_STREAM)
-            self._saw(stream_id, NO_STREAM)
+            self._remember_version(stream_id, NO_STREAM)
             return True
         except ShoalError:
-            return call.answered
-        call.end("applied", version=answer["version"], events=tuple(map(placed_event, answer["events"])))
-        self._saw(stream_id, answer["version"])
+            return call.responded
+        call.end("applied", version=response["version"], events=tuple(map(placed_event, response["events"])))
+        self._remember_version(stream_id, response["version"])
         return True
 
     async def _read_all(self) -> bool:
@@ -156,11 +156,11 @@ class Client:
         call = self._caller.begin("read_all", consistency=consistency, after=after)
         path = f"/v1/events?after={after}&limit={_PAGE}&consistency={consistency}"
         try:
-            answer = await call.send("GET", path)
+            response = await call.send("GET", path)
         except ShoalError:
-            return call.answered
-        self._head = answer["head"]
-        call.end("applied", position=answer["head"], events=tuple(map(placed_event, answer["events"])))
+            return call.responded
+        self._head = response["head"]
+        call.end("applied", position=response["head"], events=tuple(map(placed_event, response["events"])))
         return True
 
 
@@ -194,21 +194,21 @@ class Workload:
         await self._session.close()
 
     def _caller(self, name: str) -> Caller:
-        rng = random.Random(f"{self._seed} {name}")  # noqa: S311 - the seed gives the same choices again
+        rng = random.Random(f"{self._seed} {name}")  # noqa: S311 - the same seed must give the same choices
         return Caller(name, rng, self._nodes, self._recorder, self._session)
 
     def _begin(self, client: Client | Consumer) -> None:
         self._tasks.append(asyncio.create_task(client.run(self._stop), name=client.name))
 
     def check(self) -> None:
-        """Raise what a client failed with: a defect of the lab, or an answer that no node may give."""
+        """Raise the exception of any failed client. It indicates a bug in the lab or an invalid response."""
         for task in self._tasks:
             if task.done():
                 task.result()
 
 
 async def drain_all(seed: int, nodes: Sequence[LabNode], recorder: Recorder) -> None:
-    """Let the subscription deliver what it has left."""
+    """Consume the events that the subscription has not delivered yet."""
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=DRAIN_S)) as session:
-        rng = random.Random(f"{seed} {DRAIN}")  # noqa: S311 - as above
+        rng = random.Random(f"{seed} {DRAIN}")  # noqa: S311 - the same seed must give the same choices
         await drain(Caller(DRAIN, rng, nodes, recorder, session))

@@ -1,6 +1,7 @@
-"""The agent beside a board that `shoal up` started, and the lines that show what it measures.
+"""Runs the agent next to a node that `shoal up` started, and prints the agent's readings.
 
-A board asks for tokens as soon as there is a first one. Both then go on with a token that is made for them.
+A node requires tokens as soon as the first token exists. The agent and the printing then continue with a token that
+is created for them.
 """
 
 from __future__ import annotations
@@ -21,36 +22,36 @@ _MEASURED: Final = "board_measured"
 
 
 class LocalAgent:
-    """The board agent of `node`, which also writes to the `others` of its cluster."""
+    """The board agent of `node`. It can also write to the other nodes of the cluster."""
 
-    def __init__(self, node: LocalNode, interval_s: float, heard: Callable[[str], None]) -> None:
+    def __init__(self, node: LocalNode, interval_s: float, on_output: Callable[[str], None]) -> None:
         self._node = node
         self._interval_s = interval_s
-        self._heard = heard
-        self._shown: str | None = None
+        self._on_output = on_output
+        self._used_token: str | None = None
         self._child: Child | None = None
 
     async def start(self) -> None:
         """Start the agent with the current token."""
-        self._shown = self._node.token.text
+        self._used_token = self._node.token.text
         urls = " ".join((self._node.url, *self._node.others))
         arguments = ["-m", "shoal_device.agent", "--url", urls, "--node", self._node.node_id]
-        environ = dict(os.environ) | ({"SHOAL_TOKEN": self._shown} if self._shown else {})
+        environ = dict(os.environ) | ({"SHOAL_TOKEN": self._used_token} if self._used_token else {})
         self._child = await Child.start(
             "board agent",
             [*arguments, "--interval", f"{self._interval_s:g}"],
             environ=environ,
-            heard=self._heard,
+            on_output=self._on_output,
         )
 
-    async def keep(self) -> None:
-        """Report an agent that ends, or restart it with a token if the board has begun to require one."""
+    async def supervise(self) -> None:
+        """Report when the agent exits, or restart it with a token if the node has started to require one."""
         while self._child is not None:
             code = await self._child.ended()
-            if not await _renewed(self._node, self._shown):
-                note(f"shoal: {Died(self._child, code)}\n{self._node.node_id} goes on without it")
+            if not await _renewed(self._node, self._used_token):
+                note(f"shoal: {Died(self._child, code)}\n{self._node.node_id} continues without the agent")
                 return
-            note("shoal: the board asks for tokens now; the agent goes on with one of its own")
+            note("shoal: the node now requires tokens; the agent continues with its own token")
             await self.start()
 
     async def stop(self) -> None:
@@ -59,23 +60,23 @@ class LocalAgent:
             await self._child.stop(STOP_S)
 
     def kill(self) -> None:
-        """SIGKILL."""
+        """Send SIGKILL to the agent."""
         if self._child is not None:
             self._child.kill()
 
 
 async def show_readings(node: LocalNode) -> None:
-    """A line per reading; an error is shown once and ends the showing, not the board."""
+    """Print one line per reading. An error is printed once and ends the printing; the node keeps running."""
     after: int | None = None
     while True:
-        shown = node.token.text
+        used = node.token.text
         try:
             async for item in _readings(node, after):
                 after = item.position
                 if not isinstance(item, CaughtUp) and item.event_type == _MEASURED:
                     print_status(one_line(reading_line(item)))
         except ShoalError as error:
-            if not isinstance(error, Unauthorized) or not await _renewed(node, shown):
+            if not isinstance(error, Unauthorized) or not await _renewed(node, used):
                 note(f"shoal: readings cannot be shown: {one_line(str(error))}")
                 return
 
@@ -89,13 +90,13 @@ async def _readings(node: LocalNode, after: int | None) -> AsyncIterator[Event |
             yield item
 
 
-async def _renewed(node: LocalNode, shown: str | None) -> bool:
-    """Whether a token other than `shown` is available, after creating one if the board requires it."""
+async def _renewed(node: LocalNode, used: str | None) -> bool:
+    """Create a token if the node requires one, and return whether the current token differs from `used`."""
     try:
         node.token.renew()
     except ConfigError as error:
         note(f"shoal: {one_line(str(error))}")
-    if node.token.text == shown:
+    if node.token.text == used:
         return False
     await until_admitted(node)
     return True

@@ -1,4 +1,4 @@
-"""Processes that a command starts, watches and stops."""
+"""Starts, monitors and stops child processes."""
 
 from __future__ import annotations
 
@@ -58,14 +58,14 @@ async def unless_exited(process: Process, work: Coroutine[Any, Any, T], timeout_
 
 
 class Child:
-    """A child process in its own process group, so that Ctrl-C reaches only its parent."""
+    """A Python child process whose stderr is read line by line."""
 
-    def __init__(self, name: str, process: Process, heard: Callable[[str], None]) -> None:
+    def __init__(self, name: str, process: Process, on_output: Callable[[str], None]) -> None:
         self.name = name
         self.process = process
         self.last_lines: deque[str] = deque(maxlen=_LAST_LINES)
-        self._heard = heard
-        self._listening = asyncio.create_task(self._listen(), name=f"listen-{name}")
+        self._on_output = on_output
+        self._reader = asyncio.create_task(self._read_stderr(), name=f"listen-{name}")
 
     @classmethod
     async def start(
@@ -74,33 +74,33 @@ class Child:
         arguments: Sequence[str],
         *,
         environ: Mapping[str, str] | None = None,
-        heard: Callable[[str], None],
+        on_output: Callable[[str], None],
     ) -> Child:
-        """Start `python ARGUMENTS...`; each line it writes to stderr goes to `heard`."""
+        """Start `python ARGUMENTS...`, and pass each line of its stderr to `on_output`."""
         process = await spawn(sys.executable, *arguments, env=environ, limit=_LINE_BYTES)
-        return cls(name, process, heard)
+        return cls(name, process, on_output)
 
     @property
     def running(self) -> bool:
-        """Whether it has not ended yet."""
+        """Whether the process has not exited yet."""
         return self.process.returncode is None
 
     async def ended(self) -> int:
-        """Wait for its end; the result is its exit code, negative for a signal."""
+        """Wait until the process exits. Returns the exit code, which is negative for a signal."""
         code = await self.process.wait()
-        await asyncio.wait((self._listening,), timeout=1)
+        await asyncio.wait((self._reader,), timeout=1)
         return code
 
     async def stop(self, grace_s: float) -> None:
         """Send SIGTERM, then SIGKILL if the process does not end in time."""
         if not await terminate(self.process, grace_s):
-            self._heard(f"{self.name} did not stop within {grace_s:g} s and was killed")
+            self._on_output(f"{self.name} did not stop within {grace_s:g} s and was killed")
             self.kill()
         await self.ended()
-        self._listening.cancel()
+        self._reader.cancel()
 
     def kill(self) -> None:
-        """SIGKILL."""
+        """Send SIGKILL if the process is running."""
         if self.running:
             self.process.kill()
 
@@ -109,17 +109,17 @@ class Child:
         if self.running:
             os.kill(self.process.pid, number)
 
-    async def _listen(self) -> None:
+    async def _read_stderr(self) -> None:
         stderr = self.process.stderr
-        assert stderr is not None  # noqa: S101 - PIPE was asked for
+        assert stderr is not None  # noqa: S101 - `spawn` opened a pipe
         while line := await _line(stderr):
             text = line.decode("utf-8", "replace").rstrip()
             self.last_lines.append(text)
-            self._heard(text)
+            self._on_output(text)
 
 
 async def _line(stream: asyncio.StreamReader) -> bytes:
-    """The next line; one that is too long is cut, not an error. Empty at the end."""
+    """Read the next line, or nothing at the end of the stream. An overlong line is replaced by a placeholder."""
     try:
         return await stream.readline()
     except ValueError:

@@ -25,15 +25,17 @@ from shoal_host.terminal.output import note
 _POLL_S: Final = 0.1
 
 Options = Callable[[Place, Sequence[Place]], list[str]]
-Heard = Callable[[str], None]
+OnOutput = Callable[[str], None]
 
 
 class LocalCluster:
-    """Boards of one cluster, from start to stop. One that ends by itself stays down until it is started again."""
+    """The nodes of one cluster. A node that exits unexpectedly stays down until it is restarted."""
 
-    def __init__(self, places: Sequence[Place], heard: Heard, options: Options = cluster_options) -> None:
+    def __init__(
+        self, places: Sequence[Place], on_output: OnOutput, options: Options = cluster_options
+    ) -> None:
         self.places = places
-        self._heard = heard
+        self._on_output = on_output
         self._options = options
         given = os.environ.get("SHOAL_TOKEN")
         self._tokens = [OwnToken(p.data_dir, given, f"{OWN_NAME}, {p.node_id}") for p in places]
@@ -41,7 +43,10 @@ class LocalCluster:
         self.nodes: dict[int, LocalNode] = {}
 
     async def start(self) -> None:
-        """Start all at once, as they need each other, and wait until all are ready. Raises Died, Unavailable."""
+        """Start the nodes concurrently, since they need a quorum, and wait until all are ready.
+
+        Raises Died or Unavailable.
+        """
         numbers = range(len(self.places))
         starting = [asyncio.create_task(self._start(number)) for number in numbers]
         try:
@@ -54,7 +59,7 @@ class LocalCluster:
             raise
 
     async def leader(self) -> str | None:
-        """Who leads, as far as those know that answer."""
+        """The leader, as reported by the nodes that respond."""
         return _leader_id(await self._infos())
 
     async def until_led(self) -> str:
@@ -77,7 +82,7 @@ class LocalCluster:
         return await asyncio.gather(*map(info_of, running))
 
     async def stop(self) -> None:
-        """Stop all."""
+        """Stop all nodes, including paused ones, and revoke the tokens that were created for them."""
         for task in self._watching.values():
             task.cancel()
         for node in self.nodes.values():
@@ -87,7 +92,7 @@ class LocalCluster:
             await asyncio.to_thread(token.revoke)
 
     def kill_all(self) -> None:
-        """SIGKILL to all."""
+        """Send SIGKILL to all nodes."""
         for node in self.nodes.values():
             node.child.kill()
 
@@ -99,20 +104,26 @@ class LocalCluster:
 
     async def restart(self, number: int) -> None:
         """Start a node that is down. It need not become ready, since there may be no quorum. Raises ShoalError."""
-        await self._start(number, alone=False)
+        await self._start(number, wait_ready=False)
 
-    async def _start(self, number: int, *, alone: bool = True) -> None:
+    async def _start(self, number: int, *, wait_ready: bool = True) -> None:
         place, token = self.places[number], self._tokens[number]
         options = self._options(place, self.places)
         node = await start_node(
-            place.data_dir, place.listen, token, self._heard, name=place.node_id, options=options, alone=alone
+            place.data_dir,
+            place.listen,
+            token,
+            self._on_output,
+            name=place.node_id,
+            options=options,
+            wait_ready=wait_ready,
         )
         self.nodes[number] = node
         self._watching[number] = asyncio.create_task(self._watch(node))
 
     async def _watch(self, node: LocalNode) -> None:
         code = await node.child.ended()
-        note(f"shoal: {Died(node.child, code)}\nthe others go on")
+        note(f"shoal: {Died(node.child, code)}\nthe other nodes continue")
 
 
 def leader_index(infos: Sequence[dict[str, Any] | None]) -> int | None:

@@ -19,7 +19,7 @@ _PORTS: Final = range(15_000, 31_000)
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A board of a cluster: its name, its addresses (HOST:PORT), its directories."""
+    """The name, addresses (HOST:PORT) and directories of one node."""
 
     node_id: str
     listen: str
@@ -29,7 +29,7 @@ class Place:
 
     @property
     def url(self) -> str:
-        """Where clients reach it."""
+        """The node's URL for clients."""
         return f"http://{self.listen}"
 
 
@@ -44,7 +44,7 @@ def shoald_options(place: Place, places: Sequence[Place]) -> list[str]:
 
 
 def cluster_options(place: Place, places: Sequence[Place]) -> list[str]:
-    """The options that make a board a member of this cluster. With only one place it runs alone."""
+    """The options that make a node a member of this cluster. With only one place, the node runs without a cluster."""
     options = ["--node-id", place.node_id]
     if len(places) == 1:
         return options
@@ -59,14 +59,15 @@ def cluster_options(place: Place, places: Sequence[Place]) -> list[str]:
 
 
 def places_in(data_dir: Path, listen: str, count: int) -> list[Place]:
-    """Boards n1 and up below one directory, on ports from that of `listen` on; peers a hundred ports above.
+    """Lay out nodes n1, n2, ... below one directory, on consecutive ports that start at the port of `listen`.
 
-    The same each time, so that what a cluster remembers of its members stays true. Raises ConfigError.
+    Peer ports are 100 higher. The layout is deterministic, so the addresses that a cluster has stored for its
+    members stay valid. Raises ConfigError.
     """
     host, port = split_address(listen)
     if port + _PEERS_ABOVE + count > 65_535:
         raise ConfigError(
-            "--listen", f"with {count} boards write a port up to {65_535 - _PEERS_ABOVE - count}"
+            "--listen", f"with {count} nodes, choose a port up to {65_535 - _PEERS_ABOVE - count}"
         )
     return [
         Place(
@@ -87,42 +88,44 @@ def places_on_free_ports(directory: Path, node_ids: Sequence[str]) -> list[Place
     return [Place(name, addresses.pop(), addresses.pop(), directory / name, tls[name]) for name in node_ids]
 
 
-def boards_in(data_dir: Path) -> int:
-    """How many boards of a cluster were made below a directory."""
+def count_nodes(data_dir: Path) -> int:
+    """The number of cluster nodes that were created below a directory."""
     return sum(1 for path in data_dir.glob("tls/n*") if path.is_dir())
 
 
 def issue_identities(directory: Path, node_ids: Sequence[str]) -> dict[str, Path]:
-    """A directory with key and certificate for each node, from an authority made for them alone; kept if all are there.
+    """Create a directory with a key and a certificate for each node, unless all of them exist already.
 
-    The authority's key is forgotten at once. Raises ConfigError for a directory that holds only some of them, or that
-    cannot be written.
+    The certificates come from a new authority whose key is discarded at once. Raises ConfigError if only some of
+    the certificates exist, or if the directory cannot be written.
     """
     from shoal.security.certificates import make_ca
     from shoal.security.identity import CERTIFICATE_FILE, issue
 
     places = {node_id: directory / node_id for node_id in node_ids}
-    there = [node_id for node_id, place in places.items() if (place / CERTIFICATE_FILE).exists()]
-    if there and len(there) < len(places):
-        raise ConfigError("--nodes", f"{directory} has certificates for {len(there)} boards: start as many")
-    if not there:
+    existing = [node_id for node_id, place in places.items() if (place / CERTIFICATE_FILE).exists()]
+    if existing and len(existing) < len(places):
+        raise ConfigError(
+            "--nodes", f"{directory} has certificates for {len(existing)} nodes: start that many"
+        )
+    if not existing:
         authority = make_ca(f"local-{secrets.token_hex(4)}")
         try:
             for node_id, place in places.items():
                 issue(authority, node_id, place)
         except OSError as error:
-            why = error.strerror or error
+            reason = error.strerror or error
             raise ConfigError(
                 "--data-dir",
-                f"{directory.parent} cannot be used: {why}; choose another, or mend its permissions",
+                f"{directory.parent} cannot be used: {reason}; choose another, or correct its permissions",
             ) from error
     return places
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports of 127.0.0.1 on which nobody listens at the moment, all different.
+    """Distinct loopback ports that are currently free.
 
-    Below those that the kernel gives to outgoing connections: a board that is down for a while finds its port again.
+    They lie below the kernel's ephemeral range, so no outgoing connection takes the port of a node that is down.
     """
     found: list[int] = []
     while len(found) < count:

@@ -1,4 +1,4 @@
-"""Where the files of a board are, for commands that look at them on this machine."""
+"""Locates the files of a node, for commands that inspect them on this machine."""
 
 from __future__ import annotations
 
@@ -8,37 +8,41 @@ import re
 from pathlib import Path
 
 from shoal.errors import ConfigError, NotFound
-from shoal_host.local.cluster_layout import boards_in
+from shoal_host.local.cluster_layout import count_nodes
 
 
 def refuse_cluster(data_dir: Path) -> None:
-    """Raises ConfigError for the directory of `shoal up --nodes`, in which each board has one of its own."""
-    if boards_in(data_dir):
+    """Raises ConfigError for a directory of `shoal up --nodes`, in which each node has its own subdirectory."""
+    if count_nodes(data_dir):
         raise ConfigError(
             "--data-dir",
-            f"{data_dir} holds several boards: name the directory of one, such as {data_dir / 'n1'}",
+            f"{data_dir} holds several nodes: name the directory of one, such as {data_dir / 'n1'}",
         )
 
 
 def has_board(data_dir: Path) -> bool:
-    """Whether a board was ever started on this directory."""
+    """Whether a node was ever started on this directory."""
     return (data_dir / "db" / "CURRENT").exists()
 
 
 def require_board(data_dir: Path) -> None:
-    """Raises NotFound where no board was ever started, ConfigError where several were."""
+    """Raises NotFound if no node was ever started on the directory, and ConfigError if it holds several nodes."""
     refuse_cluster(data_dir)
     if not has_board(data_dir):
-        raise NotFound(f"no board has been started on {data_dir}; name another with --data-dir")
+        raise NotFound(f"no node has been started on {data_dir}; name another with --data-dir")
 
 
 def database_file(data_dir: Path, store: str) -> Path:
-    """The SQLite file of `store`. Raises NotFound, naming the stores that are there."""
+    """The SQLite file of `store`. Raises NotFound with the names of the existing stores."""
     require_board(data_dir)
     files = _database_files(data_dir)
     if store not in files:
-        there = f"it has {', '.join(sorted(files))}" if files else "stores may have directories of their own"
-        raise NotFound(f"{data_dir} has no database of a store {store!r}: {there}")
+        hint = (
+            f"it has {', '.join(sorted(files))}"
+            if files
+            else "stores may be configured with their own directories"
+        )
+        raise NotFound(f"{data_dir} has no database of a store {store!r}: {hint}")
     return files[store]
 
 

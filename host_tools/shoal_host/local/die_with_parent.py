@@ -1,7 +1,8 @@
-"""Run a program that ends when its parent ends: `leash.py PARENT_PID PROGRAM ARGUMENTS...`.
+"""Runs a program that exits when its parent exits: `die_with_parent.py PARENT_PID PROGRAM ARGUMENTS...`.
 
-`shoal up` starts boards through this, so that one that is killed leaves no board behind. The process id
-stays the same. Linux only (prctl(2), PR_SET_PDEATHSIG, kept across execve(2)); elsewhere it just runs.
+Local nodes are started through this wrapper, so that killing `shoal up` leaves no node running. The process id
+stays the same. It needs Linux (PR_SET_PDEATHSIG of prctl(2), which survives execve(2)); on other systems the
+program simply runs.
 """
 
 from __future__ import annotations
@@ -15,13 +16,13 @@ _PR_SET_PDEATHSIG = 1
 
 
 def main(arguments: list[str]) -> None:
-    """Tie this process to its parent and become the program."""
+    """Request SIGTERM on the parent's exit, and execute the program."""
     parent, program = int(arguments[0]), arguments[1:]
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
-        if os.getppid() != parent:  # it ended before the leash was on
+        if os.getppid() != parent:  # the parent exited before the prctl call
             sys.exit(1)
-    os.execv(program[0], program)  # noqa: S606 - becoming that program is the purpose
+    os.execv(program[0], program)  # noqa: S606 - executing the given program is the purpose
 
 
 if __name__ == "__main__":

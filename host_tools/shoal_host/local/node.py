@@ -1,4 +1,4 @@
-"""A board on this machine: `shoald` as a child, and its agent."""
+"""Starts one `shoald` as a child process, waits until it is ready, and queries its status."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ if TYPE_CHECKING:
 
 READY_S: Final = 60.0
 STOP_S: Final = 20.0
-_ANSWER_S: Final = 1.0
-_EVERYWHERE: Final = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}  # noqa: S104 - addresses to ask, not to listen on
+_RESPONSE_S: Final = 1.0
+_LOOPBACK_FOR_WILDCARD: Final = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}  # noqa: S104 - nothing is bound here
 
 
 @dataclass(frozen=True, slots=True)
 class LocalNode:
-    """A running `shoald`; `others` are addresses of boards that have the same store."""
+    """A running `shoald`. `others` holds the URLs of the other nodes in its cluster."""
 
     node_id: str
     url: str
@@ -42,7 +42,7 @@ class LocalNode:
     others: tuple[str, ...] = ()
 
     def fields(self) -> dict[str, object]:
-        """As `shoal up --json` shows it."""
+        """The fields that `shoal up --json` prints."""
         return {
             "id": self.node_id,
             "url": self.url,
@@ -59,18 +59,18 @@ class Died(Failure):
 
     def __init__(self, child: Child, code: int) -> None:
         how = f"was ended by signal {-code}" if code < 0 else f"ended with exit code {code}"
-        said = "\n".join(f"  {line}" for line in child.last_lines) or "  (nothing)"
-        super().__init__(f"{child.name} {how}; it said last:\n{said}", USAGE if code == USAGE else ERROR)
+        output = "\n".join(f"  {line}" for line in child.last_lines) or "  (nothing)"
+        super().__init__(f"{child.name} {how}; its last output:\n{output}", USAGE if code == USAGE else ERROR)
 
 
 def require_free(listen: str, choose: str = "--listen {}") -> None:
-    """Refuse an address that somebody listens on. Raises ConfigError, which says how to `choose` another."""
+    """Raises ConfigError if the address is unusable. `choose` is the template of the advice in the message."""
     try:
         host, port = split_address(listen)
     except ValueError as error:
         raise ConfigError("--listen", str(error)) from error
     if port == 0:
-        raise ConfigError("--listen", "write a port from 1 to 65535, so that others can find the board")
+        raise ConfigError("--listen", "choose a port from 1 to 65535, so that clients can find the node")
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -84,40 +84,40 @@ def _unusable(listen: str, port: int, error: OSError, choose: str) -> str:
     if error.errno != errno.EADDRINUSE:
         return f"{listen} cannot be listened on: {error.strerror or error}"
     other = f"{listen.rpartition(':')[0]}:{port + 1 if port < 65_535 else port - 1}"
-    return f"port {port} is taken, perhaps by another board: stop it, or choose another with {choose.format(other)}"
+    return f"port {port} is taken, perhaps by another node: stop it, or choose another with {choose.format(other)}"
 
 
 def require_unused(data_dir: Path) -> None:
-    """Refuse a directory on which a `shoald` runs, before anything of it is touched. Raises ConfigError."""
+    """Raises ConfigError if a `shoald` runs on the directory. Call this before changing anything in it."""
     if in_use(data_dir):
         raise ConfigError("--data-dir", f"{data_dir} is in use by another shoald: stop it, or choose another")
 
 
 def url_of(listen: str) -> str:
-    """Where this machine reaches a board that listens on `HOST:PORT`."""
+    """The URL at which this machine reaches a node that listens on `HOST:PORT`."""
     host, _, port = listen.rpartition(":")
-    return f"http://{_EVERYWHERE.get(host, host)}:{port}"
+    return f"http://{_LOOPBACK_FOR_WILDCARD.get(host, host)}:{port}"
 
 
 async def start_node(
     data_dir: Path,
     listen: str,
     token: OwnToken,
-    heard: Callable[[str], None],
+    on_output: Callable[[str], None],
     *,
     name: str = "shoald",
     options: Sequence[str] = (),
-    alone: bool = True,
+    wait_ready: bool = True,
 ) -> LocalNode:
-    """Start `shoald` and wait until it is ready; one that is not `alone` needs others for that, and only has to answer.
+    """Start `shoald` and wait until it is ready, or only until it responds if `wait_ready` is false.
 
-    Raises Died, Unavailable.
+    Raises Died or Unavailable.
     """
     await asyncio.to_thread(token.begin)
-    child = await Child.start(name, shoald_arguments(data_dir, listen, options), heard=heard)
+    child = await Child.start(name, shoald_arguments(data_dir, listen, options), on_output=on_output)
     url = url_of(listen)
     try:
-        info = await _until_ready(child, url, token.text, "/readyz" if alone else "/livez")
+        info = await _until_ready(child, url, token.text, "/readyz" if wait_ready else "/livez")
     except Died as error:
         # The directory of a cluster member must not be opened as a single node.
         if error.exit_code == ERROR and not options:
@@ -132,7 +132,7 @@ async def start_node(
 async def _code_of_opening(data_dir: Path) -> int:
     """The exit code for the error that kept `shoald` from opening its directory.
 
-    Opens it once more in this process, and so hears the error itself.
+    The directory is opened again in this process, in order to get the exception itself.
     """
     from shoal.__main__ import read_config
     from shoal.node.node import Node
@@ -148,28 +148,28 @@ async def _code_of_opening(data_dir: Path) -> int:
 
 
 async def info_of(node: LocalNode) -> dict[str, Any] | None:
-    """What a board says of itself (`GET /v1/info`); None when it does not, within a second.
+    """The node's response to `GET /v1/info`, or None if the request fails or takes more than a second.
 
-    A board that has begun to ask for tokens is shown one the next time.
+    If the node has started to require tokens, a token is created for the next call.
     """
     import aiohttp
 
     with suppress(TimeoutError, aiohttp.ClientError, ConfigError):
         async with (
-            asyncio.timeout(_ANSWER_S),
+            asyncio.timeout(_RESPONSE_S),
             _session(node.token.text) as session,
-            session.get(f"{node.url}/v1/info") as answer,
+            session.get(f"{node.url}/v1/info") as response,
         ):
-            if answer.status == 200:
-                info: dict[str, Any] = await answer.json()
+            if response.status == 200:
+                info: dict[str, Any] = await response.json()
                 return info
-            if answer.status == 401:
+            if response.status == 401:
                 node.token.renew()
     return None
 
 
 async def until_admitted(node: LocalNode) -> None:
-    """Wait until all boards that answer have seen the token made for `node`: they look a few times a second."""
+    """Wait until every responding node accepts the new token. Nodes reload their tokens a few times a second."""
     import aiohttp
 
     with suppress(TimeoutError):
@@ -213,7 +213,7 @@ async def _info_when_ok(url: str, token: str | None, path: str) -> dict[str, Any
 
 async def _accepts_token(session: aiohttp.ClientSession, url: str) -> bool:
     """Whether a node accepts the session's token. Raises TimeoutError if the node is paused."""
-    async with asyncio.timeout(_ANSWER_S), session.get(f"{url}/v1/info") as response:
+    async with asyncio.timeout(_RESPONSE_S), session.get(f"{url}/v1/info") as response:
         return response.status != 401
 
 

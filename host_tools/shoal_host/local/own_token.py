@@ -1,4 +1,4 @@
-"""The token with which `shoal up` reaches its own board, if the board requires one."""
+"""The token with which `shoal up` accesses its own node, if the node requires one."""
 
 from __future__ import annotations
 
@@ -11,14 +11,15 @@ from shoal.security.tokens import TokenFile, check_sendable, find, make_token
 OWN_NAME: Final = "shoal up"
 _ROLE: Final = "append"
 _STREAMS: Final = ("board-*",)
-"""Where agents write; the board's own name is not known before it answers."""
+"""The streams that agents write. This is a pattern because the node's name is unknown until the node responds."""
 
 
 class OwnToken:
-    """SHOAL_TOKEN if there is one, else one made for this run, for appending to and reading `board-*` alone.
+    """SHOAL_TOKEN if it is set, and otherwise a token for this run that can only append to and read `board-*`.
 
-    `text` is what to show, None while the board asks for none. A board begins to ask when the first token is
-    made, also while it runs. Boards of a cluster share their tokens, so there each has a `name` of its own for them.
+    `text` is the token to send, or None while the node requires none. A node starts to require tokens when the
+    first one is created, even while it runs. The nodes of a cluster share their tokens, so each node's token needs
+    a different `name`.
     """
 
     def __init__(self, data_dir: Path, given: str | None, name: str = OWN_NAME) -> None:
@@ -31,10 +32,10 @@ class OwnToken:
         self._made: set[str] = set()
 
     def begin(self) -> None:
-        """Revoke tokens left by a run that was killed, and create one if the board requires it.
+        """Revoke the tokens of a run that was killed, and create a token if the node requires one.
 
-        Only for who has the data directory to himself: another run would lose its token. What this run has made stays,
-        since the agent goes on with it when a board is started again.
+        The caller must be the only user of the data directory, or another run would lose its token. Tokens of this
+        run are kept, since the agent continues to use its token when a node is restarted.
         """
         for token in self._file.tokens():
             if token.name == self._name and token.id not in self._made:
@@ -42,7 +43,7 @@ class OwnToken:
         self.renew()
 
     def renew(self) -> None:
-        """Create a token if the board requires one and does not know the current one. A given token is kept."""
+        """Create a token if the node requires one and does not know the current one. A given token is kept."""
         if self._given or not self._file.guards():
             return
         if self.text is not None and find(self._file.tokens(), self.text) is not None:

@@ -1,4 +1,4 @@
-"""A board of real processes on a temporary root. A thread plays the boot script and the first process.
+"""A board of real processes on a temporary root. A thread plays the boot script and init.
 
 Run as a program, this is the real agent with the fake engine, and a gate that does not wait ten seconds.
 """
@@ -62,7 +62,7 @@ class ProcessBoard:
     def power_on(self, token: str) -> None:
         self._off.clear()
         self.may_boot.set()
-        self._thread = threading.Thread(target=self._live, args=(token,))
+        self._thread = threading.Thread(target=self._boot_repeatedly, args=(token,))
         self._thread.start()
 
     def power_off(self) -> None:
@@ -70,7 +70,7 @@ class ProcessBoard:
         self.may_boot.set()
         self._thread.join()
 
-    def _live(self, token: str) -> None:
+    def _boot_repeatedly(self, token: str) -> None:
         while self.may_boot.wait() and not self._off.is_set():
             self.is_down.clear()
             selector, block = UBootSelector(self._card, LAYOUT), LAYOUT.blocks["environment"]

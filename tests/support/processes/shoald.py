@@ -35,7 +35,7 @@ PATIENCE_S = 40
 
 
 def clean_environ() -> dict[str, str]:
-    """This environment without what would configure shoal."""
+    """This process's environment without the variables that configure shoal."""
     return {name: value for name, value in os.environ.items() if not name.startswith("SHOAL_")}
 
 
@@ -45,7 +45,7 @@ def shoald_command(data_dir: Path, listen: str, options: Sequence[str] = ()) -> 
 
 
 class Shoald:
-    """One data directory and the process on it, if one runs. Its stderr is in `log` of all its lives."""
+    """One data directory and its `shoald` process, if one runs. `log` holds the output of all its starts."""
 
     def __init__(
         self, data_dir: Path, port: int | None = None, environ: Mapping[str, str] | None = None
@@ -59,12 +59,12 @@ class Shoald:
 
     @property
     def log(self) -> str:
-        """All that was written to stderr."""
+        """Everything that the processes wrote to stdout and stderr."""
         return self.log_path.read_text("utf-8", "replace") if self.log_path.exists() else ""
 
     @property
     def pid(self) -> int:
-        """Of the running process."""
+        """The id of the running process."""
         assert self._process is not None
         return self._process.pid
 
@@ -80,7 +80,7 @@ class Shoald:
         await self.until_ready()
 
     async def until_ready(self) -> None:
-        """Wait until the process takes requests."""
+        """Wait until the process accepts requests."""
         async with aiohttp.ClientSession() as session:
             ready = poll(lambda: is_ok(session, f"{self.url}/readyz"), 0.02)
             assert await unless_exited(self._process, ready, READY_S), (
@@ -88,23 +88,23 @@ class Shoald:
             )
 
     async def ended(self) -> int:
-        """Wait for the end of the process; the result is its exit code."""
+        """Wait until the process exits, and return its exit code."""
         assert self._process is not None
         return await self._process.wait()
 
     async def kill9(self) -> None:
-        """SIGKILL, and wait until it is gone."""
+        """Send SIGKILL, and wait until the process has exited."""
         os.kill(self.pid, signal.SIGKILL)
         assert await self.ended() == -signal.SIGKILL
 
     async def stop(self) -> int:
-        """SIGTERM, and wait; the result is the exit code."""
+        """Send SIGTERM, and return the exit code."""
         assert self._process is not None
         self._process.terminate()
         return await asyncio.wait_for(self.ended(), STOP_S)
 
     async def close(self) -> None:
-        """Leave no process behind, whatever the test came to."""
+        """Kill the process if it is still running."""
         if self._process is not None and self._process.returncode is None:
             self._process.kill()
             await self._process.wait()
@@ -115,9 +115,9 @@ async def all_events(session: aiohttp.ClientSession, url: str) -> list[dict[str,
     events: list[dict[str, Any]] = []
     after = 0
     while True:
-        async with session.get(f"{url}/v1/events", params={"after": after, "limit": 5_000}) as answer:
-            assert answer.status == 200, await answer.text()
-            page = await answer.json()
+        async with session.get(f"{url}/v1/events", params={"after": after, "limit": 5_000}) as response:
+            assert response.status == 200, await response.text()
+            page = await response.json()
         events += page["events"]
         if page["next"] >= page["head"]:
             break
@@ -153,14 +153,14 @@ class Board:
 
     def call(self, method: str, path: str, body=None):
         data = None if body is None else json.dumps(body).encode()
-        request = Request(self.url + path, data, {"Content-Type": "application/json"}, method=method)  # noqa: S310 - our board
-        with urlopen(request) as answer:  # noqa: S310 - our board
-            return json.loads(answer.read() or "null")
+        request = Request(self.url + path, data, {"Content-Type": "application/json"}, method=method)  # noqa: S310 - the test's own node
+        with urlopen(request) as response:  # noqa: S310 - the test's own node
+            return json.loads(response.read() or "null")
 
 
 @contextmanager
 def running(directory: Path, *names: str) -> Iterator[list[Board]]:
-    """One board, or a cluster."""
+    """Run one node, or a cluster if several names are given."""
     places = places_on_free_ports(directory, names)
     boards = [Board(place, places) for place in places]
     with ExitStack() as stack:
@@ -172,7 +172,7 @@ def running(directory: Path, *names: str) -> Iterator[list[Board]]:
 
 @asynccontextmanager
 async def up(data_dir: Path, *options: str, listen: str | None = None) -> AsyncIterator[Process]:
-    """`shoal up` in a session of its own; nothing of it outlives the block."""
+    """Run `shoal up` in its own session, and kill it and its children at the end of the block."""
     address = listen or f"127.0.0.1:{free_port()}"
     command = ("-m", "shoal_host.cli", "up", "--data-dir", str(data_dir), "--listen", address, *options)
     process = await asyncio.create_subprocess_exec(
@@ -188,13 +188,13 @@ async def up(data_dir: Path, *options: str, listen: str | None = None) -> AsyncI
 
 
 def family(process: Process) -> list[psutil.Process]:
-    """The process and what it started."""
+    """The process and its descendants."""
     me = psutil.Process(process.pid)
     return [me, *me.children(recursive=True)]
 
 
 async def line_of(process: Process, *, having: str = "") -> str:
-    """The next line on stdout that has this in it."""
+    """The next line on stdout that contains `having`."""
     assert process.stdout is not None
     assert process.stderr is not None
     seen = []
@@ -215,7 +215,7 @@ def number(reading: str) -> int:
 
 
 async def gone(processes: list[psutil.Process]) -> None:
-    """Wait until all have ended, by the handles the kernel gives."""
+    """Wait until all the processes have exited."""
     for one in processes:
         try:
             handle = os.pidfd_open(one.pid)

@@ -26,7 +26,7 @@ from shoal.errors import (
 from shoal.types import NewEvent
 from shoal_device import agent, readings
 from shoal_device.monitor import (
-    FAREWELL_S,
+    FINAL_FLUSH_S,
     RETRY_OCCURRED_AT_MS,
     Dependencies,
     Monitor,
@@ -214,7 +214,7 @@ async def test_readings_made_while_the_store_is_away_arrive_later_in_order() -> 
         assert bench.stream.numbers() == list(range(35))
         assert len(bench.reports) == 2
         assert "keeping them" in bench.reports[0]
-        assert "answers again" in bench.reports[1]
+        assert "accepts readings again" in bench.reports[1]
 
 
 async def test_readings_say_when_they_were_made_however_late_they_are_stored() -> None:
@@ -329,7 +329,7 @@ async def test_stop_first_stores_what_was_read() -> None:
         assert bench.stream.events == []
         bench.monitor.stop()
         await bench.time.advance(10_000)
-        await asyncio.wait_for(bench.task, FAREWELL_S + 1)
+        await asyncio.wait_for(bench.task, FINAL_FLUSH_S + 1)
         assert bench.stream.numbers() == [0, 1]
 
 

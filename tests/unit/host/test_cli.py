@@ -411,7 +411,7 @@ async def test_a_child_is_heard_and_stopped() -> None:
         ready.set()
 
     script = "import sys, signal; print('ready', file=sys.stderr, flush=True); signal.pause()"
-    child = await Child.start("sleeper", ["-c", script], heard=heard)
+    child = await Child.start("sleeper", ["-c", script], on_output=heard)
     await asyncio.wait_for(ready.wait(), 10)
     assert child.running
     await child.stop(grace_s=10)
@@ -430,7 +430,7 @@ async def test_a_child_that_will_not_go_is_killed() -> None:
         "import sys, signal; signal.signal(signal.SIGTERM, signal.SIG_IGN);"
         "print('ready', file=sys.stderr, flush=True)\nwhile True: signal.pause()"
     )
-    child = await Child.start("stubborn", ["-c", script], heard=heard)
+    child = await Child.start("stubborn", ["-c", script], on_output=heard)
     await asyncio.wait_for(ready.wait(), 10)
     await child.stop(grace_s=0.05)
     assert await child.ended() == -signal.SIGKILL
@@ -438,9 +438,9 @@ async def test_a_child_that_will_not_go_is_killed() -> None:
 
 
 async def test_a_child_that_dies_is_reported_with_its_last_words() -> None:
-    child = await Child.start("node", ["-c", "import sys; sys.exit('journal is damaged')"], heard=str)
+    child = await Child.start("node", ["-c", "import sys; sys.exit('journal is damaged')"], on_output=str)
     error = Died(child, await child.ended())
-    assert str(error) == "node ended with exit code 1; it said last:\n  journal is damaged"
+    assert str(error) == "node ended with exit code 1; its last output:\n  journal is damaged"
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="prctl is Linux's")
@@ -451,7 +451,7 @@ import asyncio, os, signal
 from shoal_host.local.children import Child
 
 async def main():
-    child = await Child.start("sleeper", ["-c", "import signal; signal.pause()"], heard=str)
+    child = await Child.start("sleeper", ["-c", "import signal; signal.pause()"], on_output=str)
     print(child.process.pid, flush=True)
     await asyncio.Event().wait()
 

@@ -15,8 +15,8 @@ from shoal_host.commands.dev.up_cluster import run_keys
 from shoal_host.local.cluster import LocalCluster
 from shoal_host.local.cluster_layout import (
     Place,
-    boards_in,
     cluster_options,
+    count_nodes,
     free_ports,
     issue_identities,
     places_in,
@@ -88,7 +88,7 @@ async def test_a_board_that_ends_by_itself_stays_down_and_is_told(boards, capsys
     await asyncio.wait_for(boards._watching[0], PATIENCE_S)
     told = capsys.readouterr().err
     assert "n1 was ended by signal 9" in told
-    assert "the others go on" in told
+    assert "the other nodes continue" in told
     assert await answers(boards, 1)
     assert "n1 is back" in await run_keys(boards, "s1")
 
@@ -141,8 +141,8 @@ def test_identities_are_made_once_for_all(tmp_path) -> None:
     assert len({identity.cluster_id for identity in identities}) == 1
     assert issue_identities(tmp_path / "tls", ids) == made
     assert load_identity(made["n1"]).key_hash == identities[0].key_hash
-    assert boards_in(tmp_path) == 3
-    with pytest.raises(ConfigError, match="certificates for 3 boards"):
+    assert count_nodes(tmp_path) == 3
+    with pytest.raises(ConfigError, match="certificates for 3 nodes"):
         issue_identities(tmp_path / "tls", [*ids, "n4"])
     assert list((tmp_path / "tls").glob("**/*ca*key*")) == []
 
@@ -159,9 +159,9 @@ def test_up_does_not_mix_a_board_and_a_cluster(tmp_path) -> None:
     issue_identities(tmp_path / "three" / "tls", ["n1", "n2", "n3"])
     result = run("up", "--data-dir", str(tmp_path / "three"))
     assert result.exit_code == 2
-    assert "write --nodes 3" in result.stderr
+    assert "use --nodes 3" in result.stderr
     (tmp_path / "one" / "db").mkdir(parents=True)
     result = run("up", "--nodes", "3", "--data-dir", str(tmp_path / "one"))
     assert result.exit_code == 2
-    assert "holds a board of its own" in result.stderr
+    assert "holds a single node" in result.stderr
     assert not (tmp_path / "one" / "tls").exists()

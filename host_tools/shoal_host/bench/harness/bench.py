@@ -18,7 +18,7 @@ PHASES: Final = 3
 
 
 class Sizes(msgspec.Struct, frozen=True):
-    """How much is measured: `FULL`, or `QUICK` with the same code."""
+    """The sizes and durations of the measurements. `FULL` and `QUICK` run the same code."""
 
     phase_s: float
     probe_s: float
@@ -106,30 +106,30 @@ class Large(msgspec.Struct, frozen=True):
 
 
 class Bench:
-    """One run. `large` builds the store that several scenarios share when it is first asked for."""
+    """One run of the benchmark. `large` builds the store that several scenarios share, on first use."""
 
     def __init__(
         self,
         directory: Path,
         sizes: Sizes,
-        say: Callable[[str], None],
+        log: Callable[[str], None],
         build_large: Callable[[Bench], Awaitable[Large]],
     ) -> None:
         self.directory = directory
         self.sizes = sizes
-        self.say = say
+        self.log = log
         self._build_large = build_large
         self._large: Large | None = None
         self._numbers = count()
 
     def fresh(self, name: str) -> Path:
-        """A directory of its own for a phase."""
+        """Create a new directory for a phase."""
         path = self.directory / f"{name}-{next(self._numbers)}"
         path.mkdir()
         return path
 
     def done_with(self, path: Path) -> None:
-        """Give the space of a phase back."""
+        """Remove the directory of a phase."""
         shutil.rmtree(path)
 
     async def run_job(self, kind: type[T], job: Callable[..., Any], *arguments: Any) -> T:
@@ -145,15 +145,15 @@ class Bench:
         return [await self.run_job(kind, job, *arguments) for _ in range(PHASES)]
 
     async def large(self) -> Large:
-        """The large store, closed cleanly."""
+        """The large store, which has been closed cleanly."""
         if self._large is None:
-            self.say(f"building a store of {self.sizes.large_events:,} events")
+            self.log(f"building a store of {self.sizes.large_events:,} events")
             self._large = await self._build_large(self)
         return self._large
 
 
 class Scenario(msgspec.Struct, frozen=True):
-    """Measures one thing, in one row or a few."""
+    """A named measurement that produces one or more rows."""
 
     name: str
     about: str

@@ -1,6 +1,6 @@
 """A lightweight HTTP load generator with any number of keep-alive connections and one request in flight on each.
 
-It runs in a process of its own, so that it shares no interpreter lock with the server it measures.
+It runs in its own process, so that it shares no interpreter lock with the server it measures.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ _CREATED: Final = b"HTTP/1.1 201"
 WARM_UP_S: Final = 0.3
 
 Append = Callable[[], Awaitable[object]]
-"""Appends the next event of one writer's stream; returns when it is durable on a majority."""
+"""Appends the next event of one writer's stream, and returns when the event is durable on a majority."""
 
 
 class Load(msgspec.Struct, frozen=True):
-    """The client's results and its own CPU use. At 1.0 it used a whole core and was the bottleneck."""
+    """The client's results and CPU use. A `client_cpu` of 1.0 means that the client was the bottleneck."""
 
     requests: int
     rate: float
@@ -38,7 +38,7 @@ class Load(msgspec.Struct, frozen=True):
 
 
 class Connection(asyncio.Protocol):
-    """Sends the next request when the last one is answered; `next_request` returns None at the end."""
+    """Sends each request after the previous response, until `next_request` returns None."""
 
     def __init__(self, next_request: Callable[[], bytes | None]) -> None:
         self._next_request = next_request
@@ -70,7 +70,7 @@ class Connection(asyncio.Protocol):
         if len(self._buffer) < end:
             return
         if not self._buffer.startswith(_CREATED):
-            self._fail(RuntimeError(f"the server answered {self._buffer[:300]!r}"))
+            self._fail(RuntimeError(f"the server responded with {self._buffer[:300]!r}"))
             return
         self.took_s.append(time.perf_counter() - self._sent_at)
         self._buffer = self._buffer[end:]
@@ -95,12 +95,12 @@ def content_length(head: bytes) -> int:
 
 
 def post(path: str, body: bytes) -> bytes:
-    """A request's bytes."""
+    """Encode a POST request."""
     return request("POST", path, body)
 
 
 def request(method: str, path: str, body: bytes = b"", accept: str = "*/*") -> bytes:
-    """The bytes of any request; a body is JSON."""
+    """Encode a request with an optional JSON body."""
     head = (
         f"{method} {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\nAccept: {accept}\r\n"
         f"Content-Length: {len(body)}\r\n\r\n"
@@ -139,7 +139,7 @@ async def _measure(requests: Awaitable[list[float]]) -> Load:
 
 
 async def _converse(ports: list[int], clients: list[Callable[[], bytes | None]]) -> list[float]:
-    """Run all to their end; what each request took."""
+    """Run each client on its own connection until it finishes. Returns the latency of each request."""
     loop = asyncio.get_running_loop()
     protocols = []
     for number, next_request in enumerate(clients):
@@ -155,9 +155,10 @@ async def _converse(ports: list[int], clients: list[Callable[[], bytes | None]])
 
 @on_best_loop
 async def fill_by_http(port: int, events: int, rare: int, long_stream: str, long_events: int) -> float:
-    """Job: append so many events, 1,000 at a time over 4 connections; seconds it took.
+    """Job: append `events` events in batches of 1,000 over 4 connections, and return the elapsed seconds.
 
-    The first `long_events` go to one stream, the others to a hundred; `rare` ones are spread evenly.
+    The first `long_events` go to one stream, and the rest to 100 streams. `rare` events of the rare type are spread
+    evenly among them.
     """
     blocks = iter(range(0, events, 1_000))
     every = events // rare
@@ -181,7 +182,7 @@ async def fill_by_http(port: int, events: int, rare: int, long_stream: str, long
 
 
 async def drive(appends: Sequence[Append], seconds: float) -> Load:
-    """Warm up, then let all append for so long. Raises what a writer raised."""
+    """Warm up, then run each writer in a closed loop for `seconds`. A writer's exception is propagated."""
     await _run(appends, min(WARM_UP_S, seconds))
     gc.collect()
     return await _measure(_run(appends, seconds))

@@ -19,7 +19,7 @@ _FILE_BYTES: Final = 16 * 1024 * 1024
 _BUSY_S: Final = 1.0
 _QUIET_PER_S: Final = 50_000
 _RECORD: Final = b"r" * 400
-"""About what a 200-byte event takes in the journal."""
+"""About the size of a 200-byte event in the journal."""
 
 
 class Disk(msgspec.Struct, frozen=True):
@@ -59,7 +59,7 @@ def mean_disk(before: Disk, after: Disk) -> Disk:
 
 
 class Device:
-    """The block device under a directory; `written` is None where the kernel shows no counters for it."""
+    """The block device that holds a directory. `written` returns None if the kernel has no counters for it."""
 
     def __init__(self, directory: Path) -> None:
         number = directory.stat().st_dev
@@ -67,7 +67,7 @@ class Device:
         self.name = self._stat.parent.resolve().name if self._stat.exists() else None
 
     def written(self) -> int | None:
-        """Bytes written since boot, by everybody (512-byte sectors, Documentation/block/stat.rst)."""
+        """The bytes that all processes wrote since boot. The kernel counts 512-byte sectors (block/stat.rst)."""
         if self.name is None:
             return None
         return int(self._stat.read_text(encoding="ascii").split()[6]) * 512
@@ -95,7 +95,7 @@ class Counted:
     others_per_s: float | None = None
 
     def details(self, events: int) -> dict[str, Any]:
-        """For a row, per event."""
+        """The per-event figures for a row's details."""
         if self.written is None or self.others_per_s is None:
             return {"device": "no counters"}
         return {
@@ -128,7 +128,7 @@ def machine(directory: Path) -> dict[str, Any]:
 
 
 def _cpu() -> str:
-    """The model's name; ARM boards call it otherwise, or nothing."""
+    """The CPU model. ARM boards use another field for it, or omit it."""
     text = Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace")
     fields = {
         key.strip(): value.strip() for key, _, value in (line.partition(":") for line in text.splitlines())
@@ -137,7 +137,7 @@ def _cpu() -> str:
 
 
 def _file_system(directory: Path) -> str:
-    """Type of the mount a directory is on."""
+    """The type of the file system that holds a directory."""
     import psutil
 
     here = directory.resolve()

@@ -31,7 +31,7 @@ class JobFailed(Exception):
 
 
 def best_loop() -> Loop:
-    """The event loop that shoald uses."""
+    """The event loop that shoald uses: uvloop if it is installed, and otherwise asyncio's own."""
     return "uvloop" if find_spec("uvloop") else "asyncio"
 
 
@@ -57,15 +57,15 @@ def on_best_loop(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T
 async def call(kind: type[T], function: Callable[..., Any], *arguments: Any) -> T:
     """The result of `function(*arguments)` run in a fresh process. Raises JobFailed.
 
-    The function stands at the top of a module; arguments and result are what JSON can carry.
+    The function must be defined at module level, and its arguments and result must be JSON-serialisable.
     """
     text = msgspec.json.encode(arguments).decode()
     module, name = function.__module__, function.__name__
     process = await spawn(sys.executable, "-m", "shoal_host.bench.job", module, name, text, stdout=PIPE)
-    async with _ending(process):
+    async with _stopping(process):
         out, err = await process.communicate()
     if process.returncode != 0:
-        raise JobFailed(f"{module}.{name}: {_last_words(err)}")
+        raise JobFailed(f"{module}.{name}: {_last_line(err)}")
     return msgspec.json.decode(out.rstrip().rpartition(b"\n")[2], type=kind)
 
 
@@ -83,32 +83,32 @@ async def program(command: list[str], port: int, log: Path) -> AsyncIterator[int
     """
     with log.open("wb") as stderr:
         process = await spawn(*command, stderr=stderr.fileno())
-    async with _ending(process):
+    async with _stopping(process):
         if not await unless_exited(process, poll(lambda: _listens(port), 0.01), READY_S):
-            raise JobFailed(f"{' '.join(command[:3])}: {_last_words(log.read_bytes())}")
+            raise JobFailed(f"{' '.join(command[:3])}: {_last_line(log.read_bytes())}")
         yield process.pid
 
 
 async def first_line_after_s(*arguments: str) -> float:
-    """Seconds from starting `python ARGUMENTS...` until it prints a line; then it may end. Raises JobFailed."""
+    """Run `python ARGUMENTS...` and return the seconds until its first line of output. Raises JobFailed."""
     began = time.perf_counter()
     process = await asyncio.create_subprocess_exec(
         sys.executable, *arguments, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, start_new_session=True
     )
-    async with _ending(process):
+    async with _stopping(process):
         if process.stdout is None:
-            raise RuntimeError("PIPE was asked for")
+            raise RuntimeError("the process has no stdout pipe")
         line = await process.stdout.readline()
         took_s = time.perf_counter() - began
         _, err = await process.communicate()
     if not line or process.returncode != 0:
-        raise JobFailed(f"{' '.join(arguments[:2])}: {_last_words(err)}")
+        raise JobFailed(f"{' '.join(arguments[:2])}: {_last_line(err)}")
     return took_s
 
 
 @asynccontextmanager
-async def _ending(process: Process) -> AsyncIterator[None]:
-    """However the block ends, the process is gone."""
+async def _stopping(process: Process) -> AsyncIterator[None]:
+    """Stop the process when the block ends, even after an error or a cancellation."""
     try:
         yield
     finally:
@@ -128,7 +128,7 @@ async def _listens(port: int) -> bool:
     return False
 
 
-def _last_words(err: bytes) -> str:
+def _last_line(err: bytes) -> str:
     lines = err[-_LAST_BYTES:].decode("utf-8", "replace").split("\n")
-    said = [line.strip() for line in lines if line.strip()]
-    return said[-1] if said else "it ended without a word"
+    output = [line.strip() for line in lines if line.strip()]
+    return output[-1] if output else "it exited without any output"

@@ -10,7 +10,7 @@ import msgspec
 
 
 class Spread(msgspec.Struct, frozen=True):
-    """The median of several phases, and how far they were apart."""
+    """The median, minimum and maximum of several phases."""
 
     median: float
     low: float
@@ -33,17 +33,17 @@ class Target(msgspec.Struct, frozen=True):
 
 
 def at_least(text: str, measured: float, limit: float) -> Target:
-    """Met from `limit` up."""
+    """A target that is met at `limit` or above."""
     return Target(text, measured, limit, measured >= limit)
 
 
 def at_most(text: str, measured: float, limit: float) -> Target:
-    """Met up to `limit`."""
+    """A target that is met at `limit` or below."""
     return Target(text, measured, limit, measured <= limit)
 
 
 class Ratio(msgspec.Struct, frozen=True):
-    """The measured value against something measured in the same run."""
+    """The ratio of the measured value to a baseline from the same run."""
 
     value: float
     to: str
@@ -64,7 +64,7 @@ class Row(msgspec.Struct, frozen=True):
 
     @property
     def met(self) -> bool | None:
-        """Whether all targets are met; None when there is none, or nothing was measured."""
+        """Whether all targets are met, or None if the row has no target or no measurement."""
         if self.problem is not None or not self.targets:
             return None
         return all(target.met for target in self.targets)

@@ -1,6 +1,6 @@
 """Lightweight clients for live delivery: a producer with a fixed rate, and a reader that counts and acks.
 
-Each runs in a process of its own, so that it shares no interpreter lock with the server it measures.
+Each runs in its own process, so that it shares no interpreter lock with the server it measures.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ _OK: Final = b"HTTP/1.1 200"
 _HEAD_END: Final = b"\r\n\r\n"
 _IN_FLIGHT: Final = 5_000
 _FIRST_S: Final = 20.0
-_LOOK_S: Final = 0.02
+_POLL_S: Final = 0.02
 
 
 class Produced(msgspec.Struct, frozen=True):
-    """What the producer appended, and how busy it was itself (1.0: a whole core)."""
+    """The producer's append rate and its CPU use, where 1.0 is a whole core."""
 
     rate: float
     cpu: float
 
 
 class Arrived(msgspec.Struct, frozen=True):
-    """What arrived during the measurement, how many acks were answered, and the reader's own CPU use."""
+    """The rate of received events, the number of completed acks, and the reader's CPU use."""
 
     rate: float
     acks: int
@@ -44,7 +44,7 @@ class Arrived(msgspec.Struct, frozen=True):
 
 
 class Wire:
-    """One request at a time on one keep-alive connection."""
+    """A keep-alive connection that sends one request at a time."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
@@ -54,13 +54,13 @@ class Wire:
         """Connect to a server on this machine."""
         return cls(*await asyncio.open_connection("127.0.0.1", port))
 
-    async def ask(self, request: bytes) -> bytes:
-        """The body of the answer. Raises RuntimeError unless it is a success."""
+    async def send(self, request: bytes) -> bytes:
+        """Send a request and return the response body. Raises RuntimeError unless the status is 2xx."""
         self._writer.write(request)
         head = await self._reader.readuntil(_HEAD_END)
         body = await self._reader.readexactly(content_length(head))
         if head[9:10] != b"2":
-            raise RuntimeError(f"the server answered {head[:200]!r} {body[:300]!r}")
+            raise RuntimeError(f"the server responded with {head[:200]!r} {body[:300]!r}")
         return body
 
     async def close(self) -> None:
@@ -70,10 +70,10 @@ class Wire:
 
 
 async def subscribe(port: int, name: str, pattern: str) -> None:
-    """Make a subscription of streams by pattern. Several thousand may be on their way: acks take their time."""
+    """Create a subscription by stream pattern. It allows thousands of events in flight, because acks take time."""
     wire = await Wire.open(port)
     wanted = {"type": "event_pattern", "selector": pattern, "start_from": "end", "max_in_flight": _IN_FLIGHT}
-    await wire.ask(request("PUT", f"/v1/subscriptions/{name}", _encode(wanted)))
+    await wire.send(request("PUT", f"/v1/subscriptions/{name}", _encode(wanted)))
     await wire.close()
 
 
@@ -84,8 +84,8 @@ async def subscribe(port: int, name: str, pattern: str) -> None:
 async def produce(
     port: int, subscription: str, seconds: float, rate: int, batch: int, connections: int
 ) -> Produced:
-    """Job: append batches at this rate, or as fast as it goes, once the subscription has its consumer."""
-    await _consumer_there(port, subscription)
+    """Job: wait until the subscription has its consumer, then append batches at up to `rate` events a second."""
+    await _wait_for_consumer(port, subscription)
     began, cpu = time.perf_counter(), time.process_time()
     counts = await asyncio.gather(
         *(
@@ -97,12 +97,12 @@ async def produce(
     return Produced(sum(counts) / elapsed, (time.process_time() - cpu) / elapsed)
 
 
-async def _consumer_there(port: int, subscription: str) -> None:
+async def _wait_for_consumer(port: int, subscription: str) -> None:
     wire = await Wire.open(port)
-    look = request("GET", f"/v1/subscriptions/{subscription}/stats")
+    stats = request("GET", f"/v1/subscriptions/{subscription}/stats")
     async with asyncio.timeout(_FIRST_S):
-        while CONSUMER not in msgspec.json.decode(await wire.ask(look))["consumers"]:  # noqa: ASYNC110 - another process
-            await asyncio.sleep(_LOOK_S)
+        while CONSUMER not in msgspec.json.decode(await wire.send(stats))["consumers"]:  # noqa: ASYNC110 - polls a server
+            await asyncio.sleep(_POLL_S)
     await wire.close()
 
 
@@ -116,7 +116,7 @@ async def _append(port: int, stream_id: str, seconds: float, rate: float, batch:
         body = _encode(
             [{"event_type": COMMON_TYPE, "data": payload(at)} for at in range(appended, appended + batch)]
         )
-        await wire.ask(request("POST", f"/v1/streams/{stream_id}?expected_version={appended - 1}", body))
+        await wire.send(request("POST", f"/v1/streams/{stream_id}?expected_version={appended - 1}", body))
         appended += batch
     await wire.close()
     return appended
@@ -127,19 +127,19 @@ async def _append(port: int, stream_id: str, seconds: float, rate: float, batch:
 
 @on_best_loop
 async def read(port: int, subscription: str, seconds: float, ack_every: int) -> Arrived:
-    """Job: count what is pushed for so long from the first event on, acking by position on another connection."""
+    """Job: count pushed events for `seconds` after the first one, and ack by position on another connection."""
     wire = await Wire.open(port)
     path = f"/v1/subscriptions/{subscription}"
     _, pushed = await asyncio.get_running_loop().create_connection(Pushed, "127.0.0.1", port)
     pushed.send(request("GET", f"{path}/events?consumer={CONSUMER}", accept="text/event-stream"))
     if not await pushed.reached(1, _FIRST_S):
-        raise RuntimeError(f"no event came in {_FIRST_S:.0f} s")
+        raise RuntimeError(f"no event arrived within {_FIRST_S:.0f} s")
     began, cpu = time.perf_counter(), time.process_time()
     first, acked, acks = pushed.events, 0, 0
     while (left_s := began + seconds - time.perf_counter()) > 0:
         if await pushed.reached(acked + ack_every, left_s):
             acked = pushed.events
-            await wire.ask(request("POST", f"{path}/ack", b'{"position":%d}' % pushed.position))
+            await wire.send(request("POST", f"{path}/ack", b'{"position":%d}' % pushed.position))
             acks += 1
     elapsed = time.perf_counter() - began
     rate = (pushed.events - first) / elapsed
@@ -174,7 +174,7 @@ class Pushed(asyncio.Protocol):
         self._transport.close()
 
     async def reached(self, events: int, seconds: float) -> bool:
-        """Whether so many have come within this time. Raises what ended the connection."""
+        """Whether `events` events have arrived within `seconds`. Raises the error that closed the connection."""
         if self._lost is not None:
             raise self._lost
         if self.events >= events:
@@ -190,17 +190,18 @@ class Pushed(asyncio.Protocol):
         return True
 
     def data_received(self, data: bytes) -> None:
-        """Of each event as sent, `id: N` and `data: ...` with a line each, only the beginnings of lines matter."""
+        """Count the complete events by their `data:` lines, and read the position from the last `id:` line."""
         data = self._rest + data
         if not self._begun:
             data = self._begin(data)
-        end = data.rfind(b"\n\n") + 2  # before it all events are whole
+        end = data.rfind(b"\n\n") + 2  # all events before this offset are complete
         if end < 2:
             self._rest = data
             return
-        whole, self._rest = data[:end], data[end - 1 :]  # the next line, too, begins behind a line's end
+        # Keep one newline in the remainder, because the patterns begin with a newline.
+        whole, self._rest = data[:end], data[end - 1 :]
         if _END in whole:
-            self._fail(RuntimeError(f"the server ended it: {whole[-300:]!r}"))
+            self._fail(RuntimeError(f"the server ended the stream: {whole[-300:]!r}"))
             return
         self.events += whole.count(_EVENT)
         at = whole.rfind(_ID) + len(_ID)
@@ -215,7 +216,7 @@ class Pushed(asyncio.Protocol):
         if head_end < 0:
             return data
         if not data.startswith(_OK):
-            self._fail(RuntimeError(f"the server answered {data[:300]!r}"))
+            self._fail(RuntimeError(f"the server responded with {data[:300]!r}"))
         self._begun = True
         return data[head_end + len(_HEAD_END) - 1 :]
 

@@ -1,4 +1,4 @@
-"""What is appended in every measurement: events of about 200 bytes of JSON, made afresh each time."""
+"""The events that every measurement appends. Each is about 200 bytes of JSON and is built just before use."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ def payload(number: int) -> dict[str, Any]:
 
 
 def payload_json(number: int) -> bytes:
-    """The same, encoded: for stores that take bytes."""
+    """An encoded reading, for stores that take bytes."""
     return _encode(payload(number))
 
 
 def new_events(start: int, count: int, event_type: str = COMMON_TYPE) -> list[NewEvent]:
-    """Events as a client makes them."""
+    """Build `count` events, numbered from `start`."""
     return [NewEvent(event_type, payload(number)) for number in range(start, start + count)]
 
 
@@ -50,7 +50,7 @@ class Appends(msgspec.Struct):
 
 
 async def append_for(store: LocalStore, seconds: float, *, writers: int, batch: int, prefix: str) -> Appends:
-    """Let `writers` append to a stream each, every append answered before the writer's next."""
+    """Run `writers` concurrent writers. Each has its own stream and one append in flight at a time."""
     took: list[float] = []
     began = time.perf_counter()
     end = began + seconds
@@ -68,7 +68,7 @@ async def append_for(store: LocalStore, seconds: float, *, writers: int, batch: 
 
 
 async def fill(store: LocalStore, stream_id: str, events: int, *, batch: int = 1_000) -> None:
-    """Give a new stream this many events."""
+    """Append `events` events to a new stream."""
     version = NO_STREAM
     for start in range(0, events, batch):
         version = await store.streams.append(

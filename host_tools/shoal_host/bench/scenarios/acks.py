@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from shoal.node.node import Node
     from shoal.store.local import LocalStore
 
-Way = Literal["one", "64", "batch", "lazy"]
-WAYS: Final[dict[Way, tuple[str, str]]] = {
+Mode = Literal["one", "64", "batch", "lazy"]
+MODES: Final[dict[Mode, tuple[str, str]]] = {
     "one": ("subscription-acks", "1 consumer, each event acked alone"),
     "64": ("subscription-acks-64", "64 subscriptions, each event acked alone"),
     "batch": ("subscription-acks-100", "1 consumer, 100 events an ack"),
@@ -31,7 +31,7 @@ _BATCH: Final = 100
 
 
 class Acked(msgspec.Struct, frozen=True):
-    """One phase: events settled per second of acking, journal bytes for each, and how long a call took."""
+    """The results of one phase: events settled per second, journal bytes per event, and call latencies."""
 
     rate: float
     bytes: float
@@ -41,13 +41,13 @@ class Acked(msgspec.Struct, frozen=True):
 
 
 async def acks(bench: Bench) -> list[Row]:
-    """Acks one by one, of many subscriptions, in batches, and lazy."""
-    found = await bench.run_phases(dict[Way, Acked], ack_phase, bench.sizes.ack_s, bench.sizes.probe_s / 2)
-    return [_row(way, [phase[way] for phase in found]) for way in WAYS]
+    """Measure single acks, acks of many subscriptions, batched acks and lazy acks."""
+    found = await bench.run_phases(dict[Mode, Acked], ack_phase, bench.sizes.ack_s, bench.sizes.probe_s / 2)
+    return [_row(mode, [phase[mode] for phase in found]) for mode in MODES]
 
 
-def _row(way: Way, found: list[Acked]) -> Row:
-    name, what = WAYS[way]
+def _row(mode: Mode, found: list[Acked]) -> Row:
+    name, what = MODES[mode]
     ratio = Spread.of(phase.rate / phase.disk_rate for phase in found)
     disk = Spread.of(phase.disk_rate for phase in found)
     details = {
@@ -59,49 +59,49 @@ def _row(way: Way, found: list[Acked]) -> Row:
     return Row(name, what, "acks/s", Spread.of(phase.rate for phase in found), against, details=details)
 
 
-async def ack_phase(directory: str, seconds: float, probe_s: float) -> dict[Way, Acked]:
-    """Job: ack in each way for so long, in one store, with the disk before and after."""
+async def ack_phase(directory: str, seconds: float, probe_s: float) -> dict[Mode, Acked]:
+    """Job: ack in each mode for `seconds` in one store, and probe the disk before and after each mode."""
     from shoal.config import Config
     from shoal.node.node import Node
 
     place = Path(directory)
-    result: dict[Way, Acked] = {}
+    result: dict[Mode, Acked] = {}
     async with await Node.open(Config(data_dir=place / "data")) as node:
         await fill(node.store("main"), "stream", _EVENTS)
         before = probe_disk(place, probe_s)
-        for way in WAYS:
-            took, written = await _ack(node, way, seconds)
+        for mode in MODES:
+            took, written = await _ack(node, mode, seconds)
             after = probe_disk(place, probe_s)
-            result[way] = _acked(way, took, written, mean_disk(before, after))
+            result[mode] = _acked(mode, took, written, mean_disk(before, after))
             before = after
     return result
 
 
-def _acked(way: Way, took: list[float], written: float, disk: Disk) -> Acked:
-    settled = len(took) * _size(way)
-    rate = settled / (sum(took) / _subscriptions(way))
+def _acked(mode: Mode, took: list[float], written: float, disk: Disk) -> Acked:
+    settled = len(took) * _size(mode)
+    rate = settled / (sum(took) / _subscriptions(mode))
     return Acked(rate, written / settled, percentile(took, 50), percentile(took, 99), disk.rate)
 
 
-def _size(way: Way) -> int:
-    return _BATCH if way == "batch" else 1
+def _size(mode: Mode) -> int:
+    return _BATCH if mode == "batch" else 1
 
 
-def _subscriptions(way: Way) -> int:
-    return 64 if way == "64" else 1
+def _subscriptions(mode: Mode) -> int:
+    return 64 if mode == "64" else 1
 
 
-async def _ack(node: Node, way: Way, seconds: float) -> tuple[list[float], float]:
+async def _ack(node: Node, mode: Mode, seconds: float) -> tuple[list[float], float]:
     """Measure each call's latency, and the journal's growth until everything is stored."""
     store = node.store("main")
-    names = [f"acks-{way}-{number}" for number in range(_subscriptions(way))]
+    names = [f"acks-{mode}-{number}" for number in range(_subscriptions(mode))]
     for name in names:
-        durability = "lazy" if way == "lazy" else "durable"
+        durability = "lazy" if mode == "lazy" else "durable"
         await store.subscriptions.create("all", None, name, ack_durability=durability)
     already = node.stats()["journal_bytes_total"]
-    took = await _ack_all(store, names, _size(way), seconds)
-    if way == "lazy":
-        await _store_now(store, names[0])
+    took = await _ack_all(store, names, _size(mode), seconds)
+    if mode == "lazy":
+        await _flush_acks(store, names[0])
     return took, node.stats()["journal_bytes_total"] - already
 
 
@@ -130,7 +130,7 @@ async def _leases(store: LocalStore, name: str) -> list[str]:
     return [event.lease for event in await store.subscriptions.pull(name, _PULL)]
 
 
-async def _store_now(store: LocalStore, name: str) -> None:
-    """Have a lazy subscription store what it has in memory, which an ack does once it is durable."""
+async def _flush_acks(store: LocalStore, name: str) -> None:
+    """Flush the acks of a lazy subscription, by making it durable and sending one more ack."""
     await store.subscriptions.update(name, ack_durability="durable")
     await store.subscriptions.ack_through(name, 0)

@@ -32,7 +32,7 @@ class Saved(msgspec.Struct, frozen=True):
 
 
 def save(port: int, path: str) -> Saved:
-    """Job: keep a whole backup in a file."""
+    """Job: download a full backup into a file."""
     began = time.perf_counter()
     connection = http.client.HTTPConnection("127.0.0.1", port)
     connection.request("GET", "/v1/backup")
@@ -43,7 +43,7 @@ def save(port: int, path: str) -> Saved:
 
 
 def copy(directory: str, path: str) -> Saved:
-    """Job: the same with the files of the databases, one after the other into one file."""
+    """Job: concatenate the database files into one file, as a baseline."""
     began = time.perf_counter()
     with Path(path).open("wb") as file:
         for each in sorted(Path(directory).rglob("*")):
@@ -54,14 +54,14 @@ def copy(directory: str, path: str) -> Saved:
         return Saved(file.tell(), time.perf_counter() - began)
 
 
-def read_on(port: int, seconds: float, bytes_s: int | None) -> int:
-    """Job: read one backup after another for so long, `bytes_s` at most; the bytes that came."""
+def read_backups(port: int, seconds: float, bytes_s: int | None) -> int:
+    """Job: download backups for `seconds`, at up to `bytes_s` bytes a second. Returns the bytes received."""
     end, count = time.perf_counter() + seconds, 0
     while time.perf_counter() < end:
         connection = http.client.HTTPConnection("127.0.0.1", port)
         connection.request("GET", "/v1/backup")
-        answer = connection.getresponse()
-        while time.perf_counter() < end and (piece := answer.read1(_PIECE_BYTES)):
+        response = connection.getresponse()
+        while time.perf_counter() < end and (piece := response.read1(_PIECE_BYTES)):
             count += len(piece)
             if bytes_s is not None:
                 time.sleep(len(piece) / bytes_s)
@@ -70,7 +70,7 @@ def read_on(port: int, seconds: float, bytes_s: int | None) -> int:
 
 
 async def rows(bench: Bench) -> list[Row]:
-    """A backup against copying the files; appends beside readers of backups, fast and slow, and without any."""
+    """Compare a backup with a file copy, and measure appends with a fast, a slow and no backup reader."""
     large, directory = await bench.large(), bench.fresh("backup")
     port, sizes = free_port(), bench.sizes
     saved: list[Saved] = []
@@ -104,11 +104,11 @@ async def rows(bench: Bench) -> list[Row]:
                 "bytes_of_files": copied[-1].size,
             },
         ),
-        *(_beside(name, took[name], took["alone"]) for name in ("fast", "slow")),
+        *(_latency_row(name, took[name], took["alone"]) for name in ("fast", "slow")),
     ]
 
 
-def _beside(name: str, took_s: list[float], alone_s: list[float]) -> Row:
+def _latency_row(name: str, took_s: list[float], alone_s: list[float]) -> Row:
     p99 = Spread.of(each * 1000 for each in took_s)
     alone = Spread.of(each * 1000 for each in alone_s)
     ratio = Spread.of(each / other for each, other in zip(took_s, alone_s, strict=True))
@@ -129,5 +129,5 @@ async def _p99_s(port: int, seconds: float, stream: str, name: str) -> float:
     if name == "alone":
         return (await appending).p99_s
     pace = _SLOW_BYTES_S if name == "slow" else None
-    found, _ = await asyncio.gather(appending, call(int, read_on, port, seconds, pace))
+    found, _ = await asyncio.gather(appending, call(int, read_backups, port, seconds, pace))
     return found.p99_s

@@ -1,4 +1,4 @@
-"""Memory of a running `shoald`: idle, and after many events."""
+"""Measures the memory of `shoald`, and the time from process start to the first durable append."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def build_large(bench: Bench) -> Large:
 
 
 def resident_bytes(pid: int, field: str = "VmRSS") -> int:
-    """What a process has in memory (proc(5)); `VmHWM` is the most it had."""
+    """The resident memory of a process (proc(5)). The field `VmHWM` gives its peak."""
     for line in Path(f"/proc/{pid}/status").read_text(encoding="ascii", errors="replace").splitlines():
         name, _, value = line.partition(":")
         if name == field:
@@ -43,7 +43,7 @@ def resident_bytes(pid: int, field: str = "VmRSS") -> int:
 
 
 async def resident(bench: Bench) -> list[Row]:
-    """RSS of shoald, idle and after many events."""
+    """Measure the RSS of shoald when idle and after many events."""
     large = await bench.large()
     idle, full = large.idle_bytes / _MB, large.full_bytes / _MB
     cache = Config().storage.cache_bytes / _MB
@@ -69,7 +69,7 @@ async def resident(bench: Bench) -> list[Row]:
 
 
 async def first_append(bench: Bench) -> list[Row]:
-    """Start to first append, on an empty directory and on the large store, in turns."""
+    """Measure the time to the first append, alternating between an empty directory and the large store."""
     large = await bench.large()
     bare: list[float] = []
     new: list[float] = []
@@ -96,7 +96,7 @@ async def first_append(bench: Bench) -> list[Row]:
             f"the same on a store of {large.events:,} events",
             "s",
             reopened,
-            Ratio(reopened.median / first.median, "on nothing", first.median),
+            Ratio(reopened.median / first.median, "an empty directory", first.median),
             (at_most("within 0.2 s of that", reopened.median - first.median, 0.2),),
         ),
     ]

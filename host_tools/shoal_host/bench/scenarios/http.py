@@ -29,17 +29,17 @@ async def serve_empty(port: int) -> None:
     """Job: read the body of each request and respond with an empty 201, until the process is killed."""
     from aiohttp import web
 
-    async def answer(request: web.BaseRequest) -> web.StreamResponse:
+    async def respond(request: web.BaseRequest) -> web.StreamResponse:
         await request.read()
         return web.Response(status=201)
 
-    server_: Any = web.Server(answer, access_log=None)
+    server_: Any = web.Server(respond, access_log=None)
     listener = await asyncio.get_running_loop().create_server(server_, "127.0.0.1", port)
     await listener.serve_forever()
 
 
 async def appends(bench: Bench) -> list[Row]:
-    """64 keep-alive connections, 1 event per request."""
+    """Measure appends over 64 keep-alive connections, with 1 event per request."""
     directory = bench.fresh("http")
     sizes = bench.sizes
     store_port, empty_port = free_ports(2)
@@ -66,7 +66,7 @@ async def appends(bench: Bench) -> list[Row]:
             "HTTP, 64 keep-alive connections, 1 event",
             "events/s",
             rate,
-            Ratio(ratio.median, "aiohttp answering an empty 201", against.median),
+            Ratio(ratio.median, "aiohttp returning an empty 201", against.median),
             (at_least("0.5 of the empty 201", ratio.median, 0.5),),
             {
                 "ratio": ratio,

@@ -36,7 +36,7 @@ class Idle(msgspec.Struct, frozen=True):
     """Append rates of adjacent time slices, the garbage collector's time share before and after, and added memory."""
 
     alone: list[float]
-    beside: list[float]
+    with_idle: list[float]
     collecting_before: float
     collecting: float
     more_bytes: int
@@ -46,7 +46,7 @@ async def idle(bench: Bench) -> list[Row]:
     """Run 64 writers alternately on a store with 1,000 idle subscriptions and on one with none."""
     found = await bench.run_job(Idle, idle_phases, bench.sizes.idle_pairs)
     alone = Spread.of(found.alone)
-    ratios = [beside / other for beside, other in zip(found.beside, found.alone, strict=True)]
+    ratios = [with_idle / other for with_idle, other in zip(found.with_idle, found.alone, strict=True)]
     collecting = found.collecting - found.collecting_before
     slower = (1 - statistics.median(ratios) + collecting) * 100
     more = found.more_bytes / _MB
@@ -60,16 +60,16 @@ async def idle(bench: Bench) -> list[Row]:
     return [
         Row(
             "subscription-idle",
-            f"64 writers, 1 event, beside {IDLE:,} subscriptions that wait",
+            f"64 writers, 1 event, with {IDLE:,} idle subscriptions",
             "events/s",
-            Spread.of(found.beside),
+            Spread.of(found.with_idle),
             ratio,
             (at_most("5 % slower than without", slower, 5),),
             details,
         ),
         Row(
             "subscription-idle-memory",
-            f"RSS for {IDLE:,} subscriptions that wait",
+            f"RSS for {IDLE:,} idle subscriptions",
             "MB",
             Spread.of([more]),
             targets=(at_most("20 MB", more, 20),),
@@ -78,7 +78,7 @@ async def idle(bench: Bench) -> list[Row]:
 
 
 def _error_of_median(values: list[float]) -> float:
-    """About how far off the median of so few values may be: a difference smaller than this says nothing."""
+    """Estimate the standard error of the median. Smaller differences are not significant."""
     first, _, third = statistics.quantiles(values, n=4)
     return 1.25 * (third - first) / 1.35 / math.sqrt(len(values))
 
@@ -97,37 +97,40 @@ async def idle_phases(directory: str, pairs: int) -> Idle:
     """Job: append to a store with idle subscriptions and one without, alternating quickly for equal conditions.
 
     Both stores bear the subscriptions' garbage collection cost, so the collector's time is compared with its
-    earlier time.
+    time before the subscriptions were created.
     """
     import shoal
 
     place, collector = Path(directory), Collector()
-    async with shoal.open(data_dir=place / "alone") as alone, shoal.open(data_dir=place / "beside") as beside:
-        for store in (alone, beside):
+    async with (
+        shoal.open(data_dir=place / "alone") as alone,
+        shoal.open(data_dir=place / "beside") as with_idle,
+    ):
+        for store in (alone, with_idle):
             await append_for(store, _WARM_UP_S, writers=_WRITERS, batch=1, prefix="warm")
         collecting_before = await _collecting(alone, collector, pairs)
-        more, pulls = await _begin_measured(beside)
-        for store in (alone, beside):
+        more, pulls = await _begin_measured(with_idle)
+        for store in (alone, with_idle):
             await append_for(store, _PAUSE_S, writers=_WRITERS, batch=1, prefix="settle")
-        rates: dict[LocalStore, list[float]] = {alone: [], beside: []}
+        rates: dict[LocalStore, list[float]] = {alone: [], with_idle: []}
         began_s, began = collector.seconds, time.perf_counter()
         for number in range(pairs):
-            for store in (alone, beside) if number % 2 else (beside, alone):
+            for store in (alone, with_idle) if number % 2 else (with_idle, alone):
                 rates[store].append(await _slice_rate(store, f"slice-{number}"))
         collecting = (collector.seconds - began_s) / (time.perf_counter() - began)
         await _end(pulls)
-    return Idle(rates[alone], rates[beside], collecting_before, collecting, more)
+    return Idle(rates[alone], rates[with_idle], collecting_before, collecting, more)
 
 
 class Collector:
-    """How long the garbage collector has worked in this process."""
+    """Measures the time that this process spends in the garbage collector."""
 
     def __init__(self) -> None:
         self.seconds = 0.0
         self._began = 0.0
-        gc.callbacks.append(self._tell)
+        gc.callbacks.append(self._on_collection)
 
-    def _tell(self, phase: str, _: dict[str, int]) -> None:
+    def _on_collection(self, phase: str, _: dict[str, int]) -> None:
         if phase == "start":
             self._began = time.perf_counter()
         else:
@@ -161,7 +164,7 @@ async def _slice_rate(store: LocalStore, prefix: str) -> float:
 
 
 async def _begin(store: LocalStore) -> list[asyncio.Task[Any]]:
-    """Make all, and let each wait."""
+    """Create all subscriptions, and start a waiting pull on each."""
     made = selections()
     subscriptions = store.subscriptions
     await asyncio.gather(
@@ -179,9 +182,9 @@ async def _begin(store: LocalStore) -> list[asyncio.Task[Any]]:
 
 
 async def _end(pulls: list[asyncio.Task[Any]]) -> None:
-    """Raises RuntimeError unless each waited to the end."""
+    """Cancel the pulls. Raises RuntimeError if one of them has already returned."""
     if any(pull.done() for pull in pulls):
-        raise RuntimeError("a subscription that should wait did not")
+        raise RuntimeError("the pull of an idle subscription returned early")
     for pull in pulls:
         pull.cancel()
     await asyncio.gather(*pulls, return_exceptions=True)

@@ -34,11 +34,11 @@ _SHAPES: Final = ((1, 1), (64, 1), (1, 100))
 _SERVE_UMADB: Final = "from umadb.umadb_server_cli import main; main()"
 
 Append = Callable[[int], None]
-"""Appends the next so many events of one writer's stream; returns when they are durable."""
+"""Appends the given number of events to one writer's stream, and returns when they are durable."""
 
 
 class Peer(msgspec.Struct, frozen=True):
-    """A store to compare with, and how a phase of it is run."""
+    """A store to compare with, and the function that runs one phase on it."""
 
     package: str
     about: str
@@ -46,7 +46,7 @@ class Peer(msgspec.Struct, frozen=True):
 
 
 async def others(bench: Bench) -> list[Row]:
-    """The same durable appends in other stores, in turns with this one."""
+    """Measure the same durable appends in shoal and in other stores, alternating between them."""
     rows: list[Row] = []
     for writers, batch in _SHAPES:
         ours: list[float] = []
@@ -98,7 +98,7 @@ async def _phase(bench: Bench, job: Callable[..., Any], writers: int, batch: int
 def _threads_phase(
     directory: str, batch: int, seconds: float, probe_s: float, appends: list[Append]
 ) -> Phase:
-    """Every writer appends in a thread of its own; the whole phase counts, from the first start to the last end."""
+    """Run each writer in its own thread, and measure from the first start to the last finish."""
     place = Path(directory)
     before = probe_disk(place, probe_s)
     _run_threads(appends, batch, _WARM_UP_S)
@@ -112,7 +112,7 @@ def _threads_phase(
 
 
 def _run_threads(appends: list[Append], batch: int, seconds: float) -> list[float]:
-    """Let all append until the time is over; what each append took. Raises what a writer raised."""
+    """Run the writers for `seconds` and return the latency of each append. A writer's exception is propagated."""
     took: list[float] = []
     failed: list[BaseException] = []
     end = time.perf_counter() + seconds
@@ -122,7 +122,7 @@ def _run_threads(appends: list[Append], batch: int, seconds: float) -> list[floa
             while (at := time.perf_counter()) < end:
                 append(batch)
                 took.append(time.perf_counter() - at)
-        except Exception as error:  # noqa: BLE001 - raised below, where the phase is
+        except Exception as error:  # noqa: BLE001 - raised again below, in the calling thread
             failed.append(error)
 
     threads = [threading.Thread(target=write, args=(append,)) for append in appends]
@@ -145,7 +145,7 @@ async def _eventsourcing(bench: Bench, writers: int, batch: int) -> Phase:
 def eventsourcing_phase(
     directory: str, writers: int, batch: int, seconds: float, probe_s: float, _: None
 ) -> Phase:
-    """Job: its SQLite recorder for applications, WAL and SQLite's default of synchronous=FULL."""
+    """Job: append with eventsourcing's SQLite recorder, which uses WAL and the default of synchronous=FULL."""
     from eventsourcing.sqlite import SQLiteApplicationRecorder, SQLiteDatastore
 
     store = SQLiteDatastore(f"{directory}/events.db", pool_size=1, max_overflow=0, pool_timeout=60)
@@ -188,7 +188,7 @@ async def _umadb(bench: Bench, writers: int, batch: int) -> Phase:
 
 
 def umadb_phase(directory: str, writers: int, batch: int, seconds: float, probe_s: float, port: int) -> Phase:
-    """Job: a client for each writer; the server syncs before it answers."""
+    """Job: append to UmaDB with one client per writer. The server syncs before it responds."""
     import umadb
 
     with contextlib.ExitStack() as stack:

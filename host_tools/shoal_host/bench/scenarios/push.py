@@ -1,4 +1,4 @@
-"""Live delivery over HTTP: shoald, a producer and a reader, each in a process of its own."""
+"""Measures live delivery over HTTP, with shoald, a producer and a reader in separate processes."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ _BATCH: Final = 100
 _CONNECTIONS: Final = 4
 _ACK_EVERY: Final = 1_000
 _MARGIN_S: Final = 0.5
-"""How much longer the producer goes on than the reader counts."""
+"""The producer runs this much longer than the reader counts."""
 
 
 async def live(bench: Bench) -> list[Row]:
-    """Batches of 100 appended at 12,000 events a second, pushed to one consumer that acks by the thousand."""
+    """Append 12,000 events a second in batches of 100, and push them to a consumer that acks every 1,000."""
     directory, seconds = bench.fresh("push"), bench.sizes.push_s
     port = free_port()
     async with shoald(directory / "data", port):
@@ -49,7 +49,7 @@ async def live(bench: Bench) -> list[Row]:
 
 
 async def _phase(port: int, name: str, seconds: float) -> tuple[sse_load.Produced, sse_load.Arrived]:
-    """A subscription of streams of its own, from their beginning to the end of the phase."""
+    """Run the producer and the reader on a new subscription with its own streams."""
     await sse_load.subscribe(port, name, f"{name}-*")
     produced, arrived = await asyncio.gather(
         call(

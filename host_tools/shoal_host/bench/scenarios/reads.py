@@ -33,7 +33,7 @@ class Reads(msgspec.Struct, frozen=True):
 
 
 async def pages(bench: Bench) -> list[Row]:
-    """A stream in pages of 1,000, with and without touching `data`."""
+    """Read a stream in pages of 1,000, with and without accessing `data`."""
     directory = bench.fresh("read")
     events = bench.sizes.read_events
     await call(type(None), fill_stream, str(directory), events)
@@ -53,13 +53,13 @@ async def pages(bench: Bench) -> list[Row]:
 
 
 async def fill_stream(directory: str, events: int) -> None:
-    """Job: one stream, closed cleanly, so that reading it is reading the file."""
+    """Job: fill one stream and close the store, so that later reads come from the database file."""
     async with shoal.open(data_dir=Path(directory)) as store:
         await fill(store, STREAM, events)
 
 
 async def read_phases(directory: str, events: int, seconds: float) -> Reads:
-    """Job: read the stream from its beginning to its end again and again."""
+    """Job: read the whole stream repeatedly."""
     result = Reads([], [], [])
     async with shoal.open(data_dir=Path(directory)) as store:
         await _read_whole(store, events, touch=True)
@@ -90,7 +90,7 @@ async def _read_whole(store: LocalStore, events: int, *, touch: bool) -> None:
 
 
 def _raw_rate(directory: Path, events: int, seconds: float) -> float:
-    """Whole rows of the same file by the same index, as tuples, on this thread."""
+    """The baseline: read the same rows through the same index as tuples, directly on this thread."""
     from shoal.storage.tables.database import open_connection
 
     (path,) = (path for path in directory.glob("db/*/*.db") if path.name != "catalog.db")
@@ -107,7 +107,7 @@ def _raw_rate(directory: Path, events: int, seconds: float) -> float:
     return rounds * events / took_s
 
 
-# --- a type among many
+# --- reading by event type
 
 
 class ByType(msgspec.Struct, frozen=True):
@@ -140,12 +140,12 @@ async def by_type(bench: Bench) -> list[Row]:
 
 
 def is_rare(position: int, every: int) -> bool:
-    """Which events are of the rare type: spread evenly."""
+    """Whether the event at this position has the rare type. Rare events are spread evenly."""
     return position % every == every - 1
 
 
 async def fill_mixed(directory: str, events: int, rare: int) -> None:
-    """Job: a store whose rare events are spread evenly among the common ones."""
+    """Job: fill a store, spreading the rare events evenly among the common ones."""
     async with shoal.open(data_dir=Path(directory)) as store:
         every = events // rare
         for start in range(0, events, _BLOCK):
@@ -157,7 +157,7 @@ async def fill_mixed(directory: str, events: int, rare: int) -> None:
 
 
 async def type_phases(small: str, large: str, rare: int) -> ByType:
-    """Job: both stores open, read in turns. The first read of each only warms the caches."""
+    """Job: read from the two stores alternately. The first read of each only warms the caches."""
     result = ByType([], [])
     async with shoal.open(data_dir=Path(small)) as few, shoal.open(data_dir=Path(large)) as many:
         for turn in range(2 * PHASES + 1):
@@ -176,14 +176,14 @@ async def type_phases(small: str, large: str, rare: int) -> ByType:
 
 
 class LongStream(msgspec.Struct, frozen=True):
-    """p99 of appends in seconds, by phase."""
+    """The p99 latency of appends in each phase, in seconds."""
 
     long_p99_s: list[float]
     new_p99_s: list[float]
 
 
 async def long_stream(bench: Bench) -> list[Row]:
-    """Appending to a long stream, in turns with a new one."""
+    """Compare appends to a long stream with appends to a new stream."""
     large, sizes = await bench.large(), bench.sizes
     found = await call(LongStream, long_phases, str(large.data_dir), sizes.long_appends)
     ratio = Spread.of(a / b for a, b in zip(found.long_p99_s, found.new_p99_s, strict=True))
@@ -202,7 +202,7 @@ async def long_stream(bench: Bench) -> list[Row]:
 
 
 async def long_phases(directory: str, appends: int) -> LongStream:
-    """Job: one append to the long stream, one to a new one, and so on."""
+    """Job: append alternately to the long stream and to a new stream."""
     result = LongStream([], [])
     async with shoal.open(data_dir=Path(directory)) as store:
         at = await store.streams.get_version(LONG_STREAM)

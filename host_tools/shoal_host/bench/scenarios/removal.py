@@ -1,4 +1,4 @@
-"""Measures appends while many old events are removed and their disk space is given back."""
+"""Measures appends while many old events are removed and their disk space is reclaimed."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 
 _STORE: Final = "main"
 _PAUSE_S: Final = 0.005
-"""Between appends. Without it, fast appends between two steps of the removal would outnumber the delayed ones."""
+"""The pause between appends. Without it, fast appends between removal steps would outnumber the delayed ones."""
 _POLL_S: Final = 1.0
-_PATIENCE_S: Final = 1_800
+_TIMEOUT_S: Final = 1_800
 
 
 class Removal(msgspec.Struct, frozen=True):
@@ -38,7 +38,7 @@ class Removal(msgspec.Struct, frozen=True):
 
 
 async def rows(bench: Bench) -> list[Row]:
-    """The p99 of appends during the removal, against that before and after it."""
+    """Compare the p99 latency of appends during the removal with the latency before and after it."""
     events = bench.sizes.large_events // 2
     found = await bench.run_job(Removal, measure, events, 4 * bench.sizes.phase_s)
     ratio = found.p99_s / found.alone_p99_s
@@ -74,7 +74,7 @@ async def measure(directory: str, events: int, alone_s: float) -> Removal:
 
 
 async def _append_during(store: LocalStore, work: Awaitable[None]) -> list[float]:
-    """The seconds that each append took until the work was done."""
+    """Append until `work` is done, and return the latency of each append."""
     working = asyncio.ensure_future(work)
     took: list[float] = []
     while not working.done():
@@ -90,7 +90,7 @@ async def _remove(node: Node) -> None:
     """Remove the events, and wait until the file has shrunk and shrinks no further."""
     full = last = _file_bytes(node)
     await node.store(_STORE).streams.scavenge("old", keep_versions=1, require_snapshot=False)
-    async with asyncio.timeout(_PATIENCE_S):
+    async with asyncio.timeout(_TIMEOUT_S):
         while (size := _file_bytes(node)) > full / 2 or size < last:
             last = size
             await asyncio.sleep(_POLL_S)

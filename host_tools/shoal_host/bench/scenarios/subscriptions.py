@@ -24,7 +24,7 @@ _WARM_UP: Final = 50
 _PAGE: Final = 1_000
 _BLOCK: Final = 1_000
 _KINDS: Final = 100
-"""Streams of the store that is caught up with; and types, besides the one that every second event has."""
+"""The number of streams in the catch-up store, and the number of event types other than the common one."""
 _OF_EACH: Final = 25
 
 
@@ -32,7 +32,7 @@ _OF_EACH: Final = 25
 
 
 class Latency(msgspec.Struct, frozen=True):
-    """One phase: latency percentiles from the start of an append and for an ack, and the disk's speed at the time."""
+    """The results of one phase: latencies of delivery, append and ack, and the disk's latency at the time."""
 
     p50_s: float
     p99_s: float
@@ -65,7 +65,7 @@ async def latency(bench: Bench) -> list[Row]:
 
 
 async def latency_phase(directory: str, events: int, probe_s: float) -> Latency:
-    """Job: append one event after another, each when the one before it came out and was acked."""
+    """Job: append single events, each after the previous one has been delivered and acked."""
     import shoal
 
     place = Path(directory)
@@ -86,7 +86,7 @@ async def latency_phase(directory: str, events: int, probe_s: float) -> Latency:
 async def _delivered_s(
     store: LocalStore, stream_id: str, events: int
 ) -> tuple[list[float], list[float], list[float]]:
-    """Seconds to each delivery, to each answer of `append`, and of each ack."""
+    """Returns the latencies of the deliveries, of the appends and of the acks, in seconds."""
     arrived: list[float] = []
     acked: list[float] = []
     free = asyncio.Semaphore(0)
@@ -137,7 +137,7 @@ class Selection(msgspec.Struct, frozen=True):
 
 
 async def catch_up(bench: Bench) -> list[Row]:
-    """One consumer, and fifty at once, through a store that is full already."""
+    """Measure how fast one consumer, and fifty concurrent consumers, catch up with a full store."""
     directory, events = bench.fresh("catch-up"), bench.sizes.catch_up_events
     await call(type(None), fill_kinds, str(directory), events)
     found = await call(CatchUp, catch_up_phases, str(directory), events)
@@ -166,7 +166,7 @@ def _row(name: str, what: str, rates: list[float], found: CatchUp, must: float |
 
 
 async def fill_kinds(directory: str, events: int) -> None:
-    """Job: every second event of the common type, the others of types in turns; streams in turns by block."""
+    """Job: fill the store. Every second event has the common type; other types and the streams rotate."""
     import shoal
 
     size = min(_BLOCK, events // _KINDS)
@@ -177,7 +177,7 @@ async def fill_kinds(directory: str, events: int) -> None:
 
 
 def type_at(position: int) -> str:
-    """The type of an event of this store."""
+    """The type of the event at this position of the catch-up store."""
     return f"type-{position // 2 % _KINDS}" if position % 2 else COMMON_TYPE
 
 
@@ -219,7 +219,7 @@ async def _pages_rate(store: LocalStore, events: int) -> float:
 
 
 async def _delivered_rate(store: LocalStore, selections: list[Selection], prefix: str) -> float:
-    """Events per second of all together, from subscribing to the last ack durable."""
+    """The combined events per second, from subscribing until the last ack is durable."""
     began = time.perf_counter()
     await asyncio.gather(
         *(_consume(store, selection, f"{prefix}-{number}") for number, selection in enumerate(selections))

@@ -23,7 +23,7 @@ _STREAMS: Final = 10
 
 
 class Wear(msgspec.Struct, frozen=True):
-    """The bytes that a process wrote from open to close according to the metric, and the size of the payload."""
+    """The bytes that a process wrote between opening and closing the store, and the size of the payloads."""
 
     events: int
     written_bytes: int
@@ -36,7 +36,7 @@ class Wear(msgspec.Struct, frozen=True):
 
 
 async def batches(bench: Bench) -> list[Row]:
-    """Bytes to disk per event at batch 1 and batch 50."""
+    """Measure the bytes written per event with batch sizes 1 and 50."""
     sizes = bench.sizes
     return [
         await _batch(bench, "wear-1", 1, sizes.wear_single, 6_000),
@@ -68,7 +68,7 @@ async def _batch(bench: Bench, name: str, batch: int, events: int, limit: int) -
 
 
 async def append_counting(data_dir: str, events: int, batch: int) -> Wear:
-    """Job: append one batch after another to one stream, from opening to closed."""
+    """Job: append batches to one stream, and count the bytes written between opening and closing the store."""
     from shoal.config import Config
     from shoal.node.node import Node
 
@@ -99,7 +99,7 @@ async def _sqlite_per_event(directory: Path, events: int, batch: int) -> float:
 
 
 def sqlite_counting(directory: str, events: int, batch: int) -> int:
-    """Job: the same events in a plain table with ids in time order, every batch durable; bytes written."""
+    """Job: insert the same events into a plain table, one durable commit per batch. Returns the bytes written."""
     import apsw
 
     before = _written()
@@ -140,7 +140,7 @@ class FakeTimeLoop(asyncio.SelectorEventLoop):
 
 
 async def slowly(bench: Bench) -> list[Row]:
-    """1 event per second for two hours over 10 streams, one poll a second."""
+    """Measure the bytes written at one event and one poll per second, over 10 streams."""
     directory, seconds = bench.fresh("slow"), bench.sizes.slow_s
     device = Device(directory)
     with device.counting(bench.sizes.quiet_s) as counted:
@@ -161,7 +161,7 @@ async def slowly(bench: Bench) -> list[Row]:
 
 
 def append_slowly(data_dir: str, seconds: int) -> Wear:
-    """Job: the real store on a clock that jumps from second to second as soon as a second's work is done."""
+    """Job: run the real store on a fake clock that advances as soon as each second's work is done."""
     from shoal.testing.clock import FakeClock
 
     clock = FakeClock()
@@ -172,7 +172,7 @@ def append_slowly(data_dir: str, seconds: int) -> Wear:
 
 
 async def _append_slowly(data_dir: Path, seconds: int, clock: FakeClock) -> int:
-    """Payload bytes, as the polls gave them."""
+    """Append and read one event per simulated second, and return the payload bytes read."""
     import shoal
     from shoal.node.node import Dependencies
 

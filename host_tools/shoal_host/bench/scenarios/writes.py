@@ -46,7 +46,7 @@ class Phase(msgspec.Struct, frozen=True):
 def append_phase(
     directory: str, writers: int, batch: int, seconds: float, probe_s: float, loop: Loop
 ) -> Phase:
-    """Job: append to a new store for so long."""
+    """Job: append to a new store for `seconds`."""
     return run_on(loop, _append_phase(Path(directory), writers, batch, seconds, probe_s))
 
 
@@ -72,7 +72,7 @@ async def _append_phase(directory: Path, writers: int, batch: int, seconds: floa
 
 
 async def phases(bench: Bench, writers: int, batch: int, *, loop: Loop = "asyncio") -> list[Phase]:
-    """Several short phases, each with a store and a process of its own."""
+    """Run several short phases, each with its own store and process."""
     sizes = bench.sizes
     return await bench.run_phases(Phase, append_phase, writers, batch, sizes.phase_s, sizes.probe_s, loop)
 
@@ -134,7 +134,7 @@ async def batch_1000(bench: Bench) -> list[Row]:
 
 
 async def _batched(bench: Bench, batch: int, must: float) -> Row:
-    """The ratio is of sustained rates: SQLite's commits are in both."""
+    """Compare batched appends with raw SQLite. The ratio uses sustained rates, so both include SQLite's commits."""
     found: list[Phase] = []
     raw: list[float] = []
     seconds, probe_s = bench.sizes.phase_s, bench.sizes.probe_s
@@ -179,10 +179,10 @@ def _disk_rate(found: list[Phase]) -> float:
 
 
 def raw_phase(directory: str, seconds: float, rows_per_statement: int) -> float:
-    """Job: rows per second into the store's own tables, committed every 5,000 rows, nothing else done.
+    """Job: measure the rows per second of plain inserts into the store's tables, with a commit every 5,000 rows.
 
-    Rows are made beforehand: this is the ceiling of anything that stores them. The WAL is moved into the
-    file at the same size as the store does, and once more at the end.
+    The rows are built outside the timing, so the result is an upper bound for the store. The WAL is checkpointed at
+    the same size as in the store, and once more at the end.
     """
     from shoal.storage.tables.database import open_connection
     from shoal.storage.tables.schema import STORE_MIGRATIONS, migrate
@@ -211,7 +211,7 @@ def raw_phase(directory: str, seconds: float, rows_per_statement: int) -> float:
 
 
 def raw_rows() -> Iterator[list[tuple[Any, ...]]]:
-    """Rows of one stream with ids in time order, as the store has them, 5,000 at a time."""
+    """Generate the rows of one stream in the store's format, with time-ordered ids, 5,000 at a time."""
     position = 0
     while True:
         noise = os.urandom(32 * _COMMIT_ROWS)

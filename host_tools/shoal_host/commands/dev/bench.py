@@ -1,4 +1,4 @@
-"""`shoal bench`: the benchmark, which has options of its own."""
+"""`shoal bench`: the benchmark, which parses its own options."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import click
 
 @click.command(
     context_settings={"ignore_unknown_options": True, "allow_extra_args": True, "help_option_names": []},
-    short_help="Measure this machine, and compare with others.",
+    short_help="Measure this machine, and compare shoal with other stores.",
     epilog="""\b
 Examples:
   shoal bench
@@ -16,7 +16,7 @@ Examples:
 )
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def bench(arguments: tuple[str, ...]) -> None:
-    """Measure shoal on this machine's disk, beside raw SQLite and other stores."""
+    """Measure shoal on this machine's disk, compared with raw SQLite and other stores."""
     from shoal_host.bench.__main__ import bench as measure
 
     here = click.get_current_context()

@@ -1,4 +1,4 @@
-"""`shoal completion`: the script by which a shell completes commands and options of `shoal`."""
+"""`shoal completion`: prints the shell completion script."""
 
 from __future__ import annotations
 
@@ -28,6 +28,6 @@ Examples:
 def completion(ctx: click.Context, shell: str) -> None:
     """Print the Tab completion script for bash, zsh or fish.
 
-    The script asks the installed `shoal` each time, so it stays correct after an upgrade.
+    The script calls the installed `shoal` each time, so it stays correct after an upgrade.
     """
     click.echo(_SHELLS[shell](ctx.find_root().command, {}, "shoal", "_SHOAL_COMPLETE").source())

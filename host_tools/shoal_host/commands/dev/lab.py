@@ -1,4 +1,4 @@
-"""`shoal lab`: real nodes under faults, judged by what clients saw."""
+"""`shoal lab`: runs real nodes under faults and checks what the clients observed."""
 
 from __future__ import annotations
 
@@ -34,13 +34,15 @@ Examples:
     "--minutes", type=click.FloatRange(0.05, 1440), default=1.0, show_default=True, help="How long to run."
 )
 @click.option(
-    "--seed", type=click.IntRange(0), help="Gives the same faults again. [default: drawn, and shown]"
+    "--seed",
+    type=click.IntRange(0),
+    help="Repeats the faults of an earlier run. [default: random, and printed]",
 )
 @click.option(
     "--faults",
     metavar="LIST",
     default="",
-    help="kill,pause,cut,one-way,delay,slow-disk,full-disk, or some of them. [default: all there can be]",
+    help="kill,pause,cut,one-way,delay,slow-disk,full-disk, or some of them. [default: all that apply]",
 )
 @click.option(
     "--clients", type=click.IntRange(1, 200), default=8, show_default=True, help="Number of clients."
@@ -55,7 +57,7 @@ Examples:
 @click.option(
     "--data-dir",
     type=click.Path(file_okay=False, path_type=Path),
-    help="An empty directory; what is in it stays. [default: a temporary one, kept if something is wrong]",
+    help="An empty directory, which is kept. [default: a temporary one, kept only after a failure]",
 )
 @click.option(
     "--check",
@@ -91,12 +93,12 @@ def lab(
     hit no traffic. The same --seed repeats the faults and clients, but not their exact timing.
     """
     from shoal_host.lab.recorder import read_lines
-    from shoal_host.lab.report import judge
+    from shoal_host.lab.report import evaluate
     from shoal_host.lab.runner import Plan, run
     from shoal_host.lab.schedule import choose_kinds
 
     if check is not None:
-        report = judge(read_lines(check), history=str(check))
+        report = evaluate(read_lines(check), history=str(check))
     else:
         wanted = [name.strip() for name in faults.split(",") if name.strip()]
         kinds = choose_kinds(wanted, nodes)
@@ -110,13 +112,13 @@ def lab(
             directory.absolute(),
             network,  # type: ignore[arg-type]  # Click has checked the choice
             clients,
-            asked=bool(wanted),
+            kinds_requested=bool(wanted),
         )
         try:
-            report = run_until_signalled(run(plan, _tell))
+            report = run_until_signalled(run(plan, _log))
         except BaseException:
             if data_dir is None:
-                note(f"shoal: what there is stays in {directory}")
+                note(f"shoal: the files of this run are kept in {directory}")
             raise
         if data_dir is None and not report.violations:
             shutil.rmtree(directory)
@@ -125,7 +127,7 @@ def lab(
         sys.exit(ERROR)
 
 
-def _tell(what: str) -> None:
+def _log(what: str) -> None:
     note(one_line(what))
 
 
@@ -139,10 +141,10 @@ def _show(report: Report, *, as_json: bool) -> None:
     click.echo(
         f"seed {report.seed}, {report.nodes} nodes, {report.seconds:g} s, network {report.network}: "
         f"{report.operations:,} operations, {report.acked:,} appends acknowledged, "
-        f"{report.events:,} events in the end{elections}"
+        f"{report.events:,} events at the end{elections}"
     )
     print_table(
-        ("fault", "times", "operations", "acked", "acked while it stayed", "longest gap"),
+        ("fault", "times", "operations", "acked", "acked during the fault", "longest gap"),
         [
             (row.fault, row.times, row.operations, row.acked, row.acked_during, f"{row.longest_gap_ms} ms")
             for row in report.faults

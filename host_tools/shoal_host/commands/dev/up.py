@@ -1,4 +1,4 @@
-"""`shoal up`: a board on this machine, watched until Ctrl-C."""
+"""`shoal up`: runs a node on this machine until Ctrl-C."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from shoal_host.arguments.options import DEFAULT_URL, data_dir_option, json_opti
 from shoal_host.commands.dev.up_cluster import up_cluster
 from shoal_host.local.agent import LocalAgent, show_readings
 from shoal_host.local.children import Child, discard
-from shoal_host.local.cluster_layout import boards_in
+from shoal_host.local.cluster_layout import count_nodes
 from shoal_host.local.node import (
     STOP_S,
     Died,
@@ -44,7 +44,7 @@ Examples:
 """
 )
 @click.option(
-    "--nodes", type=click.IntRange(1, MEMBERS_MAX), default=1, show_default=True, help="Boards to start."
+    "--nodes", type=click.IntRange(1, MEMBERS_MAX), default=1, show_default=True, help="Nodes to start."
 )
 @data_dir_option
 @click.option(
@@ -54,7 +54,7 @@ Examples:
     show_envvar=True,
     show_default=True,
     metavar="HOST:PORT",
-    help="Where the board answers HTTP.",
+    help="The address of the node's HTTP API.",
 )
 @click.option("--agent", is_flag=True, help="Append this machine's readings once a second, and show them.")
 @click.option(
@@ -65,11 +65,9 @@ Examples:
     metavar="SECONDS",
     help="Time between the agent's readings.",
 )
-@click.option("--open", "open_page", is_flag=True, help="Open the board's page in the browser.")
+@click.option("--open", "open_page", is_flag=True, help="Open the node's page in the browser.")
 @click.option("--logs", is_flag=True, help="Show what shoald logs.")
-@click.option(
-    "--from-make", is_flag=True, hidden=True, help="Advise in terms of `make run`, which called this."
-)
+@click.option("--from-make", is_flag=True, hidden=True, help="Word advice for `make run`, the caller.")
 @json_option
 def up(
     *,
@@ -83,18 +81,20 @@ def up(
     from_make: bool,
     as_json: bool,
 ) -> None:
-    """Run a board or a cluster on this machine until Ctrl-C.
+    """Run a node or a cluster on this machine until Ctrl-C.
 
-    The data stays in --data-dir, so the same command brings the boards back. Several boards use consecutive
-    ports, starting with that of --listen. At a terminal, type k2 and Enter to kill board 2, s2 to start it
+    The data stays in --data-dir, so the same command brings the nodes back. Several nodes use consecutive
+    ports, starting with that of --listen. At a terminal, type k2 and Enter to kill node 2, s2 to start it
     again, p2 to pause it, and c2 to let it continue.
 
-    With --json the first line, once all are ready, is {"nodes": [{"id", "url", "pid", "data_dir"}]}.
+    With --json the first line, once all nodes are ready, is {"nodes": [{"id", "url", "pid", "data_dir"}]}.
     """
-    there = boards_in(data_dir)
-    if there not in {0, nodes}:
-        raise ConfigError("--nodes", f"{data_dir} holds a cluster of {there} boards, write --nodes {there}")
-    heard = _log if logs else discard
+    existing = count_nodes(data_dir)
+    if existing not in {0, nodes}:
+        raise ConfigError(
+            "--nodes", f"{data_dir} holds a cluster of {existing} nodes, use --nodes {existing}"
+        )
+    on_output = _log if logs else discard
     if nodes > 1:
         up_cluster(
             data_dir.absolute(),
@@ -102,34 +102,39 @@ def up(
             nodes,
             agent_interval_s=interval if agent else None,
             open_page=open_page,
-            heard=heard,
+            on_output=on_output,
             as_json=as_json,
         )
         return
     require_free(listen, "make run ARGS='--listen {}'" if from_make else "--listen {}")
     require_unused(data_dir)
-    board = _Board(
-        data_dir.absolute(), listen, heard, interval if agent else None, open_page=open_page, as_json=as_json
+    single = _SingleNode(
+        data_dir.absolute(),
+        listen,
+        on_output,
+        interval if agent else None,
+        open_page=open_page,
+        as_json=as_json,
     )
     try:
-        asyncio.run(board.run())
+        asyncio.run(single.run())
     except Died as error:
         if as_json:
             raise
-        note(f"shoal: {error}")  # what a process said last stays in lines
+        note(f"shoal: {error}")  # this keeps the line breaks in the child's last output
         sys.exit(error.exit_code)
     finally:
         forget_unprinted()
 
 
-class _Board:
-    """The board with its agent, from start to stop."""
+class _SingleNode:
+    """Runs one node and its agent, from start to stop."""
 
     def __init__(
         self,
         data_dir: Path,
         listen: str,
-        heard: Callable[[str], None],
+        on_output: Callable[[str], None],
         interval_s: float | None,
         *,
         open_page: bool,
@@ -137,43 +142,43 @@ class _Board:
     ) -> None:
         self._data_dir = data_dir
         self._listen = listen
-        self._heard = heard
+        self._on_output = on_output
         self._interval_s = interval_s
         self._open_page = open_page
         self._as_json = as_json
         self._token = OwnToken(data_dir, os.environ.get("SHOAL_TOKEN"))
-        self._board: Child | None = None
+        self._child: Child | None = None
         self._agent: LocalAgent | None = None
         self._stop = asyncio.Event()
 
     async def run(self) -> None:
-        """Run until a signal. Raises Died when the board ends by itself."""
+        """Run until a signal arrives. Raises Died if the node exits unexpectedly."""
         loop = asyncio.get_running_loop()
         for number in ending_signals():
             loop.add_signal_handler(number, self._signalled)
-        starting = asyncio.create_task(start_node(self._data_dir, self._listen, self._token, self._heard))
+        starting = asyncio.create_task(start_node(self._data_dir, self._listen, self._token, self._on_output))
         try:
             if await self._unless_stopped(starting):
                 node = starting.result()
-                self._board = node.child
+                self._child = node.child
                 await self._watch(node)
         finally:
             await self._stop_all()
 
     def _signalled(self) -> None:
-        if self._stop.is_set():  # the second Ctrl-C: no more waiting
+        if self._stop.is_set():  # a second Ctrl-C kills the children at once
             if self._agent is not None:
                 self._agent.kill()
-            if self._board is not None:
-                self._board.kill()
+            if self._child is not None:
+                self._child.kill()
         self._stop.set()
 
     async def _watch(self, node: LocalNode) -> None:
         tasks = []
         if self._interval_s is not None:
-            self._agent = LocalAgent(node, self._interval_s, self._heard)
+            self._agent = LocalAgent(node, self._interval_s, self._on_output)
             await self._agent.start()
-            tasks.append(asyncio.create_task(self._agent.keep()))
+            tasks.append(asyncio.create_task(self._agent.supervise()))
         self._announce(node)
         if self._open_page:
             open_in_browser(node.url)
@@ -189,7 +194,7 @@ class _Board:
             await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _unless_stopped(self, task: asyncio.Task[LocalNode] | asyncio.Task[int]) -> bool:
-        """Wait for `task` or for a signal; false, with the task cancelled, if the signal came first."""
+        """Wait for `task` or a signal. If the signal comes first, cancel the task and return false."""
         stopping = asyncio.create_task(self._stop.wait())
         await asyncio.wait((task, stopping), return_when=asyncio.FIRST_COMPLETED)
         stopping.cancel()
@@ -201,19 +206,19 @@ class _Board:
         return False
 
     async def _stop_all(self) -> None:
-        """The agent first, so that it can still hand in what it read."""
+        """Stop the agent before the node, so that the agent can append its remaining readings."""
         self._stop.set()
         if self._agent is not None:
             await self._agent.stop()
-        if self._board is not None:
-            await self._board.stop(STOP_S)
+        if self._child is not None:
+            await self._child.stop(STOP_S)
         self._token.revoke()
 
     def _announce(self, node: LocalNode) -> None:
         if self._as_json:
             print_status(json_document({"nodes": [node.fields()]}).decode())
             return
-        print_status(f"The board {one_line(node.node_id)} answers at {node.url}")
+        print_status(f"The node {one_line(node.node_id)} listens at {node.url}")
         print_status(f"Its data is in {node.data_dir}")
         stream = f" board-{node.node_id}" if self._interval_s is not None else ""
         url = "" if node.url == DEFAULT_URL else f" --url {node.url}"

@@ -1,4 +1,4 @@
-"""`shoal up --nodes N`: several boards of one cluster on this machine, and the keys that trouble them."""
+"""`shoal up --nodes N`: runs a local cluster, with keyboard commands that kill, pause and restart its nodes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from shoal_host.terminal.exits import json_document, one_line
 from shoal_host.terminal.output import note, own_name, print_status
 from shoal_host.terminal.signals import ending_signals
 
-_LOOK_S: Final = 0.5
+_POLL_S: Final = 0.5
 _KEYS: Final = re.compile(r"([kspc])([1-9][0-9]?)")
 
 
@@ -39,27 +39,27 @@ def up_cluster(
     *,
     agent_interval_s: float | None,
     open_page: bool,
-    heard: Callable[[str], None],
+    on_output: Callable[[str], None],
     as_json: bool,
 ) -> None:
-    """Start `count` boards and keep them until a signal. Raises ConfigError, Died, Unavailable."""
+    """Run `count` nodes until a signal arrives. Raises ConfigError, Died or Unavailable."""
     places = places_in(data_dir, listen, count)
-    _require_room(data_dir, places)
+    _require_available(data_dir, places)
     issue_identities(data_dir / "tls", [place.node_id for place in places])
-    boards = LocalCluster(places, heard)
+    cluster = LocalCluster(places, on_output)
     try:
-        asyncio.run(_run(boards, agent_interval_s, open_page=open_page, as_json=as_json))
+        asyncio.run(_run(cluster, agent_interval_s, open_page=open_page, as_json=as_json))
     finally:
         forget_unprinted()
 
 
-def _require_room(data_dir: Path, places: Sequence[Place]) -> None:
-    """Refuse ports and directories that others have. Raises ConfigError."""
+def _require_available(data_dir: Path, places: Sequence[Place]) -> None:
+    """Raises ConfigError if a port or a directory is already in use."""
     if (data_dir / "db").exists():
-        raise ConfigError("--data-dir", f"{data_dir} holds a board of its own: choose another for a cluster")
+        raise ConfigError("--data-dir", f"{data_dir} holds a single node: choose another for a cluster")
     last = places[-1]
     ports = (
-        f"--listen; {len(places)} boards take the ports from {places[0].listen} to {last.listen}"
+        f"--listen; {len(places)} nodes use the ports from {places[0].listen} to {last.listen}"
         f" and from {places[0].peer_listen} to {last.peer_listen}"
     )
     for place in places:
@@ -69,20 +69,20 @@ def _require_room(data_dir: Path, places: Sequence[Place]) -> None:
 
 
 async def _run(
-    boards: LocalCluster, agent_interval_s: float | None, *, open_page: bool, as_json: bool
+    cluster: LocalCluster, agent_interval_s: float | None, *, open_page: bool, as_json: bool
 ) -> None:
     stop = asyncio.Event()
 
     def signalled() -> None:
-        if stop.is_set():  # the second Ctrl-C: no more waiting
-            boards.kill_all()
+        if stop.is_set():  # a second Ctrl-C kills the nodes at once
+            cluster.kill_all()
         stop.set()
 
     loop = asyncio.get_running_loop()
     for number in ending_signals():
         loop.add_signal_handler(number, signalled)
     stopping = asyncio.create_task(stop.wait())
-    starting = asyncio.create_task(_start(boards))
+    starting = asyncio.create_task(_start(cluster))
     extra: list[asyncio.Task[None]] = []
     agent: LocalAgent | None = None
     try:
@@ -90,15 +90,15 @@ async def _run(
         if not starting.done():
             return
         leader = starting.result()
-        others = [node.url for number, node in sorted(boards.nodes.items()) if number]
-        first = replace(boards.nodes[0], others=tuple(others))
+        others = [node.url for number, node in sorted(cluster.nodes.items()) if number]
+        first = replace(cluster.nodes[0], others=tuple(others))
         if agent_interval_s is not None:
             agent = LocalAgent(first, agent_interval_s, discard)
             await agent.start()
-        _announce(boards, leader, as_json=as_json)
+        _announce(cluster, leader, as_json=as_json)
         if open_page:
             open_in_browser(first.url)
-        extra = _beside(boards, first, leader, agent, as_json=as_json)
+        extra = _start_tasks(cluster, first, leader, agent, as_json=as_json)
         await stopping
     finally:
         for task in (starting, *extra):
@@ -106,50 +106,50 @@ async def _run(
         await asyncio.gather(starting, *extra, return_exceptions=True)
         if agent is not None:
             await agent.stop()
-        await boards.stop()
+        await cluster.stop()
 
 
-async def _start(boards: LocalCluster) -> str:
-    """Start them, telling a person how far it is; who leads. Raises Died, Unavailable."""
-    url = url_of(boards.places[0].listen)
-    note(f"starting {len(boards.places)} nodes, which takes a few seconds; their page will be at {url}")
-    await boards.start()
-    return await boards.until_led()
+async def _start(cluster: LocalCluster) -> str:
+    """Print a progress message, start the nodes, and return the leader. Raises Died or Unavailable."""
+    url = url_of(cluster.places[0].listen)
+    note(f"starting {len(cluster.places)} nodes, which takes a few seconds; their page will be at {url}")
+    await cluster.start()
+    return await cluster.until_led()
 
 
-def _beside(
-    boards: LocalCluster, first: LocalNode, leader: str, agent: LocalAgent | None, *, as_json: bool
+def _start_tasks(
+    cluster: LocalCluster, first: LocalNode, leader: str, agent: LocalAgent | None, *, as_json: bool
 ) -> list[asyncio.Task[None]]:
-    """What goes on for a person: who leads, readings, and keys at a terminal."""
-    tasks = [] if agent is None else [asyncio.create_task(agent.keep())]
+    """Start the tasks that supervise the agent, print leader changes and readings, and read keyboard commands."""
+    tasks = [] if agent is None else [asyncio.create_task(agent.supervise())]
     if as_json:
         return tasks
-    tasks.append(asyncio.create_task(_tell_leader(boards, leader)))
+    tasks.append(asyncio.create_task(_print_leader_changes(cluster, leader)))
     if agent is not None:
         tasks.append(asyncio.create_task(show_readings(first)))
     if sys.stdin.isatty():
-        tasks.append(asyncio.create_task(_listen(boards)))
+        tasks.append(asyncio.create_task(_read_keys(cluster)))
     return tasks
 
 
-async def _tell_leader(boards: LocalCluster, told: str) -> None:
-    """A line whenever another board leads."""
+async def _print_leader_changes(cluster: LocalCluster, printed: str) -> None:
+    """Print a line whenever the leader changes."""
     while True:
-        await asyncio.sleep(_LOOK_S)
-        leader = await boards.leader()
-        if leader is not None and leader != told:
+        await asyncio.sleep(_POLL_S)
+        leader = await cluster.leader()
+        if leader is not None and leader != printed:
             print_status(f"{one_line(leader)} leads now")
-            told = leader
+            printed = leader
 
 
-async def _listen(boards: LocalCluster) -> None:
-    """Lines from the terminal."""
+async def _read_keys(cluster: LocalCluster) -> None:
+    """Run each line typed at the terminal as a command."""
     lines: asyncio.Queue[str] = asyncio.Queue()
     loop = asyncio.get_running_loop()
     loop.add_reader(sys.stdin, lambda: lines.put_nowait(sys.stdin.readline()))
     try:
         while line := await lines.get():
-            print_status(await run_keys(boards, line))
+            print_status(await run_keys(cluster, line))
     finally:
         loop.remove_reader(sys.stdin)
 
@@ -180,18 +180,18 @@ async def _restart(cluster: LocalCluster, number: int) -> str:
     return f"{cluster.places[number].node_id} is back"
 
 
-def _announce(boards: LocalCluster, leader: str, *, as_json: bool) -> None:
-    nodes = [boards.nodes[number] for number in sorted(boards.nodes)]
+def _announce(cluster: LocalCluster, leader: str, *, as_json: bool) -> None:
+    nodes = [cluster.nodes[number] for number in sorted(cluster.nodes)]
     if as_json:
         print_status(json_document({"nodes": [node.fields() for node in nodes]}).decode())
         return
     for node in nodes:
         print_status(
-            f"The board {one_line(node.node_id)} answers at {node.url}, its data is in {node.data_dir}"
+            f"The node {one_line(node.node_id)} listens at {node.url}, its data is in {node.data_dir}"
         )
-    print_status(f"{one_line(leader)} leads; append and read at any of them:")
+    print_status(f"{one_line(leader)} leads; append and read at any node:")
     print_status(f'  {own_name()} append greetings said \'{{"text": "hello"}}\' --url {nodes[-1].url}')
     print_status(f"  {own_name()} read greetings --url {nodes[0].url}")
     if sys.stdin.isatty():
-        print_status("k2 and Enter kill board 2, s2 starts it again, p2 pauses it, c2 lets it go on.")
+        print_status("k2 and Enter kill node 2, s2 starts it again, p2 pauses it, c2 lets it continue.")
     print_status("Ctrl-C stops them; the data stays.\n")

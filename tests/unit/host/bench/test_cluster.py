@@ -181,9 +181,9 @@ def test_a_read_is_held_against_the_round_trip_of_its_phase(side: embedded.Side,
 # --- outages and disks
 
 
-def watched(*answers: list[tuple[float, float]]) -> outage_clients.Watched:
-    found = outage_clients.Watched(len(answers))
-    found.answers = [[outage_clients.Answer(*answer) for answer in client] for client in answers]
+def watched(*acks: list[tuple[float, float]]) -> outage_clients.AckLog:
+    found = outage_clients.AckLog(len(acks))
+    found.acks = [[outage_clients.Ack(*answer) for answer in client] for client in acks]
     return found
 
 
@@ -203,7 +203,7 @@ def test_a_client_that_waits_is_not_hidden_by_the_others() -> None:
     found = watched([(0.0, 1.0), (1.0, 2.0), (2.0, 3.0)], [(0.0, 0.5)])
     assert found.longest_silence(0.0, 4.0) == 3.5
     assert found.longest_outage(0.0, 4.0) == 1.0
-    assert found.answered(0.6, 2.5) == 2
+    assert found.acknowledged(0.6, 2.5) == 2
 
 
 def test_the_worst_kill_is_judged_too() -> None:
@@ -215,7 +215,7 @@ def test_the_worst_kill_is_judged_too() -> None:
 
 def test_a_client_that_hangs_is_said() -> None:
     assert verdicts(outages.paused_row([0.5, 1.0], 1, [])) == {
-        "all go on within 2 s": True,
+        "all continue within 2 s": True,
         "none hangs": False,
     }
     assert outages.paused_row([0.5, 2.5], 0, []).met is False

@@ -80,7 +80,7 @@ async def test_idle_subscriptions(bench: Bench, tmp_path: Path) -> None:
 @pytest.mark.soak
 async def test_acks(bench: Bench, tmp_path: Path) -> None:
     rows = await acks.acks(bench)
-    check(rows, tmp_path, dict.fromkeys((name for name, _ in acks.WAYS.values()), 0))
+    check(rows, tmp_path, dict.fromkeys((name for name, _ in acks.MODES.values()), 0))
     costs = {row.name: row.details["journal_bytes_per_ack"].median for row in rows}
     assert costs["subscription-acks"] > costs["subscription-acks-100"] > 0
     assert costs["subscription-acks"] > costs["subscription-acks-lazy"] > 0
@@ -168,5 +168,5 @@ async def test_a_request_that_is_refused_ends_the_clients() -> None:
     async with answering(b"HTTP/1.1 409 Conflict\r\nContent-Length: 2\r\n\r\n{}") as port:
         wire = await sse_load.Wire.open(port)
         with pytest.raises(RuntimeError, match="409"):
-            await wire.ask(b"GET / HTTP/1.1\r\n\r\n")
+            await wire.send(b"GET / HTTP/1.1\r\n\r\n")
         await wire.close()

@@ -55,8 +55,8 @@ def test_violations_are_told_and_end_with_1(history) -> None:
 @pytest.mark.parametrize(
     ("arguments", "advice"),
     [
-        (("--nodes", "1", "--faults", "cut"), "cut is a fault between nodes, ask for --nodes 3"),
-        (("--faults", "fire"), "'fire' is none of kill, pause"),
+        (("--nodes", "1", "--faults", "cut"), "cut is a fault between nodes, use --nodes 3"),
+        (("--faults", "fire"), "'fire' is not one of kill, pause"),
         (("--nodes", "1", "--minutes", "0.1"), "4 kinds of faults need at least"),
         (("--check", "nowhere"), "does not exist"),
     ],

@@ -245,5 +245,5 @@ async def test_a_delay_slows_what_one_node_sends_and_nothing_else() -> None:
             assert await answer(reader, 1) == b"a"
             assert time.monotonic() - begun >= least_s
             writer.close()
-        slow = {pair for pair, way in network._ways.items() if way.delay_s}
+        slow = {pair for pair, way in network._directions.items() if way.delay_s}
         assert slow == {(0, 1), (0, 2)}

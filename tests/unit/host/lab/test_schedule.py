@@ -53,7 +53,7 @@ def test_one_node_has_no_network() -> None:
 
 
 @pytest.mark.parametrize(
-    ("wanted", "nodes", "advice"), [("fire", 3, "none of kill, pause"), ("cut", 1, "--nodes 3")]
+    ("wanted", "nodes", "advice"), [("fire", 3, "not one of kill, pause"), ("cut", 1, "--nodes 3")]
 )
 def test_faults_that_cannot_be_are_refused(wanted, nodes, advice) -> None:
     with pytest.raises(ConfigError, match=advice):
@@ -70,10 +70,10 @@ def test_a_run_too_short_for_its_faults_is_refused() -> None:
     ("fault", "shown"),
     [
         (Fault("kill", 0), "kill"),
-        (Fault("one-way", 0, outwards=True), "one-way (what it sends is lost)"),
-        (Fault("one-way", 0), "one-way (what is sent to it is lost)"),
+        (Fault("one-way", 0, outwards=True), "one-way (outgoing traffic is lost)"),
+        (Fault("one-way", 0), "one-way (incoming traffic is lost)"),
         (Fault("delay", 0, amount_ms=60), "delay (60 ms each way)"),
-        (Fault("slow-disk", 0, amount_ms=30), "slow-disk (30 ms a sync)"),
+        (Fault("slow-disk", 0, amount_ms=30), "slow-disk (30 ms per sync)"),
         (Fault("slow-disk", 0, amount_ms=3000, once=True), "slow-disk (one stall of 3000 ms)"),
     ],
 )

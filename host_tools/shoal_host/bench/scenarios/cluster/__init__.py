@@ -1,1 +1,4 @@
-"""Benchmarks of three-node clusters on loopback: shoald, compared with etcd and NATS."""
+"""Benchmarks of three-node clusters on loopback.
+
+They measure throughput, also compared with etcd and NATS, and outages under faults.
+"""

@@ -55,24 +55,24 @@ RIVALS: Final = (
 )
 _OURS: Final = {
     "cluster-http": "HTTP to any node, 64 keep-alive connections",
-    "cluster-connect": "shoal.connect, 64 clients, each told of one node",
+    "cluster-connect": "shoal.connect, 64 clients, each given one node",
 }
 
 
 async def appends(bench: Bench) -> list[Row]:
-    """Durable appends of one event, each after the answer to the one before."""
+    """Measure durable single-event appends, with one append in flight per connection."""
     directory, sizes = bench.fresh("rivals"), bench.sizes
-    there = [rival for rival in RIVALS if rival.binary() is not None]
-    found: dict[str, list[Load]] = {name: [] for name in (*_OURS, *(rival.name for rival in there))}
+    installed = [rival for rival in RIVALS if rival.binary() is not None]
+    found: dict[str, list[Load]] = {name: [] for name in (*_OURS, *(rival.name for rival in installed))}
     disk = []
     async with AsyncExitStack() as stack:
         where = await shoal_nodes.places(directory)
-        await stack.enter_async_context(shoal_nodes.boards(where))
+        await stack.enter_async_context(shoal_nodes.running_cluster(where))
         jobs: list[tuple[str, Callable[..., Any], Any]] = [
             ("cluster-http", load.run_load, shoal_nodes.ports_of(where)),
             ("cluster-connect", shoal_nodes.run_connect, [place.url for place in where]),
         ]
-        for rival in there:
+        for rival in installed:
             (directory / rival.name).mkdir()
             ports = await stack.enter_async_context(rival.servers(directory / rival.name))
             jobs.append((rival.name, rival.job, ports))
@@ -87,7 +87,7 @@ async def appends(bench: Bench) -> list[Row]:
 
 
 def rows(found: dict[str, list[Load]], disk_rate: float) -> list[Row]:
-    """What was measured as rows: ours must be ahead of each rival that ran."""
+    """Build the rows. Their target is that shoal is faster than each other store that ran."""
     rates = {name: Spread.of(one.rate for one in loads) for name, loads in found.items()}
     targets = {
         name: tuple(_ahead(rival, found[name], found[rival.name]) for rival in RIVALS if rival.name in found)

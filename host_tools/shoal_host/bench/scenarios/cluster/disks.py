@@ -38,41 +38,41 @@ async def slow(bench: Bench) -> list[Row]:
         urls = [node.url for node in lab.nodes]
         async with clients(urls, CLIENTS, "slow") as watched:
             for node in lab.nodes:
-                await node.tell_disk(DiskFaults(sync_delay_ms=_SYNC_DELAY_MS))
+                await node.set_disk_faults(DiskFaults(sync_delay_ms=_SYNC_DELAY_MS))
             await asyncio.sleep(_PAUSE_S)
             leader, term = await _leader(lab), await lab.term()
             began = time.monotonic()
-            stalls = await _stall_now_and_then(lab, (leader + 1) % len(lab.nodes), seconds)
+            stalls = await _stall_periodically(lab, (leader + 1) % len(lab.nodes), seconds)
             ended = time.monotonic()
             elections = await lab.term() - term
-            answered = watched.answered(began, ended)
+            acknowledged = watched.acknowledged(began, ended)
             longest = watched.longest_outage(began, ended)
     bench.done_with(directory)
-    return [slow_row(elections, ended - began, stalls, answered, longest)]
+    return [slow_row(elections, ended - began, stalls, acknowledged, longest)]
 
 
-def slow_row(elections: int, seconds: float, stalls: int, answered: int, longest_s: float) -> Row:
+def slow_row(elections: int, seconds: float, stalls: int, acknowledged: int, longest_s: float) -> Row:
     """Build the result row. Every new term counts, whether or not it elected a leader."""
     found = Spread.of([elections])
     return Row(
         "cluster-slow-disk",
-        f"{_SYNC_DELAY_MS} ms more a sync, {stalls} stalls of {_STALL_MS / 1000:g} s on a follower, {seconds:.0f} s",
+        f"{_SYNC_DELAY_MS} ms more per sync, {stalls} stalls of {_STALL_MS / 1000:g} s on a follower, {seconds:.0f} s",
         "elections",
         found,
         targets=(at_most("no election", elections, 0),),
-        details={"rate": answered / seconds, "stalls": stalls, "longest_outage_s": longest_s},
+        details={"rate": acknowledged / seconds, "stalls": stalls, "longest_outage_s": longest_s},
     )
 
 
-async def _stall_now_and_then(lab: LabCluster, follower: int, seconds: float) -> int:
-    """One stall in the middle of each minute, one at least; how many."""
+async def _stall_periodically(lab: LabCluster, follower: int, seconds: float) -> int:
+    """Stall the follower's disk in the middle of each minute, at least once. Returns the number of stalls."""
     end, stalls = time.monotonic() + seconds, 0
     while (left := end - time.monotonic()) > 0:
         turn = min(_MINUTE_S, left)
         await asyncio.sleep(turn / 2)
         stalls += 1
         faults = DiskFaults(sync_delay_ms=_SYNC_DELAY_MS, stall=stalls, stall_ms=_STALL_MS)
-        await lab.nodes[follower].tell_disk(faults)
+        await lab.nodes[follower].set_disk_faults(faults)
         await asyncio.sleep(turn / 2)
     return stalls
 
@@ -87,7 +87,7 @@ async def hung(bench: Bench) -> list[Row]:
             for _ in range(bench.sizes.pauses):
                 await asyncio.sleep(_PAUSE_S)
                 leader = await _leader(lab)
-                await lab.nodes[leader].tell_disk(DiskFaults(stall=len(outages) + 1, stall_ms=_HANG_MS))
+                await lab.nodes[leader].set_disk_faults(DiskFaults(stall=len(outages) + 1, stall_ms=_HANG_MS))
                 began = time.monotonic()
                 await asyncio.sleep(_HANG_MS / 1000)
                 outages.append(watched.longest_outage(began, time.monotonic()))
@@ -100,7 +100,7 @@ def hung_row(outages: list[float], errors: list[str]) -> Row:
     found = Spread.of(outages)
     return Row(
         "cluster-hung-disk",
-        f"a sync of the leader hangs for {_HANG_MS / 1000:g} s: longest time without an answer, {len(outages)} trials",
+        f"a sync of the leader hangs for {_HANG_MS / 1000:g} s: longest time without a response, {len(outages)} trials",
         "s",
         found,
         targets=(at_most("writes resume under 3 s", found.high, 3),),
@@ -110,14 +110,14 @@ def hung_row(outages: list[float], errors: list[str]) -> Row:
 
 @asynccontextmanager
 async def _lab(directory: Path) -> AsyncIterator[LabCluster]:
-    """Three of the lab's nodes, with nothing between them. Raises JobFailed."""
+    """Run three lab nodes that are connected directly, without proxies. Raises JobFailed."""
     from shoal_host.lab.cluster import LabCluster
     from shoal_host.lab.network import Proxies
 
     died: list[str] = []
-    where = await shoal_nodes.places(directory)
+    places = await shoal_nodes.places(directory)
     try:
-        async with LabCluster(where, Proxies(()), died.append) as lab:
+        async with LabCluster(places, Proxies(()), died.append) as lab:
             yield lab
     except ShoalError as error:
         raise JobFailed("; ".join([*died, " ".join(str(error).split())])) from error
@@ -133,4 +133,4 @@ async def _leader(lab: LabCluster) -> int:
         if leader is not None:
             return leader
         await asyncio.sleep(_PAUSE_S / 10)
-    raise JobFailed("no node leads")
+    raise JobFailed("no leader was elected")

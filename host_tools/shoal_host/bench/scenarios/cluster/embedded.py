@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 Side = Literal["leader", "follower"]
 _STORE: Final = "main"
 _WARM_UP_S: Final = 0.3
-_PATIENCE_S: Final = 30
+_TIMEOUT_S: Final = 30
 _PAUSE_S: Final = 0.05
 _READS: Final = 300
 _numbers = count(1 << 40)  # far above the numbers of the transport's own pings
@@ -71,7 +71,7 @@ SHAPES: Final = (
     Shape("cluster-follower-64", "follower", 64, 1, 8_000, 2),
 )
 SIDES: Final[dict[Side, float]] = {"leader": 1.3, "follower": 2.3}
-"""Round trips to peers that a linearizable read may take."""
+"""The target for a linearizable read, in round trips to a peer."""
 
 
 class Done(msgspec.Struct, frozen=True):
@@ -90,7 +90,7 @@ class Reads(msgspec.Struct, frozen=True):
     p99_s: float
     trip_s: float
     unconfirmed_s: float
-    """The median with `consistency="leader"`, which asks no quorum."""
+    """The median with `consistency="leader"`, which does not contact a quorum."""
 
 
 class Found(msgspec.Struct, frozen=True):
@@ -107,12 +107,12 @@ class Peer:
     """
 
     def __init__(self, member: ClusterNode, node_id: str) -> None:
-        self._dialler = member.transport._diallers[node_id]  # noqa: SLF001 - nothing else needs a ping timed so finely
+        self._dialler = member.transport._diallers[node_id]  # noqa: SLF001 - only the benchmark times single pings
         self._before = self._dialler.answered
         self._awaited: dict[int, asyncio.Future[None]] = {}
-        self._dialler.answered = self._answered  # type: ignore[method-assign]  # to hear of the pong at once
+        self._dialler.answered = self._on_pong  # type: ignore[method-assign]  # to receive the pong directly
 
-    def _answered(self, link: Link, number: int) -> None:
+    def _on_pong(self, link: Link, number: int) -> None:
         awaited = self._awaited.pop(number, None)
         if awaited is None:
             self._before(link, number)
@@ -120,7 +120,7 @@ class Peer:
             awaited.set_result(None)
 
     async def round_trip(self) -> float:
-        """Seconds until the pong is here. Raises ConnectionError while there is no connection."""
+        """The seconds until the pong arrives. Raises ConnectionError if there is no connection."""
         link = self._dialler.control
         if link is None or not link.ready:
             raise ConnectionError(f"there is no connection to {self._dialler.node_id}")
@@ -134,7 +134,7 @@ class Peer:
 
 
 async def rows(bench: Bench) -> list[Row]:
-    """Appends and linearizable reads, embedded, of a cluster of three."""
+    """Measure embedded appends and linearizable reads in a three-node cluster."""
     found = await bench.run_phases(Found, phase, bench.sizes.phase_s, bench.sizes.probe_s)
     made = [appends_row(shape, [one.appends[shape.name] for one in found]) for shape in SHAPES]
     return made + [reads_row(side, [one.reads[side] for one in found]) for side in SIDES]
@@ -162,12 +162,12 @@ def appends_row(shape: Shape, found: list[Done]) -> Row:
 
 def reads_row(side: Side, found: list[Reads]) -> Row:
     """The result row for the leader or a follower: the p50, compared with the round trip in the same phase."""
-    where = "on the leader" if side == "leader" else "on a follower"
+    places = "on the leader" if side == "leader" else "on a follower"
     trips = Spread.of(one.p50_s / one.trip_s for one in found)
     must = SIDES[side]
     return Row(
         f"cluster-read-{side}",
-        f"three nodes, linearizable read {where}: p50",
+        f"three nodes, linearizable read {places}: p50",
         "ms",
         Spread.of(one.p50_s * 1000 for one in found),
         Ratio(trips.median, "peer round trips (ms)", Spread.of(one.trip_s * 1000 for one in found).median),
@@ -185,15 +185,15 @@ def reads_row(side: Side, found: list[Reads]) -> Row:
 
 @on_best_loop
 async def phase(directory: str, seconds: float, probe_s: float) -> Found:
-    """Job: a new cluster; on the leader first, then leadership is handed over."""
+    """Job: start a cluster, measure on the leader, then transfer the leadership and measure as a follower."""
     appends: dict[str, Done] = {}
     reads: dict[Side, Reads] = {}
     place = Path(directory)
-    where = await shoal_nodes.places(place)
-    async with member_beside(where) as (member, store):
-        peer = Peer(member, where[1].node_id)
+    places = await shoal_nodes.places(place)
+    async with embedded_member(places) as (member, store):
+        peer = Peer(member, places[1].node_id)
         for side in SIDES:
-            await hand_over(member, where, side)
+            await take_role(member, places, side)
             reads[side] = await measure_reads(store, peer)
             for shape in SHAPES:
                 if shape.side == side:
@@ -232,32 +232,32 @@ async def measure_reads(store: LocalStore, peer: Peer) -> Reads:
 
 
 @asynccontextmanager
-async def member_beside(where: list[Place]) -> AsyncIterator[tuple[ClusterNode, LocalStore]]:
+async def embedded_member(places: list[Place]) -> AsyncIterator[tuple[ClusterNode, LocalStore]]:
     """Run the first member in this process and the others as `shoald`."""
     from shoal.cluster.cluster_node import ClusterNode
     from shoal.config import load
     from shoal_host.local.cluster import LocalCluster
     from shoal_host.local.cluster_layout import cluster_options
 
-    own, others = where[0], where[1:]
+    own, others = places[0], places[1:]
     values = {
         "data_dir": str(own.data_dir),
         "node_id": own.node_id,
         "mode": "cluster",
         "peer_listen": own.peer_listen,
-        "bootstrap_expect": str(len(where)),
+        "bootstrap_expect": str(len(places)),
         "discovery.methods": "static",
         "seeds": [place.peer_listen for place in others],
         "tls_dir": str(own.tls_dir),
     }
-    running = LocalCluster(others, discard, lambda place, _: cluster_options(place, where))
+    running = LocalCluster(others, discard, lambda place, _: cluster_options(place, places))
     starting = asyncio.create_task(running.start())
     try:
         async with await ClusterNode.open(load(values, {}, None)) as member:
             await member.start()
             await starting
-            async with asyncio.timeout(_PATIENCE_S):
-                while _STORE not in member.node.stores:  # noqa: ASYNC110 - a store's coming has no event
+            async with asyncio.timeout(_TIMEOUT_S):
+                while _STORE not in member.node.stores:  # noqa: ASYNC110 - no event signals a new store
                     await asyncio.sleep(_PAUSE_S)
             yield member, member.node.store(_STORE)
     finally:
@@ -266,13 +266,13 @@ async def member_beside(where: list[Place]) -> AsyncIterator[tuple[ClusterNode, 
         await running.stop()
 
 
-async def hand_over(member: ClusterNode, where: list[Place], side: Side) -> None:
-    """Make the embedded member the leader, or one of the others. Raises TimeoutError."""
-    wanted = where[0] if side == "leader" else where[1]
-    async with asyncio.timeout(_PATIENCE_S):
-        while (leads := _leader(member)) is None or (leads == where[0].node_id) != (side == "leader"):
-            if leads is not None:
-                await _transfer(member, where, leads, wanted.node_id)
+async def take_role(member: ClusterNode, places: list[Place], side: Side) -> None:
+    """Transfer the leadership until the embedded member has the role `side`. Raises TimeoutError."""
+    wanted = places[0] if side == "leader" else places[1]
+    async with asyncio.timeout(_TIMEOUT_S):
+        while (leader := _leader(member)) is None or (leader == places[0].node_id) != (side == "leader"):
+            if leader is not None:
+                await _transfer(member, places, leader, wanted.node_id)
             await asyncio.sleep(_PAUSE_S)
 
 
@@ -280,18 +280,18 @@ def _leader(member: ClusterNode) -> str | None:
     return member.node.driver.core.leader
 
 
-async def _transfer(member: ClusterNode, where: list[Place], leads: str, wanted: str) -> None:
-    """One try; who leads may have changed meanwhile."""
+async def _transfer(member: ClusterNode, places: list[Place], leader: str, wanted: str) -> None:
+    """Attempt one transfer. It may fail, because the leader may have changed."""
     import aiohttp
 
     from shoal.errors import ShoalError
 
-    if leads == where[0].node_id:
+    if leader == places[0].node_id:
         try:
             await member.members.transfer(wanted)
         except ShoalError:
             return
-    url = next((place.url for place in where[1:] if place.node_id == leads), None)
+    url = next((place.url for place in places[1:] if place.node_id == leader), None)
     if url is not None:
         body: dict[str, Any] = {"node_id": wanted}
         async with (

@@ -23,17 +23,17 @@ from shoal_host.local.cluster_layout import free_ports
 NODES: Final = 3
 _READY_S: Final = 20
 _OWN_CHANNEL: Final = {"grpc.use_local_subchannel_pool": 1}
-"""A connection for each client: gRPC lets clients of one process share them otherwise."""
+"""Gives each client its own connection. By default, gRPC shares connections within a process."""
 
 
 def binary() -> str | None:
-    """Where the server is, if it is installed."""
+    """The path of the server, if it is installed."""
     return shutil.which("etcd")
 
 
 @asynccontextmanager
 async def servers(directory: Path) -> AsyncIterator[list[int]]:
-    """Three members; the value is where clients reach them. Raises JobFailed."""
+    """Run three members, and yield their client ports. Raises JobFailed."""
     ports = free_ports(2 * NODES)
     clients, peers = ports[:NODES], ports[NODES:]
     everyone = ",".join(f"e{number}=http://127.0.0.1:{port}" for number, port in enumerate(peers))
@@ -57,7 +57,7 @@ async def servers(directory: Path) -> AsyncIterator[list[int]]:
 
 @on_best_loop
 async def run_load(ports: list[int], connections: int, seconds: float, prefix: str) -> Load:
-    """Job: every client appends to a stream of its own."""
+    """Job: every client appends to its own stream."""
     import aetcd
 
     async with AsyncExitStack() as stack:

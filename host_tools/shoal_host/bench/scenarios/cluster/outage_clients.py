@@ -1,4 +1,4 @@
-"""Clients that append continuously while faults are injected, and record when each append is answered."""
+"""Clients that append continuously while faults are injected, and record when each append is acknowledged."""
 
 from __future__ import annotations
 
@@ -18,62 +18,62 @@ if TYPE_CHECKING:
     from shoal.client import RemoteStore
 
 _BETWEEN_S: Final = 0.005
-"""The pause between appends, so that clients on the same machine leave CPU time for the boards."""
+"""The pause between appends, so that clients on the same machine leave CPU time for the nodes."""
 
 
-class Answer(msgspec.Struct, frozen=True):
-    """An append that was answered: when it began and when it was known to be stored, by `time.monotonic`."""
+class Ack(msgspec.Struct, frozen=True):
+    """An acknowledged append, with its start and end times from `time.monotonic`."""
 
     began: float
     ended: float
 
 
-class Watched:
-    """The answers of each client, and the errors that any of them met."""
+class AckLog:
+    """The acknowledged appends of each client, and the errors of all clients."""
 
     def __init__(self, clients: int) -> None:
-        self.answers: list[list[Answer]] = [[] for _ in range(clients)]
+        self.acks: list[list[Ack]] = [[] for _ in range(clients)]
         self.errors: list[str] = []
 
-    def first_after(self, moment: float) -> float | None:
-        """Seconds from then to the first answer to an append that began after it; None if there is none."""
-        found = [answer.ended for answers in self.answers for answer in answers if answer.began >= moment]
-        return min(found) - moment if found else None
+    def first_after(self, start: float) -> float | None:
+        """The seconds from `start` until an append that began later was acknowledged, or None if none was."""
+        found = [ack.ended for acks in self.acks for ack in acks if ack.began >= start]
+        return min(found) - start if found else None
 
     def longest_silence(self, start: float, end: float) -> float:
-        """The longest that any client went without an answer between two moments."""
-        return max(silence([answer.ended for answer in answers], start, end) for answers in self.answers)
+        """The longest time in the range during which some client received no acknowledgement."""
+        return max(silence([ack.ended for ack in acks], start, end) for acks in self.acks)
 
     def longest_outage(self, start: float, end: float) -> float:
-        """The longest that no client at all was answered between two moments."""
-        return silence(sorted(answer.ended for answers in self.answers for answer in answers), start, end)
+        """The longest time in the range during which no client received an acknowledgement."""
+        return silence(sorted(ack.ended for acks in self.acks for ack in acks), start, end)
 
-    def answered(self, start: float, end: float) -> int:
-        """How many answers came between two moments."""
-        return sum(start < answer.ended < end for answers in self.answers for answer in answers)
+    def acknowledged(self, start: float, end: float) -> int:
+        """The number of acknowledgements in the range."""
+        return sum(start < ack.ended < end for acks in self.acks for ack in acks)
 
 
-def silence(moments: Sequence[float], start: float, end: float) -> float:
-    """The longest gap between moments in order, and the two ends."""
-    inside = [start, *(moment for moment in moments if start < moment < end), end]
+def silence(timestamps: Sequence[float], start: float, end: float) -> float:
+    """The longest gap between sorted timestamps in the range, including the gaps at both ends."""
+    inside = [start, *(timestamp for timestamp in timestamps if start < timestamp < end), end]
     return max(later - earlier for earlier, later in pairwise(inside))
 
 
 @asynccontextmanager
-async def clients(urls: Sequence[str], count: int, prefix: str) -> AsyncIterator[Watched]:
-    """`shoal.connect` clients that know all boards, each beginning at another one, until the block ends."""
+async def clients(urls: Sequence[str], count: int, prefix: str) -> AsyncIterator[AckLog]:
+    """Run appending clients for the duration of the block. Each knows all nodes and starts at a different one."""
     import shoal
 
-    watched = Watched(count)
+    ack_log = AckLog(count)
     stop = asyncio.Event()
     async with AsyncExitStack() as stack:
         tasks = []
         for number in range(count):
             turned = [*urls[number % len(urls) :], *urls[: number % len(urls)]]
             store = await stack.enter_async_context(shoal.connect(*turned))
-            tasks.append(asyncio.create_task(_append(store, f"{prefix}-{number}", watched, number, stop)))
+            tasks.append(asyncio.create_task(_append(store, f"{prefix}-{number}", ack_log, number, stop)))
         try:
-            yield watched
+            yield ack_log
             stop.set()
             await asyncio.gather(*tasks)
         finally:
@@ -83,25 +83,25 @@ async def clients(urls: Sequence[str], count: int, prefix: str) -> AsyncIterator
 
 
 async def _append(
-    store: RemoteStore, stream_id: str, watched: Watched, number: int, stop: asyncio.Event
+    store: RemoteStore, stream_id: str, ack_log: AckLog, number: int, stop: asyncio.Event
 ) -> None:
-    """One event after another; after an error the client goes on with a stream of its own anew."""
+    """Append single events. After an error the version is unknown, so the client continues on a new stream."""
     append, turn = writer(store, stream_id), 0
     while not stop.is_set():
         began = time.monotonic()
         try:
             await append()
         except ShoalError as error:
-            watched.errors.append(f"{error.code}: {error}")
+            ack_log.errors.append(f"{error.code}: {error}")
             turn += 1
             append = writer(store, f"{stream_id}-{turn}")
         else:
-            watched.answers[number].append(Answer(began, time.monotonic()))
+            ack_log.acks[number].append(Ack(began, time.monotonic()))
         await asyncio.sleep(_BETWEEN_S)
 
 
 async def until(holds: Callable[[], bool], within_s: float) -> bool:
-    """Wait until something holds; whether it came in time."""
+    """Wait until `holds` returns true, and return whether that happened in time."""
     end = time.monotonic() + within_s
     while not holds():
         if time.monotonic() > end:

@@ -10,40 +10,40 @@ from typing import TYPE_CHECKING, Final
 from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.rows import Row, Spread, at_most
 from shoal_host.bench.scenarios.cluster import shoal_nodes
-from shoal_host.bench.scenarios.cluster.outage_clients import Watched, clients, until
+from shoal_host.bench.scenarios.cluster.outage_clients import AckLog, clients, until
 
 if TYPE_CHECKING:
     from shoal_host.local.cluster import LocalCluster
 
 CLIENTS: Final = 6
 _PAUSE_S: Final = 1.5
-"""Between trials: the board that came back catches up, and the group is as it was."""
+"""The pause between trials, in which the restored node catches up."""
 _LIMIT_S: Final = 30.0
 _PAUSED_S: Final = 8.0
 
 
 async def killed(bench: Bench) -> list[Row]:
-    """SIGKILL to the leader, and the time until an append that began later is answered."""
+    """Kill the leader, and measure the time until an append that began later is acknowledged."""
     took: list[float] = []
     directory = bench.fresh("killed")
-    where = await shoal_nodes.places(directory)
-    urls = [place.url for place in where]
-    async with shoal_nodes.boards(where) as boards, clients(urls, CLIENTS, "killed") as watched:
+    places = await shoal_nodes.places(directory)
+    urls = [place.url for place in places]
+    async with shoal_nodes.running_cluster(places) as cluster, clients(urls, CLIENTS, "killed") as ack_log:
         for trial in range(bench.sizes.kills):
             await asyncio.sleep(_PAUSE_S)
-            leader = await _leader(boards)
-            moment = time.monotonic()
-            await boards.kill(leader)
-            took.append(await _first_after(watched, moment))
-            bench.say(f"    trial {trial + 1}: {took[-1]:.3f} s")
-            await boards.restart(leader)
-            await boards.until_led()
+            leader = await _leader(cluster)
+            fault_at = time.monotonic()
+            await cluster.kill(leader)
+            took.append(await _first_after(ack_log, fault_at))
+            bench.log(f"    trial {trial + 1}: {took[-1]:.3f} s")
+            await cluster.restart(leader)
+            await cluster.until_led()
     bench.done_with(directory)
-    return [killed_row(took, watched.errors)]
+    return [killed_row(took, ack_log.errors)]
 
 
 def killed_row(took: list[float], errors: list[str]) -> Row:
-    """The median and the worst of all trials."""
+    """Build the result row, with targets for the median and the worst trial."""
     found = Spread.of(took)
     return Row(
         "cluster-killed",
@@ -59,49 +59,49 @@ def killed_row(took: list[float], errors: list[str]) -> Row:
 
 
 async def paused(bench: Bench) -> list[Row]:
-    """SIGSTOP to the leader: the longest that any client waits for an answer meanwhile."""
+    """Pause the leader, and measure the longest time that any client waits for a response."""
     gaps: list[float] = []
     hung = 0
     directory = bench.fresh("paused")
-    where = await shoal_nodes.places(directory)
-    urls = [place.url for place in where]
-    async with shoal_nodes.boards(where) as boards, clients(urls, CLIENTS, "paused") as watched:
+    places = await shoal_nodes.places(directory)
+    urls = [place.url for place in places]
+    async with shoal_nodes.running_cluster(places) as cluster, clients(urls, CLIENTS, "paused") as ack_log:
         for _ in range(bench.sizes.pauses):
             await asyncio.sleep(_PAUSE_S)
-            leader = await _leader(boards)
-            moment = time.monotonic()
-            boards.nodes[leader].child.send_signal(signal.SIGSTOP)
+            leader = await _leader(cluster)
+            fault_at = time.monotonic()
+            cluster.nodes[leader].child.send_signal(signal.SIGSTOP)
             await asyncio.sleep(_PAUSED_S)
             end = time.monotonic()
-            gaps.append(watched.longest_silence(moment, end))
-            hung += sum(not any(a.began > moment for a in answers) for answers in watched.answers)
-            boards.nodes[leader].child.send_signal(signal.SIGCONT)
-            await boards.until_led()
+            gaps.append(ack_log.longest_silence(fault_at, end))
+            hung += sum(not any(a.began > fault_at for a in acks) for acks in ack_log.acks)
+            cluster.nodes[leader].child.send_signal(signal.SIGCONT)
+            await cluster.until_led()
     bench.done_with(directory)
-    return [paused_row(gaps, hung, watched.errors)]
+    return [paused_row(gaps, hung, ack_log.errors)]
 
 
 def paused_row(gaps: list[float], hung: int, errors: list[str]) -> Row:
-    """Each trial counts with the client that waited longest."""
+    """Build the result row. The value of a trial is the longest wait of any client."""
     found = Spread.of(gaps)
     return Row(
         "cluster-paused",
         f"leader paused for {_PAUSED_S:g} s: longest wait of {CLIENTS} clients, {len(gaps)} trials",
         "s",
         found,
-        targets=(at_most("all go on within 2 s", found.high, 2), at_most("none hangs", hung, 0)),
+        targets=(at_most("all continue within 2 s", found.high, 2), at_most("none hangs", hung, 0)),
         details={"trials_s": gaps, "errors": errors},
     )
 
 
-async def _leader(boards: LocalCluster) -> int:
+async def _leader(cluster: LocalCluster) -> int:
     """The leader's index. Raises Unavailable."""
-    name = await boards.until_led()
-    return [place.node_id for place in boards.places].index(name)
+    name = await cluster.until_led()
+    return [place.node_id for place in cluster.places].index(name)
 
 
-async def _first_after(watched: Watched, moment: float) -> float:
-    """Seconds until an append that began later is answered; the limit when none is."""
-    await until(lambda: watched.first_after(moment) is not None, _LIMIT_S)
-    first = watched.first_after(moment)
+async def _first_after(ack_log: AckLog, fault_at: float) -> float:
+    """The seconds until an append that began after `fault_at` is acknowledged, or `_LIMIT_S` if none is."""
+    await until(lambda: ack_log.first_after(fault_at) is not None, _LIMIT_S)
+    first = ack_log.first_after(fault_at)
     return _LIMIT_S if first is None else first

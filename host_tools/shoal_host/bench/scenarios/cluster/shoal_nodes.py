@@ -28,11 +28,11 @@ async def places(directory: Path) -> list[Place]:
 
 
 @asynccontextmanager
-async def boards(where: list[Place]) -> AsyncIterator[LocalCluster]:
-    """Run the boards, with an elected leader and their store, for the duration of the block. Raises JobFailed."""
+async def running_cluster(layout: list[Place]) -> AsyncIterator[LocalCluster]:
+    """Run the nodes for the duration of the block, which starts once they have a leader. Raises JobFailed."""
     from shoal_host.local.cluster import LocalCluster
 
-    running = LocalCluster(where, discard)
+    running = LocalCluster(layout, discard)
     try:
         await running.start()
         await running.until_led()
@@ -43,14 +43,14 @@ async def boards(where: list[Place]) -> AsyncIterator[LocalCluster]:
         await running.stop()
 
 
-def ports_of(where: list[Place]) -> list[int]:
-    """Where HTTP listens."""
-    return [int(place.listen.rpartition(":")[2]) for place in where]
+def ports_of(layout: list[Place]) -> list[int]:
+    """The HTTP ports of the nodes."""
+    return [int(place.listen.rpartition(":")[2]) for place in layout]
 
 
 @on_best_loop
 async def run_connect(urls: list[str], clients: int, seconds: float, prefix: str) -> Load:
-    """Job: a `shoal.connect` for each writer, each given one board, appends to a stream of its own."""
+    """Job: each writer connects to one node with `shoal.connect`, and appends to its own stream."""
     import shoal
 
     async with AsyncExitStack() as stack:
@@ -61,14 +61,14 @@ async def run_connect(urls: list[str], clients: int, seconds: float, prefix: str
         return await drive([writer(store, f"{prefix}-{at}") for at, store in enumerate(stores)], seconds)
 
 
-def writer(store: RemoteStore, stream_id: str, answered: Callable[[], None] | None = None) -> Append:
-    """Appends single events, each with the version that the last answer gave."""
+def writer(store: RemoteStore, stream_id: str, on_ack: Callable[[], None] | None = None) -> Append:
+    """Returns a function that appends one event, expecting the version from the previous response."""
     numbers, version = count(), NO_STREAM
 
     async def append() -> None:
         nonlocal version
         version = int(await store.streams.append(stream_id, version, new_events(next(numbers), 1)))
-        if answered is not None:
-            answered()
+        if on_ack is not None:
+            on_ack()
 
     return append
