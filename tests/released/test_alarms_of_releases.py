@@ -108,6 +108,9 @@ async def test_the_release_leads_with_the_alarms_that_todays_code_has_saved(leve
         await measure(board, "oven", 31)
         assert await hook.next() == "[firing] hot: celsius in oven is 31, above 30"
         await members[1].lead()
+        for condition in (LEAK, QUIET):
+            refused = await board.call("PUT", "/v1/alarms/new", {"condition": condition, "for_ms": 1})
+            assert "update every node, then run `shoal cluster confirm`" in refused.json["detail"]
         await measure(board, "oven", 20)
         while (text := await hook.next()).startswith("[firing]"):  # its delivery may not have been saved
             pass

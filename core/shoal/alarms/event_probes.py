@@ -358,7 +358,9 @@ class ValueProbe(_EventProbe[ValueCondition]):
             page = await self._store.streams.read_events(
                 self._selection, after, self._page, consistency="local"
             )
-            found = [(event, value) for event in page.events if (value := self._value(event)) is not None]
+            found: list[tuple[Event, Value]] = [
+                (event, value) for event in page.events if (value := self._value(event)) is not None
+            ]
             for event, _ in found:
                 event.data_raw, event.metadata_raw = b"", None
             return found, page.next

@@ -7,13 +7,15 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from shoal.alarms.rules import AlarmRule
+from shoal.alarms.rules import AlarmRule, check_level_2
 from shoal.alarms.store_alarms import StoreAlarms
 from shoal.alarms.views import Alarm, AlarmList, AlarmTest
 from shoal.errors import InvalidRequest, NotFound
+from shoal.http.protocol.bodies import decode
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Body, Response, Route
+from shoal.model.machine.feature_levels import SEPARATE_ALARMS
 
 
 async def put(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -21,6 +23,13 @@ async def put(call: Call, query: NoQuery) -> web.StreamResponse:
     rule = await call.decoded(AlarmRule, call.context.limits)
     alarms = await _alarms(call)
     return call.respond(await alarms.set(call.ids["name"], rule))
+
+
+def _explain_refusal(call: Call, body: bytes) -> None:
+    """A leader with an older release reports the fields of a later feature level only as unknown."""
+    if call.context.node.feature_level.status().confirmed < SEPARATE_ALARMS:
+        rule = decode(body, call.request.headers.get("Content-Type"), AlarmRule, call.context.limits)
+        check_level_2(rule.condition)
 
 
 async def show(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -65,7 +74,17 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
     _route(
         "GET", "/alarms", listing, NoQuery, "read", "List alarms", {200: Response("The alarms", AlarmList)}
     ),
-    _route("PUT", _ONE, put, NoQuery, "admin", "Create or replace an alarm", _ALARM, Body(AlarmRule)),
+    _route(
+        "PUT",
+        _ONE,
+        put,
+        NoQuery,
+        "admin",
+        "Create or replace an alarm",
+        _ALARM,
+        Body(AlarmRule),
+        explain_refusal=_explain_refusal,
+    ),
     _route("GET", _ONE, show, NoQuery, "read", "Get an alarm", _ALARM),
     _route("DELETE", _ONE, remove, NoQuery, "admin", "Delete an alarm", {204: Response("It is deleted")}),
     _route(
