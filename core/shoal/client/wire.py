@@ -30,7 +30,6 @@ from shoal.types import (
     Delivered,
     ParkedEvent,
     Query,
-    StreamsPage,
     Subscription,
     SubscriptionOptions,
     SubscriptionType,
@@ -44,7 +43,6 @@ AttendedAnswer = response_json.Attended
 CheckpointAnswer = response_json.Checkpoint
 ReplayedAnswer = response_json.Replayed
 SkippedAnswer = response_json.Skipped
-StreamNames = StreamsPage
 
 _encode = msgspec.json.Encoder(decimal_format="number").encode
 

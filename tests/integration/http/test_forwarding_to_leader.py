@@ -47,7 +47,7 @@ async def two(cluster: Reef, **values: Any) -> tuple[Member, Member]:
 def passed_to(member: Member) -> int:
     """Requests over the peers' port that wait for their answer here."""
     connections: Any = member.node.peer_http
-    waiting: int = connections._under_way
+    waiting: int = connections._in_flight
     return waiting
 
 

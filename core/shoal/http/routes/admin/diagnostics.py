@@ -10,7 +10,6 @@ from aiohttp import web
 from msgspec import Meta
 
 from shoal.http.protocol.context import Call
-from shoal.http.protocol.context import Diagnostics as Diagnostics  # noqa: PLC0414
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Response, Route
 from shoal.observe.recent_log import LogLine
