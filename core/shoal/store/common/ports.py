@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar, TypeVarTuple
 
 import msgspec
 
@@ -19,6 +19,7 @@ from shoal.model.time.timestamps import Span
 from shoal.types import Direction, EventFilter, Query, Snapshot, StreamInfo
 
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 
 
 class Proposed(msgspec.Struct, frozen=True):
@@ -341,11 +342,11 @@ class Queries(Protocol):
 class Reader(Protocol):
     """Runs queries of one store outside of the event loop."""
 
-    async def run(self, query: Callable[..., T], *arguments: Any) -> T:
+    async def run(self, query: Callable[[Any, *Ts], T], *arguments: *Ts) -> T:
         """Run a query on a reading connection, which sees what SQLite has committed. Raises Timeout.
 
         The query may be run twice. One that takes `Bounds` must return rows, alone or as the first item of a tuple.
         """
 
-    async def run_on_writer(self, query: Callable[..., T], *arguments: Any) -> T:
+    async def run_on_writer(self, query: Callable[[Any, *Ts], T], *arguments: *Ts) -> T:
         """Run a query on the writer's connection, which also sees uncommitted changes. Raises Timeout."""
