@@ -14,7 +14,6 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import Raw
 
-from shoal import response_json
 from shoal.base.ids import unpack
 from shoal.client.selections import BOUNDLESS
 from shoal.errors import InternalError, InvalidRequest
@@ -38,11 +37,6 @@ from shoal.types import (
 
 T = TypeVar("T")
 
-AllStats = response_json.AllStats
-AttendedAnswer = response_json.Attended
-CheckpointAnswer = response_json.Checkpoint
-ReplayedAnswer = response_json.Replayed
-SkippedAnswer = response_json.Skipped
 
 _encode = msgspec.json.Encoder(decimal_format="number").encode
 
