@@ -29,7 +29,11 @@ else:
     EventId = Any  # msgspec cannot decode a union of bytes and str, but msgpack distinguishes them
 
 
-class ProposedEvent(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+class _Logged(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """The base of every structure in a log entry: it is encoded as an array, and unknown fields are refused."""
+
+
+class ProposedEvent(_Logged, frozen=True):
     """An event with checked and encoded payloads. It has every stored field except version, position and time.
 
     `event_id` is 16 bytes for a UUID in canonical form, else text. `own_id` says that the caller gave the id, so stored
@@ -48,13 +52,13 @@ class ProposedEvent(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     tags: list[str] | None = None
 
 
-class TimedEvent(ProposedEvent, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+class TimedEvent(ProposedEvent, frozen=True):
     """An event that can have a time given by its sender. It is used in `AppendExtended` only."""
 
     occurred_us: int | None = None  # type: ignore[misc]
 
 
-class Write(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+class Write(_Logged, frozen=True):
     """One stream's part of an append."""
 
     stream_id: str
@@ -62,13 +66,13 @@ class Write(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
     events: list[ProposedEvent]
 
 
-class TimedWrite(Write, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+class TimedWrite(Write, frozen=True):
     """One stream's part of an `AppendExtended`."""
 
     events: list[TimedEvent]  # type: ignore[assignment]
 
 
-class Append(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=1):
+class Append(_Logged, frozen=True, tag=1):
     """Append to one or several streams, all or nothing."""
 
     store: str
@@ -76,7 +80,7 @@ class Append(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     condition: Condition | None = None
 
 
-class AppendExtended(Append, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=14):
+class AppendExtended(Append, frozen=True, tag=14):
     """An append with features of level 2. Only leaders at that level or a later one propose it.
 
     Its events may have a time given by their sender, and may use the ids of deleted events again. For that, `reuse_ids`
@@ -87,9 +91,7 @@ class AppendExtended(Append, frozen=True, array_like=True, forbid_unknown_fields
     reuse_ids: list[int | None] = []
 
 
-class AppendSkipping(
-    AppendExtended, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=23
-):
+class AppendSkipping(AppendExtended, frozen=True, tag=23):
     """An append that skips the events which their streams already have. From feature level 3 on."""
 
 
@@ -123,7 +125,7 @@ def _timed(write: Write) -> TimedWrite:
     return TimedWrite(write.stream_id, write.expected_version, events)
 
 
-class DeleteStream(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=2):
+class DeleteStream(_Logged, frozen=True, tag=2):
     """Delete a stream. After a `hard` delete, it can never be appended to again."""
 
     store: str
@@ -132,7 +134,7 @@ class DeleteStream(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     hard: bool
 
 
-class SaveSnapshot(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=3):
+class SaveSnapshot(_Logged, frozen=True, tag=3):
     """Save a client's snapshot."""
 
     store: str
@@ -144,9 +146,7 @@ class SaveSnapshot(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     metadata_type: str | None = None
 
 
-class AppendAndSave(
-    AppendExtended, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, kw_only=True, tag=22
-):
+class AppendAndSave(AppendExtended, frozen=True, kw_only=True, tag=22):
     """Append events and replace a private snapshot, all or nothing. From feature level 2 on.
 
     The only condition is that the version of `document` follows the stored one. There may be no writes, or several to
@@ -157,9 +157,7 @@ class AppendAndSave(
     urgent: bool = False
 
 
-class DeleteSnapshots(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=4
-):
+class DeleteSnapshots(_Logged, frozen=True, tag=4):
     """Delete one snapshot of a stream, or all (`version` None)."""
 
     store: str
@@ -167,19 +165,19 @@ class DeleteSnapshots(
     version: int | None = None
 
 
-class CreateStore(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=5):
+class CreateStore(_Logged, frozen=True, tag=5):
     """Create a store. Does nothing if it exists."""
 
     store: str
 
 
-class DropStore(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=6):
+class DropStore(_Logged, frozen=True, tag=6):
     """Drop a store with all its events. Does nothing if it does not exist."""
 
     store: str
 
 
-class Definition(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+class Definition(_Logged, frozen=True):
     """What a subscription selects, after validation. `selector` is JSON; `start_from` is as the caller gave it."""
 
     type: SubscriptionType
@@ -187,9 +185,7 @@ class Definition(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     start_from: Beginning | int
 
 
-class CreateSubscription(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=7
-):
+class CreateSubscription(_Logged, frozen=True, tag=7):
     """Create a subscription. Succeeds if one with the same definition and the same `given` options exists."""
 
     store: str
@@ -199,9 +195,7 @@ class CreateSubscription(
     given: list[str]
 
 
-class ChangeSubscription(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=8
-):
+class ChangeSubscription(_Logged, frozen=True, tag=8):
     """Replace the `given` options of a subscription and keep the others.
 
     `created_us`, here and in the commands below, is the creation time of the subscription that is meant. With None, it
@@ -215,9 +209,7 @@ class ChangeSubscription(
     created_us: int | None = None
 
 
-class DeleteSubscription(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=9
-):
+class DeleteSubscription(_Logged, frozen=True, tag=9):
     """Delete a subscription and its parked events, if it is `of_type` (None: any type)."""
 
     store: str
@@ -226,7 +218,7 @@ class DeleteSubscription(
     created_us: int | None = None
 
 
-class Parked(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+class Parked(_Logged, frozen=True):
     """An event to park after `attempts` failures. `replaying` says that it is being delivered again."""
 
     position: int
@@ -236,7 +228,7 @@ class Parked(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     replaying: bool = False
 
 
-class Settle(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=10):
+class Settle(_Logged, frozen=True, tag=10):
     """What the consumers of a subscription have settled in one turn of the event loop.
 
     `checkpoint` is the new checkpoint, and `settled` has positions beyond it. `park` is added to the parked events, and
@@ -254,9 +246,7 @@ class Settle(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     attempts: list[tuple[int, int]] = []
 
 
-class ReplayParked(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=11
-):
+class ReplayParked(_Logged, frozen=True, tag=11):
     """Have parked events delivered again, by position."""
 
     store: str
@@ -265,9 +255,7 @@ class ReplayParked(
     positions: list[int]
 
 
-class ResetSubscription(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=12
-):
+class ResetSubscription(_Logged, frozen=True, tag=12):
     """Continue from another position, or from an end of the store, and forget the parked events after it."""
 
     store: str
@@ -276,9 +264,7 @@ class ResetSubscription(
     created_us: int | None = None
 
 
-class ChangeTokens(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=13
-):
+class ChangeTokens(_Logged, frozen=True, tag=13):
     """Add access tokens on all nodes, and revoke others by id. From feature level 2 on."""
 
     made: list[Token]
@@ -294,9 +280,7 @@ CatalogCommand = CreateStore | DropStore | ChangeTokens
 """The commands that change the catalogue instead of the content of a store."""
 
 
-class ExtendLeases(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=15
-):
+class ExtendLeases(_Logged, frozen=True, tag=15):
     """Replicate which events consumers have extended their leases on, so that the next leader knows them.
 
     From feature level 2 on.
@@ -308,7 +292,7 @@ class ExtendLeases(
     positions: list[int]
 
 
-class CutStream(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=16):
+class CutStream(_Logged, frozen=True, tag=16):
     """Remove the events of a stream before a version. The event of that version stays. From feature level 2 on.
 
     `removed` describes the removed events for append conditions. The proposer computes it from the events.
@@ -320,9 +304,7 @@ class CutStream(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     removed: Removed
 
 
-class CorrectTimes(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=17
-):
+class CorrectTimes(_Logged, frozen=True, tag=17):
     """Correct the times of the events in a range of positions, or undo the correction whose id is `back`.
 
     From feature level 2 on.
@@ -333,18 +315,14 @@ class CorrectTimes(
     back: str | None = None
 
 
-class SetRetention(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=20
-):
+class SetRetention(_Logged, frozen=True, tag=20):
     """Add a retention policy, or replace the one with its name. From feature level 2 on."""
 
     store: str
     policy: RetentionPolicy
 
 
-class RemoveRetention(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=21
-):
+class RemoveRetention(_Logged, frozen=True, tag=21):
     """Remove a retention policy. From feature level 2 on."""
 
     store: str
@@ -385,7 +363,7 @@ Command = (
 )
 
 
-class Origin(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+class Origin(_Logged, frozen=True):
     """Identifies a forwarded command: its index `place` in the entry, the sending node, and its `number` there."""
 
     place: int
@@ -393,7 +371,7 @@ class Origin(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     number: int
 
 
-class StateDigest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+class StateDigest(_Logged, frozen=True):
     """The digest of the leader's state after the entry `index`, which is the one before the entry that carries it."""
 
     index: int
@@ -402,7 +380,7 @@ class StateDigest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     """The version of the digest's format. Nodes compare only digests of the format that their own release computes."""
 
 
-class Proposal(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+class Proposal(_Logged, frozen=True):
     """One entry: commands in order, and two times of the leader in microseconds (shoal.model.time.event_time).
 
     `clock_us` orders events, and `reading_us` is the best known wall-clock time. The first release put its unchecked
