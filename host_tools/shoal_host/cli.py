@@ -1,4 +1,4 @@
-"""The entry point of `shoal`. It imports everything else, so that Ctrl-C is quiet during the imports too."""
+"""The entry point of `shoal`. It imports the rest lazily, so that Ctrl-C during imports prints no traceback."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The group of all commands, imported when they are called, and the one place where they end."""
+"""The root command group. It imports commands on demand, and turns their errors into exit codes."""
 
 from __future__ import annotations
 
@@ -69,20 +69,20 @@ SECTIONS: Final = {
         "snapshot": "Save, show and delete snapshots of a stream.",
         "delete": "Delete a stream.",
         "scavenge": "Remove old events once, to free disk space.",
-        "retention": "Have old events removed regularly.",
+        "retention": "Remove old events automatically.",
     },
     "Consumers": {
         "subscribe": "Process events one after the other, and acknowledge them.",
         "subscription": "List, watch, change and reset subscriptions.",
     },
     "Boards": {
-        "up": "Start a board, or a cluster, on this machine.",
+        "up": "Start a node, or a cluster, on this machine.",
         "discover": "Find boards in the network.",
-        "doctor": "Find out why a board or a cluster does not work.",
+        "doctor": "Find out why a node or a cluster does not work.",
         "alarm": "Be notified when something is wrong.",
-        "cluster": "Show a cluster, add and remove boards, set the time.",
+        "cluster": "Show a cluster, add and remove nodes, set the time.",
         "tokens": "Make, list and revoke access tokens of clients.",
-        "ca": "Make and renew the keys of a cluster's boards.",
+        "ca": "Make and renew the keys of a cluster's nodes.",
     },
     "Firmware": {
         "image": "Build and inspect card images and update bundles.",
@@ -96,10 +96,10 @@ SECTIONS: Final = {
         "mp": "Set up and update microcontrollers.",
     },
     "Data": {
-        "backup": "Copy a running board or cluster into a file.",
+        "backup": "Copy a running node or cluster into a file.",
         "restore": "Make a data directory from backup files.",
-        "verify": "Check every stored byte of a board.",
-        "db": "Query the SQLite files of a board.",
+        "verify": "Check every stored byte of a node.",
+        "db": "Query the SQLite files of a node.",
     },
     "Development": {
         "bench": "Measure how fast shoal is on this machine.",
@@ -107,13 +107,13 @@ SECTIONS: Final = {
         "completion": "Complete commands with the Tab key.",
     },
 }
-"""What `shoal --help` lists. It imports no command, so that it answers at once."""
+"""The contents of `shoal --help`. They are listed here so that the help is fast and imports no command."""
 
 _ARGUMENTS: Final = "shoal.arguments"
 
 
 class Shoal(click.Group):
-    """`shoal`: whatever goes wrong below it, at parsing already, ends as `_ending` says."""
+    """The `shoal` command. All errors, including those of parsing, are handled by `_handling_errors`."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - Click's signature
         return sorted(COMMANDS)
@@ -141,19 +141,19 @@ class Shoal(click.Group):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         expect_json(ctx, args)
         ctx.meta[_ARGUMENTS] = tuple(args)
-        with _ending(ctx):
+        with _handling_errors(ctx):
             return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
-        with _ending(ctx):
+        with _handling_errors(ctx):
             result = super().invoke(ctx)
             sys.stdout.flush()
             return result
 
 
 @contextmanager
-def _ending(ctx: click.Context) -> Iterator[None]:
-    """Errors leave as one line for people or one document for programs, and with the exit code of their kind."""
+def _handling_errors(ctx: click.Context) -> Iterator[None]:
+    """Print an error as one line or as one JSON document, and exit with the code for its kind."""
     try:
         yield
     except ShoalError as error:
@@ -167,7 +167,7 @@ def _ending(ctx: click.Context) -> Iterator[None]:
         advice = f"{one_line(wrong[0])} is not UTF-8: type it in a terminal that uses UTF-8"
         ctx.exit(refuse_usage(click.UsageError(advice, ctx), as_json=wants_json(ctx)))
     except BrokenPipeError:
-        _forget_stdout()  # the reader has seen enough, as `head` does
+        _discard_stdout()  # the reader has seen enough, as `head` does
         ctx.exit(0)
     except OSError as error:
         ctx.exit(refuse_system(error, as_json=wants_json(ctx)))
@@ -176,12 +176,12 @@ def _ending(ctx: click.Context) -> Iterator[None]:
 
 
 def _is_utf8(argument: str) -> bool:
-    """Whether the bytes of an argument were; Python holds others as lone surrogates."""
+    """Whether an argument was valid UTF-8. Python represents invalid bytes as lone surrogates."""
     return not any("\ud800" <= char <= "\udfff" for char in argument)
 
 
-def _forget_stdout() -> None:
-    """Let the interpreter's last flush go nowhere."""
+def _discard_stdout() -> None:
+    """Redirect stdout to /dev/null, so that the interpreter's final flush does not fail."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
@@ -194,6 +194,6 @@ def _forget_stdout() -> None:
 def main() -> None:
     """Work with shoal, an event store for small boards.
 
-    Commands talk to the board at --url or SHOAL_URL (default: http://127.0.0.1:4589), with the
+    Commands talk to the node at --url or SHOAL_URL (default: http://127.0.0.1:4589), with the
     access token in SHOAL_TOKEN. `shoal COMMAND --help` shows options and examples.
     """

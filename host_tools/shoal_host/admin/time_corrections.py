@@ -1,44 +1,34 @@
-"""What `shoal cluster time` corrects: which events a wrong clock has stamped, and by how much it was wrong."""
+"""Finds the events that a wrong clock has timestamped, and parses the shift by which they are corrected."""
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Any
 
 import click
 
 from shoal.errors import InvalidRequest
 from shoal.store.api import Store
 from shoal.types import Event
+from shoal_host.arguments.amounts import DURATIONS_MS, duration_us
 from shoal_host.arguments.times import read_time
 from shoal_host.terminal.output import local_time
 
-_UNITS_US: Final = {
-    "w": 604_800_000_000,
-    "d": 86_400_000_000,
-    "h": 3_600_000_000,
-    "m": 60_000_000,
-    "s": 1_000_000,
-}
-_PART: Final = re.compile(r"([0-9]{1,9})([wdhms])", re.ASCII)
-_SHIFT: Final = re.compile(r"([+-]?)((?:[0-9]{1,9}[wdhms])+)", re.ASCII)
-
 
 def read_shift(text: str) -> int:
-    """Microseconds of a shift such as `-400d` or `+1h30m`. Raises ValueError, which shows right ones."""
-    found = _SHIFT.fullmatch(text.replace(" ", "").lower())
-    shift_us = 0 if found is None else sum(int(n) * _UNITS_US[unit] for n, unit in _PART.findall(found[2]))
-    if found is None or not shift_us:
+    """Returns the microseconds of a shift such as `-400d` or `+1h30m`. Raises ValueError with valid examples."""
+    compact = text.replace(" ", "").lower()
+    shift_us = duration_us(compact[1:] if compact.startswith(("+", "-")) else compact)
+    if not shift_us:
         raise ValueError(
-            f"{text!r} is no shift: write -400d (it happened 400 days earlier), +2h or -1d12h30m"
+            f"{text!r} is not a shift: write -400d (the events happened 400 days earlier), +2h or -1d12h30m"
         )
-    return -shift_us if found[1] == "-" else shift_us
+    return -shift_us if compact.startswith("-") else shift_us
 
 
 class Shift(click.ParamType[int]):
-    """How much later than their clock said events happened, as microseconds."""
+    """The microseconds to add to the timestamps of events."""
 
     name = "SHIFT"
 
@@ -73,13 +63,13 @@ class TimeSpan(click.ParamType[tuple[int, int]]):
 
 
 @dataclass(frozen=True, slots=True)
-class Stretch:
-    """Events at neighbouring positions, by the first and the last of them."""
+class EventRange:
+    """A range of events at consecutive positions."""
 
     first: Event
     last: Event
 
-    def told(self, store: str, shift_us: int) -> str:
+    def describe(self, store: str, shift_us: int) -> str:
         """Describe how the correction changes these events."""
         first, last = self.first, self.last
         return (
@@ -89,22 +79,22 @@ class Stretch:
         )
 
 
-async def at_positions(store: Store, first: int, last: int | None) -> Stretch:
-    """The events from one position to another, None for the last there is. Raises InvalidRequest."""
+async def at_positions(store: Store, first: int, last: int | None) -> EventRange:
+    """Returns the events from `first` to `last`, or to the head if `last` is None. Raises InvalidRequest."""
     begin = await store.streams.read_all(max(first - 1, 0), 1)
     end = await store.streams.read_all(None if last is None else last + 1, 1, "backward")
     if not begin or not end or begin[0].position > end[0].position:
         raise InvalidRequest("there are no events between these positions", pointer="--from-position")
-    return Stretch(begin[0], end[0])
+    return EventRange(begin[0], end[0])
 
 
-async def of_time(store: Store, since_us: int, until_us: int) -> Stretch:
-    """The events whose times are in the span. Raises InvalidRequest if other events lie between them."""
+async def of_time(store: Store, since_us: int, until_us: int) -> EventRange:
+    """Returns the events whose times are in the range. Raises InvalidRequest if other events lie between them."""
     streams = store.streams
     begin = await streams.read_all(None, 1, since=since_us, until=until_us)
     end = await streams.read_all(None, 1, "backward", since=since_us, until=until_us)
     if not begin or not end:
-        raise InvalidRequest("no event says that it happened then", pointer="--events-of")
+        raise InvalidRequest("no event has a time in this range", pointer="--events-of")
     first, last = begin[0].position, end[0].position
     before = await streams.read_all(first, 1, until=since_us - 1)
     after = await streams.read_all(first, 1, since=until_us + 1)
@@ -112,16 +102,16 @@ async def of_time(store: Store, since_us: int, until_us: int) -> Stretch:
         if other.position < last:
             raise InvalidRequest(
                 f"events of that time are at positions {first} to {last}, but the one at {other.position} has another "
-                "time: correct the stretches before and after it by --from-position and --to-position",
+                "time: correct the ranges before and after it with --from-position and --to-position",
                 pointer="--events-of",
             )
-    return Stretch(begin[0], end[0])
+    return EventRange(begin[0], end[0])
 
 
 def shown_shift(shift_us: int) -> str:
-    """A shift as it is typed."""
+    """Formats a shift as a user would type it."""
     left, text = abs(shift_us), ""
     for unit in "dhms":
-        count, left = divmod(left, _UNITS_US[unit])
+        count, left = divmod(left, DURATIONS_MS[unit] * 1000)
         text += f"{count}{unit}" if count else ""
     return f"{'-' if shift_us < 0 else '+'}{text or f'{abs(shift_us)}us'}"

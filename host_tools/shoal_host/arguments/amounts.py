@@ -1,9 +1,10 @@
-"""Durations and sizes as people type them."""
+"""Parses the durations and sizes that users type."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from decimal import Decimal
 from typing import Any, Final, NamedTuple
 
 import click
@@ -21,6 +22,20 @@ DURATIONS_MS: Final = {
 SIZES_BYTES: Final = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12}
 
 
+_DURATION_PART: Final = re.compile(
+    r"([0-9]{1,20}(?:\.[0-9]+)?) ?(sec(?:onds?)?|min(?:utes?)?|hours?|days?|weeks?|years?|[smhdwy]) ?"
+)
+_DURATION: Final = re.compile(f"(?:{_DURATION_PART.pattern})+")
+
+
+def duration_us(text: str) -> int | None:
+    """Returns the microseconds of a duration such as `1y`, `1.5h`, `90 min` or `1h30m`, or None for any other text."""
+    if not _DURATION.fullmatch(text) or re.search(r"y(ears?)? ?[0-9.]+ ?m(?!in)", text):
+        return None  # 1y6m probably means six months, not six minutes
+    parts = _DURATION_PART.findall(text)
+    return round(sum(Decimal(number) * DURATIONS_MS[unit[0]] * 1000 for number, unit in parts))
+
+
 class Amount(click.ParamType[int]):
     """A number with a unit, such as 90d or 2G."""
 
@@ -30,18 +45,24 @@ class Amount(click.ParamType[int]):
         self._example = example
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        found = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?)([a-zA-Z]?)B?", str(value))
-        if found is None or found[2] not in self._units:
+        amount = self._read(str(value).removesuffix("B"))
+        if amount is None:
             units = ", ".join(filter(None, self._units))
             self.fail(
-                f"{value!r} is no {self.name}: say a number and one of {units}, such as {self._example}",
+                f"{value!r} is not a valid {self.name}: write a number and one of {units}, such as {self._example}",
                 param,
                 ctx,
             )
-        amount = round(float(found[1]) * self._units[found[2]])
         if not 1 <= amount <= MAX_VERSION:
             self.fail(f"{value!r} is too small or too large", param, ctx)
         return amount
+
+    def _read(self, text: str) -> int | None:
+        if self._units is DURATIONS_MS:
+            microseconds = duration_us(text)
+            return None if microseconds is None else round(Decimal(microseconds) / 1000)
+        found = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?)([a-zA-Z]?)", text)
+        return round(Decimal(found[1]) * self._units[found[2]]) if found and found[2] in self._units else None
 
 
 class Age(NamedTuple):
@@ -52,7 +73,7 @@ class Age(NamedTuple):
 
 
 class MinutesNoticed(click.ParamType[Age]):
-    """The type of an option that decides which events are removed, where `6m` for six months would be fatal."""
+    """Wraps the type of an option that removes events, to warn when `6m` may have been meant as six months."""
 
     def __init__(self, inner: click.ParamType[int]) -> None:
         self.name = inner.name

@@ -1,4 +1,4 @@
-"""Spellings of earlier releases: they go on working, and neither help nor completion shows them."""
+"""Spellings of earlier releases. They still work, but neither help nor completion shows them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import click
 
 
 class _FormerOption(click.Option):
-    """Another spelling of an option of the same command, which holds the value and is named in errors."""
+    """An alias for an option of the same command. The current option holds the value and is named in errors."""
 
     def __init__(self, spellings: Sequence[str], *, now: str) -> None:
         super().__init__(spellings, hidden=True, expose_value=False, help=f"Former spelling of {now}.")
@@ -23,12 +23,12 @@ class _FormerOption(click.Option):
 
 
 def former_option(spelling: str, *, now: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Have a command take `spelling` as well for its option `now`."""
+    """Make a command accept `spelling` as an alias for its option `now`."""
     return click.option(spelling, cls=_FormerOption, now=now)
 
 
 def former_command(group: click.Group, name: str, command: click.Command) -> None:
-    """Have `group` take `name` as well for a command that has moved."""
+    """Make `group` accept `name` as an alias for a command that has moved."""
     moved = copy.copy(command)
     moved.hidden = True
     group.add_command(moved, name)

@@ -1,4 +1,4 @@
-"""JSON that a person typed or a file brought, read as strictly as the board reads it."""
+"""Parses JSON from arguments and files as strictly as a node does."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ _REMEDIES: Final = (
     (r"[\]}]\s*[\[{]", "write each value on a line of its own"),
     (r'^[^\[{"]*$', "text needs quotes of its own: '\"text\"'"),
 )
-"""What people write instead of JSON, outside of its texts, and what to do about it; the first one that fits counts."""
+"""Common mistakes outside JSON strings, and their remedies. The first match applies."""
 
 
 def read_json(text: str | bytes, what: str) -> Any:
-    """The value of `text`. Raises InvalidRequest, which says that `what` cannot be read, why, and what to do.
+    """Returns the value of `text`. Raises InvalidRequest, which names `what` and gives a reason and a remedy.
 
-    A plain decoder would keep one of two equal keys, and round numbers; what is stored must be what was written.
+    A plain decoder would drop one of two equal keys and round numbers, but the data must be stored as written.
     """
     raw = os.fsencode(text) if isinstance(text, str) else text
     try:

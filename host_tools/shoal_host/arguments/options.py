@@ -1,4 +1,4 @@
-"""Options that many commands share, and how a command gets at the store they name."""
+"""Options that many commands share, and the connection to the store that they name."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def _ignore(_change: ShoalError | None) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The store that a command talks to; `on_tail` hears of a board that a tail lost, as `shoal.connect` says."""
+    """The store that a command connects to. `on_tail` is called when a tail loses or regains its node."""
 
     urls: tuple[str, ...]
     token: str | None
@@ -53,13 +53,13 @@ def _connect(target: Target) -> AbstractAsyncContextManager[Store]:
 
 @dataclass(frozen=True, slots=True)
 class Environment:
-    """What commands reach outside for; tests hand in another one as Click's `obj`."""
+    """The external dependencies of commands. Tests pass a replacement as Click's `obj`."""
 
     connect: Callable[[Target], AbstractAsyncContextManager[Store]] = _connect
 
 
 class Name(click.ParamType[str]):
-    """A text that is not empty. The board checks its length."""
+    """A text that is not empty. The node checks its length."""
 
     name = "TEXT"
 
@@ -74,7 +74,7 @@ def _addresses(ctx: click.Context, param: click.Parameter, urls: tuple[str, ...]
     """Explain how to complete an address that is not a URL. `shoal.connect` checks everything else."""
     for url in urls:
         if "," in url:
-            raise click.BadParameter(f"{url!r}: for several boards repeat --url", ctx, param)
+            raise click.BadParameter(f"{url!r}: for several nodes repeat --url", ctx, param)
         if "://" not in url:
             raise click.BadParameter(f"{url!r} has no scheme: write http://{url}", ctx, param)
     return urls
@@ -123,13 +123,13 @@ _TARGET_OPTIONS: Final = (
         show_default=True,
         metavar="URL",
         callback=_addresses,
-        help="Address of a board. Repeat it to name several; in SHOAL_URL, separate them with spaces.",
+        help="Address of a node. Repeat it to name several; in SHOAL_URL, separate them with spaces.",
     ),
 )
 
 
 def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add --url, --token, --store and --json, and what belongs to them; the command gets `target` and `as_json`."""
+    """Add --url, --token, --store, --json and related options. The command receives `target` and `as_json`."""
 
     @functools.wraps(command)
     def with_target(
@@ -153,7 +153,7 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def json_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add --json; the command gets `as_json`, and errors follow it."""
+    """Add --json. The command receives `as_json`, and errors are then printed as JSON too."""
 
     def remember(ctx: click.Context, param: click.Parameter, value: bool) -> bool:  # noqa: ARG001, FBT001
         ctx.meta[_JSON] = value
@@ -166,7 +166,7 @@ def json_option(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def data_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add --data-dir for commands that look at the files of a board on this machine."""
+    """Add --data-dir for commands that read the files of a node on this machine."""
     option = click.option(
         "--data-dir",
         type=click.Path(file_okay=False, path_type=Path),
@@ -174,7 +174,7 @@ def data_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
         envvar="SHOAL_DATA_DIR",
         show_envvar=True,
         show_default=True,
-        help="The board's data directory, on this machine.",
+        help="The node's data directory, on this machine.",
     )
     return option(command)
 
@@ -185,7 +185,7 @@ def wants_json(ctx: click.Context) -> bool:
 
 
 def expect_json(ctx: click.Context, arguments: list[str]) -> None:
-    """For mistakes that are found before the command has read its --json: whether it is among `arguments`."""
+    """Record whether --json is among `arguments`, for errors that occur before the command parses its options."""
     ctx.meta[_JSON] = "--json" in takewhile(lambda argument: argument != "--", arguments)
 
 
@@ -195,7 +195,7 @@ def environment() -> Environment:
 
 
 def with_store(target: Target, use: Callable[[Store], Awaitable[T]]) -> T:
-    """Connect, `use` the store, close. Raises what `use` raises; Ctrl-C cancels it."""
+    """Connect, call `use` with the store, and close the connection. Ctrl-C cancels the call."""
     connect = environment().connect
 
     async def run() -> T:

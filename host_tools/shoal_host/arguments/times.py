@@ -1,4 +1,4 @@
-"""Times as people type them: `yesterday`, `2h`, `2026-12-12 18:00`. Without a zone they are local times."""
+"""Parses times that users type, such as `yesterday`, `2h` or `2026-12-12 18:00`. Times without a zone are local."""
 
 from __future__ import annotations
 
@@ -10,18 +10,15 @@ import click
 
 from shoal.errors import InvalidRequest
 from shoal.model.time.timestamps import moment, occurred
+from shoal_host.arguments.amounts import duration_us
 from shoal_host.terminal.exits import one_line
 
 Edge = Literal["since", "until", "at"]
-"""Which end of a span a time is, or `at` for the time of an event.
+"""Which end of a range a time is, or `at` for the time of an event.
 
-A day begins a span with its first moment, and ends it with its last.
+A date means the start of that day for `since`, and its end for `until`.
 """
 
-_UNITS: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
-_AGO: Final = re.compile(
-    r"([0-9]{1,9}) ?(s|sec|seconds?|m|min|minutes?|h|hours?|d|days?|w|weeks?)(?: ago)?", re.ASCII
-)
 _LOCAL: Final = re.compile(
     r"(?P<day>today|yesterday|[0-9]{4}-[0-9]{2}-[0-9]{2})?"
     r"(?:(?:^|[ t])(?P<time>[0-9]{2}:[0-9]{2}(:[0-9]{2}(\.[0-9]+)?)?))?",
@@ -29,7 +26,7 @@ _LOCAL: Final = re.compile(
 )
 _NUMBER: Final = re.compile(r"0|-?[1-9][0-9]{8,18}", re.ASCII)
 """Shorter numbers are more likely a year or a date without dashes than microseconds."""
-_MOMENT: Final = re.compile(r"(.*[0-9]:[0-9:.]*) ?(?:z|utc|gmt|([+-][0-9]{2}):?([0-9]{2}))", re.ASCII)
+_WITH_ZONE: Final = re.compile(r"(.*[0-9]:[0-9:.]*) ?(?:z|utc|gmt|([+-][0-9]{2}):?([0-9]{2}))", re.ASCII)
 _EXAMPLES: Final = (
     "write yesterday, 'yesterday 18:00', 18:00, 2h, '90m ago', 2026-12-12, '2026-12-12 18:00' (in this machine's time "
     "zone) or 2026-12-12T18:00:00+01:00"
@@ -37,38 +34,38 @@ _EXAMPLES: Final = (
 
 
 class _Unclear(ValueError):
-    """A local time that came twice or never."""
+    """A local time that is ambiguous or was skipped, because clocks were changed."""
 
 
 def read_time(text: str, edge: Edge, now: datetime, zone: tzinfo | None = None) -> int:
-    """Microseconds since 1970 of what somebody typed. `zone` is the viewer's, None for that of this machine.
+    """Returns a typed time as microseconds since 1970. `zone` is the user's zone, or None for this machine's.
 
-    Raises ValueError, which shows right ones.
+    Raises ValueError with valid examples.
     """
-    said = " ".join(text.lower().split())
-    if _NUMBER.fullmatch(said):
+    typed = " ".join(text.lower().split())
+    if _NUMBER.fullmatch(typed):
         try:
-            return occurred(said, "the time")
+            return occurred(typed, "the time")
         except InvalidRequest as error:
             raise ValueError(error.detail) from error
     try:
-        if said == "now":
+        if typed == "now":
             return moment(now, edge)
-        if zoned := _MOMENT.fullmatch(said):
+        if zoned := _WITH_ZONE.fullmatch(typed):
             return moment(f"{zoned[1].replace(' ', 't')}{zoned[2] or '+00'}:{zoned[3] or '00'}", edge)
-        if ago := _AGO.fullmatch(said):
-            return moment(now.astimezone(UTC) - timedelta(**{_UNITS[ago[2][0]]: int(ago[1])}), edge)
-        if said and (local := _LOCAL.fullmatch(said)):
+        if (ago_us := duration_us(typed.removesuffix(" ago"))) is not None:
+            return moment(now.astimezone(UTC) - timedelta(microseconds=ago_us), edge)
+        if typed and (local := _LOCAL.fullmatch(typed)):
             return _of_local(local["day"], local["time"], edge, now.astimezone(zone).date(), zone)
     except _Unclear:
         raise
     except (ValueError, OverflowError, InvalidRequest):
-        pass  # it only looked like one
+        pass  # the text has the form of a time but is invalid, which is reported below
     raise ValueError(f"{one_line(repr(text))} is not a time: {_EXAMPLES}")
 
 
 def _of_local(day: str | None, clock: str | None, edge: Edge, today: date, zone: tzinfo | None) -> int:
-    """Resolve a local date or time. If it is ambiguous or skipped, choose the moment that widens the range."""
+    """Resolve a local date or time. If it is ambiguous or skipped, choose the time that widens the range."""
     if day == "yesterday":
         on = today - timedelta(days=1)
     else:
@@ -84,12 +81,12 @@ def _of_local(day: str | None, clock: str | None, edge: Edge, today: date, zone:
 
 
 def _placed(local: datetime, zone: tzinfo | None) -> datetime:
-    """In UTC, since datetimes of the same zone are compared by what clocks show."""
+    """Converts to UTC, because Python compares datetimes of the same zone by their wall-clock time."""
     return (local if zone is None else local.replace(tzinfo=zone)).astimezone(UTC)
 
 
 class When(click.ParamType[int]):
-    """A time as people type it, as microseconds since 1970."""
+    """A typed time, converted to microseconds since 1970."""
 
     name = "TIME"
 

@@ -1,1 +1,4 @@
-"""The commands of `shoal`, one module per noun; `shoal_host.group` knows where each one is."""
+"""The commands of `shoal`, grouped by topic.
+
+`shoal_host.group` maps each command's name to its module.
+"""

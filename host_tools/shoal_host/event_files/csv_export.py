@@ -1,4 +1,4 @@
-"""Events as a table in CSV, which spreadsheets open: a row for each event, a column for each field of their data."""
+"""Exports events as CSV for spreadsheets, with a row for each event and a column for each field of the data."""
 
 from __future__ import annotations
 
@@ -20,22 +20,22 @@ from shoal.types import Event
 
 OWN_COLUMNS: Final = ("time", "stream_id", "version", "event_type")
 COLUMNS: Final = 16_384
-"""Spreadsheets take no more."""
+"""The maximum number of columns in a spreadsheet."""
 MEMORY_BYTES: Final = 16 * 1024 * 1024
-"""Longer tables wait in a temporary file for the names of their columns."""
+"""Larger tables are buffered in a temporary file until all column names are known."""
 TEXT_AT_ONCE: Final = 64 * 1024
 
 _BEFORE_FORMULA: Final = re.compile(
     r"""(?:^|(?<=[;\t\r\n]))(?=[ "']*[=+\-@\uff1d\uff0b\uff0d\uff20])|^(?=[\t\r])"""
 )
-"""Where an apostrophe must stand. A spreadsheet that expects semicolons or tabs ignores the quotes around a cell, so
-for that spreadsheet a cell can also begin after one of these characters or after a line break."""
+"""The positions that need an apostrophe to prevent a formula. A spreadsheet that expects semicolons or tabs ignores
+the quotes around a cell, so for it a cell can also begin after one of these characters or after a line break."""
 _NUMBER: Final = re.compile(r"[+-]?\d+([.,]\d+)*")
 _encode: Final = msgspec.json.Encoder(decimal_format="number").encode
 
 
 class EventTable:
-    """Takes events, then writes them. All must be known before the first row, since each may have another field."""
+    """Collects events, then writes them. The header needs all events, because each one may add a field."""
 
     def __init__(self) -> None:
         self._columns = dict.fromkeys(OWN_COLUMNS)
@@ -57,7 +57,7 @@ class EventTable:
             self._rows.write(_encode(row) + b"\n")
 
     def write(self, write: Callable[[str], object]) -> None:
-        """Hand out the whole table as text, piece by piece."""
+        """Pass the whole table to `write` as text, piece by piece."""
         text = io.StringIO()
         table = csv.writer(text, lineterminator="\r\n")
         table.writerow(map(_as_text, self._columns))
@@ -88,7 +88,7 @@ def _row(event: Event) -> dict[str, object]:
 
 
 def _flat(data: Mapping[Any, Any], before: str = "") -> Iterable[tuple[str, object]]:
-    """The fields of an object, those of objects in it as `outer.inner`, and of `{"$sum": 3}` the 3."""
+    """Yields the fields of an object. Nested fields are named `outer.inner`, and `{"$sum": 3}` becomes 3."""
     for key, tagged in data.items():
         tag = read_tag(tagged)
         value = tag.value if isinstance(tag, (Sum, Overwrite)) else tagged
@@ -105,5 +105,5 @@ def _cell(value: object) -> object:
 
 
 def _as_text(text: str) -> str:
-    """A text that no spreadsheet takes for a formula."""
+    """Escapes a text so that no spreadsheet treats it as a formula."""
     return text if _NUMBER.fullmatch(text) else _BEFORE_FORMULA.sub("'", text)

@@ -1,4 +1,4 @@
-"""Events from JSON: one value a line, or the elements of one array."""
+"""Reads events from JSON: one value per line, or the elements of one array."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from shoal_host.event_files.records import Record
 from shoal_host.terminal.exits import one_line
 
 MakeEvent = Callable[[bytes, str], NewEvent]
-"""What makes an event of JSON, and of the words that name its place."""
+"""Creates an event from JSON. The second argument names its place in the file, for error messages."""
 
 _MARK: Final = re.compile(rb'["\[\]{},]')
 _REST_OF_TEXT: Final = re.compile(rb'[^"\\]*+(?:\\.[^"\\]*+)*+', re.DOTALL)
@@ -36,7 +36,7 @@ class _WholeEvent(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def whole_event(raw: bytes, place: str) -> NewEvent:
-    """The event that a JSON object describes. Raises InvalidRequest."""
+    """Returns the event that a JSON object describes. Raises InvalidRequest."""
     read_json(raw, place)
     try:
         whole = msgspec.json.decode(raw, type=_WholeEvent)
@@ -49,7 +49,7 @@ def whole_event(raw: bytes, place: str) -> NewEvent:
 
 
 def event_of(common: NewEvent) -> MakeEvent:
-    """Makes events that differ from `common` in their data only, which stay as they are written."""
+    """Returns a function that copies `common` with the given JSON as its data, exactly as written."""
 
     def make(raw: bytes, place: str) -> NewEvent:
         read_json(raw, place)
@@ -61,11 +61,11 @@ def event_of(common: NewEvent) -> MakeEvent:
 def read_json_events(
     lines: Lines, make: MakeEvent, *, arrays: bool, of_file: bool = False
 ) -> Iterator[Record]:
-    """The events of JSON lines, or of one array that holds them all. Raises InvalidRequest.
+    """Yields the events of JSON lines, or of one array that holds them all. Raises InvalidRequest.
 
-    With `arrays` a file that begins with `[` is such an array. Without, a line that is a whole array is one value, and
-    only an array that goes on after its first line holds several. A last line that is cut short is left out `of_file`;
-    from a pipe it is refused, since the program that wrote it has failed.
+    With `arrays`, a file that begins with `[` is such an array. Otherwise an array on a single line is one value, and
+    only an array that spans lines holds several events. A truncated last line is left out if `of_file` is true. From
+    a pipe it is refused, because the program that wrote it has failed.
     """
     if lines.beginning(0 if arrays else LINE_BYTES).lstrip().startswith(b"[") and (
         arrays or not _is_json(lines.beginning())
@@ -117,7 +117,7 @@ def _is_json(raw: bytes) -> bool:
 
 
 def _elements(pieces: Iterable[bytes], line: int) -> Iterator[tuple[int, bytes]]:
-    """The elements of the array that begins in `line`, as they are written, each with the number of its line."""
+    """Yields the line number and the raw text of each element of the array that begins in `line`."""
     array = _Array(line)
     for piece in pieces:
         yield from array.feed(piece)
@@ -126,19 +126,19 @@ def _elements(pieces: Iterable[bytes], line: int) -> Iterator[tuple[int, bytes]]
 
 
 class _Array:
-    """An array whose text comes in pieces. It holds one element at most, and what came with it."""
+    """Splits a JSON array that arrives in pieces. It buffers at most one element and the current piece."""
 
     def __init__(self, line: int) -> None:
         self.closed = False
         self._line = line
         self._held = bytearray()
-        self._start = 0  # of the element in `_held`; `_line` is the line in which it begins
-        self._at = 0  # so far `_held` has been looked through
+        self._start = 0  # where the current element begins in `_held`; `_line` is its line number
+        self._at = 0  # how far `_held` has been scanned
         self._depth = 0
         self._in_text = False
 
     def feed(self, piece: bytes) -> Iterator[tuple[int, bytes]]:
-        """The elements that end in `piece`. Raises InvalidRequest for what follows the array, and for huge elements."""
+        """Yields the elements that end in `piece`. Raises InvalidRequest for huge elements or text after the array."""
         del self._held[: self._start]
         self._held += piece
         self._at -= self._start
@@ -155,12 +155,12 @@ class _Array:
                 yield from self._element(self._at - 1)
         if self.closed and self._held[self._start :].strip():
             self._skip_blank()
-            raise InvalidRequest(f"line {self._line} goes on after the end of the array; {_ONE_ARRAY}")
+            raise InvalidRequest(f"line {self._line} continues after the end of the array; {_ONE_ARRAY}")
         if len(self._held) - self._start > LINE_BYTES:
             raise InvalidRequest(f"line {self._line} begins a value that is larger than any event may be")
 
     def _next_mark(self) -> bytes:
-        """The next bracket or comma outside of texts, behind which `_at` then is; nothing if it has not come yet."""
+        """Returns the next bracket or comma outside strings and moves past it. Returns b"" if none has arrived."""
         while True:
             if self._in_text:
                 self._at = _REST_OF_TEXT.match(self._held, self._at).end()  # type: ignore[union-attr]  # it may be empty
@@ -178,7 +178,7 @@ class _Array:
             self._in_text = True
 
     def _element(self, end: int) -> Iterator[tuple[int, bytes]]:
-        """The element that ends before `end`, unless a comma too many left it empty."""
+        """Yields the element that ends before `end`, unless an extra comma left it empty."""
         self._skip_blank()
         element = bytes(self._held[self._start : end])
         if element:

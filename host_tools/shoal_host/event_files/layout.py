@@ -6,6 +6,7 @@ import csv
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from datetime import tzinfo
 from itertools import takewhile
 from typing import Final, NamedTuple
 
@@ -13,18 +14,17 @@ from shoal.base.wildcard import compile_wildcard
 from shoal.errors import InvalidRequest
 from shoal_host.event_files.cells import NO_READING
 from shoal_host.event_files.lines import Lines
-from shoal_host.event_files.table_form import TableForm
 from shoal_host.event_files.times import zones_in
 
 FIRST_LINES: Final = 200
-"""The column names must be among so many lines."""
+"""The column names must be within this many lines."""
 UNIT_ROWS: Final = 3
 
 _SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs"}
 _SEPARATOR_LINE: Final = re.compile(rb'\s*"?sep=(.)"?\s*')
 """A first line in which Excel finds the separator."""
 _MARK: Final = "\ufeff"
-"""The byte-order mark of a file that was added to another one."""
+"""The byte-order mark of a file that was concatenated to another one."""
 _VALUE: Final = re.compile(r"[-+\u2212]?[.,]?\d[\d.,eE+-]*$|\d+[-/.]\d+[-/.]\d|(.*\s)?\d\d?:\d\d")
 """A number, a date or a time, as opposed to a name or a unit."""
 _TIME: Final = re.compile(r"\d+[-/.]\d+[-/.]\d|(.*\s)?\d\d?:\d\d|\d{10}")
@@ -35,6 +35,28 @@ _UNIT: Final = re.compile(
     r"|[mkM]?(V|A|W|Wh|Hz)|[mck]?m|[mk]?g|m?[slL]|min|h|pp[mb]|lu?x|dB[mA]?|mph|psi|rpm|RH|pH|[Vv]olts?|[Cc]elsius"
     r"|TS|RN|Smp|Avg|Min|Max|Tot|Std|(?i:[ymdhs]{2,4}([-/.: ][ymdhs]{2,4})+)|UTC|-"
 )
+
+
+class TableForm(NamedTuple):
+    """The caller's options for a table: its separator, if known, and which columns are not plain text."""
+
+    separator: str | None = None
+    type_column: str | None = None
+    time_columns: Sequence[str] = ()  # their cells are joined by spaces
+    number_columns: Sequence[str] = ()  # with `*` and `?`
+    time_format: str | None = None
+    time_zone: tzinfo | None = None
+    decimal: str | None = None
+
+    @property
+    def own_columns(self) -> list[str]:
+        """The columns that give an event's type and time, and so are not part of its data."""
+        return [*filter(None, [self.type_column]), *self.time_columns]
+
+    @property
+    def literal_names(self) -> list[str]:
+        """The names of columns that were given without wildcards."""
+        return [*self.own_columns, *(name for name in self.number_columns if not {"*", "?"} & set(name))]
 
 
 class Layout(NamedTuple):
@@ -84,19 +106,19 @@ class _Header(NamedTuple):
 
 
 def cleaned(row: list[str]) -> list[str]:
-    """The cells without the white space around them."""
+    """Returns the cells without the white space around them."""
     return [cell.strip().removeprefix(_MARK) for cell in row]
 
 
 def fitted(cells: list[str], names: list[str]) -> list[str]:
-    """A cell for each name, if the two rows differ only in separators at their ends; otherwise `cells`."""
+    """Returns one cell per name if the rows differ only in trailing separators, and otherwise `cells` unchanged."""
     if len(cells) == len(names) or any(cells[len(names) :]) or any(names[len(cells) :]):
         return cells
     return (cells + [""] * len(names))[: len(names)]
 
 
 def places(pattern: str, names: Sequence[str], *, wildcards: bool = False) -> list[int]:
-    """Where the columns of that name are. Letter case counts only if some column has the name as it is written."""
+    """Returns the indexes of the matching columns. Letter case is ignored unless some column matches exactly."""
     for spelled in (str, str.casefold):
         matches = compile_wildcard(spelled(pattern)) if wildcards else spelled(pattern).__eq__
         if found := [at for at, name in enumerate(names) if name and matches(spelled(name))]:
@@ -105,10 +127,10 @@ def places(pattern: str, names: Sequence[str], *, wildcards: bool = False) -> li
 
 
 def find_layout(lines: Lines, form: TableForm) -> Layout:
-    """The layout of the table in `lines`, of which only a `sep=` line is consumed. Raises InvalidRequest."""
-    if said := _SEPARATOR_LINE.fullmatch(lines.beginning()):
+    """Returns the layout of the table. Only a `sep=` line is consumed from `lines`. Raises InvalidRequest."""
+    if declared := _SEPARATOR_LINE.fullmatch(lines.beginning()):
         next(lines)
-        form = form._replace(separator=said[1].decode("latin-1"))
+        form = form._replace(separator=declared[1].decode("latin-1"))
     header, sample = None, []
     for ahead in lines.ahead(FIRST_LINES):
         sample = [line.decode(errors="replace") + "\n" for line in ahead]
@@ -131,7 +153,7 @@ def find_layout(lines: Lines, form: TableForm) -> Layout:
 
 
 def _without_header(sample: list[str], form: TableForm) -> Layout:
-    """The layout with which a column that is missing is best reported."""
+    """Returns the most likely layout when a named column is missing, so that the error lists the right names."""
     header = _best(sample, TableForm(form.separator))
     return Layout(header.at, header.separator, [], []) if header else Layout(0, ",", [], [])
 

@@ -1,4 +1,4 @@
-"""Lines of a file or a pipe, numbered, and read as they come."""
+"""Reads the numbered lines of a file or a pipe as they arrive."""
 
 from __future__ import annotations
 
@@ -13,27 +13,27 @@ from shoal.system.text_files import beginning_of_text
 from shoal_host.event_files.cells import shown
 
 LINE_BYTES: Final = 64 * 1024 * 1024
-"""More than any event may have; whatever is longer is not held in memory to find its end."""
+"""This is larger than any event may be. A longer line is refused, so that it cannot fill the memory."""
 _READ_BYTES: Final = 256 * 1024
 _ZEROS: Final = re.compile(rb"\0+")
 
 
 class Lines:
-    """The lines of `source` without their ends and without a byte-order mark; `number` is that of the last one given.
+    """Iterates over the lines of `source`, without line ends or a byte-order mark. `number` is the last line's number.
 
-    What is read at once is held, and at most one line beside it. Raises InvalidRequest for what is no text, and for a
-    line that is longer than `LINE_BYTES`.
+    Only one chunk and at most one more line are held in memory. Raises InvalidRequest if the source is not text, or
+    if a line is longer than `LINE_BYTES`.
 
-    A power cut leaves zero bytes in place of what was being written. They are left out, together with the beginning of
-    their line, and `warn` is told. In a `growing` file, a last line without an end is held back.
+    A power cut leaves zero bytes in place of the data being written. They are left out, together with the beginning of
+    their line, and `warn` is called. In a `growing` file, a last line without an end is held back.
     """
 
     def __init__(self, source: BinaryIO, warn: Callable[[str], None], *, growing: bool = False) -> None:
         self.number = 0
         self.warn = warn
         self.growing = growing
-        self.has_end = True  # whether the last line given had a line end
-        self.follows_zeros = False  # whether it stood behind zero bytes, and so may lack its beginning
+        self.has_end = True  # whether the last line returned had a line end
+        self.follows_zeros = False  # whether that line followed zero bytes, and so may lack its beginning
         self._last_has_end = True
         self._ended = False
         self._read = getattr(source, "read1", source.read)
@@ -50,7 +50,7 @@ class Lines:
         while not self._ready and self._fill():
             if len(self._rest) > LINE_BYTES:
                 raise InvalidRequest(
-                    f"line {self.number + 1} is longer than {LINE_BYTES:,} bytes, as no event may be"
+                    f"line {self.number + 1} is longer than {LINE_BYTES:,} bytes, which is too large for an event"
                 )
         if not self._ready:
             raise StopIteration
@@ -68,7 +68,7 @@ class Lines:
         return line
 
     def ahead(self, count: int) -> Iterator[list[bytes]]:
-        """The next lines, which stay to be read: those that are here, then again with more, up to `count`."""
+        """Peeks at up to `count` lines. Yields those that have arrived, and again each time more arrive."""
         while True:
             yield [line.rpartition(b"\0")[2] for line in islice(self._ready, count)]
             if self._ended or len(self._ready) >= count or len(self._rest) > LINE_BYTES:
@@ -76,7 +76,7 @@ class Lines:
             self._fill()
 
     def warn_of_missing_part(self) -> None:
-        """Warn that the last line given is stored although its beginning or its end may be missing."""
+        """Warn that the last line returned is stored although its beginning or its end may be missing."""
         if not self.has_end:
             self.warn(
                 f"line {self.number} has no line end and may be half written; it is stored as it is, and --growing "
@@ -88,11 +88,11 @@ class Lines:
             )
 
     def has_more(self) -> bool:
-        """Whether a line with anything in it is here already. What is read in `pieces` counts as here."""
+        """Whether a non-blank line has already arrived. This is always true while reading in `pieces`."""
         return self._in_pieces or any(line.strip() for line in self._ready)
 
     def beginning(self, most: int = LINE_BYTES) -> bytes:
-        """The next line that is not blank, which stays to be read; of one longer than `most` bytes at least so many."""
+        """Peeks at the next non-blank line. If it is longer than `most` bytes, only its beginning may be returned."""
         ended = False
         while True:
             while self._ready and not self._ready[0].strip():
@@ -104,7 +104,7 @@ class Lines:
             ended = not self._fill()
 
     def pieces(self) -> Iterator[bytes]:
-        """All that is still to be read, with Unix line ends, in pieces that may begin and end anywhere."""
+        """Yields the rest of the source with Unix line ends, in pieces that may begin and end anywhere."""
         self._in_pieces = True
         while True:
             if self._ready:
@@ -119,7 +119,7 @@ class Lines:
                 return
 
     def _fill(self) -> bool:
-        """Read what is there, or wait for it; False at the end of the source."""
+        """Read the available bytes, or wait for some. Returns False at the end of the source."""
         chunk = b"" if self._ended else self._read(_READ_BYTES)
         if not self._began:
             chunk = self._begin(chunk)
@@ -154,7 +154,7 @@ class Lines:
             raise InvalidRequest(str(error)) from error
 
     def _with_one_line_end(self, chunk: bytes) -> bytes:
-        """`chunk` with Unix line ends, also where the two characters of a Windows one came apart."""
+        """Returns `chunk` with Unix line ends, even if a CRLF is split between two chunks."""
         if self._after_return:
             chunk = chunk.removeprefix(b"\n")
         self._after_return = chunk.endswith(b"\r")

@@ -1,4 +1,4 @@
-"""Decides by the order of rows which pass of the hour is meant that repeats when clocks go back."""
+"""When clocks go back, one hour occurs twice. This module uses the order of the rows to tell the two apart."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.times import EPOCH
 
 HELD_ROWS: Final = 1_000_000
-"""The rows of the repeated hour wait in memory for the row after it."""
+"""The maximum number of rows of the repeated hour that are buffered until a later row arrives."""
 
 
 class TimedRow(NamedTuple):
@@ -27,12 +27,12 @@ class TimedRow(NamedTuple):
 
     @property
     def since_epoch(self) -> timedelta:
-        """A value to compare times by, since datetimes of one zone are compared by what clocks show."""
+        """The time as a comparable value. Python compares datetimes of one zone by their wall-clock time."""
         return self.when - EPOCH
 
     @property
     def shift(self) -> timedelta:
-        """How much later the same local time came again; zero if it came once."""
+        """How much later the same local time occurred again, or zero if it occurred once."""
         return self.when.replace(fold=1) - EPOCH - self.since_epoch
 
 
@@ -45,13 +45,13 @@ class _Before(NamedTuple):
 
 
 def resolved(rows: Iterable[TimedRow], lines: Lines) -> Iterator[TimedRow]:
-    """The rows, each in its pass of a repeated hour. Raises InvalidRequest if their order does not decide that."""
+    """Yields the rows with ambiguous local times resolved. Raises InvalidRequest if their order is inconclusive."""
     held: list[TimedRow] = []
     before: _Before | None = None
     for row in rows:
         at, shift = row.since_epoch, row.shift
         if held and (not shift or abs(at - held[0].since_epoch) > shift):
-            yield from _passes(held, before, at) or _refuse(held)
+            yield from _disambiguated(held, before, at) or _refuse(held)
             held = []
         if shift:
             held.append(row)
@@ -66,15 +66,17 @@ def resolved(rows: Iterable[TimedRow], lines: Lines) -> Iterator[TimedRow]:
             before = _Before(at, step=at - before.since_epoch)
         yield row
     if held:
-        decided = _passes(held, before, None)
+        decided = _disambiguated(held, before, None)
         if decided is None and lines.growing:
             lines.warn(f"held back line {held[0].line} and those after it until the repeated hour is over")
         else:
             yield from decided or _refuse(held)
 
 
-def _passes(held: list[TimedRow], before: _Before | None, after: timedelta | None) -> list[TimedRow] | None:
-    """The rows in the only passes that put them in order, oldest or newest first; None if there are no such."""
+def _disambiguated(
+    held: list[TimedRow], before: _Before | None, after: timedelta | None
+) -> list[TimedRow] | None:
+    """Assigns each row to the first or second hour so that all are in order. Returns None if that is ambiguous."""
     times = [row.since_epoch for row in held]
     turns = {
         rising: [at for at, (a, b) in enumerate(pairwise(times), 1) if (b < a if rising else b > a)]

@@ -1,7 +1,7 @@
-"""Events from a table with column names: CSV, whatever separates its cells, and TSV.
+"""Reads events from a CSV or TSV table with column names.
 
-A cell is a text and stays as it is written, without the white space around it: nobody could tell a number from an
-article code or a telephone number. Only columns that the caller names hold numbers, times or event types.
+A cell is stored as text, without the white space around it, because a number cannot be told from an article code or
+a telephone number. Only the columns that the caller names hold numbers, times or event types.
 """
 
 from __future__ import annotations
@@ -21,17 +21,16 @@ from shoal.model.time.timestamps import EARLIEST_US, LATEST_US
 from shoal.system.text_files import not_utf8
 from shoal.types import JSON, NewEvent, timestamp
 from shoal_host.event_files.cells import number_reader, shown
-from shoal_host.event_files.layout import Layout, cleaned, find_layout, fitted, places
+from shoal_host.event_files.layout import Layout, TableForm, cleaned, find_layout, fitted, places
 from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.records import Record
 from shoal_host.event_files.repeated_hour import TimedRow, resolved
-from shoal_host.event_files.table_form import TableForm
 from shoal_host.event_files.times import EPOCH, checked_format, misread_time, time_reader
 
 CELL_CHARS: Final = 16 * 1024 * 1024
-"""A text in quotes that is longer has probably lost its last quote."""
+"""A quoted cell that is longer than this has probably lost its closing quote."""
 OCCURRED_AT: Final = "occurred_at"
-"""The name in an event's metadata under which the time of its row stands, beside being the event's own time."""
+"""The metadata key that repeats the row's time, which is also the event's own time."""
 
 _CLOCK: Final = re.compile(r"\d\d?:\d\d[^/]*")
 _DATE: Final = re.compile(r"\d{1,4}[-./ ]\w{1,3}[-./ ]\d{1,4}")
@@ -44,7 +43,7 @@ _Value = TypeVar("_Value")
 
 
 class _Row(NamedTuple):
-    """The cells of a row, the line in which it begins, and the refusal for it if it is not UTF-8."""
+    """The cells of a row, the line in which it begins, and an error message if the row is not UTF-8."""
 
     line: int
     cells: list[str]
@@ -52,13 +51,13 @@ class _Row(NamedTuple):
 
 
 class _BadCell(InvalidRequest):
-    """A cell is not what its column should hold. The fact `column` counts from 1."""
+    """A cell does not have the type of its column. The fact `column` counts from 1."""
 
 
 def read_table_events(
     lines: Lines, form: TableForm, common: NewEvent, no_readings: Counter[str]
 ) -> Iterator[Record]:
-    """An event for each row, with what `common` has beside its data. Raises InvalidRequest, which names the line.
+    """Yields an event for each row, with the type, tags and metadata of `common`. Raises InvalidRequest.
 
     `no_readings` counts, by column, the words in place of a number that became null.
     """
@@ -96,7 +95,7 @@ def _dated(event: NewEvent, when: datetime) -> NewEvent:
 
 
 def _rows(lines: Lines, separator: str) -> Iterator[_Row]:
-    """Each row that has any text. Raises InvalidRequest."""
+    """Yields each row that is not blank. Raises InvalidRequest."""
     undecodable: list[str] = []
     texts = _decoded(lines, undecodable)
     reader = csv.reader(texts, delimiter=separator, skipinitialspace=True, strict=True)
@@ -135,7 +134,7 @@ def _decoded(lines: Lines, undecodable: list[str]) -> Iterator[str]:
 
 
 def _complete(rows: Iterator[_Row], lines: Lines, table: _Table, headings: list[list[str]]) -> Iterator[_Row]:
-    """The rows of data. One with too few cells is left out if it is the last, and is otherwise refused."""
+    """Yields the rows of data. A row with too few cells is left out if it is the last, and is otherwise refused."""
     short = None
     for row in rows:
         if short is not None and not lines.follows_zeros:
@@ -159,7 +158,7 @@ def _complete(rows: Iterator[_Row], lines: Lines, table: _Table, headings: list[
 
 
 def _events(rows: Iterator[_Row], lines: Lines, table: _Table) -> Iterator[TimedRow]:
-    """The events of the rows, without those that cannot be read because their beginning or end is missing."""
+    """Yields the events of the rows, except for truncated rows that cannot be parsed."""
     began = False
     for row in rows:
         try:
@@ -177,7 +176,7 @@ def _events(rows: Iterator[_Row], lines: Lines, table: _Table) -> Iterator[Timed
 
 
 class _Table:
-    """The columns of a table, and what makes an event of a row."""
+    """Knows the columns of a table, and converts its rows to events."""
 
     def __init__(
         self, header: _Row, layout: Layout, form: TableForm, common: NewEvent, no_readings: Counter[str]
@@ -215,7 +214,7 @@ class _Table:
             )
 
     def event(self, row: _Row) -> tuple[NewEvent, datetime]:
-        """The event of a row, and beside it its time, or 1970 without a time column. Raises InvalidRequest."""
+        """Returns a row's event and its time, which is 1970 if there is no time column. Raises InvalidRequest."""
         line, cells = row.line, fitted(row.cells, self.names)
         if row.undecodable:
             raise _BadCell(
@@ -259,7 +258,7 @@ class _Table:
         return when
 
     def _member(self, line: int, at: int, cells: list[str]) -> bytes:
-        """What stands for a cell in the event's JSON; nothing for an empty one without a name."""
+        """Returns a cell as a member of the event's JSON object, or b"" for an empty cell in an unnamed column."""
         cell = cells[at]
         if not self.names[at]:
             if not cell:
@@ -285,7 +284,7 @@ class _Table:
             ) from error
 
     def _time_places(self, time_format: str | None, first_row: list[str]) -> list[int]:
-        """The columns of the time. If one was named that has only a date or a time of day, the other is added."""
+        """Returns the time columns. If only the date or only the time of day was named, the other column is added."""
         named = list(dict.fromkeys(self._places(name)[0] for name in self._form.time_columns))
         cells = dict(enumerate(first_row[: len(self.names)]))
         clocks = [at for at, cell in cells.items() if _CLOCK.fullmatch(cell) and not _DATE.search(cell)]
@@ -330,7 +329,7 @@ class _Table:
             )
 
     def _places(self, pattern: str, *, wildcards: bool = False) -> list[int]:
-        """Where the columns of that name are; at least one, or InvalidRequest says which there are."""
+        """Returns the indexes of the matching columns. Raises InvalidRequest if none match."""
         found = places(pattern, self.names, wildcards=wildcards)
         if not found:
             there = ", ".join(map(shown, self.names))
@@ -345,13 +344,13 @@ class _Table:
 
 
 def _members(metadata: Mapping[str, Any] | msgspec.Raw | None) -> Mapping[str, Any]:
-    """What metadata hold that may still be JSON as it was written."""
+    """Returns the metadata as a mapping, decoding raw JSON if necessary."""
     if isinstance(metadata, msgspec.Raw):
         return msgspec.json.decode(metadata, type=dict[str, Any])
     return metadata or {}
 
 
 def _with_time(metadata: Mapping[str, Any] | msgspec.Raw | None, time: str) -> msgspec.Raw:
-    """The metadata, which are JSON as it was written if there are any, and the time beside them."""
+    """Adds the time to the metadata, which are raw JSON or None, without encoding them again."""
     others = bytes(metadata).strip()[1:-1].strip() if isinstance(metadata, msgspec.Raw) else b""
     return msgspec.Raw(b"{" + others + b"," * bool(others) + _encode({OCCURRED_AT: time})[1:])

@@ -14,7 +14,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from shoal_host.event_files.cells import MINUS
 
 ReadTime = Callable[[str], datetime]
-"""From a cell's text to its time, with a zone. Raises ValueError, which says what is wrong with the text."""
+"""Converts a cell's text to a time with a zone. Raises ValueError, which explains what is wrong with the text."""
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 UNIX_UNITS: Final = {"seconds": 1, "milliseconds": 10**3, "microseconds": 10**6, "nanoseconds": 10**9}
@@ -26,7 +26,7 @@ _UNIX_TIME: Final = re.compile(r"[0-9]{1,20}([.,][0-9]{1,9})?")
 _ISO_TIME: Final = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d.*", re.ASCII)
 _END_OF_DAY: Final = re.compile(r"(?<=[ T])24(?=:00(:00)?(?![:.\d]))")
 _SHORTHANDS: Final = {"%F": "%Y-%m-%d", "%T": "%H:%M:%S", "%R": "%H:%M", "%D": "%m/%d/%y", "%e": "%d"}
-"""What `man strftime` describes and Python does not read."""
+"""Directives that `man strftime` describes but Python's strptime does not accept."""
 
 _UNIVERSAL: Final = {"Z", "UT", "UTC", "GMT"}
 _HOURS: Final[dict[str, tuple[float, ...]]] = {
@@ -65,7 +65,7 @@ _HOURS: Final[dict[str, tuple[float, ...]]] = {
     "BST": (1, 6),
     "IST": (1, 2, 5.5),
 }
-"""The offsets that abbreviations stand for. Any other is understood if the zone that the caller names uses it."""
+"""The offsets that abbreviations stand for. Another abbreviation is accepted if the caller's zone uses it."""
 _OFFSET: Final = r"(?P<sign>[+-])(?P<hours>2[0-3]|[01]?\d)(?::?(?P<minutes>[0-5]\d))?(?![\d:]|\.\d)"
 _ZONE: Final = re.compile(
     rf"\s*\(?(?:(?:UTC|GMT)? ?{_OFFSET}(?: \(?[A-Z]{{3,5}}\b)?|(?<![A-Z])(?P<name>[A-Z]{{1,5}})\b)\)?",
@@ -74,7 +74,7 @@ _ZONE: Final = re.compile(
 _ABBREVIATION: Final = (
     rf"(?:IST|AST|WES?T|(?i:{'|'.join(sorted(_HOURS.keys() - {'IST', 'AST', 'WET', 'WEST'}))}))"
 )
-"""Those that are also ordinary words count only in capitals."""
+"""Abbreviations that are also ordinary words count only in capitals."""
 _ZONE_IN_HEADING: Final = re.compile(
     r"(?P<region>(?:Africa|America|Asia|Atlantic|Australia|Europe|Indian|Pacific)/[\w/-]+)"
     rf"|(?:(?<![A-Za-z])(?i:UTC|GMT) ?|(?<![^ (\[])(?=.\d\d:?\d\d)){_OFFSET}"
@@ -91,9 +91,9 @@ _ZONE_IN_FORMAT: Final = re.compile(
 
 @cache
 def checked_format(form: str) -> str:
-    """A format as `time_reader` takes it. Raises ValueError for one that would lose a part of the time.
+    """Returns the format in the form that `time_reader` takes. Raises ValueError if it would lose a part of the time.
 
-    If it has a zone anywhere, the result ends in `%z` instead.
+    If the format has a zone anywhere, the result ends in `%z` instead.
     """
     if form in {"%s", "%s.%f"}:
         return "seconds"
@@ -181,7 +181,7 @@ def _unix_time(text: str, unit: str) -> datetime:
     number = Decimal(text.replace(",", "."))
     fitting = _fitting_unit(text)
     if fitting != unit:
-        remedy = f"say --time-format {fitting}" if fitting else "it may count from the logger's start"
+        remedy = f"pass --time-format {fitting}" if fitting else "it may count from the logger's start"
         raise ValueError(f"is not a time between 1973 and 2286 in {unit} since 1970: {remedy}")
     return EPOCH + timedelta(microseconds=int(number * 10**6 / UNIX_UNITS[unit]))
 
@@ -194,7 +194,7 @@ def _fitting_unit(text: str) -> str | None:
 
 
 def _time_and_zone(text: str, form: str | None) -> tuple[datetime, re.Match[str] | None]:
-    """The time, and the words for a zone that had to be taken out of the text to read it."""
+    """Returns the time, and the zone if one had to be removed from the text to parse it."""
     bare = form and form.removesuffix("%z")
     if (when := _parsed(text, bare)) is not None:
         return when, None
@@ -218,7 +218,7 @@ def _time_and_zone(text: str, form: str | None) -> tuple[datetime, re.Match[str]
 
 
 def _parsed(text: str, form: str | None) -> datetime | None:
-    """The time in the given format, or in that of ISO 8601, which nobody can misread."""
+    """Parses a time in the given format, or else in ISO 8601, which is unambiguous."""
     text, days = _END_OF_DAY.subn("00", text, count=1)
     if form is not None and (padded := _with_all_digits(text, form)) is not None:
         with suppress(ValueError, OverflowError):
@@ -307,7 +307,7 @@ def _zone_of_cell(named: re.Match[str], when: datetime, zone: tzinfo | None) -> 
 
 
 def _agreed(name: str, meanings: list[timedelta], when: datetime, zone: tzinfo | None) -> tzinfo:
-    """The one offset that a zone's name can mean, and that `zone` has at that time."""
+    """Returns the only offset in `meanings` that agrees with `zone` at that time, or raises ValueError."""
     if zone is not None and meanings:
         meanings = [offset for offset in meanings if offset in _offsets(when, zone)]
         if not meanings:

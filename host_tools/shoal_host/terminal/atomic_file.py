@@ -18,12 +18,12 @@ from shoal_host.terminal.output import note
 
 @contextmanager
 def new_file(path: Path) -> Iterator[BinaryIO]:
-    """Write a file under another name; it gets its own when the block ends without an error, else it is removed.
+    """Write a temporary file, and rename it to `path` if the block succeeds. Otherwise remove it.
 
-    Raises Failure when `path` is there already or cannot be written, OSError when it cannot be begun.
+    Raises Failure if `path` exists or cannot be written, and OSError if the temporary file cannot be created.
     """
     if path.exists():
-        raise Failure(f"{path} is there already: choose another name, or remove it first", USAGE)
+        raise Failure(f"{path} already exists: choose another name, or remove it first", USAGE)
     descriptor, name = tempfile.mkstemp(prefix=f"{path.name}.", suffix=".part", dir=path.parent)
     part = Path(name)
     try:
@@ -36,7 +36,7 @@ def new_file(path: Path) -> Iterator[BinaryIO]:
         with allowing_shares():
             sync_directory(path.parent)
     except BaseException as error:
-        # Even if it has its final name already: a file that stayed after a failure would block the next attempt.
+        # Remove the file even if it was renamed already, because it would block the next attempt.
         with suppress(OSError):  # the first error says what is wrong with the disk
             part.unlink()
         if isinstance(error, OSError):
@@ -45,9 +45,9 @@ def new_file(path: Path) -> Iterator[BinaryIO]:
 
 
 def unwritable(path: Path, error: OSError) -> Failure:
-    """Why a file cannot be written, in words that say what to do."""
+    """Returns an error that explains why a file cannot be written, and what to do."""
     if error.errno in {errno.ENOSPC, errno.EDQUOT}:
-        return Failure(f"the disk has no room for {path}: free some space, or write to another disk")
+        return Failure(f"the disk has no space for {path}: free some space, or write to another disk")
     return Failure(f"{path} cannot be written ({error.strerror}): write it to another disk")
 
 

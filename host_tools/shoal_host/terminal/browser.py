@@ -15,7 +15,7 @@ _OPEN: Final = "import sys, webbrowser; sys.exit(not webbrowser.open(sys.argv[1]
 
 
 def open_in_browser(url: str) -> None:
-    """Open `url`, or say that there is no browser. Returns at once, because some browsers return only when closed."""
+    """Open `url`, or report that there is no browser. This uses a thread, because some browsers block until closed."""
     threading.Thread(target=_open, args=(url,), name="browser", daemon=True).start()
 
 

@@ -1,4 +1,4 @@
-"""How `shoal` ends: one exit code per kind of error, one line on stderr that says what to do."""
+"""Maps each kind of error to an exit code, and to one line on stderr that says what to do."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ INTERRUPTED: Final = 130
 _encode: Final = msgspec.json.Encoder(enc_hook=str, decimal_format="number").encode
 
 CODES_HELP: Final = (
-    "Exit codes: 0 done, 1 error, 2 usage or configuration, 3 conflict, 4 not found, 5 no board answered "
-    "or it cannot do it now, 6 token missing or not enough, 7 damaged data, 130 Ctrl-C."
+    "Exit codes: 0 done, 1 error, 2 usage or configuration, 3 conflict, 4 not found, 5 no node responded "
+    "or it is unavailable, 6 token missing or insufficient, 7 damaged data, 130 Ctrl-C."
 )
 
-# The first that fits; a kind stands before the kind it belongs to.
+# The first match applies, so each subclass comes before its base class.
 _EXIT_CODES: Final[tuple[tuple[type[errors.ShoalError], int], ...]] = (
     (errors.InvalidRequest, USAGE),
     (errors.ConfigError, USAGE),
@@ -53,21 +53,21 @@ _EXIT_CODES: Final[tuple[tuple[type[errors.ShoalError], int], ...]] = (
 )
 
 _ADVICE: Final[tuple[tuple[type[errors.ShoalError], str], ...]] = (
-    (errors.Unreachable, "start a board with `shoal up`, or name one with --url"),
+    (errors.Unreachable, "start a node with `shoal up`, or name one with --url"),
     (errors.TooBusy, "try again in a moment"),
-    (errors.DiskFull, "make room on the board's disk; reading still works"),
+    (errors.DiskFull, "free some space on the node's disk; reading still works"),
     (errors.Unauthorized, "give a token with --token-file or SHOAL_TOKEN"),
     (errors.Forbidden, "use a token with a higher role, or one for this stream"),
-    (errors.StreamNotFound, "`shoal streams` lists those there are"),
+    (errors.StreamNotFound, "`shoal streams` lists the streams"),
     (errors.WrongExpectedVersion, "read the stream, decide again, append with the version it has"),
 )
 
 
-_UNKNOWN: Final = "look before you do it again"
+_UNKNOWN: Final = "check whether it was applied before you retry"
 
 
 class Failure(errors.ShoalError):
-    """An error of a command's own, which knows how the command ends."""
+    """An error that a command raises itself, with its exit code."""
 
     code = "failed"
     title = "The command failed"
@@ -78,7 +78,7 @@ class Failure(errors.ShoalError):
 
 
 class Interrupted(Failure):
-    """Ctrl-C in work of which a part is done; a note says which."""
+    """Ctrl-C interrupted work that is partly done. A note on the error says how much."""
 
     code = "interrupted"
     title = "Ended by Ctrl-C"
@@ -95,22 +95,22 @@ def exit_code(error: errors.ShoalError) -> int:
 
 
 def advice(error: errors.ShoalError) -> str:
-    """What the command noted on `error`, and what to do about it; empty where its own sentence says it."""
+    """Returns the notes on `error` and a remedy, or "" if its message already has the remedy."""
     notes: list[str] = getattr(error, "__notes__", [])
     if error.outcome == "unknown":
         ids = error.facts.get("event_ids", ())
         hint = f"{_UNKNOWN}, or send it with --event-id {ids[0]}" if len(ids) == 1 else _UNKNOWN
         return "; ".join(notes) or hint
     hint = next((text for kind, text in _ADVICE if isinstance(error, kind)), "")
-    if "certificate" in error.facts:  # a board is there
+    if "certificate" in error.facts:  # the node was reached
         hint = ""
     if isinstance(error, errors.NotFound) and "subscription" in error.facts:
-        hint = "`shoal subscription list` lists those there are"
+        hint = "`shoal subscription list` lists the subscriptions"
     return "; ".join(filter(None, (*notes, hint)))
 
 
 def refuse(error: errors.ShoalError, *, as_json: bool) -> int:
-    """Show `error` on stderr: one line for people, one document for programs. The result is the exit code."""
+    """Print `error` to stderr as one line or as one JSON document, and return the exit code."""
     if as_json:
         _print_document(error.code, error.detail, {"outcome": error.outcome} | error.facts)
     else:
@@ -121,7 +121,7 @@ def refuse(error: errors.ShoalError, *, as_json: bool) -> int:
 
 
 def refuse_usage(error: click.ClickException, *, as_json: bool) -> int:
-    """As `refuse`, for what was typed wrong."""
+    """Like `refuse`, for a usage error."""
     if as_json:
         _print_document("usage-error", error.format_message(), {"outcome": "not-applied"})
     else:
@@ -132,7 +132,7 @@ def refuse_usage(error: click.ClickException, *, as_json: bool) -> int:
 
 
 def refuse_system(error: OSError, *, as_json: bool) -> int:
-    """As `refuse`, for what the operating system refused."""
+    """Like `refuse`, for an error of the operating system."""
     if as_json:
         _print_document("system-error", str(error), {})
     else:
@@ -145,9 +145,9 @@ def _print_document(code: str, detail: str, facts: Mapping[str, Any]) -> None:
 
 
 def json_document(value: Any) -> bytes:
-    """A value as JSON on one line, without characters that a terminal obeys.
+    """Returns a value as JSON on one line, with control characters escaped.
 
-    The name of a file may be no UTF-8; then all that is not ASCII is escaped, as Python's own encoder does it.
+    A file name may not be valid UTF-8. In that case all non-ASCII characters are escaped, as by the `json` module.
     """
     try:
         document = _encode(value)
@@ -157,10 +157,10 @@ def json_document(value: Any) -> bytes:
 
 
 def one_line(text: str) -> str:
-    """`text` on one line, without anything that a terminal would obey."""
+    """Returns `text` on one line, with control characters escaped."""
     return escape_controls(" ".join(text.splitlines()))
 
 
 def visible(name: str) -> str:
-    r"""A name on one line, as `one_line`, but no two names look alike: line breaks and `\\` are escaped too."""
+    r"""Like `one_line`, but different names never look alike, because line breaks and `\\` are escaped too."""
     return "".join(char if char.isprintable() and char != "\\" else repr(char)[1:-1] for char in name)

@@ -1,7 +1,7 @@
-"""What commands print: lines and tables for people, JSON for programs.
+"""Prints lines and tables for people, and JSON for programs.
 
-Whatever comes from a store is data: before it reaches a terminal, characters that a terminal obeys are
-shown as escapes, and Rich never reads it as markup.
+Text from a store is untrusted. Its control characters are escaped before they reach a terminal, and Rich never
+interprets it as markup.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from shoal_host.terminal.exits import json_document, one_line, visible
 
 
 def print_json(value: Any) -> None:
-    """One JSON document on one line."""
+    """Print one JSON document on one line."""
     click.echo(json_document(value))
 
 
 def appended_fields(result: Appended) -> dict[str, Any]:
-    """An append's result as HTTP gives it."""
+    """Returns the result of an append with the fields of the HTTP response."""
     return {
         "stream_id": result.stream_id,
         "first_version": result.first_version,
@@ -40,7 +40,7 @@ def appended_fields(result: Appended) -> dict[str, Any]:
 
 
 def brief_payload(raw: bytes, content_type: str | None) -> str:
-    """A payload on one line, fit for a terminal."""
+    """Returns a payload on one line, escaped for a terminal."""
     if content_type not in {None, JSON, CBOR}:
         return f"<{len(raw)} bytes, {one_line(content_type or '')}>"
     text = raw if content_type != CBOR else json_document(printed_payload(raw, content_type)["data"])
@@ -49,12 +49,12 @@ def brief_payload(raw: bytes, content_type: str | None) -> str:
 
 
 def local_time(epoch_us: int) -> str:
-    """Date and time of day here, to the millisecond."""
+    """Returns the local date and time, to the millisecond."""
     return datetime.fromtimestamp(epoch_us / 1_000_000).astimezone().isoformat(" ", "milliseconds")[:23]
 
 
 def print_event(event: Event) -> None:
-    """One line: when, where, what."""
+    """Print an event's time, stream, version, type and data on one line."""
     place = f"{visible(event.stream_id)}@{event.version}"
     payload = brief_payload(event.data_raw, event.content_type)
     click.echo(f"{local_time(event.clock_us)}  {place}  {visible(event.event_type)}  {payload}")
@@ -66,7 +66,7 @@ def print_verbatim(text: str) -> None:
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    """A table on a terminal; tab-separated lines with a heading for anything else."""
+    """Print a table to a terminal, or tab-separated lines with a header to a file or pipe."""
     if not sys.stdout.isatty():
         for row in (columns, *rows):
             click.echo("\t".join(escape_controls(_shown(cell)) for cell in row))
@@ -90,27 +90,27 @@ def _shown(cell: object) -> str:
 
 
 def note_board(lost: ShoalError | None) -> None:
-    """A board that is followed was lost, or is there again (None)."""
+    """Report that the connection to the node was lost, or that it is back if `lost` is None."""
     if lost is None:
-        note("shoal: the board is there again, nothing was missed")
+        note("shoal: reconnected to the node, nothing was missed")
     else:
-        note(f"shoal: the board is lost, waiting for it: {one_line(str(lost))}")
+        note(f"shoal: lost the connection to the node, waiting for it: {one_line(str(lost))}")
 
 
 def note(text: str) -> None:
-    """A remark for people, beside what a program would read. One that cannot be printed ends nothing."""
+    """Print a message to stderr. A failure to print it is ignored."""
     with suppress(OSError):
         click.echo(escape_lines(text), err=True)
 
 
 def print_status(text: str) -> None:
-    """A line for people from a command that keeps something running, which goes on if it cannot be printed."""
+    """Print a status line of a long-running command, which continues even if stdout is closed."""
     with suppress(OSError):
         click.echo(escape_lines(text))
 
 
 def own_name() -> str:
-    """How a person calls this program from here."""
+    """Returns the command by which the user can run this program from the current directory."""
     if shutil.which("shoal"):
         return "shoal"
     called = Path(sys.argv[0]).absolute()

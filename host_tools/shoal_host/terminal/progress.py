@@ -1,23 +1,26 @@
-"""Progress of work that turns out to take long: nothing for two seconds, then a line that lives on stderr."""
+"""Shows the progress of long work on stderr."""
 
 from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
+
+from shoal_host.terminal.output import note
 
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID
 
-PATIENCE_S: Final = 2.0
+SHOW_AFTER_S: Final = 2.0
 
 
 class LongWork:
-    """Use as `with`; tell it of each `advance`. Shows itself only to a person, only after two seconds.
+    """A context manager that shows a progress bar on a terminal once the work has taken two seconds.
 
-    `in_bytes`: what advances are bytes, and their speed is shown too. With a `total`, it shows the time left.
+    With `in_bytes`, the counts are bytes, and the speed is shown too. With a `total`, the remaining time is shown.
     """
 
     def __init__(
@@ -46,7 +49,7 @@ class LongWork:
             self._shown[0].stop()
 
     def advance(self, count: int) -> None:
-        """`count` more are done."""
+        """Record that `count` more units are done."""
         self.done += count
         if self._shown is None and self._due():
             self._shown = self._show()
@@ -55,7 +58,7 @@ class LongWork:
             progress.update(task, completed=self.done)
 
     def _due(self) -> bool:
-        return sys.stderr.isatty() and self._monotonic() - self._started >= PATIENCE_S
+        return sys.stderr.isatty() and self._monotonic() - self._started >= SHOW_AFTER_S
 
     def _show(self) -> tuple[Progress, TaskID]:
         from rich.console import Console
@@ -80,3 +83,19 @@ class LongWork:
         )
         progress.start()
         return progress, progress.add_task(self._what, total=self._total, completed=self.done)
+
+
+@contextmanager
+def steps(*, quiet: bool = False) -> Iterator[Callable[[str], None]]:
+    """Yield a function to call when a step begins. A terminal shows a spinner and the time; a log gets a line."""
+    from rich.console import Console
+    from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
+
+    console = Console(stderr=True)
+    if not console.is_terminal:
+        yield lambda text: None if quiet else note(f"{text} ...")
+        return
+    columns = (SpinnerColumn(), TextColumn("{task.description}", markup=False), TimeElapsedColumn())
+    with Progress(*columns, console=console, transient=True) as progress:
+        task = progress.add_task("starting")
+        yield lambda text: progress.update(task, description=text)

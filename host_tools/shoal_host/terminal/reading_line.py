@@ -1,4 +1,4 @@
-"""A board's reading on one short line."""
+"""Formats a board's system measurements as one short line."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _UNITS: Final = ("B", "kB", "MB", "GB", "TB")
 
 
 def reading_line(event: Event) -> str:
-    """The line for a `board_measured` event; what a field lacks is left out."""
+    """Returns the line for a `board_measured` event. Missing fields are left out."""
     data = event.data if isinstance(event.data, dict) else {}
     when = datetime.fromtimestamp(event.clock_us / 1_000_000).astimezone()
     parts = (
@@ -31,7 +31,7 @@ def reading_line(event: Event) -> str:
 
 
 def human_bytes(count: float) -> str:
-    """`count` bytes in the largest unit that keeps a digit before the point."""
+    """Formats `count` bytes in the largest unit that keeps a digit before the point."""
     power = 0
     while count >= 1000 and power < len(_UNITS) - 1:
         count, power = count / 1000, power + 1

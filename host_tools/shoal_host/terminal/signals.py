@@ -19,13 +19,13 @@ def ending_signals() -> list[signal.Signals]:
 def run_until_signalled(work: Coroutine[Any, Any, T]) -> T:
     """Like `asyncio.run`, but each ending signal cancels the work and lets it clean up. Raises KeyboardInterrupt."""
 
-    async def cancelled_when_told() -> T:
+    async def cancelled_by_signals() -> T:
         working = asyncio.ensure_future(work)
         for number in ending_signals():
             asyncio.get_running_loop().add_signal_handler(number, working.cancel)
         return await working
 
     try:
-        return asyncio.run(cancelled_when_told())
+        return asyncio.run(cancelled_by_signals())
     except asyncio.CancelledError:
         raise KeyboardInterrupt from None

@@ -12,7 +12,7 @@ from shoal.base.clock import kernel_synchronised
 from shoal.errors import InvalidRequest, NotFound, Unavailable, Unreachable
 from shoal.store.api import Store
 from shoal_host.admin.cluster_client import ClusterClient, View, with_boards
-from shoal_host.admin.time_corrections import Shift, Stretch, TimeSpan, at_positions, of_time, shown_shift
+from shoal_host.admin.time_corrections import EventRange, Shift, TimeSpan, at_positions, of_time, shown_shift
 from shoal_host.arguments.options import NAME, Target, target_options, with_store
 from shoal_host.terminal.exits import one_line
 from shoal_host.terminal.output import local_time, note, print_json, print_table
@@ -88,7 +88,7 @@ def time(
         if shift is None or (events_of is None) == (from_position is None):
             raise InvalidRequest("a correction needs --shift, and either --events-of or --from-position")
 
-        async def find(store: Store) -> Stretch:
+        async def find(store: Store) -> EventRange:
             if events_of is not None:
                 return await of_time(store, *events_of)
             return await at_positions(store, from_position or 1, to_position)
@@ -98,14 +98,14 @@ def time(
         _show(target, now=now, as_json=as_json)
 
 
-def _correct(stretch: Stretch, shift_us: int, target: Target, *, yes: bool, as_json: bool) -> None:
-    note(one_line(stretch.told(target.store, shift_us)))
+def _correct(event_range: EventRange, shift_us: int, target: Target, *, yes: bool, as_json: bool) -> None:
+    note(one_line(event_range.describe(target.store, shift_us)))
     if not yes and not agreed("Correct them?"):
         raise InvalidRequest("nothing was done; scripts write --yes", pointer="--yes")
     wanted = {
         "id": uuid4().hex[:8],
-        "from_position": stretch.first.position,
-        "to_position": stretch.last.position,
+        "from_position": event_range.first.position,
+        "to_position": event_range.last.position,
         "shift_us": shift_us,
     }
     done = with_boards(target, lambda boards: boards.correct(target.store, wanted))
@@ -137,8 +137,8 @@ def _show(target: Target, *, now: bool, as_json: bool) -> None:
     if view["apart_ms"] > _APART_MS:
         click.echo(f"the boards' times are {view['apart_ms'] / 1000:g} s apart")
     for each in view["corrections"]:
-        stretch = f"events {each['from_position']} to {each['to_position']} of store {target.store}"
-        click.echo(one_line(f"correction {each['id']}: {stretch} by {shown_shift(each['shift_us'])}"))
+        event_range = f"events {each['from_position']} to {each['to_position']} of store {target.store}"
+        click.echo(one_line(f"correction {each['id']}: {event_range} by {shown_shift(each['shift_us'])}"))
     for each in view["events_ahead"]:
         positions = f"positions {each['from_position']} to {each['to_position']}"
         until = local_time(_microseconds(each["until"]))

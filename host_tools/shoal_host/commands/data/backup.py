@@ -1,4 +1,4 @@
-"""`shoal backup`: all stores of a running board or cluster, in one file."""
+"""`shoal backup`: copies all stores of a running node or cluster into one file."""
 
 from __future__ import annotations
 
@@ -30,17 +30,17 @@ Examples:
     "--after",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Make an increment: only what came after this backup or increment.",
+    help="Make an increment: only the changes since this backup or increment.",
 )
 @former_option("--since", now="--after")
-@click.option("--local", is_flag=True, help="Back up what the board itself has, also while no board leads.")
+@click.option("--local", is_flag=True, help="Back up the node's local state, even while there is no leader.")
 @target_options
 def backup(file: Path, *, after: Path | None, local: bool, target: Target, as_json: bool) -> None:
-    """Copy all stores of a running board or cluster into FILE, which must not exist yet.
+    """Copy all stores of a running node or cluster into FILE, which must not exist yet.
 
-    The copy is of one moment, and appends go on meanwhile. It holds events, streams, snapshots and subscriptions, but
+    The copy is consistent, and appends continue meanwhile. It holds events, streams, snapshots and subscriptions, but
     no tokens and no keys. Needs a token of role admin for all streams. Restoring an increment needs every file since
-    the whole backup: keep them all. With --json one document: {"file", "bytes", "sha256"}.
+    the full backup: keep them all. With --json one document: {"file", "bytes", "sha256"}.
     """
     params = {"consistency": "local"} if local else {}
     if after is not None:
@@ -63,7 +63,7 @@ def _since(path: Path) -> str:
 async def _download(
     target: Target, params: dict[str, str], path: Path, file: BinaryIO, work: LongWork
 ) -> str:
-    """Write what the board sends; its digest, which was checked. Raises ShoalError."""
+    """Write the backup that the node sends, and return its verified digest. Raises ShoalError."""
     from shoal.storage.transfer.backup_file import TrailingDigest
 
     digest = TrailingDigest()
@@ -71,7 +71,7 @@ async def _download(
     def take(piece: bytes) -> None:
         try:
             file.write(piece)
-        except OSError as error:  # or it would be taken for one of the connection
+        except OSError as error:  # otherwise it would be reported as a connection error
             raise unwritable(path, error) from error
         digest.update(piece)
 
@@ -82,9 +82,9 @@ async def _download(
                     await asyncio.to_thread(take, piece)
                     work.advance(len(piece))
         except NotFound as error:
-            raise NotFound("the board's release makes no backups: update it first") from error
+            raise NotFound("the node's release does not support backups: update it first") from error
         except (NoLeader, NoQuorum) as error:
-            error.add_note("or back up what this board has: --local")
+            error.add_note("or back up this node's local state: --local")
             raise
         except (Timeout, Unreachable) as error:
             if not work.done:
@@ -95,5 +95,7 @@ async def _download(
                 UNAVAILABLE,
             ) from error
     if not digest.matches:
-        raise Failure("what came is not what the board sent, and nothing was kept: start the backup again")
+        raise Failure(
+            "the download does not match its checksum, and nothing was kept: start the backup again"
+        )
     return digest.value.hex()

@@ -1,4 +1,4 @@
-"""`shoal db`: what is in a board's SQLite file, read-only, on this machine."""
+"""`shoal db`: inspects the SQLite file of a node on this machine, read-only."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from sqlite_utils import Database
 
 _STEPS: Final = 10_000
-"""Steps of SQLite's machine between two looks at whether Ctrl-C came: some tens of microseconds."""
+"""How many SQLite instructions run between two checks for Ctrl-C. They take some tens of microseconds."""
 
 _EVENTS_VIEW = """
 CREATE TEMP VIEW events AS
@@ -48,7 +48,7 @@ def db() -> None:
     """Inspect the SQLite file of a store on this machine, without changing it.
 
     The newest events may be missing, because they are only in the journal until SQLite commits. `shoal read`
-    and `shoal query` show all events of a running board. The view `events` joins the tables into one row per
+    and `shoal query` show all events of a running node. The view `events` joins the tables into one row per
     event.
     """
 
@@ -112,7 +112,7 @@ def rows(table: str, *, count: int, offset: int, store: str, data_dir: Path, as_
     with _opened(data_dir, store) as database:
         if table not in {*database.table_names(), "events"}:
             raise NotFound(f"there is no table {table!r}; `shoal db tables` lists them")
-        sql = f'SELECT * FROM "{table}" LIMIT {count} OFFSET {offset}'  # noqa: S608 - a table that is there
+        sql = f'SELECT * FROM "{table}" LIMIT {count} OFFSET {offset}'  # noqa: S608 - the name was checked above
         _show(database, sql, count, as_json=as_json)
 
 
@@ -139,7 +139,7 @@ def query(sql: str, *, count: int, store: str, data_dir: Path, as_json: bool) ->
 def _show(database: Database, sql: str, count: int, *, as_json: bool) -> None:
     cursor = database.execute(sql)
     if cursor.description is None:
-        raise click.UsageError("that is no query: only what gives rows can be asked, such as SELECT")
+        raise click.UsageError("that is not a query: use a statement that returns rows, such as SELECT")
     names = [column[0] for column in cursor.description]
     found: list[dict[str, Any]] = [dict(zip(names, row, strict=True)) for row in islice(cursor, count)]
     if as_json:
@@ -160,14 +160,14 @@ def _opened(data_dir: Path, store: str) -> Iterator[Database]:
 
     path = database_file(data_dir, store)
     if in_use(data_dir):
-        note("shoald is running on this directory: what it has not committed yet is not shown")
+        note("shoald is running on this directory: changes that it has not committed yet are not shown")
     connection = sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)
     try:
         connection.execute("PRAGMA trusted_schema = OFF")
         connection.execute(_EVENTS_VIEW)
         connection.execute("PRAGMA query_only = ON")
         connection.set_authorizer(_allow)
-        connection.set_progress_handler(_go_on, _STEPS)
+        connection.set_progress_handler(_check_signals, _STEPS)
         yield Database(connection)
     except sqlite3.DatabaseError as error:
         if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_INTERRUPT:
@@ -178,12 +178,12 @@ def _opened(data_dir: Path, store: str) -> Iterator[Database]:
 
 
 def _allow(action: int, *_: str | None) -> int:
-    """All but other files, which ATTACH would make where they are missing; VACUUM INTO attaches too."""
+    """Deny ATTACH, which would create missing files. This also denies VACUUM INTO."""
     return sqlite3.SQLITE_DENY if action == sqlite3.SQLITE_ATTACH else sqlite3.SQLITE_OK
 
 
-def _go_on() -> None:
-    """Python hears Ctrl-C only in Python code, and a query may run for ever without any."""
+def _check_signals() -> None:
+    """Let Python handle Ctrl-C, which it does only while it runs Python code and so not during a long query."""
 
 
 def _explained(error: sqlite3.DatabaseError, path: Path) -> Exception:
@@ -192,8 +192,8 @@ def _explained(error: sqlite3.DatabaseError, path: Path) -> Exception:
         return DatabaseCorrupt(f"{path}: {text}; a start of shoald repairs it from the journal where it can")
     if "readonly" in text or "read-only" in text:
         return click.UsageError(
-            "`shoal db` only looks: use `shoal append` or `shoal delete` to change a store"
+            "`shoal db` is read-only: use `shoal append` or `shoal delete` to change a store"
         )
     if "not authorized" in text or "authorization denied" in text:
-        return click.UsageError("`shoal db` looks into one file only, and makes no other")
+        return click.UsageError("`shoal db` reads one file only, and cannot attach or create another")
     return click.UsageError(text)

@@ -1,4 +1,4 @@
-"""`shoal verify`: whether every byte that a reader could be given is as it was stored."""
+"""`shoal verify`: checks that the stored data of a node is intact."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ Examples:
 @data_dir_option
 @json_option
 def verify(*, data_dir: Path, as_json: bool) -> None:
-    """Check the files of a board on this machine, while its shoald is stopped.
+    """Check the files of a node on this machine, while its shoald is stopped.
 
-    Exit code 0 if all is well, 7 if something is damaged; then each finding says where. With --json one
+    The exit code is 0 if the data is intact, and 7 if it is damaged. Each finding names its place. With --json one
     document: {"ok", "segments", "records", "pending", "stores", "streams", "events", "snapshots", "problems",
     "notes", "subscriptions"}; `pending` entries are safe in the journal, and in the database after the next start.
     """
@@ -62,6 +62,6 @@ def verify(*, data_dir: Path, as_json: bool) -> None:
 def _advice(data_dir: Path) -> str:
     db = data_dir / "db"
     return (
-        f"If only the database is damaged: set it aside (mv {db} {db}.damaged) and start the board; it is made again "
-        "where the journal holds everything, else the start is refused. Or restore a backup"
+        f"If only the database is damaged: move it away (mv {db} {db}.damaged) and start the node, which rebuilds it "
+        "if the journal is complete and otherwise refuses to start. Or restore a backup"
     )

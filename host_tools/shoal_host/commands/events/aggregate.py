@@ -1,4 +1,4 @@
-"""`shoal aggregate`: a stream folded into one state."""
+"""`shoal aggregate`: folds a stream into one state."""
 
 from __future__ import annotations
 

@@ -16,14 +16,13 @@ from shoal.types import ANY_VERSION, MAX_VERSION, NO_STREAM, STREAM_EXISTS, Appe
 from shoal_host.arguments.json_text import read_json
 from shoal_host.arguments.options import NAME, Target, target_options, with_store
 from shoal_host.arguments.times import When
-from shoal_host.commands.events.append_lines import Anew, LineAppends, batches
+from shoal_host.commands.events.append_lines import Appender, LineAppends, batches
 from shoal_host.commands.events.table_options import table_options
-from shoal_host.event_files.chained_ids import with_lasting_ids
+from shoal_host.event_files.event_ids import with_chained_ids
 from shoal_host.event_files.json_events import event_of, read_json_events, whole_event
+from shoal_host.event_files.layout import TableForm
 from shoal_host.event_files.lines import Lines
-from shoal_host.event_files.records import Record
-from shoal_host.event_files.report import Report
-from shoal_host.event_files.table_form import TableForm
+from shoal_host.event_files.records import Record, Report
 from shoal_host.event_files.tables import read_table_events
 from shoal_host.terminal.exits import one_line, visible
 from shoal_host.terminal.output import appended_fields, note, print_json
@@ -101,7 +100,7 @@ Examples:
     "--format",
     "file_format",
     type=click.Choice(["json", "jsonl", "csv", "tsv"]),
-    help="What the file or standard input is: a table, JSON, or jsonl, where each line is one value even if it is "
+    help="Format of the file or standard input: a table, JSON, or jsonl, where each line is one value even if it is "
     "an array.  [default: csv or tsv for a file of such a name or with named columns, else json; "
     "jsonl for standard input]",
 )
@@ -119,8 +118,8 @@ Examples:
     "--reuse-ids",
     "reuses_ids",
     is_flag=True,
-    help="Store events anew that were deleted with their stream. Without it their ids are refused for 30 days, because "
-    "what comes may be a late retry.",
+    help="Store events again that were deleted with their stream. Otherwise their ids are refused for 30 days, "
+    "because the append may be a late retry.",
 )
 @table_options
 @target_options
@@ -148,7 +147,7 @@ def append(
 
     DATA is the event's data as JSON. With `-` for DATA, each line of standard input is the data of one
     event of TYPE. With `-` for TYPE, each line is a whole event: {"event_type", "data", "metadata"?,
-    "tags"?, "event_id"?, "occurred_at"?}. Lines are appended as they come, each append whole or not at all.
+    "tags"?, "event_id"?, "occurred_at"?}. Lines are appended as they arrive, and each append is atomic.
 
     With --file the events are read from a file in UTF-8: JSON lines, a JSON array that holds them all, or a
     table. A table is CSV, with commas, semicolons or tabs, or TSV. One row names the columns, and each row
@@ -158,20 +157,22 @@ def append(
     read from the columns that --number-column, --time-column and --type-column name. In a column of numbers,
     words such as NAN and n/a become null.
 
-    A file can be sent again after an interruption, or with more events at its end: what the stream has of it
-    is not stored twice. With --time-column, this also holds for files that overlap.
+    A file can be sent again after an interruption, or with more events at its end: events that the stream already
+    has are not stored twice. With --time-column, this also holds for files that overlap.
     """
     common = NewEvent(
         event_type, None, _metadata(metadata), list(tags) or None, event_id, occurred_at=occurred_at
     )
-    anew = Anew(reuses_ids=reuses_ids)
+    appender = Appender(reuses_ids=reuses_ids)
     if file is None and data != "-" and (event_type != "-" or data is not None):
         if file_format or table or growing or deduplicate is not None:
             raise click.UsageError(
-                "--format, --deduplicate, --growing and what describes a table go with --file or -"
+                "--format, --deduplicate, --growing and the options for tables need --file or -"
             )
         event = event_of(common)(os.fsencode(_given(data)), "DATA")
-        result = with_store(target, lambda store: anew.append(store, stream_id, expected_version, [event]))
+        result = with_store(
+            target, lambda store: appender.append(store, stream_id, expected_version, [event])
+        )
         _show(result, 1, int(result.duplicate), Report(None), as_json=as_json)
         return
     _check_many(occurred_at, file, data)
@@ -180,13 +181,13 @@ def append(
     form = file_format or _guessed(file, table)
     records = _records(lines, form, table, common, report, of_file=file is not None)
     if file is None and file_format is None and event_type != "-" and not as_json:
-        records = _told_of_arrays(lines, records)
+        records = _with_array_hint(lines, records)
     once = file is not None if deduplicate is None else deduplicate
     if once:
-        records = with_lasting_ids(records, stream_id)
+        records = with_chained_ids(records, stream_id)
     timed = once and table is not None and bool(table.time_columns)
     appends = LineAppends(
-        target, stream_id, expected_version, can_be_sent_again=once, anew=anew, are_timed_rows=timed
+        target, stream_id, expected_version, can_be_sent_again=once, appender=appender, are_timed_rows=timed
     )
     appends.run(batches(records, batch, has_more=lines.has_more))
     if appends.timeless:
@@ -197,7 +198,7 @@ def append(
 
 
 def _check_many(occurred_at: int | None, file: BinaryIO | None, data: str | None) -> None:
-    """Refuse what goes only with a single event."""
+    """Refuse the arguments that apply only to a single event."""
     if occurred_at is not None:
         raise click.UsageError(
             "--occurred-at is for one event: put times into the lines (TYPE -), or name their column with --time-column"
@@ -219,20 +220,19 @@ def _given(data: str | None) -> str:
 
 
 def _guessed(file: BinaryIO | None, table: TableForm | None) -> str:
-    """The format of a file by its name, and that of standard input, where lines are stored as they come."""
+    """Returns the format that a file's name suggests. Standard input is JSON lines, which are stored as they arrive."""
     if file is None:
         return "jsonl"
     ending = Path(file.name).suffix.lower()
-    other = (
-        "json" if table is None or "json" in ending else "csv"
-    )  # loggers also name their tables .dat or .txt
+    # Loggers also name their tables .dat or .txt.
+    other = "json" if table is None or "json" in ending else "csv"
     return {".csv": "csv", ".tsv": "tsv", ".tab": "tsv"}.get(ending, other)
 
 
 def _records(
     lines: Lines, form: str, table: TableForm | None, common: NewEvent, report: Report, *, of_file: bool
 ) -> Iterator[Record]:
-    """The events of a file in this format. Raises click.UsageError for options that do not go with it."""
+    """Returns the events of a file in this format. Raises click.UsageError for options that do not apply to it."""
     whole = common.event_type == "-"
     if common.event_id is not None:
         raise click.UsageError("put ids into the lines (TYPE -), or leave them to --deduplicate")
@@ -245,15 +245,15 @@ def _records(
         table = table._replace(separator="\t" if form == "tsv" else None)
         return read_table_events(lines, table, common, report.no_readings)
     if table is not None:
-        raise click.UsageError("columns are those of a table: add --format csv")
+        raise click.UsageError("the options for columns apply only to a table: add --format csv")
     if whole and (common.metadata or common.tags):
         raise click.UsageError("put ids into the lines (TYPE -), and for those metadata and tags as well")
     make = whole_event if whole else event_of(common)
     return read_json_events(lines, make, arrays=whole or form == "json", of_file=of_file)
 
 
-def _told_of_arrays(lines: Lines, records: Iterator[Record]) -> Iterator[Record]:
-    """The records; says once that a line is one event where somebody may have meant the objects in it."""
+def _with_array_hint(lines: Lines, records: Iterator[Record]) -> Iterator[Record]:
+    """Yields the records, after a hint if the first line is an array of objects, which is stored as one event."""
     if re.match(rb"\s*\[\s*\{", lines.beginning()):
         note(
             "shoal: a line that is an array is one event; --format json makes an event of each of its elements"
@@ -262,7 +262,7 @@ def _told_of_arrays(lines: Lines, records: Iterator[Record]) -> Iterator[Record]
 
 
 def _metadata(text: str | None) -> msgspec.Raw | None:
-    """The object as it is written, so that its numbers keep all their digits."""
+    """Returns the metadata as raw JSON, so that its numbers keep all their digits."""
     if text is None:
         return None
     if not isinstance(read_json(text, "--metadata"), dict):
@@ -279,7 +279,7 @@ def _show(result: Appended | None, count: int, known: int, report: Report, *, as
             {"events": count}
             | fields
             | {"already_there": known}
-            | {name: said for name, said in remarks.items() if said}
+            | {name: value for name, value in remarks.items() if value}
         )
         for warning in report.warnings:  # only now, since an error is one document on standard error
             _warn(warning)

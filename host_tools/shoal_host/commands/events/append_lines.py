@@ -1,4 +1,4 @@
-"""Appends of many events: sent in batches as they come, and named by line when they fail."""
+"""Appends many events in batches as they arrive, and reports errors with their line numbers."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from shoal.errors import (
 from shoal.store.api import Store
 from shoal.types import ANY_VERSION, MAX_VERSION, STREAM_EXISTS, Appended, NewEvent
 from shoal_host.arguments.options import Target, environment
+from shoal_host.event_files.event_ids import RowIds
 from shoal_host.event_files.records import Record
-from shoal_host.event_files.row_ids import RowIds
 from shoal_host.terminal.exits import Interrupted
 from shoal_host.terminal.progress import LongWork
 
 _BATCH_BYTES: Final = 1024 * 1024
-"""A batch of large events is sent before it has as many events as it may."""
+"""A batch of large events is sent at this size, even if it is not full."""
 
 
 def batches(records: Iterable[Record], size: int, *, has_more: Callable[[], bool]) -> Iterator[list[Record]]:
@@ -47,8 +47,8 @@ def batches(records: Iterable[Record], size: int, *, has_more: Callable[[], bool
         yield batch
 
 
-class Anew:
-    """Appends which may store deleted events anew: those of the first deletion that is met, and of no later one."""
+class Appender:
+    """Appends events. With `reuses_ids` it stores deleted events again, but only those of the first deletion found."""
 
     def __init__(self, *, reuses_ids: bool) -> None:
         self._reuses_ids = reuses_ids
@@ -63,7 +63,7 @@ class Anew:
         *,
         skip_known: bool = False,
     ) -> Appended:
-        """As `Streams.append`. An EventDeleted that it raises names the option that would help."""
+        """Like `Streams.append`, but an EventDeleted error names the option that would help."""
         append = partial(store.streams.append, stream_id, expected_version, events, skip_known=skip_known)
         try:
             return await append(reuse_ids=self._deletion)
@@ -77,7 +77,7 @@ class Anew:
 
 
 class LineAppends:
-    """Appends of lines to one stream over one connection. It knows how far they came, however they end.
+    """Appends batches to one stream over one connection, and counts what was stored, even after an error.
 
     With `are_timed_rows`, the events come with chained ids, and are stored under the ids of `RowIds`.
     """
@@ -89,13 +89,13 @@ class LineAppends:
         expected_version: int,
         *,
         can_be_sent_again: bool,
-        anew: Anew,
+        appender: Appender,
         are_timed_rows: bool,
     ) -> None:
         self.result: Appended | None = None
         self.count = 0
-        self.known = 0  # of these, so many were there before
-        self.timeless = 0  # of those, so many were stored without their times
+        self.known = 0  # how many of the counted events were already stored
+        self.timeless = 0  # how many of the known events were stored without their times
         self.misread = 0  # how many of the known events were stored with a wrong time
         self._row_ids = RowIds(stream_id) if are_timed_rows else None
         self._may_be_chained = True
@@ -104,13 +104,13 @@ class LineAppends:
         self._stream_id = stream_id
         self._expected_version = expected_version
         self._can_be_sent_again = can_be_sent_again
-        self._anew = anew
+        self._appender = appender
         self._sending: list[int] = []
 
     def run(self, batches: Iterator[list[Record]]) -> None:
-        """Append batch after batch; standard input is read in between, in this thread, where Ctrl-C works.
+        """Append the batches in order. Input is read between appends in this thread, so that Ctrl-C interrupts it.
 
-        Raises Interrupted, and ShoalError with what was appended before it.
+        Raises Interrupted or ShoalError, with a note on how many events were appended.
         """
         connection = environment().connect(self._target)
         with asyncio.Runner() as runner, LongWork("appending") as work:
@@ -150,15 +150,15 @@ class LineAppends:
     async def _recognise(self, store: Store, batch: list[Record]) -> None:
         """Count the rows that an earlier release stored under their chained ids, up to the first that it did not.
 
-        That one raises WrongExpectedVersion. An append that expects an impossible version stores nothing, but still
-        recognises a duplicate. Unlike a read, it also knows the ids of events that were removed or deleted.
+        The first new row raises WrongExpectedVersion. An append that expects an impossible version stores nothing, but
+        still recognises a duplicate. Unlike a read, it also knows the ids of events that were removed or deleted.
         """
         self._sending = [record.line for record in batch]
         timed = [record.misread or record.event for record in batch]
         timeless = [msgspec.structs.replace(event, occurred_at=None) for event in timed]
         for events in (timed, timeless):  # at feature level 1, they were stored without their times
             with suppress(EventIdReused):
-                result = await self._anew.append(store, self._stream_id, MAX_VERSION, events)
+                result = await self._appender.append(store, self._stream_id, MAX_VERSION, events)
                 self._count(result, len(events))
                 self.timeless += len(events) if events is timeless else 0
                 self.misread += sum(record.misread is not None for record in batch)
@@ -176,7 +176,7 @@ class LineAppends:
             middle = len(batch) // 2
             if middle == 0:
                 raise
-            # Without skip_known, the known events are found by halving the batch. So is one with other content.
+            # Bisect the batch to find the known events without skip_known, or a known id with other content.
             await self._append(store, batch[:middle])
             await self._append(store, batch[middle:])
             return
@@ -184,7 +184,7 @@ class LineAppends:
 
     async def _append_new(self, store: Store, events: list[NewEvent]) -> Appended:
         """Append the events, or only those that the stream lacks if the node can do that."""
-        append = partial(self._anew.append, store, self._stream_id, self._expected_version, events)
+        append = partial(self._appender.append, store, self._stream_id, self._expected_version, events)
         if self._skips_known and events[0].event_id is not None:
             try:
                 return await append(skip_known=True)
@@ -202,14 +202,12 @@ class LineAppends:
             self.result = result
         if not result.duplicate and self._expected_version != ANY_VERSION:
             self._expected_version = int(result)
-        elif self._expected_version not in {
-            ANY_VERSION,
-            STREAM_EXISTS,
-        }:  # known events may be older than that
+        elif self._expected_version not in {ANY_VERSION, STREAM_EXISTS}:
+            # Known events may be older than the expected version.
             self._expected_version = max(self._expected_version, int(result))
 
     def _explain(self, error: ShoalError) -> None:
-        """Name the line, or the lines, and say how many events the store has of those before."""
+        """Add the line numbers to the error, and how many events were appended before it."""
         error.facts["appended"] = self.count
         if self._sending and isinstance(error, InvalidRequest):
             self._name_lines(error)
@@ -223,9 +221,8 @@ class LineAppends:
         at = re.match(r"/events/(\d+)", error.pointer)
         error.detail = f"{_lines(self._sending[int(at[1])] if at else self._sending)}: {error.detail}"
         error.args = (error.detail,)
-        if self._row_ids is not None and error.pointer.endswith(
-            "/occurred_at"
-        ):  # unknown to the first release
+        # The first release does not know this field.
+        if self._row_ids is not None and error.pointer.endswith("/occurred_at"):
             error.add_note(
                 "the times of rows need feature level 2: update every node, then run `shoal cluster confirm`"
             )
@@ -241,7 +238,7 @@ class LineAppends:
         if self._can_be_sent_again:
             return doubt
         return (
-            f"{doubt}: look before you send them again (whole events with an event_id of their own, "
+            f"{doubt}: check before you send them again (whole events with an event_id of their own, "
             "and those of --file, are never stored twice)"
         )
 

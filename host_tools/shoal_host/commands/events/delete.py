@@ -1,4 +1,4 @@
-"""`shoal delete`: a stream, softly or for ever."""
+"""`shoal delete`: deletes a stream, softly or permanently."""
 
 from __future__ import annotations
 
@@ -46,8 +46,8 @@ def delete(
     """
     if hard and not yes:
         if not sys.stdin.isatty():
-            raise click.UsageError("--hard cannot be undone: say --yes as well")
-        if not click.confirm(f"Delete {visible(stream_id)} for ever?", err=True):
+            raise click.UsageError("--hard cannot be undone: pass --yes as well")
+        if not click.confirm(f"Delete {visible(stream_id)} permanently?", err=True):
             sys.exit(ERROR)
 
     async def delete_it(store: Store) -> tuple[bool, bool]:
@@ -55,23 +55,25 @@ def delete(
         await store.streams.delete(stream_id, hard=hard, expected_version=expected_version)
         return existed, hard or await _is_tombstoned(store, stream_id)
 
-    existed, for_ever = with_store(target, delete_it)
+    existed, is_permanent = with_store(target, delete_it)
     if as_json:
-        print_json({"stream_id": stream_id, "deleted": "hard" if for_ever else "soft", "existed": existed})
-    elif for_ever and not hard:
-        click.echo(f"{visible(stream_id)} was deleted for ever before")
+        print_json(
+            {"stream_id": stream_id, "deleted": "hard" if is_permanent else "soft", "existed": existed}
+        )
+    elif is_permanent and not hard:
+        click.echo(f"{visible(stream_id)} was already deleted permanently")
     elif not existed and not hard:
         click.echo(f"there is no stream {visible(stream_id)}: nothing was deleted")
     else:
-        click.echo(f"deleted {visible(stream_id)}{' for ever' if hard else ''}")
+        click.echo(f"deleted {visible(stream_id)}{' permanently' if hard else ''}")
 
 
 async def _is_tombstoned(store: Store, stream_id: str) -> bool:
-    """Whether a soft delete met a stream that was deleted for ever: the answer is the same for both."""
+    """Whether the stream was deleted permanently, which the response to a soft delete does not show."""
     try:
         await store.streams.read_page(stream_id, None, 1)
     except StreamTombstoned:
         return True
     except StreamNotFound:
         return False
-    return False  # opened again since
+    return False  # the stream was created again in the meantime

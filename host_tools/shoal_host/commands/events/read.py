@@ -41,7 +41,8 @@ Examples:
 @click.option(
     "--consistency",
     type=click.Choice(get_args(Consistency)),
-    help="How new: all that was acknowledged (linearizable, the default), what the leader has, or this board (local).",
+    help="How current the events must be: all acknowledged events (linearizable, the default), the leader's "
+    "state, or this node's state (local).",
 )
 @csv_options
 @target_options

@@ -1,4 +1,4 @@
-"""`shoal retention`: what is removed by itself."""
+"""`shoal retention`: policies that remove old events automatically."""
 
 from __future__ import annotations
 
@@ -62,14 +62,14 @@ def set_(
     In PATTERN `*` stands for any characters and `?` for one.
 
     The limits apply to each stream separately, and its last event always stays. The command shows what will be
-    removed, and removal begins within seconds. --max-age applies only after the board's clock has been
+    removed, and removal begins within seconds. --max-age applies only after the node's clock has been
     synchronised for 24 hours, so give --max-bytes too for boards without a network.
 
     All policies that match a stream apply, so the strictest one decides. On a terminal, the command asks before it
     overrules another policy, and before it takes an age such as 6m as minutes. Otherwise it warns and proceeds.
     """
     if max_age is None and max_count is None and max_bytes is None:
-        raise click.UsageError("say what may stay: --max-age, --max-count or --max-bytes")
+        raise click.UsageError("set a limit with --max-age, --max-count or --max-bytes")
     age_ms = None if max_age is None else max_age.value
     wanted = RetentionPolicy(pattern if name is None else name, pattern, age_ms, max_count, max_bytes)
     others: list[RetentionPolicy] = with_store(target, lambda store: store.retention.list())
@@ -108,9 +108,9 @@ def _note_others(wanted: RetentionPolicy, others: Sequence[RetentionPolicy]) -> 
 
 
 def _delays(plan: RetentionPlan) -> list[str]:
-    """Why removal by age is waiting or blocked. Nodes of earlier releases and fakes send no notes."""
+    """Explains why removal by age is waiting or blocked. Nodes of earlier releases and fakes send no notes."""
     if plan.max_age_ms is not None and not plan.age_counts and not plan.notes:
-        return ["age does not count yet: the board's clock has to be synchronised for 24 hours"]
+        return ["age does not count yet: the node's clock has to be synchronised for 24 hours"]
     return [*map(visible, plan.notes)]
 
 

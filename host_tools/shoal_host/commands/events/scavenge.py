@@ -1,4 +1,4 @@
-"""`shoal scavenge`: the oldest events of streams are removed."""
+"""`shoal scavenge`: removes the oldest events of streams."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ Examples:
     "--before",
     type=MinutesNoticed(When("since")),
     metavar="TIME",
-    help="Remove what happened before this time: 90d (ago), 2026-12-12, '2026-12-12 18:00'.",
+    help="Remove the events that happened before this time: 90d (ago), 2026-12-12, '2026-12-12 18:00'.",
 )
 @click.option(
-    "--keep-versions", type=click.IntRange(1, MAX_VERSION), help="Keep at least so many of the last events."
+    "--keep-versions", type=click.IntRange(1, MAX_VERSION), help="Keep at least this many of the last events."
 )
 @click.option("--no-snapshot", is_flag=True, help="Remove events even if no snapshot covers them.")
 @click.option("--force", is_flag=True, help="Remove events even if a subscription has not processed them.")
-@click.option("--dry-run", is_flag=True, help="Only say what would be removed.")
+@click.option("--dry-run", is_flag=True, help="Only show what would be removed.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @target_options
 def scavenge(
@@ -79,13 +79,11 @@ def scavenge(
     with --pattern {"streams": [such documents], "uncovered": [streams that lack a snapshot], "next"}.
     """
     if (stream_id is None) == (pattern is None):
-        raise click.UsageError("say which streams: either STREAM or --pattern")
+        raise click.UsageError("name the streams with either STREAM or --pattern")
     if before_version is None and before is None and keep_versions is None:
-        raise click.UsageError(
-            "say which events are to be removed: --before, --before-version or --keep-versions"
-        )
+        raise click.UsageError("name the events to remove with --before, --before-version or --keep-versions")
 
-    def remove(store: Store, *, only_look: bool) -> Awaitable[Scavenged | ScavengedStreams]:
+    def remove(store: Store, *, preview: bool) -> Awaitable[Scavenged | ScavengedStreams]:
         call = (
             partial(store.streams.scavenge, stream_id)
             if stream_id is not None
@@ -97,18 +95,18 @@ def scavenge(
             keep_versions=keep_versions,
             require_snapshot=not no_snapshot,
             force=force,
-            dry_run=only_look,
+            dry_run=preview,
         )
 
     if before is not None and before.warning is not None:
         note(f"warning: {before.warning}")
     if not (dry_run or yes):
         if not sys.stdin.isatty():
-            raise click.UsageError("removed events cannot be brought back: say --yes as well, or --dry-run")
-        planned = _streams(with_store(target, partial(remove, only_look=True)))
-        if _events(planned) and not click.confirm(f"Remove {_what(planned)} for ever?", err=True):
+            raise click.UsageError("removed events cannot be brought back: pass --yes as well, or --dry-run")
+        planned = _streams(with_store(target, partial(remove, preview=True)))
+        if _events(planned) and not click.confirm(f"Remove {_what(planned)} permanently?", err=True):
             sys.exit(ERROR)
-    done: Scavenged | ScavengedStreams = with_store(target, partial(remove, only_look=dry_run))
+    done: Scavenged | ScavengedStreams = with_store(target, partial(remove, preview=dry_run))
     if as_json:
         print_json(done)
     else:
@@ -126,9 +124,8 @@ async def _old_events_left(store: Store, removed: Sequence[Scavenged], before_us
     for each in removed:
         if each.held_by:
             continue
-        with suppress(
-            NotFound, StreamNotFound, StreamTombstoned
-        ):  # the stream was deleted or shortened meanwhile
+        # The stream may have been deleted or shortened in the meantime.
+        with suppress(NotFound, StreamNotFound, StreamTombstoned):
             later = await store.streams.read(each.stream_id, each.first_version + 1, 1, until=until)
             if later:
                 young = await store.streams.read_event(each.stream_id, each.first_version)
@@ -157,7 +154,7 @@ def _result(done: Scavenged | ScavengedStreams, *, dry_run: bool) -> str:
 
 
 def _what(removed: Sequence[Scavenged]) -> str:
-    """Which events, in words."""
+    """Describes the removed events."""
     losing = [each for each in removed if each.events]
     size = human_bytes(sum(each.bytes for each in losing))
     if len(losing) > 1:
@@ -168,14 +165,16 @@ def _what(removed: Sequence[Scavenged]) -> str:
 
 
 def _explain_rest(done: Scavenged | ScavengedStreams) -> None:
-    """Why more stays than was asked for."""
+    """Explain why fewer events were removed than requested."""
     if holders := {name for each in _streams(done) for name in each.held_by}:
         names = ", ".join(map(visible, sorted(holders)))
-        note(f"more stays until it is settled by {names}; `shoal subscription show` says where one stands")
+        note(
+            f"more events stay until they are settled by {names}; `shoal subscription show` shows the progress"
+        )
     if isinstance(done, ScavengedStreams) and done.uncovered:
         names = ", ".join(map(visible, done.uncovered[:_NAMED]))
         more = f" and {len(done.uncovered) - _NAMED:,} more" if len(done.uncovered) > _NAMED else ""
         note(
-            f"no snapshot covers what was to be removed of {names}{more}: save one (`shoal snapshot save`), or say "
+            f"no snapshot covers the events to remove of {names}{more}: save one (`shoal snapshot save`), or pass "
             "--no-snapshot"
         )

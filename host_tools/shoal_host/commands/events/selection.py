@@ -1,4 +1,4 @@
-"""Options that select among the events of all streams: what `query`, `tail` and `subscribe` share."""
+"""The options with which `query`, `tail` and `subscribe` select events from all streams."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`shoal snapshot`: states saved beside a stream."""
+"""`shoal snapshot`: saves, shows and deletes the snapshots of a stream."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ Examples:
 @click.argument("version", type=_VERSION, required=False)
 @target_options
 def delete(target: Target, stream_id: str, *, version: int | None, as_json: bool) -> None:
-    """Delete the snapshot of STREAM at VERSION, or all of them. Fine when there are none."""
+    """Delete the snapshot of STREAM at VERSION, or all of them. It is not an error if there are none."""
 
     async def delete_them(store: Store) -> bool:
         snapshots = store.snapshots

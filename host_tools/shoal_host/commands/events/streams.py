@@ -1,4 +1,4 @@
-"""`shoal streams`: which streams there are."""
+"""`shoal streams`: lists the streams."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def streams(
     """
 
     async def listed(store: Store) -> StreamsPage:
-        """As many as were asked for, in as many pages as the board makes of them."""
+        """Reads pages until `count` streams are found or none are left."""
         found, at = list[StreamInfo](), after
         while True:
             page = await store.streams.list_page(prefix, pattern, at, count - len(found), system=system)

@@ -1,4 +1,4 @@
-"""Options that say how `append` reads a table: nothing in one is taken for more than text unless they say so."""
+"""The options with which `append` reads a table. Every cell is text unless an option names its column."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 import click
 
 from shoal_host.arguments.options import NAME
-from shoal_host.event_files.table_form import TableForm
+from shoal_host.event_files.layout import TableForm
 from shoal_host.event_files.times import checked_format
 from shoal_host.terminal.exits import one_line
 
@@ -53,7 +53,7 @@ _OPTIONS = (
         type=NAME,
         multiple=True,
         metavar="COLUMN",
-        help="Column that says when it happened: the event's time, and in UTC `occurred_at` in its metadata. "
+        help="Column with the event's time, which is also written to `occurred_at` in its metadata, in UTC. "
         "Repeat it if date and time have a column each.",
     ),
     click.option(
@@ -77,13 +77,13 @@ _OPTIONS = (
     click.option(
         "--decimal",
         type=click.Choice(["point", "comma"]),
-        help="Decimal sign in the columns of numbers. It is a point unless said otherwise.",
+        help="Decimal sign in the columns of numbers. The default is a point.",
     ),
 )
 
 
 def table_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add what says how a table is read; the command gets `table`, None if nothing was said."""
+    """Add the options for tables. The command receives `table`, which is None if none of them was given."""
 
     @functools.wraps(command)
     def with_table(

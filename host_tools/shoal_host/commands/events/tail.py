@@ -1,4 +1,4 @@
-"""`shoal tail`: the last events, then new ones as they come."""
+"""`shoal tail`: shows the last events, then new ones as they arrive."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def tail(
 ) -> None:
     """Show the latest events, then follow new ones until Ctrl-C.
 
-    Without STREAM it follows all streams. If the board stops answering, the command waits for it, and says so
+    Without STREAM it follows all streams. If the node stops responding, the command waits for it, and reports that
     on stderr unless --json is given. With --json one event per line (NDJSON).
     """
     if stream_id is not None and selection != EventFilter(
@@ -77,15 +77,14 @@ def tail(
 async def _events(
     store: Store, selection: EventFilter, stream_id: str | None, after: int | None, last: int
 ) -> AsyncIterator[Event]:
-    """Without a gap: what there is up to a position, then the tail after that position."""
+    """Yields the past events up to a position, and then the new events after it, without a gap."""
     if after is None and selection.since is None:
         events, after = await _latest(store, selection, stream_id, last)
         for event in events:
             yield event
     elif stream_id is not None:
-        with suppress(
-            StreamNotFound
-        ):  # a stream that is not there yet is waited for, one that is gone for ever not
+        # Wait for a stream that does not exist yet, but fail for one that was deleted permanently.
+        with suppress(StreamNotFound):
             await store.streams.read_page(stream_id, None, 1)
     async for item in store.streams.tail(selection, after, stream_id):
         if not isinstance(item, CaughtUp):
@@ -95,7 +94,7 @@ async def _events(
 async def _latest(
     store: Store, selection: EventFilter, stream_id: str | None, last: int
 ) -> tuple[list[Event], int]:
-    """The `last` events in order, and the position after which none was missed."""
+    """Returns the `last` events in order, and the position after which the tail continues."""
     page = await store.streams.read_events(selection, None, max(1, last), "backward")
     if stream_id is None:
         return page.events[:last][::-1], page.head

@@ -1,4 +1,4 @@
-"""Where the events of a subscription begin: what `subscribe`, `subscription watch` and `subscription reset` share."""
+"""The options for the start position, shared by `subscribe`, `subscription watch` and `subscription reset`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from_option = click.option(
     "start_from",
     type=START,
     metavar="[beginning|end]",
-    help="Begin with the first event of all, or with the next one that comes.",
+    help="Begin with the first event, or with the next new one.",
 )
 after_option = click.option(
     "--after", type=click.IntRange(0, MAX_VERSION), metavar="POSITION", help="Begin after this position."
@@ -38,7 +38,7 @@ after_option = click.option(
 
 
 def start(start_from: str | int | None, after: int | None) -> str | int | None:
-    """The one of --from and --after that was given, if any."""
+    """Returns the value of --from or --after, or None if neither was given."""
     if start_from is not None and after is not None:
         raise click.UsageError("give --from or --after, not both")
     return start_from if after is None else after

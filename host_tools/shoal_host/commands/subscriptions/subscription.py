@@ -1,4 +1,4 @@
-"""`shoal subscription`: look after subscriptions and what they have parked."""
+"""`shoal subscription`: manages subscriptions and their parked events."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _OPTIONS: Final = SubscriptionOptions.__struct_fields__
 
 @click.group()
 def subscription() -> None:
-    """List, watch, change and delete subscriptions; replay or skip what they have parked."""
+    """List, watch, change and delete subscriptions; replay or skip their parked events."""
 
 
 subscription.add_command(watch)
@@ -51,14 +51,13 @@ def list_(target: Target, *, as_json: bool) -> None:
     `shoal subscription replay`.
     """
 
-    async def look(store: Store) -> tuple[list[Subscription], dict[str, SubscriptionStats]]:
+    async def fetch(store: Store) -> tuple[list[Subscription], dict[str, SubscriptionStats]]:
         found = await store.subscriptions.list()
         return found, {each.name: each for each in await store.subscriptions.all_stats()} if found else {}
 
-    subscriptions, stats = with_store(target, look)
-    found = [
-        (one, stats[one.name]) for one in subscriptions if one.name in stats
-    ]  # the others are deleted meanwhile
+    subscriptions, stats = with_store(target, fetch)
+    # A subscription without statistics was deleted in the meantime.
+    found = [(one, stats[one.name]) for one in subscriptions if one.name in stats]
     if as_json:
         documents = [_fields(one) | {"stats": msgspec.to_builtins(numbers)} for one, numbers in found]
         print_json({"subscriptions": documents})
@@ -85,12 +84,12 @@ Example:
 @click.argument("name", metavar="NAME", type=NAME)
 @target_options
 def show(target: Target, name: str, *, as_json: bool) -> None:
-    """Show what NAME selects, how it delivers, and where it stands."""
+    """Show the selector, options and progress of NAME."""
 
-    async def look(store: Any) -> tuple[Subscription, Any]:
+    async def fetch(store: Any) -> tuple[Subscription, Any]:
         return await store.subscriptions.get(name), await store.subscriptions.stats(name)
 
-    found, stats = with_store(target, look)
+    found, stats = with_store(target, fetch)
     numbers = msgspec.to_builtins(stats)
     if as_json:
         print_json(_fields(found) | {"stats": numbers})
@@ -165,7 +164,7 @@ def parked(target: Target, name: str, *, after: int, count: int, as_json: bool) 
     """List the parked events of NAME, with the reasons."""
 
     async def listed(store: Store) -> ParkedPage:
-        """As many as were asked for, in as many pages as the board makes of them."""
+        """Reads pages until `count` events are found or none are left."""
         found, at = list[ParkedEvent](), after
         while True:
             page = await store.subscriptions.parked_page(name, at, count - len(found))
@@ -223,7 +222,7 @@ Examples:
 @click.option("--position", type=click.IntRange(1), help="Skip only the event at this position.")
 @target_options
 def skip(target: Target, name: str, *, position: int | None, as_json: bool) -> None:
-    """Give up the parked events of NAME.
+    """Skip the parked events of NAME.
 
     They stay in their streams, but NAME does not deliver them again. Events that are being replayed are left to the
     consumers.
@@ -254,11 +253,11 @@ def reset(target: Target, name: str, to: Any, *, as_json: bool) -> None:
     if as_json:
         print_json(_fields(changed))
     else:
-        click.echo(f"{visible(name)} goes on after position {changed.checkpoint}")
+        click.echo(f"{visible(name)} continues after position {changed.checkpoint}")
 
 
 def _fields(one: Subscription) -> dict[str, Any]:
-    """A subscription as HTTP gives it."""
+    """Returns a subscription with the fields of the HTTP response."""
     return {
         "name": one.name,
         "type": one.type,

@@ -1,4 +1,4 @@
-"""`shoal subscription watch`: the events of a subscription as they come, while its consumers notice nothing."""
+"""`shoal subscription watch`: shows the events of a subscription without affecting its consumers."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def watch(
     """Show the events of NAME without acknowledging them.
 
     It runs until Ctrl-C, and the consumers of NAME still get every event. Without --from or --after it begins
-    where the subscription stands. With --json one event per line (NDJSON).
+    at the subscription's checkpoint. With --json one event per line (NDJSON).
     """
     begin = start(start_from, after)
 
@@ -66,14 +66,15 @@ def watch(
 async def _selected(
     store: Store, subscription: Subscription, begin: str | int | None
 ) -> AsyncIterator[Event]:
-    """What it selects, after its checkpoint unless another beginning is named."""
+    """Yields the events that the subscription selects, after `begin` or else after its checkpoint."""
     definition = Definition(subscription.type, _encode(subscription.selector), subscription.start_from)
     selector = compile_selector(definition)
     after: int | None = subscription.checkpoint
     if begin is not None:
         after = begin if isinstance(begin, int) else {"beginning": 0}.get(begin)
     if selector.stream_id is not None:
-        with suppress(StreamNotFound):  # it is waited for, unless it is gone for ever
+        # Wait for a stream that does not exist yet, but fail for one that was deleted permanently.
+        with suppress(StreamNotFound):
             await store.streams.read_page(selector.stream_id, None, 1)
     async for item in store.streams.tail(selector.selection, after, selector.stream_id):
         if not isinstance(item, CaughtUp) and (selector.residual is None or selector.residual(_row(item))):

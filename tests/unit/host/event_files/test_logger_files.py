@@ -14,8 +14,8 @@ import pytest
 from shoal.errors import InvalidRequest
 from shoal.testing.memory_store import MemoryStreams
 from shoal.types import NewEvent
+from shoal_host.event_files.layout import TableForm
 from shoal_host.event_files.lines import Lines
-from shoal_host.event_files.table_form import TableForm
 from shoal_host.event_files.tables import read_table_events
 from tests.support.fixtures.cli import Shell
 

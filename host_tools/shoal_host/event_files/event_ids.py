@@ -1,13 +1,13 @@
-"""Ids for the rows of a table with times, which are equal in all files that have the row."""
+"""Deterministic ids for imported events, so that sending a file again stores no event twice."""
 
 from __future__ import annotations
 
 import re
 import sqlite3
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
 from typing import Final
-from uuid import UUID
+from uuid import UUID, uuid5
 
 import msgspec
 
@@ -16,9 +16,11 @@ from shoal.model.machine.payload import content_digest
 from shoal.model.time.timestamps import Span, moment
 from shoal.store.api import Streams
 from shoal.types import JSON, Event, NewEvent, timestamp
+from shoal_host.event_files.records import Record
 
+_NAMESPACE: Final = UUID("5a3c9c1e-62f7-5d0b-9d5e-6f1f0c8f4b2a")
 _CHAINED: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-5[0-9a-f-]{21}")
-"""UUIDs of version 5, like the ids that depend on the rows before (shoal_host.event_files.chained_ids)."""
+"""Matches UUIDs of version 5, which `with_chained_ids` generates."""
 _PAGE: Final = 1000
 _TABLES: Final = """
 CREATE TABLE counts (digest BLOB PRIMARY KEY, rows INTEGER) WITHOUT ROWID;
@@ -26,11 +28,29 @@ CREATE TABLE chained (digest BLOB, version INTEGER, id TEXT, PRIMARY KEY (digest
 """
 
 
+def with_chained_ids(records: Iterable[Record], stream_id: str) -> Iterator[Record]:
+    """Yields the records, with a generated id for each event that has none.
+
+    Each id is a hash of the event and the previous id, starting from the stream id. So a file that was truncated,
+    corrected or extended keeps the ids of its unchanged beginning, and equal events have different ids. Rows with
+    times are stored under the ids of `RowIds`, and need chained ids only to recognise what an earlier release imported.
+    """
+    last = uuid5(_NAMESPACE, stream_id)
+    for record in records:
+        event = record.misread or record.event
+        time = () if event.occurred_at is None else (event.occurred_at,)
+        content = (event.event_type, msgspec.Raw(event.data), event.metadata, event.tags, *time)
+        last = uuid5(last, msgspec.json.encode(content).decode())
+        if event.event_id is None:
+            event = msgspec.structs.replace(event, event_id=str(last))
+        yield record._replace(misread=event) if record.misread else record._replace(event=event)
+
+
 class RowIds:
     """Makes the id of a row from its stream, its time, its content, and the number of equal rows before it.
 
-    Earlier releases gave rows chained ids. A row that the stream has under such an id gets that one, so the stream is
-    read once in the span of time that the rows cover. Equal rows may be anywhere in a file, so they are counted in a
+    Earlier releases gave rows chained ids. A row that is already stored under such an id keeps it, so the stream is
+    read once over the time range of the rows. Equal rows may be anywhere in a file, so they are counted in a
     temporary database, which SQLite moves to the disk when it grows.
     """
 
@@ -48,7 +68,7 @@ class RowIds:
         self._db.close()
 
     async def identified(self, streams: Streams, events: Sequence[NewEvent]) -> list[NewEvent]:
-        """The events of the next rows, with their ids."""
+        """Returns the events of the next rows, with their ids."""
         times = [moment(event.occurred_at, "occurred_at") for event in events]
         await self._cover(streams, Span(min(times), max(times)))
         return [
@@ -73,7 +93,7 @@ class RowIds:
         return str(UUID(bytes=bytes(raw)))
 
     async def _cover(self, streams: Streams, span: Span) -> None:
-        """Note the chained ids in those parts of `span` that were not read yet."""
+        """Record the chained ids in the parts of `span` that have not been read yet."""
         read = self._read or Span(span.since_us, span.since_us - 1)
         self._read = Span(min(span.since_us, read.since_us), max(span.until_us, read.until_us))
         for since_us, until_us in ((span.since_us, read.since_us - 1), (read.until_us + 1, span.until_us)):
