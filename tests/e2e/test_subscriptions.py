@@ -341,7 +341,7 @@ async def test_ctrl_c_and_sigterm_give_back_what_is_leased(
     assert (now["in_flight"], now["consumers"], now["checkpoint"]) == (0, [], 0)
 
 
-SETTLING_NOTE = b"shoal: what is shown is settled; to look only: shoal subscription watch sub\n"
+SETTLING_NOTE = b"shoal: shown events are acknowledged; to only view them, use shoal subscription watch sub\n"
 
 
 @pytest.mark.soak
@@ -354,12 +354,12 @@ async def test_a_lost_board_is_told_and_waited_for(board: Shoald, session: aioht
     assert await asyncio.wait_for(process.stderr.readline(), PATIENCE_S) == SETTLING_NOTE
     await board.kill9()
     lost = await asyncio.wait_for(process.stderr.readline(), PATIENCE_S)
-    assert lost.startswith(b"shoal: the board is lost, waiting for it: ")
+    assert lost.startswith(b"shoal: lost the connection to the node, waiting for it: ")
     await board.start()
     await append(session, board, "hall", [an_event(1)])
     out, err = await asyncio.wait_for(process.communicate(), PATIENCE_S)
     assert (process.returncode, b"hall@1" in out) == (0, True)
-    assert err == b"shoal: the board is there again, nothing was missed\n"
+    assert err == b"shoal: reconnected to the node, nothing was missed\n"
 
 
 async def until_settled(session: aiohttp.ClientSession, board: Shoald) -> None:

@@ -69,14 +69,14 @@ async def test_an_interrupted_restore_says_how_to_go_on(
         patch.setattr(Importer, "seal", interrupt)  # as good a moment as any
         code, said = await shoal(*command)
     assert code == 130
-    assert "new is not whole yet: run the same command again" in said
+    assert "new is not complete yet: run the same command again" in said
     assert (await shoal(*command))[0] == 0
 
 
 async def test_what_is_there_is_never_replaced(tmp_path: Path) -> None:
     (tmp_path / "monday").write_text("mine")
     code, said = await shoal("backup", tmp_path / "monday", "--url", "http://127.0.0.1:1")
-    assert (code, "is there already: choose another name" in said) == (2, True)
+    assert (code, "already exists: choose another name" in said) == (2, True)
     assert (tmp_path / "monday").read_text() == "mine"
 
 
@@ -105,8 +105,8 @@ async def wrong(_: web.BaseRequest) -> web.StreamResponse:
     ("step", "exit_code", "word"),
     [
         (cut_short, 5, "the connection broke after 5,000 bytes, and nothing was kept"),
-        (wrong, 1, "what came is not what the board sent, and nothing was kept"),
-        (problem(404, "not-found"), 4, "the board's release makes no backups: update it first"),
+        (wrong, 1, "the download does not match its checksum, and nothing was kept"),
+        (problem(404, "not-found"), 4, "the node's release does not support backups: update it first"),
         (problem(503, "no-leader"), 5, "--local"),
         (problem(429, "too-busy"), 5, "try again"),
     ],
@@ -168,7 +168,7 @@ async def test_a_file_that_cannot_grow_is_told_and_gone(tmp_path: Path) -> None:
 
 def test_a_full_disk_is_told_and_leaves_nothing(tmp_path: Path) -> None:
     with (
-        pytest.raises(Failure, match=r"the disk has no room for .*monday: free some"),
+        pytest.raises(Failure, match=r"the disk has no space for .*monday: free some"),
         new_file(tmp_path / "monday"),
     ):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

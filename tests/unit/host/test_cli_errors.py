@@ -170,7 +170,7 @@ def test_a_taken_port_is_refused_in_the_words_of_make_where_make_called() -> Non
 
 def test_a_missing_subscription_is_told_where_to_look_and_other_things_are_not() -> None:
     missing = errors.NotFound("subscription 's' does not exist", subscription="s")
-    assert advice(missing) == "`shoal subscription list` lists those there are"
+    assert advice(missing) == "`shoal subscription list` lists the subscriptions"
     assert not advice(errors.NotFound("there is no store 's'"))
 
 

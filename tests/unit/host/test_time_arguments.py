@@ -85,7 +85,7 @@ def test_bounds_in_another_unit_are_refused_unless_the_store_has_events_of_1970(
     assert [event["data"] for event in shoal.json("read", "s", "--until", "1797094800000")["events"]] == [2]
 
 
-NO_TIMES = ["", " ", "tomorrow", "2h later", "2026-13-01", "2026-02-30", "25:00", "12.12.2026", "5", "1y"]
+NO_TIMES = ["", " ", "tomorrow", "2h later", "2026-13-01", "2026-02-30", "25:00", "12.12.2026", "5", "1y6m"]
 NO_TIMES += ["9" * 30, "2026-12-12T", "999999999w", "2026-12-12T17:00:00X"]
 
 

@@ -76,7 +76,7 @@ def test_acks_that_came_too_late_are_told_and_it_goes_on(options: tuple[str, ...
     store = Scripted([late, None, late])
     result = run("subscribe", "sub", "--count", "2", *options, store=store)
     assert (result.exit_code, len(result.stdout.splitlines())) == (0, 2)
-    assert [line for line in result.stderr.splitlines() if "settled;" not in line] == [
+    assert [line for line in result.stderr.splitlines() if "acknowledged;" not in line] == [
         f"shoal: {late.detail}"
     ] * told
 
@@ -106,7 +106,7 @@ def test_a_lost_board_is_told_to_people_only(options: tuple[str, ...], told: boo
             ["fir\x1bst", "second"],
             "single",
             (),
-            ["shoal: fir\\x1bst consumes sub; events come here when it is gone"],
+            ["shoal: fir\\x1bst consumes sub; events are delivered here once it disconnects"],
         ),
         ([], "single", (), []),
         (["first"], "round_robin", (), []),
@@ -120,7 +120,7 @@ def test_whoever_will_see_nothing_for_now_is_told_why(
     store = Scripted([None] * 2)
     store.others, store.strategy = others, strategy
     result = run("subscribe", "sub", "--count", "1", *options, store=store)
-    lines = [line for line in result.stderr.splitlines() if "settled;" not in line]
+    lines = [line for line in result.stderr.splitlines() if "acknowledged;" not in line]
     assert (result.exit_code, lines) == (0, told)
 
 

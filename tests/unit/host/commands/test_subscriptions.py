@@ -113,7 +113,7 @@ def test_what_a_broken_pipe_did_not_take_comes_again(shoal: Shell, monkeypatch: 
 
     with monkeypatch.context() as patch:
         patch.setattr(module, "_show", show)
-        patch.setattr("shoal_host.group._forget_stdout", lambda: None)
+        patch.setattr("shoal_host.group._discard_stdout", lambda: None)
         shoal("subscribe", "sub", "a")
     assert [e["position"] for e in shoal.events("subscribe", "sub", "--count", "2")] == [3, 4]
 
@@ -166,7 +166,7 @@ def test_where_a_subscription_begins(shoal: Shell, start: list[str], position: i
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        (["new"], "no subscription 'new' yet: say what it selects"),
+        (["new"], "no subscription 'new' yet: select its events with"),
         (["new", "a", "--all"], "selects by one kind"),
         (["new", "a", "--any-tag"], "name the tags"),
         (["new", "--tag", "a", "--any-tag", "--all-tags"], "give --any-tag, or leave it out"),
@@ -214,7 +214,9 @@ def test_looking_after_subscriptions(shoal: Shell) -> None:
     ).stdout
     assert text == "alarms: max_retries is 2, backoff_ms is [1,2], strategy is by_stream\n"
     assert shoal.json("subscription", "set", "alarms", "ordered=true")["ordered"] is True
-    assert shoal("subscription", "reset", "alarms", "beginning").stdout == "alarms goes on after position 0\n"
+    assert (
+        shoal("subscription", "reset", "alarms", "beginning").stdout == "alarms continues after position 0\n"
+    )
     assert shoal("subscription", "delete", "alarms").stdout == "deleted the subscription alarms\n"
     for call in (["show"], ["delete"], ["parked"], ["replay"], ["skip"]):
         assert "alarms" in shoal("subscription", *call, "alarms", code=4).stderr

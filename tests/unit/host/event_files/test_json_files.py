@@ -125,7 +125,7 @@ def test_numbers_keep_all_their_digits() -> None:
         (b"```json\n1\n```\n", "remove the lines with ```"),
         (b"// readings\n1\n", "remove the comment"),
         (b'{"a": None}', "write null, true and false"),
-        ("{“a”: 1}".encode(), "here stands U+201C, left double quotation mark: type it anew"),
+        ("{“a”: 1}".encode(), "found U+201C, left double quotation mark: type it again"),
         (
             b'{\n"a": 1\n}\n',
             "line 1 is not acceptable as JSON: Input data was truncated; it does not end: write each",
@@ -136,7 +136,7 @@ def test_numbers_keep_all_their_digits() -> None:
         (b'[{"a": 1},\n{"a": 2', "the array that begins in line 1 does not end: the file may be cut short"),
         (
             b"[1]\n[2]\n",
-            "line 2 goes on after the end of the array; --format jsonl reads each line as one value",
+            "line 2 continues after the end of the array; --format jsonl reads each line as one value",
         ),
         (b"\x1f\x8b\x08\0\0", "line 1 is compressed: unpack the file with gunzip"),
     ],

@@ -137,12 +137,12 @@ TIMES = ("--time-column", "n")
         (
             "a;n\n1;21,5\n",
             NUMBERS,
-            "line 2, column 'n': '21,5' is not a number such as 1234.5: correct it, say --decimal c",
+            "line 2, column 'n': '21,5' is not a number such as 1234.5: correct it, pass --decimal c",
         ),
         ("a;n\n1;1.234,5\n", (*NUMBERS, "--decimal", "comma"), "'1.234,5' is not a number such as 1234,5"),
         ("a,n\nx,high\n", NUMBERS, "'high' is not a number"),
         ("a,n\n1,007\n", NUMBERS, "'007' is not a number"),
-        ("a;n\n1;1.500\n", NUMBERS, "'1.500' may have a decimal point or thousands: say --decimal point or"),
+        ("a;n\n1;1.500\n", NUMBERS, "'1.500' may have a decimal point or thousands: pass --decimal point or"),
         ('a,n\n1,"1,500"\n', NUMBERS, "'1,500' is not a number such as 1234.5: correct it or leave"),
         (
             "a,n\n1,01.02.2026 08:15\n",
@@ -171,7 +171,7 @@ def test_what_is_wrong_is_named_by_line_with_the_remedy(
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (("t", "1", "--format", "csv"), "go with --file or -"),
+        (("t", "1", "--format", "csv"), "need --file or -"),
         (("t", "1", "--file", "FILE"), "give DATA or --file, not both"),
         (("-", "--file", "FILE"), "--type-column"),
         (("t", "--file", "FILE", "--type-column", "a"), "--type-column"),
