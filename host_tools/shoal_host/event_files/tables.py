@@ -85,7 +85,7 @@ def read_table_events(
         yield from (Record(row.line, row.event) for row in events)
         return
     for row in resolved(events, lines):
-        misread = row.misread and _dated(row.event, row.misread)
+        misread = None if row.misread is None else _dated(row.event, row.misread)
         yield Record(row.line, _dated(row.event, row.when), misread=misread)
 
 
