@@ -106,7 +106,7 @@ def test_no_error_of_the_tree_ends_with_success() -> None:
 def test_an_unknown_outcome_is_told() -> None:
     lost = errors.Timeout("no answer in time", outcome="unknown")
     result = run("append", "s", "t", "1", store=Recorder(lost))
-    assert (result.exit_code, "look before you do it again" in result.stderr) == (5, True)
+    assert (result.exit_code, "check whether it was applied before you retry" in result.stderr) == (5, True)
     lost = errors.OutcomeUnknown("no answer in time", event_ids=["e-1"])
     result = run("append", "s", "t", "1", store=Recorder(lost))
     assert "or send it with --event-id e-1" in result.stderr
@@ -240,7 +240,7 @@ def test_nothing_on_standard_input_is_nothing_to_append() -> None:
         (("query", "--query", '{"items": []}', "--type", "t"), None, "or leave it out"),
         (("tail", "s", "--type", "t"), None, "not both"),
         (("read", "s", "--count", "0"), None, "--count"),
-        (("delete", "s", "--hard"), None, "say --yes"),
+        (("delete", "s", "--hard"), None, "pass --yes"),
         (("up", "--nodes", "3", "--listen", "127.0.0.1:65500"), None, "write a port up to"),
         (("up", "--listen", "nowhere"), None, "HOST:PORT"),
         (("up", "--listen", "127.0.0.1:0"), None, "from 1 to 65535"),
