@@ -194,7 +194,7 @@ async def _run(appends: Sequence[Append], seconds: float) -> list[float]:
     end = time.perf_counter() + seconds
 
     async def write(append: Append) -> None:
-        while (at := time.perf_counter()) < end:
+        while (at := time.perf_counter()) < end or not took:
             await append()
             took.append(time.perf_counter() - at)
 

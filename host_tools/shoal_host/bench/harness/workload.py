@@ -57,7 +57,7 @@ async def append_for(store: LocalStore, seconds: float, *, writers: int, batch: 
 
     async def write(stream_id: str) -> int:
         version, appended = NO_STREAM, 0
-        while (at := time.perf_counter()) < end:
+        while (at := time.perf_counter()) < end or not took:
             version = await store.streams.append(stream_id, int(version), new_events(appended, batch))
             took.append(time.perf_counter() - at)
             appended += batch

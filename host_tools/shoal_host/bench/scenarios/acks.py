@@ -112,7 +112,7 @@ async def _ack_all(store: LocalStore, names: list[str], size: int, seconds: floa
     took: list[float] = []
 
     async def ack(name: str, leases: list[str]) -> None:
-        while leases and time.perf_counter() < end:
+        while leases and (time.perf_counter() < end or not took):
             for start in range(0, len(leases), size):
                 began = time.perf_counter()
                 await store.subscriptions.ack_leases(name, leases[start : start + size])

@@ -119,7 +119,7 @@ def _run_threads(appends: list[Append], batch: int, seconds: float) -> list[floa
 
     def write(append: Append) -> None:
         try:
-            while (at := time.perf_counter()) < end:
+            while (at := time.perf_counter()) < end or not took:
                 append(batch)
                 took.append(time.perf_counter() - at)
         except Exception as error:  # noqa: BLE001 - raised again below, in the calling thread
