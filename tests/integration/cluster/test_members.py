@@ -148,7 +148,7 @@ async def test_a_removed_board_with_its_data_is_not_added_again(cluster: Reef) -
     await leader.change("leave", node_id="n3")
     await cluster.stop("n3")
     await cluster.start("n3")
-    await until(leader.node.members.strangers)
+    await until(leader.node.members.non_members)
     refused = await leader.board.call(
         "POST", "/v1/cluster/join", {"node_id": "n3", "address": cluster.peer_address("n3")}
     )
@@ -163,7 +163,7 @@ async def test_a_board_that_was_met_and_turned_off_is_forgotten_after_a_while(
 ) -> None:
     leader = await cluster.grow(2)
     await cluster.start("n3", seeds=[cluster.peer_address("n1")])
-    await until(leader.node.members.strangers)
+    await until(leader.node.members.non_members)
     await cluster.stop("n3")
     for _ in range(3):
         leader.node.members.forget_gone()
@@ -173,7 +173,7 @@ async def test_a_board_that_was_met_and_turned_off_is_forgotten_after_a_while(
     assert leader.node.members.find("n2") is not None
     monkeypatch.undo()
     await cluster.start("n3", seeds=[cluster.peer_address("n1")])
-    await until(leader.node.members.strangers)
+    await until(leader.node.members.non_members)
 
 
 async def test_a_wiped_board_is_added_in_place_of_what_it_was(cluster: Reef) -> None:
@@ -183,7 +183,7 @@ async def test_a_wiped_board_is_added_in_place_of_what_it_was(cluster: Reef) -> 
     await cluster.stop("n3")
     await cluster.wipe("n3")
     back = await cluster.start("n3")
-    await until(leader.node.members.strangers)
+    await until(leader.node.members.non_members)
     assert (await leader.view())["met"] == [
         {"id": "n3", "addresses": [cluster.peer_address("n3")], "empty": True}
     ]
@@ -327,7 +327,7 @@ async def test_who_adds_a_wiped_board_is_told_when_only_half_of_it_was_done(
     await cluster.stop("n3")
     await cluster.wipe("n3")
     await cluster.start("n3")
-    await until(leader.node.members.strangers)
+    await until(leader.node.members.non_members)
 
     def refuses(before: Configuration, learner: LogMember) -> Configuration:
         raise NoLeader("leadership changed meanwhile")
@@ -418,5 +418,5 @@ async def test_a_feature_level_is_confirmed_when_every_member_understands_it(
     await until(lambda: cluster.up["n2"].node.members.configuration.feature_level == later)
     await cluster.stop("n2")
     monkeypatch.setattr(feature_levels, "LATEST_LEVEL", now)
-    with pytest.raises(StorageError, match=f"supports levels up to {now}"):
+    with pytest.raises(StorageError, match=f"levels up to {now}"):
         await cluster.start("n2")

@@ -103,10 +103,10 @@ async def test_a_torn_tail_is_a_note_and_a_cut_file_a_problem(tmp_path):
     last.write_bytes(data[: end - 40] + bytes(40) + data[end:])
     found = await asyncio.to_thread(verify, killed)
     assert found.ok
-    assert "was not written whole" in found.notes[0]
+    assert "is incomplete" in found.notes[0]
     last.write_bytes(data[: end - 40])
     found = await asyncio.to_thread(verify, killed)
-    assert "shorter than it was made" in found.problems[0].what
+    assert "shorter than when it was created" in found.problems[0].what
 
 
 async def test_a_verification_ends_when_the_node_closes(tmp_path, monkeypatch):
