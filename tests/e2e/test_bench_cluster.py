@@ -35,7 +35,7 @@ async def test_the_leader_is_killed_and_clients_go_on(bench: Bench, tmp_path: Pa
 async def test_a_member_in_this_process_leads_and_follows(
     bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(embedded, "PHASES", 1)
+    monkeypatch.setattr("shoal_host.bench.harness.bench.PHASES", 1)
     rows = await embedded.rows(bench)
     assert [row.name for row in rows] == [
         *(shape.name for shape in embedded.SHAPES),

@@ -250,7 +250,7 @@ async def test_a_person_kills_boards_and_starts_them_and_the_readings_go_on(tmp_
         assert b"starting 3 nodes" in await asyncio.wait_for(screen.process.stderr.readline(), PATIENCE_S)
         leads = await screen.shows(" leads; ")
         leader = leads.split()[0]
-        assert "k2 and Enter kill board 2" in await screen.shows("k2")
+        assert "k2 and Enter kill node 2" in await screen.shows("k2")
         await screen.shows("cpu")
         await asyncio.to_thread(TokenFile(tmp_path / "data" / "n1").add, "admin", name="mine")
         said = await asyncio.wait_for(screen.process.stderr.readline(), PATIENCE_S)
