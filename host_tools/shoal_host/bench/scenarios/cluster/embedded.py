@@ -108,9 +108,9 @@ class Peer:
 
     def __init__(self, member: ClusterNode, node_id: str) -> None:
         self._dialler = member.transport._diallers[node_id]  # noqa: SLF001 - only the benchmark times single pings
-        self._before = self._dialler.answered
+        self._before = self._dialler.on_pong
         self._awaited: dict[int, asyncio.Future[None]] = {}
-        self._dialler.answered = self._on_pong  # type: ignore[method-assign]  # to receive the pong directly
+        self._dialler.on_pong = self._on_pong  # type: ignore[method-assign]  # to receive the pong directly
 
     def _on_pong(self, link: Link, number: int) -> None:
         awaited = self._awaited.pop(number, None)
