@@ -154,7 +154,7 @@ def test_a_manager_is_told_as_often_as_it_asks_and_may_be_gone(
 ) -> None:
     told = ServiceManager(environ, 7)
     assert told.turn_s == turn_s
-    told.tell(READY=1)
+    told.notify(READY=1)
 
 
 def test_the_disk_is_asked_without_writing(tmp_path: Path) -> None:

@@ -205,7 +205,7 @@ def test_shifts_are_read_as_they_are_shown(text: str, shift_us: int) -> None:
     assert read_shift(text) == read_shift(shown_shift(shift_us)) == shift_us
 
 
-@pytest.mark.parametrize("text", ["", "0d", "400", "--1d", "1y", "d", "1d-2h"])
+@pytest.mark.parametrize("text", ["", "0d", "400", "--1d", "1y6m", "d", "1d-2h"])
 def test_a_wrong_shift_is_told_right_ones(text: str) -> None:
     with pytest.raises(ValueError, match="-400d"):
         read_shift(text)
