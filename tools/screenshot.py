@@ -15,7 +15,7 @@ import shoal.sync
 from shoal import ANY_VERSION, NewEvent
 from shoal_device.readings import MEASURED, Reading, Space, measured
 from tests.support import ROOT
-from tests.support.processes.blocking_nodes import running
+from tests.support.processes.shoald import running
 
 SCREENSHOT = ROOT / "docs/page.png"
 GB = 10**9

@@ -177,10 +177,10 @@ async def test_a_tail_says_that_it_lost_the_board_and_found_it_again(board: Shoa
     await asyncio.wait_for(process.stdout.readline(), PATIENCE_S)
     await board.kill9()
     lost = await asyncio.wait_for(process.stderr.readline(), PATIENCE_S)
-    assert lost.startswith(b"shoal: the board is lost, waiting for it: ")
+    assert lost.startswith(b"shoal: lost the connection to the node, waiting for it: ")
     await board.start()
     found = await asyncio.wait_for(process.stderr.readline(), PATIENCE_S)
-    assert found == b"shoal: the board is there again, nothing was missed\n"
+    assert found == b"shoal: reconnected to the node, nothing was missed\n"
     await shoal("append", "s", "t", "2", "--url", board.url)
     out, err = await asyncio.wait_for(process.communicate(), PATIENCE_S)
     assert (process.returncode, out.count(b"\n"), err) == (0, 1, b"")
@@ -229,7 +229,7 @@ async def test_verify_after_a_kill_counts_what_only_the_journal_has(board: Shoal
     path.write_bytes(data[:4200] + bytes([data[4200] ^ 1]) + data[4201:])
     damaged = await shoal("verify", *where)
     assert damaged.code == 7
-    assert "set it aside (mv" in damaged.out
+    assert "move it away (mv" in damaged.out
 
 
 @pytest.mark.soak

@@ -18,8 +18,17 @@ import psutil
 import pytest
 
 from shoal.security.tokens import TokenFile
-from tests.support.processes.shoal_up import PATIENCE_S, family, gone, line_of, number, up
-from tests.support.processes.shoald import Shoald, clean_environ, free_port
+from tests.support.processes.shoald import (
+    PATIENCE_S,
+    Shoald,
+    clean_environ,
+    family,
+    free_port,
+    gone,
+    line_of,
+    number,
+    up,
+)
 from tests.support.simulation.seeds import quick_first
 
 

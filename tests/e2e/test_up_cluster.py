@@ -22,8 +22,7 @@ import pytest
 
 from shoal.security.tokens import TokenFile
 from shoal_host.local.cluster_layout import free_ports
-from tests.support.processes.shoal_up import PATIENCE_S, family, gone, line_of, number, up
-from tests.support.processes.shoald import clean_environ
+from tests.support.processes.shoald import PATIENCE_S, clean_environ, family, gone, line_of, number, up
 from tests.support.simulation.seeds import quick_first
 
 GOES_ON_S = 2.0

@@ -16,7 +16,7 @@ from yarl import URL
 
 from shoal.config import Config
 from shoal.http import Connections, Service
-from shoal.http.protocol.served_subscriptions import ServedSubscriptions
+from shoal.store.subscriptions.subscriptions import LocalSubscriptions
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_node import MemoryNode
 from tests.support.fakes.served_subscriptions import ScriptedSubscriptions, stored
@@ -85,7 +85,7 @@ class Client:
     async def _start(self) -> None:
         node, scripted = MemoryNode(FakeClock()), ScriptedSubscriptions()
         scripted.stored["s"] = stored()
-        node.store("main").subscriptions = cast("ServedSubscriptions", scripted)
+        node.store("main").subscriptions = cast("LocalSubscriptions", scripted)
         service = Service(node, Config(), NoTokens(), now_ms=lambda: 0)
         connections = Connections(service.handle, limit=9, header_timeout_s=9)
         self.server = await asyncio.get_running_loop().create_server(connections, "127.0.0.1", 0)

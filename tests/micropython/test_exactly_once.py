@@ -17,8 +17,8 @@ from urllib.request import Request, urlopen
 import pytest
 
 from tests.support.fixtures import micropython
-from tests.support.processes.blocking_nodes import running
 from tests.support.processes.emulated_board import until
+from tests.support.processes.shoald import running
 from tests.support.simulation.seeds import FIRST_SEED
 
 pytestmark = micropython.needs_micropython

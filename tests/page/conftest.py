@@ -9,7 +9,7 @@ import pytest
 from playwright.sync_api import expect, sync_playwright
 
 import shoal.sync
-from tests.support.processes.blocking_nodes import running
+from tests.support.processes.shoald import running
 
 STORE_NUMBERS = count(1)
 

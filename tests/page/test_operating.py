@@ -19,10 +19,9 @@ from shoal.firmware.update import Firmware, UpdateFailure
 from shoal_device.updates.record import UpdateRecord
 from shoal_host.local.cluster_layout import Place
 from tests.support.fixtures.page import card, check_view, confirm, fill, follow, press
-from tests.support.processes.blocking_nodes import running
 from tests.support.processes.emulated_board import until
 from tests.support.processes.process_board import ProcessBoard
-from tests.support.processes.shoald import free_port
+from tests.support.processes.shoald import free_port, running
 
 
 def test_parked_events_are_replayed_and_skipped_after_a_confirmation(

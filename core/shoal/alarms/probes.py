@@ -21,7 +21,7 @@ C = TypeVar("C")
 class Members(Protocol):
     """The members of the cluster as the leader sees them, including itself."""
 
-    def answering(self) -> Mapping[str, bool]:
+    def responding(self) -> Mapping[str, bool]:
         """Whether each member responds, by node id."""
 
     async def disk_percent(self, node_id: str) -> float | None:
@@ -88,7 +88,7 @@ class AwayProbe(Probe[AwayCondition]):
     """Checks which members respond to the leader."""
 
     async def poll(self) -> None:
-        members = self._members.answering()
+        members = self._members.responding()
         self.warning = None if len(members) > 1 else "cannot fire: there is no other member to watch"
         for node_id, responds in members.items():
             self._observe_now(
@@ -103,7 +103,7 @@ class DiskProbe(Probe[DiskCondition]):
     interval_s = 10.0
 
     async def poll(self) -> None:
-        members = self._members.answering()
+        members = self._members.responding()
         used = await asyncio.gather(*map(self._members.disk_percent, members))
         missing = [node_id for node_id, percent in zip(members, used, strict=True) if percent is None]
         self.warning = f"has no value for the disk of {', '.join(missing)}" if missing else None

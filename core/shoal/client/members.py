@@ -109,7 +109,9 @@ class MemberDiscovery:
         # A witness has no events to read, and nodes that are down are added when they are back.
         urls = {member.id: member.url.rstrip("/") for member in cluster.members if _serves(member)}
         usable = {
-            node_id: url for node_id, url in urls.items() if leads_on(url, node.url) and self._is_secure(url)
+            node_id: url
+            for node_id, url in urls.items()
+            if is_usable_url(url, node.url) and self._is_secure(url)
         }
         self._nodes.learn(usable, cluster.leader)
         return True
@@ -123,7 +125,7 @@ def _serves(member: _Member) -> bool:
     return member.role != "witness" and member.alive
 
 
-def is_base(url: str) -> bool:
+def is_node_url(url: str) -> bool:
     """Whether `url` can be the URL of a node."""
     try:
         parts = urlsplit(url)
@@ -133,13 +135,13 @@ def is_base(url: str) -> bool:
     return bool(good) and not parts.query and not parts.fragment and parts.username is None
 
 
-def leads_on(url: str, reported_by: str) -> bool:
+def is_usable_url(url: str, reported_by: str) -> bool:
     """Whether this client can use a member's `url`, which the node at `reported_by` has reported.
 
     A member that listens only on loopback has a URL with 127.0.0.1. The client can use that URL only if it also
     reaches the reporting node on loopback.
     """
-    if not is_base(url):
+    if not is_node_url(url):
         return False
     return is_loopback(urlsplit(reported_by).hostname or "") or not is_loopback(urlsplit(url).hostname or "")
 

@@ -18,17 +18,17 @@ from shoal.base.tagged import read_tag
 from shoal.client import wire
 from shoal.client.environment import token_of, urls_of
 from shoal.client.http_request import HttpExchange, trusting
-from shoal.client.members import is_base
+from shoal.client.members import is_node_url
 from shoal.client.retention import RemoteRetention
 from shoal.client.retry import RetryPolicy
 from shoal.client.selections import BOUNDLESS, stream_path, whole
 from shoal.client.snapshots import RemoteSnapshots
 from shoal.client.streams import RemoteStreams
 from shoal.client.subscriptions import RemoteSubscriptions
-from shoal.client.transport import HttpTransport, Options, Request, nobody_listens
+from shoal.client.transport import HttpTransport, Options, Request, ignore_tail_change
 from shoal.errors import ConfigError, InvalidRequest, ShoalError
 from shoal.model.machine.payload import check_stream_id
-from shoal.model.time.timestamps import as_sent, moment
+from shoal.model.time.timestamps import as_sent, parse_timestamp
 from shoal.security.tokens import check_sendable
 from shoal.store.api import Retention, Snapshots, Store, Streams, Subscriptions, documented_by
 from shoal.store.streams.aggregation import AggregateRequest, Aggregation
@@ -80,7 +80,7 @@ class RemoteStore:
             params["at"] = str(whole(at, "at"))
         newer = {"exact": "true" if exact else "false"}
         if until is not None:
-            newer["until"] = str(as_sent(moment(until, "until")))
+            newer["until"] = str(as_sent(parse_timestamp(until, "until")))
         request = partial(Request, "GET", f"{stream_path(stream_id)}/aggregate", consistency=consistency)
         try:
             reply = await self._transport.call(request(params=params | newer))
@@ -94,7 +94,7 @@ class RemoteStore:
                 )
                 return await aggregation.result(partial(aggregation.snapshot_among, self.snapshots))
             reply = await self._transport.call(request(params=params))
-        folded = wire.decode(reply.body, wire.FoldedAnswer)
+        folded = wire.decode(reply.body, wire.FoldedResponse)
         state: dict[str, Any] = (exact_value if exact else decode_payload)(bytes(folded.state), None)
         if not finalize:
             state = {key: read_tag(value) for key, value in state.items()}
@@ -130,7 +130,7 @@ def connect(
     clock: Clock | None = None,
     sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     random: Callable[[], float] = chance.random,
-    on_tail: Callable[[ShoalError | None], None] = nobody_listens,
+    on_tail: Callable[[ShoalError | None], None] = ignore_tail_change,
 ) -> RemoteStore:
     """Return a client for the store named `store` (default: `main`) on the nodes at `urls`. Raises ConfigError.
 
@@ -188,6 +188,6 @@ def connect(
 
 
 def _base(url: str) -> str:
-    if not is_base(url):
+    if not is_node_url(url):
         raise ConfigError("urls", f"{url!r} is not the URL of a node, such as http://board-1:4589")
     return url.rstrip("/")

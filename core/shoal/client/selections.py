@@ -6,7 +6,7 @@ from typing import Any
 from urllib.parse import quote
 
 from shoal.errors import InvalidRequest
-from shoal.model.time.timestamps import as_sent, moment
+from shoal.model.time.timestamps import as_sent, parse_timestamp
 from shoal.types import EventFilter, Limits, Moment, Query, QueryItem
 
 BOUNDLESS = Limits(
@@ -59,7 +59,9 @@ def filter_params(selection: EventFilter) -> dict[str, str]:
 def time_params(since: Moment | None, until: Moment | None) -> dict[str, str]:
     """The query parameters for a time range. Raises InvalidRequest."""
     given = {"since": since, "until": until}
-    return {name: str(as_sent(moment(value, name))) for name, value in given.items() if value is not None}
+    return {
+        name: str(as_sent(parse_timestamp(value, name))) for name, value in given.items() if value is not None
+    }
 
 
 def as_query(selection: EventFilter) -> Query:

@@ -40,7 +40,7 @@ from shoal.model.reads.query import (
     check_filter,
     check_query,
 )
-from shoal.model.time.timestamps import as_sent, moment
+from shoal.model.time.timestamps import as_sent, parse_timestamp
 from shoal.store.api import Streams
 from shoal.store.common.checks import check_each, check_flag, plain_version
 from shoal.types import (
@@ -93,7 +93,7 @@ class RemoteStreams(Streams):
         )
         body = wire.append_body(write.events, write.expected_version, _deletion(reuse_ids, "reuse_ids"))
         reply = await self._append(stream_path(stream_id), body, [write], skip_known=skip_known)
-        response = wire.decode(reply.body, wire.AppendedAnswer)
+        response = wire.decode(reply.body, wire.AppendedResponse)
         self._transport.saw(response.position)
         return Appended(
             response.stream_id,
@@ -120,9 +120,9 @@ class RemoteStreams(Streams):
             reuse_ids.append(_deletion(write.reuse_ids, f"/writes/{index}/reuse_ids"))
         body = wire.append_many_body(prepared, condition, reuse_ids)
         reply = await self._append(
-            "/append", body, prepared, skip_known=skip_known, names_place=_refers_to_position(condition)
+            "/append", body, prepared, skip_known=skip_known, needs_history=_refers_to_position(condition)
         )
-        response = wire.decode(reply.body, wire.AppendedManyAnswer)
+        response = wire.decode(reply.body, wire.AppendedManyResponse)
         self._transport.saw(response.position)
         return _appended_many(response, prepared)
 
@@ -375,12 +375,12 @@ class RemoteStreams(Streams):
         writes: Sequence[Write],
         *,
         skip_known: bool,
-        names_place: bool = False,
+        needs_history: bool = False,
     ) -> Reply:
         check_flag("skip_known", skip_known)
         params = {"skip_known": "true"} if skip_known else {}
         try:
-            return await self._post(path, body, Effect.KEYED, names_place=names_place, params=params)
+            return await self._post(path, body, Effect.KEYED, needs_history=needs_history, params=params)
         except InvalidRequest as error:
             if error.pointer == "skip_known" and "is not a parameter" in error.detail:
                 raise InvalidRequest(
@@ -400,7 +400,7 @@ class RemoteStreams(Streams):
         effect: Effect,
         consistency: Consistency | None = None,
         *,
-        names_place: bool = False,
+        needs_history: bool = False,
         history: str | None = None,
         params: Mapping[str, str] = MappingProxyType({}),
     ) -> Reply:
@@ -413,7 +413,7 @@ class RemoteStreams(Streams):
                 body=body.raw,
                 content_type=body.content_type,
                 consistency=consistency,
-                names_place=names_place,
+                needs_history=needs_history,
                 history=history,
             )
         )
@@ -437,7 +437,7 @@ def _refers_to_position(condition: Condition | None) -> bool:
     return condition is not None and condition.after > 0
 
 
-def _appended_many(response: wire.AppendedManyAnswer, writes: Sequence[Write]) -> AppendedMany:
+def _appended_many(response: wire.AppendedManyResponse, writes: Sequence[Write]) -> AppendedMany:
     """The result, with the position of each stream's last event.
 
     The node sends these positions only with `skip_known`. Otherwise all events of an append have consecutive positions.
@@ -455,7 +455,7 @@ def _removal_fields(
     before_version: int | None, before: Moment | None, keep_versions: int | None, **flags: bool
 ) -> dict[str, Any]:
     """The fields of a request to remove events. Raises InvalidRequest."""
-    time = None if before is None else as_sent(moment(before, "before"))
+    time = None if before is None else as_sent(parse_timestamp(before, "before"))
     return {
         "before_version": plain_version(before_version),
         "before": time,

@@ -156,9 +156,9 @@ class RemoteSubscriptions(Subscriptions):
             return await self.create(type, selector, name, **joined)
         started = {} if start_from is None else {"start_from": start_from}
         fields = {"type": type, "selector": selector} | started | named
-        names_place = _is_place(start_from)
+        needs_history = _is_place(start_from)
         return _subscription(
-            await self._send("PUT", _path(name), Effect.KEYED, fields, names_place=names_place)
+            await self._send("PUT", _path(name), Effect.KEYED, fields, needs_history=needs_history)
         )
 
     async def update(self, name: str, **options: Any) -> Subscription:
@@ -291,13 +291,15 @@ class RemoteSubscriptions(Subscriptions):
         params = {key: str(whole(value, key)) for key, value in numbers.items() if value is not None}
         # A retry would also affect events that were parked since.
         request = Request(
-            "POST", f"{_path(name)}/parked/{action}", Effect.ONCE, params, names_place="position" in params
+            "POST", f"{_path(name)}/parked/{action}", Effect.ONCE, params, needs_history="position" in params
         )
         return (await self._transport.call(request)).body
 
     async def reset(self, name: str, to: Beginning | int) -> Subscription:
-        path, names_place = f"{_path(name)}/reset", _is_place(to)
-        return _subscription(await self._send("POST", path, Effect.ONCE, {"to": to}, names_place=names_place))
+        path, needs_history = f"{_path(name)}/reset", _is_place(to)
+        return _subscription(
+            await self._send("POST", path, Effect.ONCE, {"to": to}, needs_history=needs_history)
+        )
 
     async def stats(self, name: str) -> SubscriptionStats:
         return wire.decode((await self._get(f"{_path(name)}/stats")).body, SubscriptionStats)
@@ -316,7 +318,7 @@ class RemoteSubscriptions(Subscriptions):
         return await self._transport.call(Request("GET", path, params=params or {}))
 
     async def _send(
-        self, method: str, path: str, effect: Effect, fields: dict[str, Any], *, names_place: bool = False
+        self, method: str, path: str, effect: Effect, fields: dict[str, Any], *, needs_history: bool = False
     ) -> Reply:
         body = wire.plain_body(fields)
         return await self._transport.call(
@@ -326,12 +328,12 @@ class RemoteSubscriptions(Subscriptions):
                 effect,
                 body=body.raw,
                 content_type=body.content_type,
-                names_place=names_place,
+                needs_history=needs_history,
             )
         )
 
     async def _settle(self, path: str, fields: dict[str, Any]) -> int:
-        reply = await self._send("POST", path, Effect.KEYED, fields, names_place=True)
+        reply = await self._send("POST", path, Effect.KEYED, fields, needs_history=True)
         return wire.decode(reply.body, response_json.Checkpoint).checkpoint
 
 

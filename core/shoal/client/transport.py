@@ -23,7 +23,7 @@ CALLS_AT_ONCE = 100
 _NODE_FAILURES = (Unreachable, Timeout, ShuttingDown)
 
 
-def nobody_listens(_change: ShoalError | None) -> None:
+def ignore_tail_change(_change: ShoalError | None) -> None:
     """The default for `on_tail`, which does nothing."""
 
 
@@ -38,14 +38,14 @@ class Options(msgspec.Struct, frozen=True):
     clock: Clock
     sleep: Callable[[float], Awaitable[None]]
     random: Callable[[], float]
-    on_tail: Callable[[ShoalError | None], None] = nobody_listens
+    on_tail: Callable[[ShoalError | None], None] = ignore_tail_change
 
 
 class Request(NamedTuple):
     """A request. `path` is percent-encoded, and relative to the store, or to the node if `of_node` is set.
 
     `wait_ms` is how long a node may wait for events before it responds, in addition to the usual timeouts.
-    `names_place` marks a write that contains a position or a lease, which are valid only in one history of the store.
+    `needs_history` marks a write that contains a position or a lease, which are valid only in one history of the store.
     Reads are always treated as containing positions. `history` is the id of that history, if the caller gives it.
     """
 
@@ -58,7 +58,7 @@ class Request(NamedTuple):
     wait_ms: int = 0
     consistency: Consistency | None = None
     of_node: bool = False
-    names_place: bool = False
+    needs_history: bool = False
     history: str | None = None
 
 
@@ -106,7 +106,7 @@ class HttpTransport:
             self._params(request),
             request.body,
             request.content_type,
-            self._history_of(request.history) if reads or request.names_place else "",
+            self._history_of(request.history) if reads or request.needs_history else "",
         )
 
         async def send(node: Endpoint, timeout_ms: int, sending: Sending) -> Reply:

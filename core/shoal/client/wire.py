@@ -95,7 +95,7 @@ class Snapshots(msgspec.Struct):
     snapshots: list[ReadSnapshot]
 
 
-class AppendedAnswer(msgspec.Struct):
+class AppendedResponse(msgspec.Struct):
     """The result of an append to one stream, or the part of a stream in the result of an append to several."""
 
     stream_id: str
@@ -106,11 +106,11 @@ class AppendedAnswer(msgspec.Struct):
     skipped: int = 0
 
 
-class AppendedManyAnswer(msgspec.Struct):
+class AppendedManyResponse(msgspec.Struct):
     """The result of an append to several streams."""
 
     position: int
-    results: list[AppendedAnswer]
+    results: list[AppendedResponse]
     duplicate: bool = False
 
 
@@ -155,7 +155,7 @@ class ParkedEvents(msgspec.Struct):
     next: int | None
 
 
-class FoldedAnswer(msgspec.Struct):
+class FoldedResponse(msgspec.Struct):
     """A folded stream."""
 
     version: int

@@ -21,8 +21,7 @@ from shoal.errors import DiskFull, ShoalError, TransferRefused
 from shoal.node.node import Node
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.transfer.exporter import Exporter
-from shoal.storage.transfer.importer import Importer
-from shoal.storage.transfer.witness_importer import ManifestOnly, for_a_witness
+from shoal.storage.transfer.importer import Importer, ManifestOnly, for_a_witness
 
 AHEAD_CHUNKS: Final = 16
 RATE_BYTES_S: Final = 16 * 1024 * 1024

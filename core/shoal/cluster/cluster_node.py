@@ -322,7 +322,7 @@ class ClusterNode:
         """The TLS context for HTTP requests to the peer port of another node."""
         return self.transport.http_context()
 
-    def answers_as(self, node_id: str, certificate: bytes | None) -> bool:
+    def has_certificate(self, node_id: str, certificate: bytes | None) -> bool:
         """Whether the certificate belongs to this member and has a valid key."""
         return self.transport.vouches(node_id, certificate)
 

@@ -59,7 +59,7 @@ class Leader(Protocol):
     def http_context(self) -> ssl.SSLContext:
         """The TLS context with the certificate of this member."""
 
-    def answers_as(self, node_id: str, certificate: bytes | None) -> bool:
+    def has_certificate(self, node_id: str, certificate: bytes | None) -> bool:
         """Whether a certificate (DER) that the cluster's authority signed belongs to this member and is not revoked."""
 
 
@@ -84,7 +84,7 @@ class _Connector(aiohttp.TCPConnector):
             connection = await super().connect(req, traces, timeout)
             tls = None if connection.transport is None else connection.transport.get_extra_info("ssl_object")
             certificate = None if tls is None else tls.getpeercert(binary_form=True)
-            if self._leader.answers_as(self._node_id, certificate):
+            if self._leader.has_certificate(self._node_id, certificate):
                 self._verified.add(connection.protocol)
                 return connection
             # A pooled connection may be older than the leader's current key, so try a new one.

@@ -38,10 +38,8 @@ from shoal.raft.log import Member, level_at
 from shoal.raft.node import RaftNode
 from shoal.raft.state import Own
 from shoal.storage.dependencies import Dependencies
-from shoal.storage.disk.free_space import FreeSpace
+from shoal.storage.disk.free_space import FreeSpace, Reserve, is_disk_full
 from shoal.storage.disk.generation import places_of
-from shoal.storage.disk.no_room import is_disk_full
-from shoal.storage.disk.reserve import Reserve
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.engine.engine import Engine, Report
 from shoal.storage.engine.readers import ReadSetFetcher, StoreReaders
@@ -51,8 +49,7 @@ from shoal.storage.recovery import Lock, Opened, explained, mark_damaged, mark_d
 from shoal.storage.tables.database import require_safe_sqlite
 from shoal.storage.transfer.compaction import Compaction
 from shoal.storage.transfer.exporter import Exporter
-from shoal.storage.transfer.importer import Importer
-from shoal.storage.transfer.witness_importer import ManifestOnly
+from shoal.storage.transfer.importer import Importer, ManifestOnly
 from shoal.storage.verify import Verification, verify_file
 from shoal.store.local import LocalStore
 from shoal.store.pipeline.forwarding import Forwarding
@@ -159,7 +156,7 @@ class Node:
             self._threads.journal,
             self.means.clock,
             own=own,
-            give_reserve=self._room.give,
+            give_reserve=self._room.release_reserve,
             failed=self.fail,
         )
 
@@ -179,7 +176,7 @@ class Node:
             committed=self._on_committed,
             resumed=lambda: self.sequencer.resume(),  # noqa: PLW0108 - the sequencer is created below
             failed=self.fail,
-            full=self._room.none,
+            full=self._room.mark_full,
             release_reserve=self._reserve.release,
         )
         self._retention = JournalRetention(
@@ -576,7 +573,7 @@ async def verify_stores(
             verify = partial(verify_file, progress=report, vfs=means.vfs, running=True)
             await run_job(worker, partial(verify, path, name, part))
             if engine.created.get(name) == created_index:  # otherwise the store was dropped meanwhile
-                found.take_in(part)
+                found.merge(part)
     finally:
         abandoned.set()
         await asyncio.to_thread(worker.close)

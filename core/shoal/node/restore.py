@@ -29,8 +29,7 @@ from shoal.storage.disk.generation import (
 from shoal.storage.journal.journal import open_journal
 from shoal.storage.journal.segment import Identity
 from shoal.storage.journal.segment_files import DISK_FULL
-from shoal.storage.new_identity import new_identity
-from shoal.storage.recovery import Lock
+from shoal.storage.recovery import Lock, new_identity
 from shoal.storage.transfer.backup_file import BackupFile, require_chain
 from shoal.storage.transfer.chunk_format import ChunkReader, Manifest, TransferState
 from shoal.storage.transfer.importer import Importer, understands

@@ -15,7 +15,7 @@ from shoal.config import Config, valid_store_name
 from shoal.errors import InvalidRequest, NoLeader, NotFound
 from shoal.model.machine.commands import CatalogCommand, ChangeTokens, CreateStore, DropStore
 from shoal.model.time.steady_time import ClockState
-from shoal.storage.disk.open_files import stores_that_fit
+from shoal.storage.disk.files import stores_that_fit
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.engine.engine import Engine
 from shoal.storage.engine.readers import StoreReaders

@@ -45,8 +45,7 @@ from shoal.server.log_lines import configure_logging
 from shoal.server.service_manager import this_manager
 from shoal.server.signals import Daemon
 from shoal.server.supervisor import Supervisor
-from shoal.storage.disk.disk_probe import read_past_cache
-from shoal.storage.disk.open_files import FILES_A_STORE, allow_files
+from shoal.storage.disk.files import FILES_PER_STORE, allow_files, read_past_cache
 from shoal.storage.disk.workers import run_job
 from shoal.storage.tables.oversized import notes_of
 from shoal.system.heap import HeapTrimmer, limit_heap
@@ -430,7 +429,7 @@ def require_tokens(config: Config, tokens: TokenFile) -> None:
 def allow_connections(count: int, stores: int) -> None:
     """Raise the limit of open files, as far as the system permits, to what so many connections and stores need."""
     wanted = count + OTHER_FILES
-    most = allow_files(wanted + stores * FILES_A_STORE)
+    most = allow_files(wanted + stores * FILES_PER_STORE)
     if most < wanted:
         _log.warning(
             "this process may open only %d files, too few for %d connections: raise its limit (ulimit -n), or lower "
@@ -459,7 +458,7 @@ class ClusterMembers:
         self._data_dir = data_dir
         self._ask_member = ask_member
 
-    def answering(self) -> dict[str, bool]:
+    def responding(self) -> dict[str, bool]:
         return {member["id"]: member["alive"] for member in self._cluster.view()["members"]}
 
     async def disk_percent(self, node_id: str) -> float | None:

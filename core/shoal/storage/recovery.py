@@ -284,7 +284,7 @@ def open_databases(
     try:
         if not bare:
             _catch_up(journal, engine, directory, suspect=suspect)
-            remove_strays(files, engine, places.others(generation))
+            remove_orphans(files, engine, places.others(generation))
     except BaseException as error:
         engine.close()
         # A constraint error means that the database holds rows from after its recorded last entry.
@@ -386,7 +386,7 @@ def new_identity(config: Config, entropy: Callable[[int], bytes]) -> Identity:
     )
 
 
-def remove_strays(files: Files, engine: Engine, others: Iterable[Path] = ()) -> list[Path]:
+def remove_orphans(files: Files, engine: Engine, others: Iterable[Path] = ()) -> list[Path]:
     """Remove the store files that the catalogue does not list, and return their paths.
 
     Such a store was either dropped shortly before the node stopped, or created shortly before a power cut and not yet

@@ -24,7 +24,7 @@ from typing import Any, Literal, Protocol, Self, TypeVar
 
 from shoal.errors import BeginningRemoved
 from shoal.model.reads.query import batch, tags_filter, types_filter
-from shoal.model.time.timestamps import moment
+from shoal.model.time.timestamps import parse_timestamp
 from shoal.store.common.pages import follow, following
 from shoal.types import (
     ANY_VERSION,
@@ -185,7 +185,7 @@ class Streams(Protocol):
     async def version_at(self, stream_id: str, at: Moment, *, consistency: Consistency | None = None) -> int:
         """Return the version of the last event up to the time `at`, or -1 if there is none. Raises StreamNotFound."""
         latest = await self.read(
-            stream_id, None, 1, "backward", until=moment(at, "at"), consistency=consistency
+            stream_id, None, 1, "backward", until=parse_timestamp(at, "at"), consistency=consistency
         )
         return latest[0].version if latest else NO_STREAM
 

@@ -28,8 +28,8 @@ from shoal.model.machine.subscriptions import (
     SubscriptionResult,
     SubscriptionState,
 )
-from shoal.model.reads.positions import check_reached
 from shoal.model.reads.query import (
+    check_reached,
     compile_query,
 )
 from shoal.model.rows import (

@@ -49,7 +49,7 @@ from shoal.model.rows import (
     VERSION,
 )
 from shoal.model.time.steady_time import ClockState
-from shoal.model.time.timestamps import ALWAYS, beginning_of, between, happened, moment, span_of
+from shoal.model.time.timestamps import ALWAYS, beginning_of, between, happened, parse_timestamp, span_of
 from shoal.store.api import Retention, Snapshots, Store, documented_by
 from shoal.store.common.checks import check_writes, plain_version
 from shoal.store.common.time_bounds import check_bounds
@@ -273,7 +273,9 @@ class MemoryStreams(InProcessStreams):
         if before is not None:
             await check_bounds(self, {"before": before}, None)
             own = (row for row in self._memory.readable() if row[STREAM_ID] == stream_id)
-            recent = first_recent(own, moment(before, "before"), ClockState(self._memory.clock.wall()))
+            recent = first_recent(
+                own, parse_timestamp(before, "before"), ClockState(self._memory.clock.wall())
+            )
         end = end_of_removal(head, before_version, recent, keep_versions)
         if require_snapshot and end > head.visible_from:
             require_cover(stream_id, self._memory.covering(stream_id, head.version), end)

@@ -18,7 +18,7 @@ import msgspec
 from shoal.base.clock import WallReading
 from shoal.cluster.codec import decode_message, encode_message
 from shoal.config import Config
-from shoal.consensus.log_start import write_first_configuration
+from shoal.consensus.log_io import write_first_configuration
 from shoal.node.node import Node
 from shoal.peers.frames import Decoder, encode
 from shoal.raft.log import Member

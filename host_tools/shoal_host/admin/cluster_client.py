@@ -12,7 +12,7 @@ from urllib.parse import quote
 import msgspec
 
 from shoal.client.http_request import HttpExchange, Outgoing, Reply, trusting
-from shoal.client.members import all_tls, is_base, leads_on
+from shoal.client.members import all_tls, is_node_url, is_usable_url
 from shoal.errors import ConfigError, InternalError, NoLeader, NotFound, ShoalError, Unavailable, Unreachable
 from shoal.security.tokens import check_sendable
 from shoal_host.admin.device_client import DeviceClient
@@ -93,7 +93,7 @@ class ClusterClient:
             for member in [] if each.view is None else each.view["members"]:
                 url = member["url"].rstrip("/")
                 new = member["id"] not in known and url not in self.urls
-                if new and leads_on(url, each.url) and self._as_safe(url):
+                if new and is_usable_url(url, each.url) and self._as_safe(url):
                     others.setdefault(url, member["id"])
         return asked + list(await asyncio.gather(*(self._ask(url) for url in others)))
 
@@ -226,6 +226,6 @@ def views(asked: Sequence[Asked]) -> list[View]:
 
 
 def _base(url: str) -> str:
-    if not is_base(url):
+    if not is_node_url(url):
         raise ConfigError("--url", f"{url!r} is not a board's address, such as http://board-1:4589")
     return url.rstrip("/")

@@ -9,7 +9,7 @@ from typing import Any, Final, Literal
 import click
 
 from shoal.errors import InvalidRequest
-from shoal.model.time.timestamps import moment, occurred
+from shoal.model.time.timestamps import occurred, parse_timestamp
 from shoal_host.arguments.amounts import duration_us
 from shoal_host.terminal.exits import one_line
 
@@ -50,11 +50,13 @@ def read_time(text: str, edge: Edge, now: datetime, zone: tzinfo | None = None) 
             raise ValueError(error.detail) from error
     try:
         if typed == "now":
-            return moment(now, edge)
+            return parse_timestamp(now, edge)
         if zoned := _WITH_ZONE.fullmatch(typed):
-            return moment(f"{zoned[1].replace(' ', 't')}{zoned[2] or '+00'}:{zoned[3] or '00'}", edge)
+            return parse_timestamp(
+                f"{zoned[1].replace(' ', 't')}{zoned[2] or '+00'}:{zoned[3] or '00'}", edge
+            )
         if (ago_us := duration_us(typed.removesuffix(" ago"))) is not None:
-            return moment(now.astimezone(UTC) - timedelta(microseconds=ago_us), edge)
+            return parse_timestamp(now.astimezone(UTC) - timedelta(microseconds=ago_us), edge)
         if typed and (local := _LOCAL.fullmatch(typed)):
             return _of_local(local["day"], local["time"], edge, now.astimezone(zone).date(), zone)
     except _Unclear:
@@ -77,7 +79,7 @@ def _of_local(day: str | None, clock: str | None, edge: Edge, today: date, zone:
             f"{on} {clock} came twice or never, since clocks were changed: write it with its offset, as in "
             f"{min(both).astimezone(zone).isoformat()}"
         )
-    return moment(max(both) if edge == "until" else min(both), edge)
+    return parse_timestamp(max(both) if edge == "until" else min(both), edge)
 
 
 def _placed(local: datetime, zone: tzinfo | None) -> datetime:

@@ -13,7 +13,7 @@ import msgspec
 
 from shoal.errors import StreamNotFound
 from shoal.model.machine.payload import content_digest
-from shoal.model.time.timestamps import Span, moment
+from shoal.model.time.timestamps import Span, parse_timestamp
 from shoal.store.api import Streams
 from shoal.types import JSON, Event, NewEvent, timestamp
 from shoal_host.event_files.records import Record
@@ -69,7 +69,7 @@ class RowIds:
 
     async def identified(self, streams: Streams, events: Sequence[NewEvent]) -> list[NewEvent]:
         """Returns the events of the next rows, with their ids."""
-        times = [moment(event.occurred_at, "occurred_at") for event in events]
+        times = [parse_timestamp(event.occurred_at, "occurred_at") for event in events]
         await self._cover(streams, Span(min(times), max(times)))
         return [
             msgspec.structs.replace(event, event_id=self._id(event, time_us))

@@ -15,7 +15,7 @@ from cryptography.x509 import load_der_x509_certificate, load_pem_x509_certifica
 from msgspec.structs import replace
 
 from shoal.base.address import is_loopback
-from shoal.client.members import all_tls, is_base
+from shoal.client.members import all_tls, is_node_url
 from shoal.system.text_files import read_text
 from shoal_host.admin.cluster_client import View
 from shoal_host.mp.settings import Settings
@@ -45,7 +45,7 @@ def has_loopback(urls: Sequence[str]) -> bool:
 def cluster_urls(given: Sequence[str], view: View) -> tuple[str, ...]:
     """The given URLs and those of the members with events. Loopback is used only if there is nothing else."""
     members = [member["url"] for member in view["members"] if member["role"] != "witness"]
-    usable = [url for url in members if is_base(url) and (all_tls([url]) or not all_tls(given))]
+    usable = [url for url in members if is_node_url(url) and (all_tls([url]) or not all_tls(given))]
     urls = tuple(dict.fromkeys(url.rstrip("/") for url in (*given, *usable)))
     return tuple(url for url in urls if not has_loopback([url])) or urls
 
@@ -53,7 +53,7 @@ def cluster_urls(given: Sequence[str], view: View) -> tuple[str, ...]:
 def with_addresses(settings: Settings, urls: tuple[str, ...], ca_file: Path | None) -> Settings:
     """The settings with these URLs, and the certificate that they need. Raises Failure."""
     for url in urls:
-        if not is_base(url) or not url.isascii() or urlsplit(url).path or "[" in url:
+        if not is_node_url(url) or not url.isascii() or urlsplit(url).path or "[" in url:
             raise Failure(
                 f"a device cannot use {url}: give a --device-url like http://192.168.1.7:4589", USAGE
             )

@@ -89,7 +89,7 @@ def _shown(cell: object) -> str:
     return "" if cell is None else str(cell)
 
 
-def note_board(lost: ShoalError | None) -> None:
+def note_connection(lost: ShoalError | None) -> None:
     """Report that the connection to the node was lost, or that it is back if `lost` is None."""
     if lost is None:
         note("shoal: reconnected to the node, nothing was missed")

@@ -343,7 +343,9 @@ async def test_a_value_and_its_wait_are_found_behind_unrelated_events(node, stre
     ],
 )
 @pytest.mark.parametrize("one_append", [True, False])
-async def test_a_backlog_is_evaluated_in_the_order_of_its_times(node, monkeypatch, readings, expected, one_append):
+async def test_a_backlog_is_evaluated_in_the_order_of_its_times(
+    node, monkeypatch, readings, expected, one_append
+):
     monkeypatch.setattr(event_probes, "PAGE", 2 if one_append else 200)
     await node.set(HOT, for_s=600)
     events = [NewEvent("read", {"celsius": value}, occurred_at=START_US - s * 10**6) for value, s in readings]

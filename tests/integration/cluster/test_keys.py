@@ -12,7 +12,7 @@ import pytest
 from msgspec import structs
 
 from shoal.peers.hello import OLD_KEY
-from shoal.raft.member_keys import is_retired
+from shoal.raft.membership import is_retired
 from shoal.security.identity import issue, load_identity
 from tests.support.fixtures.cluster import Member, Reef, reef, until, voters
 

@@ -20,7 +20,7 @@ from shoal.http.protocol import auth
 from shoal.http.protocol.auth import ACCESS, encode_access
 from shoal.http.protocol.context import HISTORY
 from shoal.http.protocol.pacing import LARGE_BYTES
-from shoal.raft.member_keys import is_retired
+from shoal.raft.membership import is_retired
 from shoal.security.identity import TlsIdentity, issue, load_identity
 from shoal_host.local.cluster_layout import free_ports
 from tests.support.fixtures.cluster import Member, Reef, reef, until

@@ -15,7 +15,7 @@ from shoal.errors import Timeout, TooBusy
 from shoal.node import node as node_module
 from shoal.storage.engine.readers import HEAVY_READS
 from shoal.storage.queries import queries
-from shoal.store.common.scan_limiter import Turns
+from shoal.store.common.scan_limiter import ReadLimiter
 from shoal.store.streams.streams import LocalStreams
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.http_node import Board, running_board
@@ -139,7 +139,7 @@ async def test_slow_reads_leave_threads_to_plain_ones_and_large_pages_wait_and_s
 
 
 async def test_waiting_for_a_turn_is_limited_in_number_and_time_and_leaks_no_place() -> None:
-    turns = Turns("scans", running=1, waiting=2, timeout_ms=20)
+    turns = ReadLimiter("scans", running=1, waiting=2, timeout_ms=20)
 
     async def scan() -> None:
         async with turns.take():

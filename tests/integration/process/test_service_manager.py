@@ -16,7 +16,7 @@ import pytest
 
 from shoal.server.service_manager import STATUS_S, ServiceManager
 from shoal.server.signals import Daemon
-from shoal.storage.disk.disk_probe import read_past_cache
+from shoal.storage.disk.files import read_past_cache
 from shoal.system.safe_output import LogFiles
 from tests.support.processes.shoald import clean_environ, free_port
 

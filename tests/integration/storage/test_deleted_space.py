@@ -171,7 +171,7 @@ async def test_a_full_disk_takes_events_again_once_others_were_deleted(tmp_path:
         await asyncio.to_thread(node._reserve.release)
         files.free = 4 * SEGMENT
         assert not await hold_reserve(node)
-        node._room.none()
+        node._room.mark_full()
         with pytest.raises(DiskFull):
             await store.streams.append("later", ANY_VERSION, events(1))
         await store.streams.delete("gone", hard=True)

@@ -17,7 +17,7 @@ from click.testing import CliRunner
 from shoal.base.clock import Quality, SystemClock, WallReading
 from shoal.model.time.shared_time import KnownTime
 from shoal.node.node import Dependencies
-from shoal.server.saved_time import TIME_FILE, keep_time, read_time
+from shoal.node.shared_clock import TIME_FILE, keep_time, read_time
 from shoal.server.shoald import Shoald
 from shoal.testing.clock import FakeClock
 from shoal.types import timestamp

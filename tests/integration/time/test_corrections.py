@@ -32,9 +32,9 @@ async def days(board: Board, path: str = "/v1/events", **asked: str) -> list[flo
 
 
 def _days(text: str) -> float:
-    from shoal.model.time.timestamps import moment
+    from shoal.model.time.timestamps import parse_timestamp
 
-    return (moment(text, "") - START_US) / DAY_US
+    return (parse_timestamp(text, "") - START_US) / DAY_US
 
 
 async def test_a_stretch_gets_its_right_time_everywhere_and_back(tmp_path: Path) -> None:

@@ -14,9 +14,9 @@ import msgspec
 
 from shoal.errors import NotFound, ShoalError
 from shoal.http import Connections, Service
-from shoal.http.protocol.served_subscriptions import ServedSubscriptions
 from shoal.security.tokens import TokenFile
 from shoal.store.api import SubscriptionCheck
+from shoal.store.subscriptions.subscriptions import LocalSubscriptions
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_node import MemoryNode
 from shoal.types import (
@@ -203,7 +203,7 @@ async def subscription_board(
     """A board whose store `main` has scripted subscriptions, the subscription `s` among them."""
     node, scripted = MemoryNode(FakeClock()), ScriptedSubscriptions()
     scripted.stored["s"] = stored()
-    node.store("main").subscriptions = cast("ServedSubscriptions", scripted)
+    node.store("main").subscriptions = cast("LocalSubscriptions", scripted)
     service = Service(node, configured(data_dir, values), TokenFile(data_dir), now_ms=lambda: 0)
     connections = Connections(service.handle, limit=9, header_timeout_s=9)
     server = await asyncio.get_running_loop().create_server(connections, "127.0.0.1", 0)

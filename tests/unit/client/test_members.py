@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from shoal.client.members import MIN_REFRESH_MS, REFRESH_MS, MemberDiscovery, is_base
+from shoal.client.members import MIN_REFRESH_MS, REFRESH_MS, MemberDiscovery, is_node_url
 from shoal.client.node_selection import Endpoint, NodePool
 from shoal.errors import Forbidden, NotFound, Unreachable
 from shoal.testing.clock import FakeClock
@@ -169,7 +169,7 @@ async def test_nothing_is_asked_after_closing() -> None:
 
 @pytest.mark.parametrize("url", ["http://[::1]:4589", "https://board-1", "HTTP://127.0.0.1:80"])
 def test_what_is_the_address_of_a_board(url: str) -> None:
-    assert is_base(url)
+    assert is_node_url(url)
 
 
 async def test_a_member_that_listens_on_its_own_machine_is_not_called_on_this_one() -> None:

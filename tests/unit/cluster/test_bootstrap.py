@@ -23,7 +23,7 @@ from shoal.cluster.bootstrap_messages import (
     members_hash,
     save_promise,
 )
-from shoal.consensus.log_start import configuration_record
+from shoal.consensus.log_io import configuration_record
 from shoal.errors import StorageError
 from shoal.raft.log import Configuration, Kind
 from shoal.raft.membership import MEMBERS_MAX

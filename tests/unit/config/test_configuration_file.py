@@ -76,6 +76,4 @@ def test_an_embedding_program_is_told_how_to_use_utf8(tmp_path: Path) -> None:
         cwd=tmp_path,
         capture_output=True,
     )
-    assert (
-        b"ConfigError: data_dir: the locale cannot encode 'k\\xfcche': start Python with" in ended.stderr
-    )
+    assert b"ConfigError: data_dir: the locale cannot encode 'k\\xfcche': start Python with" in ended.stderr

@@ -1,8 +1,8 @@
-"""How long a member should be waited for: shoal.consensus.response_time and the round trips it goes by."""
+"""How long a member should be waited for: shoal.consensus.driver and the round trips it goes by."""
 
 from __future__ import annotations
 
-from shoal.consensus.response_time import FACTOR, FIRST_MS, SAMPLES, ResponseTime
+from shoal.consensus.driver import FACTOR, FIRST_MS, SAMPLES, ResponseTime
 from shoal.peers.dialler import RTT_SAMPLES, RoundTrips
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from shoal.raft.history import MARK_BYTES, history_id, with_new_history
 from shoal.raft.log import Configuration, Member
-from shoal.raft.member_keys import RETIRED_MAX, after_change, is_retired
+from shoal.raft.membership import RETIRED_MAX, after_change, is_retired
 
 FIRST, SECOND = b"a" * MARK_BYTES, b"b" * MARK_BYTES
 

@@ -24,7 +24,7 @@ from shoal.model.machine.commands import (
     Settle,
     SubscriptionCommand,
 )
-from shoal.model.reads.positions import check_reached
+from shoal.model.reads.query import check_reached
 from shoal.types import Beginning, Subscription, SubscriptionOptions
 
 HOLD_MS: Final = 30 * 86_400_000

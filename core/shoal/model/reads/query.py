@@ -11,7 +11,7 @@ import msgspec
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.names import SYSTEM_PREFIX, check_event_type, check_tags, check_text
-from shoal.model.time.timestamps import moment
+from shoal.model.time.timestamps import parse_timestamp
 from shoal.types import DEFAULT_COUNT, MAX_VERSION, Condition, EventFilter, Limits, Query, QueryItem
 
 Matches = Callable[[str, str, Sequence[str]], bool]
@@ -147,7 +147,7 @@ def check_filter(selection: Any, limits: Limits, pointer: str = "") -> EventFilt
     if query is not None:
         query = check_query(query, limits, f"{pointer}/query")
     since, until = (
-        None if value is None else moment(value, f"{pointer}/{name}")
+        None if value is None else parse_timestamp(value, f"{pointer}/{name}")
         for name, value in (("since", selection.since), ("until", selection.until))
     )
     return msgspec.structs.replace(selection, types=types, tags=tags, query=query, since=since, until=until)

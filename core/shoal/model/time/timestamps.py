@@ -60,7 +60,7 @@ def happened(row: Sequence[Any]) -> int:
     return at
 
 
-def moment(value: Any, pointer: str) -> int:
+def parse_timestamp(value: Any, pointer: str) -> int:
     """Microseconds since 1970 from an aware datetime, an RFC 3339 text, or a number. Raises InvalidRequest."""
     if isinstance(value, str):
         found = _of_text(value)
@@ -96,7 +96,7 @@ def _of_datetime(value: datetime) -> int:
 
 def occurred(value: Any, pointer: str) -> int:
     """Like `parse_timestamp`, but for a new event, so a number that looks like seconds or milliseconds is refused."""
-    time_us = moment(value, pointer)
+    time_us = parse_timestamp(value, pointer)
     if _looks_like_other_unit(time_us):
         raise wrong_unit(time_us, pointer)
     return int(time_us)
@@ -132,8 +132,8 @@ def between(since: Any, until: Any, pointer: str = "") -> Span | None:
     if since is None and until is None:
         return None
     return Span(
-        EARLIEST_US if since is None else moment(since, f"{pointer}since"),
-        LATEST_US if until is None else moment(until, f"{pointer}until"),
+        EARLIEST_US if since is None else parse_timestamp(since, f"{pointer}since"),
+        LATEST_US if until is None else parse_timestamp(until, f"{pointer}until"),
     )
 
 

@@ -187,7 +187,7 @@ def read_past_cache(journal: Path) -> None:
 
 # -- the limit on open files -----------------------------------------------------------------------
 
-FILES_A_STORE: Final = 3
+FILES_PER_STORE: Final = 3
 """A store needs its database and SQLite's two auxiliary files."""
 OTHER_FILES: Final = 64
 """The files that a node needs apart from stores and connections, with a margin."""
@@ -206,4 +206,4 @@ def allow_files(count: int) -> int:
 def stores_that_fit() -> int:
     """Return how many stores can be open at once. This limits their number, because a start opens all of them."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return sys.maxsize if soft == resource.RLIM_INFINITY else max(0, soft - OTHER_FILES) // FILES_A_STORE
+    return sys.maxsize if soft == resource.RLIM_INFINITY else max(0, soft - OTHER_FILES) // FILES_PER_STORE

@@ -64,12 +64,12 @@ class FreeSpace:
         self._timer = None
         self._worker.submit(self._hold, self._on_reserve)
 
-    def give(self) -> None:
+    def release_reserve(self) -> None:
         """Release the reserve for an operation that frees space, on any thread. Appends wait until it is restored."""
         self._reserve.release()
-        self._loop.call_soon_threadsafe(self.none)
+        self._loop.call_soon_threadsafe(self.mark_full)
 
-    def none(self) -> None:
+    def mark_full(self) -> None:
         """Refuse appends because the disk is full, and schedule the next check."""
         if self._closed:
             return
@@ -95,7 +95,7 @@ class FreeSpace:
         if isinstance(held, BaseException):
             self._failed(held)
         elif not held:
-            self.none()
+            self.mark_full()
         elif self.full is not None:
             self.full = None
             self._refuse(None)

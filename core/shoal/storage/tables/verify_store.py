@@ -58,7 +58,7 @@ class Verification(msgspec.Struct):
         """Whether no problem was found."""
         return not self.problems
 
-    def take_in(self, part: Verification) -> None:
+    def merge(self, part: Verification) -> None:
         """Add the counts and problems from the verification of other stores."""
         self.stores += part.stores
         self.streams += part.streams

@@ -112,7 +112,7 @@ class Compaction:
         if not self._next_generation.acquire(blocking=False):
             return
         if self._free_space.full is not None:
-            self._free_space.give()  # appends are refused anyway, and this is what frees space
+            self._free_space.release_reserve()  # appends are refused anyway, and this is what frees space
         copy = self._make_copy(appends_need_bytes=self._free_space.appends_need_bytes)
         try:
             await self._writer.commit_and(copy.begin)

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from shoal.errors import Timeout, TooBusy
 
 
-class Turns:
+class ReadLimiter:
     """Limits concurrent reads to `running`. Up to `waiting` more callers wait in a queue, without using a thread.
 
     `work` is the plural noun for these reads in error messages.

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Protocol
 
 from shoal.model.reads.query import scoped
-from shoal.model.time.timestamps import YEAR_US, is_doubtful_bound, moment, wrong_unit
+from shoal.model.time.timestamps import YEAR_US, is_doubtful_bound, parse_timestamp, wrong_unit
 from shoal.store.common.pages import follow, following
 from shoal.types import Consistency, Direction, Event, EventFilter, EventsPage, Moment
 
@@ -39,7 +39,7 @@ async def check_bounds(
     reveals nothing about other streams.
     """
     for name, value in bounds.items():
-        if value is not None and is_doubtful_bound(time_us := moment(value, name)):
+        if value is not None and is_doubtful_bound(time_us := parse_timestamp(value, name)):
             if await _has_events_of_1970(streams, consistency, patterns):
                 return
             raise wrong_unit(time_us, name)

@@ -17,7 +17,7 @@ from msgspec import structs
 
 from shoal.errors import InternalError, NotFound, ShoalError, Timeout
 from shoal.model.machine.commands import Append, Command
-from shoal.model.reads.positions import check_reached
+from shoal.model.reads.query import check_reached
 from shoal.store.common.ports import Consensus, Fetcher, Search
 from shoal.store.pipeline.lanes import Checked, Lanes, Pending
 from shoal.store.state.memory import StoreMemory

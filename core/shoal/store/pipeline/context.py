@@ -11,10 +11,10 @@ from shoal.base.ids import EventIds
 from shoal.base.processes import not_ours, own
 from shoal.errors import InvalidRequest, NoLeader, NotFound, OtherHistory, ShoalError, ShuttingDown, Timeout
 from shoal.model.machine.commands import Command
-from shoal.model.reads.positions import check_reached
+from shoal.model.reads.query import check_reached
 from shoal.model.time.steady_time import ClockState
 from shoal.store.common.ports import Queries, Reader
-from shoal.store.common.scan_limiter import Turns
+from shoal.store.common.scan_limiter import ReadLimiter
 from shoal.store.pipeline.sequencer import Sequencer
 from shoal.store.state.memory import StoreMemory
 from shoal.types import Consistency, Limits
@@ -101,7 +101,7 @@ class StoreContext:
         """Returns the id of the history that the store's positions belong to."""
         self.clock_state = clock_state
         """Returns the node's clock reading and how far it is trusted."""
-        self.folds = Turns(
+        self.folds = ReadLimiter(
             "aggregates", running=CONCURRENT_FOLDS, waiting=WAITING_FOLDS, timeout_ms=timeout_ms
         )
         """An aggregate takes a slot for each page. This limits memory, and lets short aggregates overtake long ones."""

@@ -83,7 +83,7 @@ class StoreMemory:
         self.removed = NOTHING_REMOVED
         """The removals that SQLite has not committed yet, which append conditions must take into account."""
         self.revisions: dict[str, int] = {}
-        """The revisions of the documents that were saved since the start (shoal.store.revised_documents)."""
+        """The revisions of the documents that were saved since the start (shoal.store.documents)."""
 
     # -- heads -----------------------------------------------------------------------------------
 

@@ -9,7 +9,7 @@ from typing import Any, Final, Literal, NamedTuple
 from shoal.base.decimals import exact_value
 from shoal.errors import BeginningRemoved, InvalidRequest, NotFound
 from shoal.model.reads import aggregates
-from shoal.model.time.timestamps import LATEST_US, Exact, moment
+from shoal.model.time.timestamps import LATEST_US, Exact, parse_timestamp
 from shoal.store.api import Snapshots, Streams
 from shoal.store.common.checks import check_range, plain_version
 from shoal.types import (
@@ -59,7 +59,7 @@ class Aggregation:
         self._request = request
         self._turn = turn
         self._consistency = consistency
-        self._until_us = None if request.until is None else moment(request.until, "until")
+        self._until_us = None if request.until is None else parse_timestamp(request.until, "until")
         self._decode = exact_value if request.exact else decode_payload
 
     async def result(self, find_snapshot: FindSnapshot) -> AggregateResult:

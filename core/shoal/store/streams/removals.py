@@ -15,7 +15,7 @@ from shoal.model.rows import (
 )
 from shoal.model.time.event_time import capped_us
 from shoal.model.time.steady_time import ClockState
-from shoal.model.time.timestamps import happened, moment
+from shoal.model.time.timestamps import happened, parse_timestamp
 from shoal.store.common.checks import check_range
 from shoal.types import (
     MAX_VERSION,
@@ -44,7 +44,7 @@ def check_removal(
             pointer="before_version",
         )
     if before is not None:
-        moment(before, "before")
+        parse_timestamp(before, "before")
     for name, value, minimum in (
         ("before_version", before_version, 0),
         ("keep_versions", keep_versions, 1),

@@ -11,7 +11,7 @@ from shoal.model.rows import (
     STREAM_ID,
 )
 from shoal.store.common.ports import Bounds, Relation, ScanView, Scope
-from shoal.store.common.scan_limiter import Turns
+from shoal.store.common.scan_limiter import ReadLimiter
 from shoal.store.pipeline.context import StoreContext
 from shoal.types import MAX_VERSION, Direction, Event, EventFilter, EventsPage
 
@@ -25,7 +25,7 @@ class LocalScans:
 
     def __init__(self, context: StoreContext) -> None:
         self._context = context
-        self._limiter = Turns(
+        self._limiter = ReadLimiter(
             "scans", running=CONCURRENT_SCANS, waiting=WAITING_SCANS, timeout_ms=context.timeout_ms
         )
 

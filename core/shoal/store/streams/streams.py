@@ -31,7 +31,7 @@ from shoal.model.rows import (
     STREAM_ID,
     VERSION,
 )
-from shoal.model.time.timestamps import beginning_of, between, moment
+from shoal.model.time.timestamps import beginning_of, between, parse_timestamp
 from shoal.store.common.checks import (
     check_event_count,
     check_expected_version,
@@ -217,7 +217,7 @@ class LocalStreams(InProcessStreams):
         retained = (
             None
             if before is None
-            else await scavenging.first_retained(context, stream_id, head, moment(before, "before"))
+            else await scavenging.first_retained(context, stream_id, head, parse_timestamp(before, "before"))
         )
         end = end_of_removal(head, before_version, retained, keep_versions)
         unsettled = (

@@ -14,7 +14,7 @@ from shoal.store.api import Store
 from shoal.types import MAX_VERSION, CaughtUp, Event, EventFilter
 from shoal_host.arguments.options import NAME, Target, target_options, with_store
 from shoal_host.commands.events.selection import selection_options
-from shoal_host.terminal.output import note_board, print_event, print_json
+from shoal_host.terminal.output import note_connection, print_event, print_json
 
 
 @click.command(
@@ -71,7 +71,7 @@ def tail(
             if left == 0:
                 return
 
-    with_store(target if as_json else replace(target, on_tail=note_board), follow)
+    with_store(target if as_json else replace(target, on_tail=note_connection), follow)
 
 
 async def _events(

@@ -22,7 +22,7 @@ from shoal_host.image.keys import development_keys, read_certificates
 from shoal_host.image.sources import card_layout, recipe
 from shoal_host.terminal.exits import DAMAGED, DENIED, Failure, one_line
 from shoal_host.terminal.output import note, print_json
-from shoal_host.terminal.steps import steps
+from shoal_host.terminal.progress import steps
 
 _FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 _OUTPUT: Final = click.Path(dir_okay=False, path_type=Path)

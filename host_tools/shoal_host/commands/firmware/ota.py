@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import click
 
-from shoal.client.members import is_base
+from shoal.client.members import is_node_url
 from shoal.errors import NotFound, ShoalError
 from shoal.firmware.device import DeviceStatus
 from shoal_host.admin.cluster_client import ClusterClient, with_boards
@@ -86,7 +86,7 @@ def _single(*, target: Target, store_url: str | None, allow_outage: bool) -> Sin
         raise Failure(
             "this command is for one board: choose one with --url, or use `shoal ota rollout`", USAGE
         )
-    if store_url is not None and not is_base(store_url):
+    if store_url is not None and not is_node_url(store_url):
         raise Failure("--store-url takes a board's address, such as http://board-1:4589", USAGE)
     return SingleUpdate(target, store_url, allow_outage)
 

@@ -19,7 +19,7 @@ from shoal_host.mp.settings import SETTINGS_FILE, load_settings
 from shoal_host.terminal.atomic_file import new_file
 from shoal_host.terminal.exits import USAGE, Failure, one_line
 from shoal_host.terminal.output import note, print_json
-from shoal_host.terminal.steps import steps
+from shoal_host.terminal.progress import steps
 
 _APP_DIR: Final = click.Path(exists=True, file_okay=False, path_type=Path)
 

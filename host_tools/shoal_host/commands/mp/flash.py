@@ -13,7 +13,7 @@ from shoal_host.mp import esp, uf2
 from shoal_host.mp.images import MAX_FLASH_BYTES
 from shoal_host.terminal.exits import DAMAGED, USAGE, Failure, one_line
 from shoal_host.terminal.output import print_json
-from shoal_host.terminal.steps import steps
+from shoal_host.terminal.progress import steps
 
 
 @click.command(

@@ -18,7 +18,7 @@ from shoal_host.mp.registry import registered_devices
 from shoal_host.mp.serial_device import serial_ports
 from shoal_host.terminal.exits import advice, exit_code, json_document, one_line, visible
 from shoal_host.terminal.output import local_time, note, print_json, print_table
-from shoal_host.terminal.steps import steps
+from shoal_host.terminal.progress import steps
 
 T = TypeVar("T")
 

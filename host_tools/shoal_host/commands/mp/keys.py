@@ -26,7 +26,7 @@ from shoal_host.mp.registry import present_or_new_settings, register, revoke_key
 from shoal_host.mp.settings import Settings, Wifi, device_names, load_settings, settings_path
 from shoal_host.terminal.exits import ERROR, NOT_FOUND, Failure, one_line
 from shoal_host.terminal.output import note, print_json, print_table
-from shoal_host.terminal.steps import steps
+from shoal_host.terminal.progress import steps
 
 
 @click.command(

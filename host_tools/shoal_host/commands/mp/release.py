@@ -11,7 +11,7 @@ from shoal_host.commands.mp.options import SHORT_NAME, mp_dir_option
 from shoal_host.mp.offers import publish_release, withdraw_release
 from shoal_host.mp.releases import application_files
 from shoal_host.terminal.output import print_json
-from shoal_host.terminal.steps import steps
+from shoal_host.terminal.progress import steps
 
 
 @click.command(

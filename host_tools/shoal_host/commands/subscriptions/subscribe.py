@@ -22,7 +22,7 @@ from shoal_host.arguments.options import NAME, Target, target_options, with_stor
 from shoal_host.commands.events.selection import any_tag_option, pattern_option, tag_option, type_option
 from shoal_host.commands.subscriptions.start_options import after_option, from_option, start
 from shoal_host.terminal.exits import one_line, visible
-from shoal_host.terminal.output import note, note_board, print_event, print_json
+from shoal_host.terminal.output import note, note_connection, print_event, print_json
 
 Selection = tuple[SubscriptionType, Any]
 
@@ -131,7 +131,7 @@ def subscribe(
                         )
                 await _show_and_ack(subscription, count, no_ack=no_ack, as_json=as_json)
 
-    with_store(target if as_json else replace(target, on_tail=note_board), follow)
+    with_store(target if as_json else replace(target, on_tail=note_connection), follow)
 
 
 def _selection(

@@ -18,7 +18,7 @@ from shoal.store.api import Store
 from shoal.types import CaughtUp, Event, Subscription
 from shoal_host.arguments.options import NAME, Target, target_options, with_store
 from shoal_host.commands.subscriptions.start_options import after_option, from_option, start
-from shoal_host.terminal.output import note_board, print_event, print_json
+from shoal_host.terminal.output import note_connection, print_event, print_json
 
 _encode = msgspec.json.Encoder(order="sorted", decimal_format="number").encode
 
@@ -60,7 +60,7 @@ def watch(
             if left == 0:
                 return
 
-    with_store(target if as_json else replace(target, on_tail=note_board), follow)
+    with_store(target if as_json else replace(target, on_tail=note_connection), follow)
 
 
 async def _selected(

@@ -224,7 +224,7 @@ def test_what_is_deleted_for_ever_is_never_said_to_be_deleted_softly(shoal: Shel
     assert shoal.json("delete", "count-1")["deleted"] == "soft"
     assert shoal.json("delete", "count-1", "--hard", "--yes")["deleted"] == "hard"
     assert shoal.json("delete", "count-1")["deleted"] == "hard"
-    assert shoal("delete", "count-1").stdout == "count-1 was deleted for ever before\n"
+    assert shoal("delete", "count-1").stdout == "count-1 was already deleted permanently\n"
     assert shoal.json("delete", "never-there")["deleted"] == "soft"
 
 
@@ -269,7 +269,7 @@ def test_scavenge_takes_a_pattern_and_a_time(shoal: Shell) -> None:
     )
     kept = shoal("scavenge", "--pattern", "*-1", "--before", "2100-01-01", "--yes")
     assert kept.stdout == "there is nothing to remove\n"
-    assert "no snapshot covers what was to be removed of count-1: " in kept.stderr
+    assert "no snapshot covers the events to remove of count-1: " in kept.stderr
     asked = ("scavenge", "--pattern", "*-1", "--before", "2100-01-01", "--no-snapshot")
     assert shoal(*asked, "--dry-run").stdout.startswith("would remove 4 events of count-1, versions 0 to 3 (")
     done = shoal.json(*asked, "--yes")

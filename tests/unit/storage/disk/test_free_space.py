@@ -10,8 +10,7 @@ import pytest
 
 from shoal.errors import DiskFull
 from shoal.storage.disk import free_space
-from shoal.storage.disk.free_space import FreeSpace
-from shoal.storage.disk.reserve import Reserve
+from shoal.storage.disk.free_space import FreeSpace, Reserve
 from shoal.storage.disk.workers import ThreadWorker
 from tests.support.fixtures.nodes import FailingFiles
 from tests.support.fixtures.peers import until
@@ -61,7 +60,7 @@ async def test_appends_go_on_only_when_there_is_room(
     monkeypatch.setattr(free_space, "RETRY_S", 0.0)
     disk = Disk(tmp_path, reserve_bytes)
     disk.files.free = SIZE - 1
-    disk.room.none()
+    disk.room.mark_full()
     await until(lambda: disk.files.looks > 3)
     assert [type(each) for each in disk.told] == [DiskFull]
     disk.files.free = SIZE * 3 // 2
@@ -73,7 +72,7 @@ async def test_appends_go_on_only_when_there_is_room(
 async def test_others_leave_room_for_appends_unless_these_are_refused(tmp_path: Path) -> None:
     disk = Disk(tmp_path, 4 * SIZE)
     assert disk.room.appends_need_bytes == 4 * SIZE
-    disk.room.none()
+    disk.room.mark_full()
     assert disk.room.appends_need_bytes == 0
     await disk.close()
 
@@ -91,7 +90,7 @@ async def test_a_full_disk_is_looked_at_by_one_timer_however_often_it_is_met(
     disk.files.free = 0
     monkeypatch.setattr(loop, "call_later", call_later)
     for _ in range(5):
-        disk.room.none()
+        disk.room.mark_full()
     assert len(timers) == 1
     timers[0]()
     monkeypatch.undo()

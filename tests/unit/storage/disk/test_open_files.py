@@ -10,7 +10,7 @@ import pytest
 from shoal.config import Config, HttpConfig
 from shoal.errors import InvalidRequest
 from shoal.node.node import Node
-from shoal.storage.disk.open_files import FILES_A_STORE, OTHER_FILES, allow_files, stores_that_fit
+from shoal.storage.disk.files import FILES_PER_STORE, OTHER_FILES, allow_files, stores_that_fit
 
 
 class Limit:
@@ -56,7 +56,7 @@ async def test_a_store_that_no_start_could_open_is_refused(
 ) -> None:
     config = Config(data_dir=tmp_path, telemetry_handlers=(), http=HttpConfig(max_stores=1_000))
     async with await Node.open(config) as node:
-        allowed(monkeypatch, OTHER_FILES + 3 * FILES_A_STORE, 4_096)
+        allowed(monkeypatch, OTHER_FILES + 3 * FILES_PER_STORE, 4_096)
         assert stores_that_fit() == 3
         for name in ("second", "third"):
             await node.create_store(name)

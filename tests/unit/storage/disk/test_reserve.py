@@ -8,8 +8,7 @@ import threading
 import apsw
 import pytest
 
-from shoal.storage.disk.no_room import is_disk_full
-from shoal.storage.disk.reserve import Reserve
+from shoal.storage.disk.free_space import Reserve, is_disk_full
 from tests.support.fixtures.nodes import FailingFiles
 
 SIZE = 64 * 1024

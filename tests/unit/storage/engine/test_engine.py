@@ -35,11 +35,11 @@ from shoal.model.time.corrections import Correction
 from shoal.raft.log import Configuration, Kind
 from shoal.security.tokens import make_token
 from shoal.storage.disk.files import RealFiles
-from shoal.storage.disk.no_room import is_disk_full
+from shoal.storage.disk.free_space import is_disk_full
 from shoal.storage.engine.engine import Engine, Report, Settings
-from shoal.storage.engine.orphans import remove_strays
 from shoal.storage.journal.segment import Identity, Record
 from shoal.storage.queries import queries
+from shoal.storage.recovery import remove_orphans
 from shoal.storage.tables.database import open_connection
 from shoal.storage.tables.schema import CATALOG_MIGRATIONS, SCHEMAS, STORE_MIGRATIONS, migrate
 from shoal.store.common.ports import ApplyEntry, StoreChanges
@@ -124,7 +124,7 @@ def test_a_log_replays_to_its_end(tmp_path):
     assert (report.index, report.positions, report.durable_index) == (7, {"a": 4, "b": 1}, 0)
     assert made.make_durable().durable_index == 7
     assert [path.name for path in (tmp_path / "db").glob("b-*.db")] == ["b-6.db"]
-    assert remove_strays(RealFiles(), made) == []
+    assert remove_orphans(RealFiles(), made) == []
     made.close()
     again = engine(tmp_path / "db")
     assert (again.oldest_applied, again.newest_applied) == (7, 7)

@@ -12,8 +12,7 @@ import pytest
 
 from shoal import ANY_VERSION, NewEvent
 from shoal.errors import Timeout
-from shoal.model.reads.sampling import spread
-from shoal.model.reads.series import Fields, Series, SeriesQuery
+from shoal.model.reads.series import Fields, Series, SeriesQuery, spread
 from shoal.model.time.event_time import FIRST_US
 from shoal.storage.queries import queries, related, series_candidates
 from shoal.storage.queries import series as series_db

@@ -15,7 +15,7 @@ from shoal.http.protocol.params import PageLimit, Position, ReadQuery, Since, Te
 from shoal.http.protocol.routing import Response, Route
 from shoal.model.machine.payload import check_event_type, check_stream_id
 from shoal.model.reads.series import Fields, SeriesQuery, field_path
-from shoal.model.time.timestamps import moment
+from shoal.model.time.timestamps import parse_timestamp
 from shoal.store.common.ports import Relation, Scope
 from shoal.types import MAX_VERSION, Direction, Limits, timestamp
 
@@ -116,8 +116,8 @@ def _checked(query: SeriesRead, limits: Limits) -> SeriesQuery:
         None if query.min_field is None else field_path(query.min_field, "min_field"),
         None if query.max_field is None else field_path(query.max_field, "max_field"),
     )
-    since_us = None if query.since is None else moment(with_plus(query.since), "from")
-    until_us = None if query.until is None else moment(with_plus(query.until), "until")
+    since_us = None if query.since is None else parse_timestamp(with_plus(query.since), "from")
+    until_us = None if query.until is None else parse_timestamp(with_plus(query.until), "until")
     return SeriesQuery(query.type, query.stream, fields, since_us, until_us, min(query.points, MAX_POINTS))
 
 

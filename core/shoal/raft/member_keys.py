@@ -1,5 +1,0 @@
-"""Moved to shoal.raft.membership."""
-
-from shoal.raft.membership import RETIRED_MAX, after_change, is_retired
-
-__all__ = ["RETIRED_MAX", "after_change", "is_retired"]

@@ -1,5 +1,0 @@
-"""Moved to `shoal.storage.recovery`."""
-
-from shoal.storage.recovery import remove_strays
-
-__all__ = ["remove_strays"]

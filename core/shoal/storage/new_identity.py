@@ -1,5 +1,0 @@
-"""Moved to `shoal.storage.recovery`."""
-
-from shoal.storage.recovery import new_identity
-
-__all__ = ["new_identity"]
