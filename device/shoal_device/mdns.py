@@ -119,9 +119,8 @@ def _join(interface: Interface) -> socket.socket:
     joined = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     membership = struct.pack("4s4xi", socket.inet_aton(GROUP[0]), interface.number)
     try:
-        joined.setsockopt(
-            socket.SOL_SOCKET, socket.SO_REUSEADDR, 1
-        )  # the store's discovery may use the port too
+        # The store's discovery may use the same port.
+        joined.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         joined.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.name.encode())
         joined.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, 255)
         joined.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, membership)

@@ -49,11 +49,8 @@ class DefaultRetention:
         self._turns_to_wait = TURNS_AFTER_REFUSAL
         try:
             self._done = await self._set()
-        except (
-            Forbidden,
-            InvalidRequest,
-            NotFound,
-        ) as error:  # no permission, an older board, or an unconfirmed update
+        except (Forbidden, InvalidRequest, NotFound) as error:
+            # The token lacks the permission, the node is too old, or its feature level is not confirmed.
             self._tell(str(error))
 
     async def _set(self) -> bool:

@@ -23,7 +23,7 @@ from shoal_device.init.linux import Linux
 from shoal_device.init.network import write_network_files
 from shoal_device.init.problems import Problems
 from shoal_device.paths import APP_USER, STORE_USER, BoardPaths
-from shoal_device.slots.bootloaders import SELECTORS
+from shoal_device.slots.selector import SELECTORS
 
 _SPARE: Final = "shoal.spare"
 """The kernel argument by which the boot script says that it could not start the slot that it tried first."""

@@ -40,23 +40,8 @@ def format_once(card: Card, card_size: int, layout: Layout, kernel: Kernel) -> b
         return False
     kernel.resize_partition(layout.data, grow(card, card_size, layout.data))
     # Few inodes, initialised now: otherwise the kernel goes on writing to a large card for a long time.
-    options = [
-        "-q",
-        "-F",
-        "-t",
-        "ext4",
-        "-b",
-        "4096",
-        "-m",
-        "1",
-        "-N",
-        "131072",
-        "-J",
-        "size=16",
-        "-E",
-        "nodiscard,lazy_itable_init=0",
-    ]
-    if kernel.run("/sbin/mke2fs", *options, layout.data.device) != 0:
+    options = "-q -F -t ext4 -b 4096 -m 1 -N 131072 -J size=16 -E nodiscard,lazy_itable_init=0"
+    if kernel.run("/sbin/mke2fs", *options.split(), layout.data.device) != 0:
         raise OSError("mke2fs failed")
     erase(card, permission)
     return True

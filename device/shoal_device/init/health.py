@@ -1,18 +1,22 @@
-"""Decides what to do about a store that has stopped responding."""
+"""Tracks the store's heartbeat, and decides when to restart the store, reset the board or end a trial."""
 
 from __future__ import annotations
 
-from typing import Final, Literal
+from collections.abc import Mapping
+from typing import Final, Literal, NamedTuple
 
 from shoal.firmware.layout import Slot
 from shoal.firmware.release import Release
 from shoal.firmware.status import CrashNote, DataState, ServiceStatus
+from shoal.firmware.update import TRIAL_S
 from shoal_device.init.crash_notes import RESET_LIMIT, WINDOW_S, CrashNotes
-from shoal_device.init.heartbeat import Heartbeat
 from shoal_device.init.problems import Problems
 from shoal_device.logs import log_tail
 from shoal_device.paths import BoardPaths
 
+TRIAL_STARTS: Final = 3
+START_S: Final = 180.0
+"""Additional time until the store is ready: a slow board needs some of it just to load Python."""
 Action = Literal["none", "restart-store", "reset-board"]
 
 _CONFIGURATION_REFUSED: Final = "exit code 2"
@@ -21,6 +25,43 @@ _CARD_PROBLEMS: Final = {
     "read-only": "The card cannot be written: it is worn out or damaged. Copy its data partition and replace it.",
     "missing": "The data partition cannot be mounted. Nothing was erased: check it with e2fsck on another computer.",
 }
+
+
+class Heartbeat:
+    """The heartbeat that `shoald` sends through sd_notify while its event loop and the card respond.
+
+    Times are seconds of a monotonic clock.
+    """
+
+    def __init__(self, timeout_s: float, now_s: float) -> None:
+        self._timeout_s = timeout_s
+        self.ready_since_s: float | None = None
+        self.status = ""
+        self.expect_start(now_s)
+
+    def expect_start(self, now_s: float) -> None:
+        """Give a store that is about to start time for that."""
+        self._due_s = now_s + self._timeout_s + START_S
+
+    def receive(self, message: bytes, now_s: float) -> None:
+        """Take note of a message from the store."""
+        for line in message.decode(errors="replace").splitlines():
+            if line == "READY=1" and self.ready_since_s is None:
+                self.ready_since_s, self._due_s = now_s, now_s + self._timeout_s
+            elif line == "WATCHDOG=1":
+                self._due_s = max(self._due_s, now_s + self._timeout_s)
+            elif line.startswith("STATUS="):
+                self.status = line.removeprefix("STATUS=")
+
+    def ended(self, now_s: float) -> None:
+        """The store's process is gone. Only one that had become ready gets new time, so a crash loop is noticed."""
+        if self.ready_since_s is not None:
+            self.expect_start(now_s)
+        self.ready_since_s, self.status = None, ""
+
+    def is_overdue(self, now_s: float) -> bool:
+        """Whether the store hangs, or keeps failing to start."""
+        return now_s > self._due_s
 
 
 class StoreHealth:
@@ -90,3 +131,23 @@ class StoreHealth:
             reason = f"The store did not start ({failure})."
         log = log_tail(self._paths, "store")
         return CrashNote(reason, self._release.version, self._slot, int(time_s), int(uptime_s), log)
+
+
+class FailedTrial(NamedTuple):
+    """Why the board falls back, and the service whose log tells more."""
+
+    reason: str
+    service: str
+
+
+def failed_trial(services: Mapping[str, ServiceStatus], uptime_s: float) -> FailedTrial | None:
+    """Detects a new version that is too broken to end its own trial. In all other cases the agent decides."""
+    for name in ("store", "agent"):
+        service = services.get(name)
+        if service is None:
+            return FailedTrial(f"The {name} could not be started.", "system")
+        if service.pid is None and service.starts >= TRIAL_STARTS:
+            return FailedTrial(f"The {name} ended {service.starts} times ({service.last_exit}).", name)
+    if uptime_s > TRIAL_S:
+        return FailedTrial(f"The agent did not confirm the version within {TRIAL_S // 60} minutes.", "agent")
+    return None

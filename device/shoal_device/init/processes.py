@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Final
 
+from shoal.base.backoff import backoff
 from shoal.firmware.status import ServiceStatus
 from shoal_device.logs import append_log
 from shoal_device.paths import BoardPaths
@@ -40,7 +41,7 @@ class _Supervised:
     starts: int = 0
     start_s: float = 0.0
     """When it was started, or when it will be."""
-    delay_s: float = 0.0
+    failures: int = 0
     kill_s: float | None = None
     last_exit: str | None = None
 
@@ -137,8 +138,9 @@ class Processes:
         each = self._all[name]
         self._clean_up(each.service)
         ran_long = now_s - each.start_s > 2 * LONGEST_DELAY_S
-        each.delay_s = 1.0 if ran_long else min(max(1.0, 2 * each.delay_s), LONGEST_DELAY_S)
-        each.process, each.kill_s, each.last_exit, each.start_s = None, None, how, now_s + each.delay_s
+        each.failures = 1 if ran_long else each.failures + 1
+        each.start_s = now_s + backoff(each.failures, 1.0, LONGEST_DELAY_S)
+        each.process, each.kill_s, each.last_exit = None, None, how
         append_log(self._paths, name, f"shoal: {name} ended ({how})\n".encode())
 
     def _collect(self, name: str, pipe: IO[bytes]) -> None:

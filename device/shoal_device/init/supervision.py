@@ -17,12 +17,10 @@ from shoal.system.durable import write_durably
 from shoal_device.init.boot import Boot
 from shoal_device.init.clock_floor import SAVE_EVERY_S, save_time
 from shoal_device.init.data_partition import state_of
-from shoal_device.init.health import StoreHealth
-from shoal_device.init.heartbeat import Heartbeat
+from shoal_device.init.health import Heartbeat, StoreHealth, failed_trial
 from shoal_device.init.network import addresses, network_services
 from shoal_device.init.processes import STOP_S, Processes, Service
 from shoal_device.init.programs import Programs
-from shoal_device.init.trial import failed_trial
 from shoal_device.logs import log_tail
 from shoal_device.paths import APP_USER, STORE_USER
 

@@ -1,10 +1,15 @@
-"""What an update needs of a bootloader."""
+"""The interface for selecting a slot, and its implementation for each kind of bootloader."""
 
 from __future__ import annotations
 
-from typing import Protocol
+from collections.abc import Callable
+from typing import Final, Protocol
 
-from shoal.firmware.layout import Slot
+from shoal.firmware.blocks import Card
+from shoal.firmware.layout import Layout, Slot
+from shoal.firmware.release import Selector
+from shoal_device.slots.tryboot import TrybootSelector
+from shoal_device.slots.u_boot import UBootSelector
 
 
 class SlotSelector(Protocol):
@@ -21,3 +26,9 @@ class SlotSelector(Protocol):
 
     def confirm(self, slot: Slot) -> None:
         """Make this slot the preferred one."""
+
+
+SELECTORS: Final[dict[Selector, Callable[[Card, Layout], SlotSelector]]] = {
+    "u-boot": UBootSelector,
+    "tryboot": TrybootSelector,
+}

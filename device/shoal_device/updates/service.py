@@ -5,24 +5,31 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-from collections.abc import Callable
+import ssl
+from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Final
+from pathlib import Path
+from typing import Any, Final
 
-from shoal.errors import InvalidRequest
+import msgspec
+
+from shoal.client.http_request import HttpExchange, Outgoing, trusting
+from shoal.errors import InvalidRequest, Unreachable
 from shoal.firmware.blocks import CardFile
 from shoal.firmware.delta import apply_delta, delta_target
 from shoal.firmware.layout import MIB, Layout, Slot, parse_layout
 from shoal.firmware.status import SystemStatus
 from shoal_device.agent import report
 from shoal_device.paths import BoardPaths
-from shoal_device.slots.bootloaders import SELECTORS
+from shoal_device.slots.selector import SELECTORS
 from shoal_device.updates.engine import UpdateEngine
 from shoal_device.updates.gate import Gate
-from shoal_device.updates.local_store import ask_local_store
 from shoal_device.updates.updater import Updater, open_steps
 from shoal_device.uploads import Uploads, require_space
 
+_ANSWER_MS: Final = 15_000
+_NO_CHECK_TIME: Final = 0x200000
+"""As in shoal.security.identity, which would load `cryptography` into the agent."""
 BUNDLE_BYTES: Final = 352 * MIB
 """A whole slot, and a tenth more for checksums."""
 
@@ -83,3 +90,23 @@ class UpdateService:
         return Updater(
             self._paths, steps, self._make_engine(layout), Gate(partial(ask_local_store, os.environ))
         )
+
+
+async def ask_local_store(environ: Mapping[str, str], request: Outgoing) -> Any:
+    """Send a request to the node that SHOAL_URL in `environ` names, and decode the response. Raises ShoalError.
+
+    An ordinary client would fail over to other members, which would hide that the local node is broken.
+    """
+    if "SHOAL_URL" not in environ:
+        raise Unreachable("this board runs no store")
+    ca_file = environ.get("SHOAL_CA_FILE")
+    tls = await asyncio.to_thread(trusting, Path(ca_file)) if ca_file else None
+    if tls is not None:  # a wrong clock must not make a good version fall back
+        tls.verify_flags |= ssl.VerifyFlags(_NO_CHECK_TIME)
+    exchange = HttpExchange(environ.get("SHOAL_TOKEN"), tls)
+    try:
+        return msgspec.json.decode(
+            (await exchange.send(environ["SHOAL_URL"], request, _ANSWER_MS, _ANSWER_MS)).body
+        )
+    finally:
+        await exchange.close()

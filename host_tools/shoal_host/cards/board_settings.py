@@ -153,9 +153,8 @@ def _wifi(wifi: WifiTable) -> Wifi:
         return Wifi(wifi.ssid, wifi.country.upper(), wifi.password.lower() or None)
     if not re.fullmatch(rb".{8,63}", wifi.password.encode()):
         raise ConfigError("wifi.password", 'write 8 to 63 characters, or "" for an open network')
-    key = hashlib.pbkdf2_hmac(
-        "sha1", wifi.password.encode(), wifi.ssid.encode(), 4096, 32
-    )  # as WPA2 defines it
+    # WPA2 defines this derivation.
+    key = hashlib.pbkdf2_hmac("sha1", wifi.password.encode(), wifi.ssid.encode(), 4096, 32)
     return Wifi(wifi.ssid, wifi.country.upper(), key.hex())
 
 

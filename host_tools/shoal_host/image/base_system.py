@@ -117,17 +117,6 @@ def compile_script(script: str, output: Path) -> None:
     """Write a script in the form that U-Boot runs. Raises Failure."""
     source = output.with_suffix(".cmd")
     source.write_text(script)
-    run(
-        "mkimage",
-        "-A",
-        "arm64",
-        "-T",
-        "script",
-        "-C",
-        "none",
-        "-d",
-        source,
-        output,
-        env={"SOURCE_DATE_EPOCH": "0"},
-    )
+    options = "-A arm64 -T script -C none"
+    run("mkimage", *options.split(), "-d", source, output, env={"SOURCE_DATE_EPOCH": "0"})
     source.unlink()

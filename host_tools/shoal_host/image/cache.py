@@ -36,9 +36,8 @@ def cached(
         make(unfinished)
         _remove(directory)
         unfinished.rename(directory)
-    os.utime(
-        directory, ns=(time.time_ns(),) * 2
-    )  # the kernel's own timestamps are too coarse to order entries
+    # The kernel's own timestamps are too coarse to order entries.
+    os.utime(directory, ns=(time.time_ns(),) * 2)
     for old in [entry for entry in entries(cache, name) if entry != directory][keep - 1 :]:
         _remove(old)
     return directory

@@ -103,16 +103,6 @@ def _make_patch(window: bytes, segment: bytes) -> bytes:
         work = Path(temporary)
         (work / "window").write_bytes(window)
         (work / "segment").write_bytes(segment)
-        run(
-            "zstd",
-            "-q",
-            "-3",
-            "--single-thread",
-            "--long=25",
-            "--patch-from=window",
-            "segment",
-            "-o",
-            "patch",
-            cwd=work,
-        )
+        options = "-q -3 --single-thread --long=25 --patch-from=window"
+        run("zstd", *options.split(), "segment", "-o", "patch", cwd=work)
         return (work / "patch").read_bytes()

@@ -40,21 +40,12 @@ def kernel_version(tree: Path) -> str:
 
 def install_wheels(requirements: Path, python: str, directory: Path, *options: str) -> None:
     """Install wheels for a board with this version of Python into `directory`. Raises Failure."""
-    platforms = [
-        "manylinux2014",
-        *(f"manylinux_2_{minor}" for minor in range(17, 37)),
-    ]  # up to Debian's glibc
+    # The range ends at the version of Debian's glibc.
+    platforms = ["manylinux2014", *(f"manylinux_2_{minor}" for minor in range(17, 37))]
     run(
         sys.executable,
-        *(
-            "-m",
-            "pip",
-            "install",
-            "--quiet",
-            "--no-compile",
-            "--only-binary=:all:",
-            f"--python-version={python}",
-        ),
+        *("-m", "pip", "install", "--quiet", "--no-compile", "--only-binary=:all:"),
+        f"--python-version={python}",
         *(f"--platform={name}_aarch64" for name in platforms),
         *("--target", directory, "--requirement", requirements, *options),
         env={"PIP_CONSTRAINT": ""},

@@ -38,21 +38,8 @@ def virt_arguments(
     networks = [f"user,restrict=on,ipv6=off,net=10.0.{number}.0/24{forwards}"]
     if lan_port is not None:
         networks.append(f"socket,mcast=239.255.45.89:{lan_port},localaddr=127.0.0.1")
-    arguments = [
-        "-machine",
-        "virt",
-        "-cpu",
-        "cortex-a53",
-        "-smp",
-        "2",
-        "-m",
-        "512",
-        "-device",
-        "i6300esb",
-        "-device",
-        "virtio-rng-pci",
-    ]
-    arguments += ["-bios", bootloader_file(card, "u-boot.bin")]
+    hardware = "-machine virt -cpu cortex-a53 -smp 2 -m 512 -device i6300esb -device virtio-rng-pci"
+    arguments = [*hardware.split(), "-bios", bootloader_file(card, "u-boot.bin")]
     arguments += [
         "-drive",
         f"if=none,id=card,format=raw,file={card.name}",

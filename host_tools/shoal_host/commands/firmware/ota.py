@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -14,6 +14,7 @@ import click
 from shoal.client.members import is_node_url
 from shoal.errors import NotFound, ShoalError
 from shoal.firmware.device import DeviceStatus
+from shoal.firmware.update import UpdateStatus
 from shoal_host.admin.cluster_client import ClusterClient, with_boards
 from shoal_host.admin.device_client import DeviceClient, with_device
 from shoal_host.arguments.options import NAME, Target, target_options, with_store
@@ -21,12 +22,28 @@ from shoal_host.ota.board import update_of
 from shoal_host.ota.bundles import open_bundle
 from shoal_host.ota.goals import Goal
 from shoal_host.ota.plan import Plan, interrupt, read_plan
-from shoal_host.ota.report import describe_update, failure_lines, plan_lines
 from shoal_host.ota.rollout import roll_out
 from shoal_host.ota.single import SingleUpdate
 from shoal_host.ota.survey import device_status
 from shoal_host.terminal.exits import UNAVAILABLE, USAGE, Failure, one_line
 from shoal_host.terminal.output import note, print_json
+
+
+def describe_update(name: str, update: UpdateStatus) -> str:
+    """What a board runs, and what it is doing."""
+    if update.phase == "trying":
+        return f"{name} is trying version {update.running.version}. {update.waiting_for}".strip()
+    runs = f"{name} runs version {update.running.version}"
+    if update.pending is None:
+        return (
+            f"{runs}."
+            if update.previous is None
+            else f"{runs}, and can go back to {update.previous.version}."
+        )
+    if update.phase == "installing":
+        return f"{runs}, and has written {update.percent} % of version {update.pending.version}."
+    return f"{runs}, and tries version {update.pending.version} after `shoal device reboot`."
+
 
 _BUNDLE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 _force: Final = click.option(
@@ -225,3 +242,24 @@ def _show(document: object, lines: Iterable[str], *, as_json: bool) -> None:
         print_json(document)
     else:
         click.echo("\n".join(map(one_line, lines)))
+
+
+def failure_lines(update: UpdateStatus, *, logs: bool) -> Iterator[str]:
+    """The failed updates of a board, oldest first."""
+    for failure in update.failures:
+        what = "fell back" if failure.booted else "was not installed"
+        banned = " and was banned" if failure.banned else ""
+        yield f"  Version {failure.firmware.version} {what}{banned}: {failure.reason}"
+        if logs:
+            yield from (f"    {line}" for line in failure.log.expandtabs().splitlines())
+
+
+def plan_lines(plan: Plan) -> Iterator[str]:
+    """How far a rollout is."""
+    yield f"Rollout {plan.state}: {plan.goal}"
+    if plan.reason:
+        yield f"  Reason: {plan.reason}"
+    if plan.remaining:
+        yield f"  Boards to finish: {', '.join(plan.remaining)}"
+    if plan.restart is not None and plan.state != "failed":
+        yield f"  The restart of {plan.restart.board} has begun; that board confirms or falls back by itself."

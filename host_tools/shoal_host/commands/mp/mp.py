@@ -10,8 +10,8 @@ from shoal_host.commands.mp.deploy import deploy, image
 from shoal_host.commands.mp.flash import flash
 from shoal_host.commands.mp.inspection import list_, logs
 from shoal_host.commands.mp.keys import provision, revoke, rotate
+from shoal_host.commands.mp.options import explaining_extras
 from shoal_host.commands.mp.release import release
-from shoal_host.mp.extras import explaining_extras
 
 
 class _WithExtras(click.Group):

@@ -1,15 +1,21 @@
-"""What the commands of `shoal mp` share."""
+"""The options that the commands of `shoal mp` share, and their error for a missing optional package."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+import shlex
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
 from shoal.devices.wire import NAME_PATTERN
+from shoal_host.terminal.exits import USAGE, Failure
+
+_EXTRAS: Final = {"esptool": "esp", "littlefs": "mp", "mpremote": "mp", "mpy_cross": "mp", "serial": "mp"}
 
 
 class ShortName(click.ParamType[str]):
@@ -51,3 +57,18 @@ def port_option(command: Callable[..., Any]) -> Callable[..., Any]:
         help="The device's serial port, as `shoal mp list` shows it.",
     )
     return option(command)
+
+
+@contextmanager
+def explaining_extras() -> Iterator[None]:
+    """Turn the failed import of an optional package into a Failure that names the command to install it."""
+    try:
+        yield
+    except ModuleNotFoundError as error:
+        module = (error.name or "").partition(".")[0]
+        if module not in _EXTRAS:
+            raise
+        install = f"{shlex.quote(sys.executable)} -m pip install -c constraints.txt -e '.[{_EXTRAS[module]}]'"
+        raise Failure(
+            f"the module {module} is missing. In your clone of shoal, run: {install}", USAGE
+        ) from error

@@ -9,8 +9,7 @@ import pytest
 
 from shoal.firmware.status import ServiceStatus
 from shoal_device.init.crash_notes import KEPT_NOTES, CrashNotes
-from shoal_device.init.health import StoreHealth
-from shoal_device.init.heartbeat import Heartbeat
+from shoal_device.init.health import Heartbeat, StoreHealth
 from shoal_device.init.problems import Problems
 from shoal_device.logs import append_log
 from tests.support.fixtures.firmware import RELEASE, board_paths

@@ -20,7 +20,7 @@ from shoal.errors import (
 from shoal.firmware.device import InstallBundle
 from shoal.firmware.status import ServiceStatus, SystemStatus
 from shoal.firmware.update import TRIAL_S
-from shoal_device.init.trial import failed_trial
+from shoal_device.init.health import failed_trial
 from shoal_device.slots.u_boot import UBootSelector
 from shoal_device.updates.engine import SignedBundle
 from shoal_device.updates.fake_engine import FakeEngine
