@@ -47,7 +47,7 @@ PI_MODULES: Final = (
 
 
 def post_build(root: Path, release: Release, keyring: str) -> None:
-    """Add the first process and its configuration to Buildroot's root file system."""
+    """Add init and its configuration to Buildroot's root file system."""
     add_system_files(root, release, MODULES if release.board == QEMU else (*MODULES, *PI_MODULES))
     add_file(root, KEYRING_FILE, keyring.encode())
     sys.stdout.write(f"The image trusts {describe_keyring(keyring)}. FIRMWARE_KEYS names other keys.\n")

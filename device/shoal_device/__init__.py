@@ -1,1 +1,5 @@
-"""The agent that runs alongside the store on a Linux board and records the machine's readings."""
+"""The software that runs beside the store on a Linux board.
+
+The agent records the machine's readings. On the firmware image it also serves `/v1/device` and installs updates, and
+`init` supervises all processes.
+"""

@@ -37,13 +37,13 @@ def _parser() -> argparse.ArgumentParser:
         description="Append this machine's readings (cpu, load, memory, disks, network, temperatures, "
         "processes) to the stream board-NODE, and a summary of each minute to board-NODE-minutes.",
         epilog="Example: python -m shoal_device.agent --node kitchen --interval 5. "
-        "A token is taken from SHOAL_TOKEN, the authority that https is checked by from the file SHOAL_CA_FILE. "
+        "A token is taken from SHOAL_TOKEN, and the CA certificate for HTTPS from the file SHOAL_CA_FILE. "
         "Exit codes: 0 stopped, 1 the store refused, 2 usage.",
     )
     parser.add_argument(
         "--url",
         default=os.environ.get("SHOAL_URL", DEFAULT_URL),
-        help="addresses of the store, spaces between",
+        help="URLs of the store's nodes, separated by spaces",
     )
     parser.add_argument("--store", default=os.environ.get("SHOAL_STORE", "main"), help="name of the store")
     parser.add_argument(
@@ -69,9 +69,9 @@ def report(line: str) -> None:
 
 
 def _reopen(log_files: LogFiles) -> None:
-    complaint = log_files.reopen()
-    if complaint:
-        report(complaint)
+    problem = log_files.reopen()
+    if problem:
+        report(problem)
 
 
 async def _run(arguments: argparse.Namespace) -> None:
@@ -87,10 +87,10 @@ async def _run(arguments: argparse.Namespace) -> None:
 async def record(
     urls: str, store_name: str, settings: Settings, board: PsutilBoard, stop: asyncio.Event
 ) -> None:
-    """Append readings and summaries until `stop` is set. Raises a ShoalError that waiting cannot cure."""
+    """Append readings and summaries until `stop` is set. Raises a ShoalError if retrying cannot help."""
     clock = SystemClock()
     ids = EventIds(now_ms=lambda: clock.wall().epoch_us // 1000)
-    surroundings = Dependencies(
+    dependencies = Dependencies(
         board=board,
         clock=clock,
         sleep=asyncio.sleep,
@@ -101,7 +101,7 @@ async def record(
     token = os.environ.get("SHOAL_TOKEN")
     ca_file = os.environ.get("SHOAL_CA_FILE") or None
     async with shoal.connect(*urls.split(), store=store_name, token=token, ca_file=ca_file) as store:
-        monitor = Monitor(store.streams, settings, surroundings)
+        monitor = Monitor(store.streams, settings, dependencies)
         summaries = Summaries(store, settings.stream_id, sleep=asyncio.sleep, report=report)
         await run_with(run_with(monitor.run(), summaries.run()), _stop_when(stop, monitor))
 

@@ -57,7 +57,7 @@ def install(paths: BoardPaths, archive: Path, sha256: str) -> None:
 
 
 def uninstall(paths: BoardPaths) -> None:
-    """Leave the board without a current program."""
+    """Remove the link to the current program."""
     paths.current_app.unlink(missing_ok=True)
     sync_directory(paths.apps)
 
@@ -105,7 +105,7 @@ def _unpack(file: Path, directory: Path) -> None:
 
 
 def _checked_size(entries: list[ZipInfo]) -> int:
-    """Check all entries, and return the space that they need. Without links, no plain path leads outside."""
+    """Check all entries, and return the space that they need. Links are refused, so no path can escape."""
     from zipfile import ZIP_DEFLATED, ZIP_STORED
 
     size = 0

@@ -1,4 +1,4 @@
-"""Reads a service's log from where a client stopped, while the first process writes and rotates it."""
+"""Reads a service's log from a client's cursor, while init writes and rotates it."""
 
 from __future__ import annotations
 
@@ -24,5 +24,7 @@ def read_log(paths: BoardPaths, service: str, cursor: str | None) -> LogText:
         if number == inode and offset.isdecimal() and len(offset) < 10 and int(offset) <= len(data):
             content, skipped = data[int(offset) :], False
         end = number, len(data)
-    text, used = codecs.utf_8_decode(content, "replace")  # leaves half a character for the next request
+    text, used = codecs.utf_8_decode(
+        content, "replace"
+    )  # leaves an incomplete character for the next request
     return LogText(text, None if end is None else f"{end[0]}:{max(0, end[1] - len(content) + used)}", skipped)

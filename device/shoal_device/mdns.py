@@ -1,4 +1,4 @@
-"""Answers multicast DNS queries (RFC 6762) for the IPv4 addresses of NAME.local.
+"""Responds to multicast DNS queries (RFC 6762) for the IPv4 addresses of NAME.local.
 
 The zeroconf package would keep a cache of the whole network's services in memory, for the sake of one name.
 """
@@ -25,7 +25,7 @@ _MAX_LABELS: Final = 64
 
 
 def encode_name(node: str) -> bytes:
-    """NODE.local as DNS writes it. Raises ValueError."""
+    """NODE.local in the DNS wire format. Raises ValueError."""
     labels = f"{node}.local".lower().encode().split(b".")
     if not all(0 < len(label) < 64 for label in labels):
         raise ValueError(f"{node}.local is not a valid host name: give the board another name")
@@ -65,7 +65,10 @@ def _read_name(packet: bytes, offset: int) -> tuple[bytes, int]:
 
 
 def response(name: bytes, addresses: Sequence[str], query_id: int = 0, question: bytes = b"") -> bytes:
-    """The addresses, and an NSEC record so that nobody waits for IPv6. An ordinary resolver needs its `question`."""
+    """A response with the addresses, and an NSEC record so that clients do not wait for IPv6.
+
+    A unicast resolver needs its `question` echoed.
+    """
     record_class, ttl_s = (1, 10) if question else (0x8001, 120)  # the high bit replaces cached addresses
     records = [*((_A, socket.inet_aton(address)) for address in addresses), (_NSEC, name + b"\0\x01\x40")]
     body = b"".join(
@@ -97,7 +100,7 @@ def interfaces(paths: BoardPaths) -> set[Interface]:
 
 
 class MdnsResponder:
-    """Answers on each interface with the addresses of that interface."""
+    """Responds on each interface with the addresses of that interface."""
 
     def __init__(self, node: str, report: Callable[[str], None]) -> None:
         self._node = node
@@ -105,7 +108,7 @@ class MdnsResponder:
         self._open: dict[Interface, asyncio.BaseTransport] = {}
 
     async def update(self, wanted: set[Interface]) -> None:
-        """Answer on exactly these interfaces, and announce new addresses. Raises OSError, ValueError."""
+        """Respond on exactly these interfaces, and announce new addresses. Raises OSError, ValueError."""
         for gone in self._open.keys() - wanted:
             self._open.pop(gone).close()
         for new in wanted - self._open.keys():
@@ -156,7 +159,7 @@ class _Protocol(asyncio.DatagramProtocol):
 
     def error_received(self, exc: Exception) -> None:
         if not self._failed:
-            self._report(f"an mDNS answer could not be sent from {self._addresses[0]}: {exc}")
+            self._report(f"an mDNS response could not be sent from {self._addresses[0]}: {exc}")
         self._failed = True
 
     def _announce(self) -> None:

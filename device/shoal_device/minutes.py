@@ -18,7 +18,7 @@ from shoal_device.readings import COUNTERS, GAUGES, LAST_VALUES, MEASURED
 
 SUMMARISED: Final = "board_minute_summarised"
 MINUTE_US: Final = 60_000_000
-MOST_READINGS: Final = 600
+MAX_READINGS: Final = 600
 """The readings per minute at the shortest interval. This limit also holds if the clock stands still."""
 
 Reading = Mapping[str, Any]
@@ -42,21 +42,21 @@ class Minutes:
             return None
         measured_us = event.data.get("measured_epoch_us")
         minute = (measured_us if isinstance(measured_us, int) else event.epoch_us) // MINUTE_US
-        over = None
-        if self._readings and (minute != self._minute or len(self._readings) >= MOST_READINGS):
-            over = self._summary()
+        completed = None
+        if self._readings and (minute != self._minute or len(self._readings) >= MAX_READINGS):
+            completed = self._summary()
             self._readings = []
         if not self._readings:
             self._minute, self._first = minute, event.version
         self._readings.append(event.data)
         self._last = event.version
         self._occurred_us = measured_us if measured_us == event.clock_us else None
-        return over
+        return completed
 
     def _summary(self) -> NewEvent:
         """Build the summary, with the last reading's own time if it has one.
 
-        Otherwise time corrections apply to both.
+        Without that time, time corrections apply to the summary as they do to the readings.
         """
         data = {
             "minute_epoch_us": self._minute * MINUTE_US,
@@ -76,7 +76,7 @@ class Minutes:
 
 
 def through_version(summary: Event) -> int | None:
-    """The version of the last reading that a summary covers; None for an event that is no summary."""
+    """The version of the last reading that a summary covers; None for an event that is not a summary."""
     data = summary.data
     found = data.get("through_version") if isinstance(data, dict) else None
     return found if summary.event_type == SUMMARISED and isinstance(found, int) else None
@@ -86,13 +86,13 @@ def summarised(readings: Sequence[Reading]) -> dict[str, Any]:
     """Summarise the data of one or more readings."""
     last = readings[-1]
     data: dict[str, Any] = {"measurements": {"$sum": len(readings)}}
-    dropped = sum(_growths(readings, "measurements_dropped"))
+    dropped = sum(_increases(readings, "measurements_dropped"))
     if dropped:
         data["measurements_dropped"] = {"$sum": dropped}
     for name in GAUGES:
         data |= _gauge(name, [reading.get(name) for reading in readings])
     for name in COUNTERS:
-        if values := list(_growths(readings, name)):
+        if values := list(_increases(readings, name)):
             data |= {
                 name: {"$sum": sum(values)},
                 f"{name}_min": min(values),
@@ -118,8 +118,8 @@ def _gauge(name: str, found: Sequence[Any]) -> dict[str, Any]:
     }
 
 
-def _growths(readings: Sequence[Reading], name: str) -> Iterator[Any]:
+def _increases(readings: Sequence[Reading], name: str) -> Iterator[Any]:
     for reading in readings:
         tagged = reading.get(name)
-        if isinstance(tagged, dict) and is_number(growth := tagged.get("$sum")):
-            yield growth
+        if isinstance(tagged, dict) and is_number(increase := tagged.get("$sum")):
+            yield increase

@@ -1,8 +1,7 @@
 """A bounded queue that delivers readings to the store in order and without duplicates.
 
 The store recognises a retried append by its event ids only if the batch is identical. It refuses a mix of old
-and new events as a reuse of ids. A batch that has been sent therefore stays unchanged until the store
-answers.
+and new events as a reuse of ids. A batch that has been sent therefore stays unchanged until the store responds.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ class Outbox:
         self._dropped = 0
 
     def __len__(self) -> int:
-        """Events held, the batch included."""
+        """The number of queued events, including the current batch."""
         return len(self._batch) + len(self._waiting)
 
     def put(self, event: NewEvent) -> None:
@@ -42,7 +41,7 @@ class Outbox:
         self._waiting.append(event)
 
     def batch(self) -> Sequence[NewEvent]:
-        """What to append next: the same batch until `mark_stored`; empty when there is nothing."""
+        """The batch to append next, which may be empty. It stays the same until `mark_stored` is called."""
         if not self._batch:
             size = min(self._batch_events, len(self._waiting))
             self._batch = tuple(self._take() for _ in range(size))

@@ -1,4 +1,4 @@
-"""Where things are on a board. The first process and the agent communicate through these files."""
+"""The paths of a board's files. Init and the agent communicate through these files."""
 
 from __future__ import annotations
 

@@ -21,12 +21,12 @@ MEASURED = "board_measured"
 STARTED = "board_agent_started"
 
 GAUGES = ("cpu_percent", "load_1m", "memory_used_percent", "processes")
-"""Fields of `board_measured` whose course within a minute is worth keeping."""
+"""Fields of `board_measured` whose minimum, maximum and sum are kept for each minute."""
 COUNTERS = ("disk_read_bytes", "disk_written_bytes", "network_received_bytes", "network_sent_bytes")
 LAST_VALUES = ("memory_total_bytes", "memory_available_bytes", "disks", "measured_epoch_us")
-"""Fields of which a minute's last value is enough."""
+"""Fields for which a summary keeps only the minute's last value."""
 
-_SEALED = frozenset({"squashfs", "erofs", "cramfs", "iso9660"})
+_READ_ONLY = frozenset({"squashfs", "erofs", "cramfs", "iso9660"})
 """Read-only file systems that are always full, so that their usage is meaningless."""
 
 
@@ -64,13 +64,13 @@ class Reading:
 
 
 class Board(Protocol):
-    """Where readings come from."""
+    """A source of readings."""
 
     async def read(self) -> Reading:
         """Take a reading without blocking the event loop."""
 
     def describe(self) -> dict[str, Any]:
-        """What does not change while the board is up."""
+        """The properties that do not change while the board is running."""
 
 
 def measured(now: Reading, before: Reading, epoch_us: int) -> dict[str, Any]:
@@ -93,7 +93,7 @@ def measured(now: Reading, before: Reading, epoch_us: int) -> dict[str, Any]:
 
 
 def _growth(now: Reading, before: Reading) -> dict[str, dict[str, int]]:
-    # A counter that went back was reset (an interface went away): its growth is unknown, count none.
+    # A counter that decreased was reset, for example because an interface was removed. Its increase counts as 0.
     return {name: {"$sum": max(0, getattr(now, name) - getattr(before, name))} for name in COUNTERS}
 
 
@@ -110,7 +110,7 @@ def _space(space: Space) -> dict[str, Any]:
 
 
 class PsutilBoard:
-    """This machine. `cpu_percent` covers the time since the `read` before, or since it was made.
+    """Reads this machine. `cpu_percent` covers the time since the previous `read`, or since construction.
 
     With `only_disk`, disk space is reported for that directory alone.
     """
@@ -162,7 +162,7 @@ class PsutilBoard:
         }
 
     def _disks(self) -> dict[str, Space]:
-        """Block devices only, each once; one that cannot be asked (a card pulled out) is left out."""
+        """The usage of each block device. A device that cannot be queried, such as a removed card, is omitted."""
         disks: dict[str, Space] = {}
         for mount in self._mounts():
             try:
@@ -177,12 +177,12 @@ class PsutilBoard:
             return [str(self._only_disk)]
         by_device: dict[str, str] = {}
         for partition in self._psutil.disk_partitions(all=False):
-            if partition.fstype not in _SEALED:
+            if partition.fstype not in _READ_ONLY:
                 by_device.setdefault(partition.device, partition.mountpoint)
         return list(by_device.values())
 
     def _temperatures(self) -> dict[str, float]:
-        """Hottest sensor of each chip; empty where the system has none (virtual machines, not Linux)."""
+        """The highest temperature of each chip. It is empty without sensors, as in a virtual machine."""
         sensors = getattr(self._psutil, "sensors_temperatures", None)
         chips = sensors() if sensors is not None else {}
         return {chip: max(entry.current for entry in entries) for chip, entries in chips.items() if entries}

@@ -1,4 +1,4 @@
-"""Serves the agent's API on the network while the store cannot pass requests on."""
+"""Serves the agent's API on the network while the store cannot forward requests."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from shoal.security.tokens import TokenFile
 from shoal.system.listening import take_address
 from shoal_device.paths import BoardPaths
 
-PATIENCE_S: Final = 60
-"""How long the store may be not ready before the port opens."""
+GRACE_S: Final = 60
+"""The port opens when the store has not been ready for this long."""
 
 
 def public_reason(status: SystemStatus) -> str:
@@ -40,7 +40,7 @@ def public_reason(status: SystemStatus) -> str:
 
 
 class RepairPort:
-    """Listens at the store's address, with its certificate, for its admin tokens."""
+    """Listens on the store's host address, uses the store's certificate and accepts the store's admin tokens."""
 
     def __init__(self, paths: BoardPaths, api: Handler, report: Callable[[str], None]) -> None:
         self._paths = paths
@@ -56,7 +56,7 @@ class RepairPort:
         if status.store_ready or self._ready_s is None:
             self._ready_s = now_s
         self._reason = public_reason(status)
-        if not status.repair and now_s - self._ready_s < PATIENCE_S:
+        if not status.repair and now_s - self._ready_s < GRACE_S:
             await self.close()
         elif self._listening is None:
             await self._open()
@@ -84,10 +84,10 @@ class RepairPort:
                 server = await asyncio.get_running_loop().create_server(connections, sock=each, ssl=tls)
                 stack.callback(server.close)
             self._listening = stack.pop_all()
-        self._report(f"{self._reason} The agent answers at {'http' if tls is None else 'https'}://{address}")
+        self._report(f"{self._reason} The agent listens at {'http' if tls is None else 'https'}://{address}")
 
     def _store_settings(self) -> config.Config:
-        """Without a usable configuration: all addresses, and any certificate that the board has."""
+        """The store's configuration. If it is unusable, listen on all addresses with any certificate on the board."""
         try:
             return config.load({}, {}, self._paths.store_config.read_text("utf-8"))
         except (FileNotFoundError, ConfigError) as error:

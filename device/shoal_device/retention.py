@@ -14,7 +14,7 @@ KEPT_BYTES: Final = 1_000_000_000
 """The limit per stream: two weeks of readings at one per second, or more than a year of summaries."""
 LARGE_EVENT_BYTES: Final = 2_000
 """A stream that would exceed the limit at this event size could lose events at once, so the operator must decide."""
-TURNS_AFTER_REFUSAL: Final = 60
+POLLS_AFTER_REFUSAL: Final = 60
 
 RETENTION_SET: Final = "board_retention_set"
 MARK: Final = "default_retention_bytes"
@@ -24,7 +24,7 @@ MARK: Final = "default_retention_bytes"
 class DefaultRetention:
     """Sets a policy for each of `stream_ids`, unless that was done before or a user has already decided.
 
-    The fact is recorded in the first stream, whose aggregate outlives the removal of its events.
+    A marker event records this in the first stream, whose aggregate survives the removal of its events.
     """
 
     def __init__(
@@ -38,33 +38,33 @@ class DefaultRetention:
         self._stream_ids = stream_ids
         self._report = report
         self._kept_bytes = kept_bytes
-        self._told = self._done = False
-        self._turns_to_wait = 0
+        self._warned = self._done = False
+        self._polls_to_wait = 0
 
     async def ensure(self) -> None:
         """Set the default if necessary. A refusal is reported once, and the attempt is repeated many calls later."""
-        self._turns_to_wait -= 1
-        if self._done or self._turns_to_wait > 0:
+        self._polls_to_wait -= 1
+        if self._done or self._polls_to_wait > 0:
             return
-        self._turns_to_wait = TURNS_AFTER_REFUSAL
+        self._polls_to_wait = POLLS_AFTER_REFUSAL
         try:
             self._done = await self._set()
         except (Forbidden, InvalidRequest, NotFound) as error:
             # The token lacks the permission, the node is too old, or its feature level is not confirmed.
-            self._tell(str(error))
+            self._warn_once(str(error))
 
     async def _set(self) -> bool:
         readings = self._stream_ids[0]
         try:
             if MARK in (await self._store.aggregate(readings)).state:
                 return True
-        except BeginningRemoved:  # a user did this: the default keeps events without a snapshot for weeks
+        except BeginningRemoved:  # a user removed them, since the default keeps them for weeks
             return True
         patterns = [compile_wildcard(policy.pattern) for policy in await self._store.retention.list()]
         free = [each for each in self._stream_ids if not any(matches(each) for matches in patterns)]
         for stream_id in free:
             if await self._events(stream_id) > self._kept_bytes // LARGE_EVENT_BYTES:
-                self._tell(f"{stream_id} is long already, and what it has is not removed unasked")
+                self._warn_once(f"{stream_id} already has many events, which are not removed automatically")
                 return False
         for stream_id in free:
             await self._store.retention.set(stream_id, max_bytes=self._kept_bytes)
@@ -79,11 +79,11 @@ class DefaultRetention:
             return 0
         return page.version + 1 - page.events[0].version
 
-    def _tell(self, why: str) -> None:
-        if not self._told:
+    def _warn_once(self, why: str) -> None:
+        if not self._warned:
             readings = self._stream_ids[0]
             self._report(
-                f"readings are kept until the disk is full: {why}. To keep the last ones only: "
+                f"readings are kept until the disk is full: {why}. To keep only the latest: "
                 f"`shoal retention set '{readings}*' --max-bytes {self._kept_bytes // 10**6}M`"
             )
-        self._told = True
+        self._warned = True

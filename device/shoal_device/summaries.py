@@ -30,19 +30,19 @@ POLL_S: Final = 60.0
 PAUSE_S: Final = 1.0
 """The pause between pages of a backlog, which leaves a small board time for other work."""
 PAGE_EVENTS: Final = 1_000
-READINGS_A_STATE: Final = 3_600
-SUMMARIES_A_STATE: Final = 1_440
+READINGS_PER_SNAPSHOT: Final = 3_600
+SUMMARIES_PER_SNAPSHOT: Final = 1_440
 
 REFUSED: Final = (InvalidRequest, Unauthorized, Forbidden, NotFound, StreamTombstoned)
 """Errors that retrying cannot fix. Readings then continue without summaries."""
 
 
 def minutes_stream(stream_id: str) -> str:
-    """Where the summaries of a board's readings go."""
+    """The id of the stream with the summaries of a board's readings."""
     return f"{stream_id}-minutes"
 
 
-class SavedStates:
+class PeriodicSnapshots:
     """Saves a snapshot of a stream every `every` events. Folding starts there, and earlier events can be removed."""
 
     def __init__(self, store: Store, stream_id: str, every: int) -> None:
@@ -54,8 +54,8 @@ class SavedStates:
     async def advance(self, version: int) -> None:
         """Save the snapshots due up to `version`, each computed from the previous one to keep folds short.
 
-        None can be saved if events were removed that no snapshot covers. Anyone who folds the stream is told
-        so.
+        No snapshot can be saved if events were removed that no snapshot covers. Folding such a stream raises
+        BeginningRemoved.
         """
         if self._last is None:
             self._last = await self._find()
@@ -70,7 +70,7 @@ class SavedStates:
             self._last = at
 
     async def _find(self) -> int:
-        """The version of the last saved state, else the one before the first event."""
+        """The version of the latest snapshot, or else the version before the first event."""
         try:
             return (await self._store.snapshots.load(self._stream_id)).version
         except NotFound:
@@ -79,7 +79,7 @@ class SavedStates:
 
 
 class Summaries:
-    """Follows the readings in `stream_id`, looking once a minute."""
+    """Polls the readings in `stream_id` once a minute, and appends their summaries."""
 
     def __init__(
         self,
@@ -97,14 +97,14 @@ class Summaries:
         self._report = report
         self._failing = False
         self._retention = DefaultRetention(store, (stream_id, self._minutes_id), report, kept_bytes)
-        self._begin_anew()
+        self._reset()
 
-    def _begin_anew(self) -> None:
-        """Forget everything: the store knows how far the summaries are."""
+    def _reset(self) -> None:
+        """Discard the state in memory. The next poll resumes after the last stored summary."""
         self._next: int | None = None
         self._minutes = Minutes(self._readings_id)
-        self._readings_saved = SavedStates(self._store, self._readings_id, READINGS_A_STATE)
-        self._minutes_saved = SavedStates(self._store, self._minutes_id, SUMMARIES_A_STATE)
+        self._readings_saved = PeriodicSnapshots(self._store, self._readings_id, READINGS_PER_SNAPSHOT)
+        self._minutes_saved = PeriodicSnapshots(self._store, self._minutes_id, SUMMARIES_PER_SNAPSHOT)
 
     async def run(self) -> None:
         """Run until cancelled, or until the store refuses permanently."""
@@ -120,13 +120,13 @@ class Summaries:
                 if not (self._failing or isinstance(error, Unavailable)):
                     self._report(f"minutes will be summarised later: {error}")
                     self._failing = True
-                self._begin_anew()
+                self._reset()
             else:
                 self._failing = False
             await self._sleep(PAUSE_S if more else POLL_S)
 
     async def poll(self) -> bool:
-        """Summarise the next page of readings; whether there are more, or none yet.
+        """Summarise the next page of readings. Returns true if more follow, or if the stream does not exist yet.
 
         Retention begins only when all readings are summarised.
         """
@@ -134,7 +134,7 @@ class Summaries:
             self._next = await self._resume()
         try:
             page = await self._store.streams.read_page(self._readings_id, self._next, PAGE_EVENTS)
-        except StreamNotFound:  # the first reading is on its way, or all were deleted
+        except StreamNotFound:  # the first reading is in flight, or all were deleted
             return True
         summaries = [summary for event in page.events if (summary := self._minutes.add(event)) is not None]
         if page.events:

@@ -38,7 +38,7 @@ class Uploads:
         self._lock = threading.RLock()
 
     def state(self, sha256: str) -> Upload:
-        """How much of a file is here."""
+        """How much of a file has been received."""
         complete, partial = self._paths(sha256)
         with self._lock:
             if complete.exists():
@@ -46,7 +46,10 @@ class Uploads:
             return Upload(partial.stat().st_size if partial.exists() else 0, complete=False)
 
     def write(self, sha256: str, content_range: str, chunk: bytes) -> Upload:
-        """Store a chunk, which may repeat bytes. One after a gap is ignored. Raises BodyTooLarge, DiskFull."""
+        """Store a chunk, which may overlap earlier ones.
+
+        A chunk after a gap is ignored. Raises BodyTooLarge, DiskFull.
+        """
         start, total = _parse_range(content_range, len(chunk))
         if total > self._max_bytes:
             raise BodyTooLarge(f"the file has {total} bytes, and the board takes at most {self._max_bytes}")
@@ -56,7 +59,7 @@ class Uploads:
             if before.complete or start > before.received_bytes:
                 return before
             if not partial.exists():
-                self._make_room()
+                self._evict_oldest()
             require_space(self._directory, total - before.received_bytes)
             with partial.open("ab") as file:
                 file.truncate(start)
@@ -68,11 +71,11 @@ class Uploads:
             return self.state(sha256)
 
     def adopt(self, sha256: str, file: Path) -> None:
-        """Take over a file on the same file system, as if it had been uploaded."""
+        """Move in a file from the same file system, as if it had been uploaded."""
         with file.open("rb") as content:
             os.fsync(content.fileno())
         with self._lock:
-            self._make_room()
+            self._evict_oldest()
             file.replace(self._paths(sha256)[1])
             self._finish(sha256)
 
@@ -83,7 +86,7 @@ class Uploads:
         return self._paths(sha256)[0]
 
     def remove(self, sha256: str) -> None:
-        """Delete what is here of a file."""
+        """Delete a file, whether it is complete or partial."""
         with self._lock:
             for path in self._paths(sha256):
                 path.unlink(missing_ok=True)
@@ -93,7 +96,7 @@ class Uploads:
             raise InvalidRequest("write the SHA-256 as 64 lower-case hexadecimal digits", pointer="sha256")
         return self._directory / sha256, self._directory / f"{sha256}.part"
 
-    def _make_room(self) -> None:
+    def _evict_oldest(self) -> None:
         self._directory.mkdir(0o700, exist_ok=True)
         sync_directory(self._directory.parent)
         newest_first = sorted(self._directory.iterdir(), key=lambda file: -file.stat().st_mtime_ns)
@@ -107,7 +110,7 @@ class Uploads:
         if found != sha256:
             partial.unlink()
             raise InvalidRequest(
-                "what arrived has another SHA-256 and was discarded: send it again", pointer="sha256"
+                "the upload has a different SHA-256 and was discarded: send it again", pointer="sha256"
             )
         move_durably(partial, complete)
 

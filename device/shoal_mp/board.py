@@ -11,7 +11,7 @@ _SCRATCH = _CONTROL + 0x1C  # the RP2's SDK sets this register for a real watchd
 
 
 def hung() -> bool:
-    """Whether the watchdog ended the last start. The RP2 gives the same cause after a reset and a deep sleep."""
+    """Whether the watchdog caused the last reset. The RP2 also reports that cause after a reset or deep sleep."""
     return bool(machine.reset_cause() == machine.WDT_RESET and (not _RP2 or machine.mem32[_SCRATCH]))
 
 
@@ -40,7 +40,7 @@ def reset(sleep_s: float) -> None:
 
 
 async def keep_connected(config: dict[str, str]) -> None:
-    """Connect, and start afresh whenever the link is down. `connect` returns at once, so sampling goes on."""
+    """Connect, and reconnect whenever the link is down. `connect` returns at once, so sampling continues."""
     import network
 
     station = network.WLAN(network.STA_IF)

@@ -22,7 +22,7 @@ if _CPYTHON:
 
     sys.dont_write_bytecode = True  # a cache in a slot could outlive its release
 else:
-    # Early collections keep a small heap from fragmenting, which would leave no room for an update.
+    # Early collections keep a small heap from fragmenting, which would leave no memory for an update.
     gc.threshold(gc.mem_free() // 16)  # type: ignore[attr-defined]
 
 
@@ -31,7 +31,7 @@ def run() -> None:
     supervisor = Supervisor()
     try:
         sleep_s = asyncio.run(supervisor.run())
-    except Exception as error:  # noqa: BLE001 - nobody may be there to help, so pause and start again
+    except Exception as error:  # noqa: BLE001 - the device is unattended, so pause and start again
         supervisor.crash(error)  # if even this fails, main.py resets the board
         sleep_s = 5
     finally:  # also after Ctrl-C, with which a deployment by cable begins
@@ -96,7 +96,7 @@ class Supervisor:
         self.sleep_s = max(0, await __import__("app").main(self.device) or 0)
 
     def crash(self, error: BaseException) -> None:
-        """Report the first error of this start. Updates go on until the restart."""
+        """Report the first error of this start. Updates continue until the restart."""
         if self.restart_ms:
             return
         self.restart_ms = self.deadline("retry_s", 60)
@@ -107,7 +107,7 @@ class Supervisor:
             sys.print_exception(error, file)  # type: ignore[attr-defined]
         text = file.getvalue()
         print(text)  # noqa: T201
-        # Report as much of its end as fits into an event, in which a character can take 12 bytes.
+        # Report as much of the traceback's end as fits into an event, in which a character can take 12 bytes.
         for size in (800, 400, 70):
             try:
                 device.emit(
@@ -122,7 +122,7 @@ class Supervisor:
         return self.device.clock.now() + int(1000 * self.device.config.get("boot", {}).get(key, seconds))
 
     async def watch(self) -> float:
-        """Judge the version on trial and install updates, until it is time to restart or to sleep."""
+        """Evaluate the version on trial and install updates, until it is time to restart or to sleep."""
         device, state = self.device, self.state
         earliest_ms = self.deadline("confirm_after_s", 60)
         latest_ms = self.deadline("confirm_within_s", 600)
@@ -155,7 +155,10 @@ class Supervisor:
             await asyncio.sleep(0.5)
 
     async def update(self, *, alone: bool) -> bool:
-        """Install the offered release, if any. True if one is ready to be tried. `alone`: no application is loaded."""
+        """Install the offered release, if any.
+
+        True if one is ready to be tried. `alone` means that no application is loaded.
+        """
         device, state = self.device, self.state
         version = device.offer
         if state["trial"] or version in (0, state["rejected"]) or device.clock.now() < self.retry_ms:
@@ -167,7 +170,7 @@ class Supervisor:
             await ota.install(device, state, version)
         except (OSError, MemoryError) as error:
             self.retry_ms = self.deadline("retry_s", 60)
-            reason = repr(error)  # the client passes on a lack of memory inside an OSError
+            reason = repr(error)  # the client wraps a MemoryError in an OSError
             if "MemoryError" in reason:
                 if alone:
                     slots.reject(state, version, "out of memory")

@@ -1,4 +1,4 @@
-"""The device's side of the protocol: signed requests to whichever node answers."""
+"""The device's side of the protocol: signed requests to whichever node responds."""
 
 import asyncio
 import json
@@ -19,7 +19,7 @@ if False:  # for the type checker: MicroPython has no such modules
 
 
 class Client:
-    """Sends a log to the nodes. It acts only on answers that are signed with the device's key."""
+    """Sends a log to the nodes. It acts only on responses that are signed with the device's key."""
 
     def __init__(self, path: str, version: int) -> None:
         self.path = path
@@ -61,7 +61,7 @@ class Client:
                     result = await work(*arguments)
                 except (OSError, ValueError, MemoryError, asyncio.TimeoutError) as error:
                     connection.close()
-                    if not self.retry_s:  # a node's refusal says more than the silence of others
+                    if not self.retry_s:  # a node's refusal is more informative than the timeouts of others
                         reason = "%s: %r" % (url, error)
                     self.retry_s = max(self.retry_s, connection.retry_s)
                     if index or self.retry_s:  # otherwise the node may only have closed an idle connection
@@ -76,10 +76,11 @@ class Client:
             self.lock.release()
 
     async def push(self) -> bool:
-        """Send the records that the log holds now. Later ones do not keep this from returning."""
+        """Send the records that the log holds now. Records that are added meanwhile are not waited for."""
         log = self.log
         last = log.last
-        # Say hello to a new node, if the mark may be unknown, or if there is nothing else to send.
+        # Send `hello` on a new connection, if the acknowledged position may be unknown, or if there is nothing else
+        # to send.
         if not self.connection.writer or log.mark in (0, last):
             await self.exchange("hello")
         setbacks = 0
@@ -104,7 +105,7 @@ class Client:
         return data
 
     async def exchange(self, name: str, *parts: bytes | memoryview) -> bytes:
-        """Make one request, act on its answer, and return what follows the mark and the time in it."""
+        """Make one request, process the response, and return the bytes after its mark and timestamp."""
         config, log, clock = self.config, self.log, self.clock
         key = bytes.fromhex(config["key"])
         path = "/d/v1/%s/%s/%s" % (config["name"], log.id.hex(), name)
@@ -114,7 +115,7 @@ class Client:
             answer = await asyncio.wait_for(
                 self.connection.post(path, head, *parts, signature), config.get("timeout_s", 15)
             )
-        except BaseException:  # also a cancellation, after which the answer could still arrive
+        except BaseException:  # also a cancellation, after which the response could still arrive
             self.connection.close()
             raise
         if len(answer) < 48 or not authentic(key, b"ack" + signature, answer):

@@ -1,4 +1,4 @@
-"""The device's time. All of it is in integers, because floats on boards have single precision."""
+"""The device's time. All values are integers, because floats on boards have single precision."""
 
 import os
 import struct
@@ -11,7 +11,7 @@ except ImportError:  # CPython
 
 
 class Clock:
-    """Milliseconds that never jump or wrap around. `id` names one unbroken run of them."""
+    """Milliseconds that never jump or wrap around. `id` changes whenever the count restarts."""
 
     def __init__(self) -> None:
         self.id = os.urandom(4)
@@ -34,7 +34,7 @@ class Clock:
         # The mask is the period on 32-bit ports, which divides that of others.
         self._ms += (ticks - self._ticks) & 0x3FFFFFFF
         self._ticks = ticks
-        if self.memory:  # saved each time, because NTP may set the RTC at any moment
+        if self.memory:  # saved each time, because NTP may set the RTC at any time
             self.memory(struct.pack("<4s4sqq", b"EVC1", self.id, self._ms - _rtc_ms(), self.offset_ms))
         return self._ms
 

@@ -41,7 +41,7 @@ class Device(Client):
     def sync(self) -> bool:
         """Write the waiting events to flash. False if some were lost, which a `device.dropped` event will report."""
         log = self.log
-        self.clock.now()  # follows the ticks around, and prepares for deep sleep
+        self.clock.now()  # tracks the wraparound of the ticks, and prepares for deep sleep
         lost = len(self._unsynced) - log.append(self._unsynced)
         self._unsynced = []
         log.dropped += lost
@@ -58,7 +58,7 @@ class Device(Client):
 
     async def flush(self) -> bool:
         """Sync and make one attempt to deliver. True if all that was stored until the call is acknowledged."""
-        for _ in range(2):  # sending may make room for the report of a loss
+        for _ in range(2):  # sending may free space for the `device.dropped` event
             self.sync()
             if not await self.attempt(self.push):
                 return False
@@ -67,7 +67,7 @@ class Device(Client):
         return False
 
     async def run(self) -> None:
-        """Sync and deliver for ever. Without events it contacts a node about once a minute."""
+        """Sync and deliver until cancelled. Without events it contacts a node about once a minute."""
         timer = asyncio.create_task(self._timer())
         backoff_s = 1
         try:
@@ -86,7 +86,10 @@ class Device(Client):
             timer.cancel()
 
     def status(self) -> dict[str, object]:
-        """A summary. `pending` is an upper bound until a node has answered, and `dropped` is not yet reported."""
+        """The device's status.
+
+        `pending` is an upper bound until a node responds. `dropped` counts unreported losses.
+        """
         log = self.log
         return {
             "log": log.id.hex(),

@@ -1,4 +1,4 @@
-"""Reads that survive a passing error, and writes that survive a power cut."""
+"""Reads that survive a transient error, and writes that survive a power cut."""
 
 import os
 
@@ -26,7 +26,7 @@ def retry(read: "Callable[..., Any]", *arguments: object) -> "Any":
 
 
 def write(path: str, mode: str, *parts: bytes) -> None:
-    """Write and sync. The parts are not joined, since a fragmented heap has no room for that."""
+    """Write and sync. The parts are not joined, since a fragmented heap may have no block that large."""
     with open(path, mode) as file:
         for part in parts:
             if file.write(part) != len(part):

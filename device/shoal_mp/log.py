@@ -38,7 +38,7 @@ def _scan(data: memoryview, seq: int, stop: int) -> "Iterator[tuple[int, int, in
             yield seq, previous, crc, start, end
         elif start == intact_end:
             # Search for the next record. It follows from the stored CRC or, if that is damaged, from the computed one.
-            # The search is slow, so after a failure the stored lengths lead on to the next intact record.
+            # The search is slow, so after a failure the stored lengths are followed to the next intact record.
             computed = _chain(previous, seq, b"")
             for candidate in range(start + 7, start + 1031):
                 computed = crc32(data[candidate - 1 : candidate], computed)
@@ -65,8 +65,8 @@ class Log:
         self.error: Exception | None = None
         self.last = 0  # the newest number
         self.mark = 0  # the newest number that a node has acknowledged
-        self.crc = 0  # of the newest record
-        self._size = 0  # of the newest segment, or 0 if nothing may be appended to it
+        self.crc = 0  # the CRC of the newest record
+        self._size = 0  # the size of the newest segment, or 0 if nothing may be appended to it
         self.buffer = memoryview(bytearray(4096))  # allocated once, before the heap is fragmented
         self._firsts = sorted(map(int, filter(str.isdigit, files.retry(os.listdir, path))))
         if self._firsts:
@@ -75,7 +75,7 @@ class Log:
             self.last = first - 1
             for record in _scan(data, first, first + 4096):
                 self.last, _, self.crc, _, self._size = record
-            # Skip as many numbers as an unreadable rest could hold, at 7 bytes each. So none is used twice, and the
+            # Skip as many numbers as an unreadable tail could hold, at 7 bytes each. So none is used twice, and the
             # node's gap covers the loss. No segment is written empty, so an empty one may have been full.
             self.last += ((len(data) or 4096) - self._size + 6) // 7
         self._saved = state = bytes(self._load("id"))
@@ -153,7 +153,7 @@ class Log:
                 yield _scan(self._load(first), first, stop)
 
     def _agrees(self, mark: int, crc: int) -> bool:
-        older = True  # than every intact record, so that accepting the mark discards nothing
+        older = True  # the mark is older than every intact record, so accepting it discards nothing
         for segment in self.read(0):
             for seq, previous, own, _, _ in segment:
                 if seq == mark:

@@ -12,7 +12,7 @@ if False:  # for the type checker
 
     from .device import Device
 
-BOOT_VERSION = 1  # rises when applications get something that older copies of this package lack
+BOOT_VERSION = 1  # is increased when applications get a feature that older copies of this package lack
 MAX_MANIFEST_BYTES = 4096
 
 

@@ -6,7 +6,7 @@ The state is one JSON object, which is replaced atomically:
 - `trial`: the version in the other slot that is being tried, or 0. `starts` and `failures` count for it.
 - `rejected`: the last version that was refused or failed.
 - `report`: the type and data of an outcome that is not in the log yet.
-- `update_first`: true if the next start has to look for an update before it loads the application.
+- `update_first`: true if the next start has to check for an update before it loads the application.
 """
 
 import json
@@ -42,7 +42,7 @@ def save(state: "State", **changes: object) -> None:
 
 
 def start(*, hung: bool) -> "State":
-    """Load the state and count a start. `hung` says that the watchdog ended the last one."""
+    """Load the state and count a start. `hung` says that the watchdog caused the last reset."""
     state = decode()
     try:
         state = decode(files.retry(files.read, STATE_FILE))
@@ -55,7 +55,7 @@ def start(*, hung: bool) -> "State":
             )
         elif state.get("update_first"):  # it holds for this start only
             save(state.copy(), update_first=False)
-        # Brown-outs and wakes are no failures, but a version that only ever sees those must not stay for ever.
+        # Brown-outs and wakes are not failures, but they must not keep a version on trial indefinitely.
         version = state["trial"]
         if version and state["starts"] >= 30:
             reject(state, version, "unconfirmed")

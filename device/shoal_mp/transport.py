@@ -37,7 +37,7 @@ class Connection:
         self.retry_s = 0  # how long to wait, if the node has refused a request
 
     async def post(self, path: str, *parts: bytes | memoryview) -> bytes:
-        """Send the concatenated parts and return the body of the answer, which is not yet authenticated."""
+        """Send the concatenated parts and return the body of the response, which is not yet authenticated."""
         scheme, _, address = self.url.split("/")[:3]
         if not self.writer:
             await self.open(scheme, address)
@@ -60,7 +60,7 @@ class Connection:
         return data
 
     async def open(self, scheme: str, address: str) -> None:
-        """Connect. A device that has a certificate authority never talks in the clear."""
+        """Connect. A device that has a certificate authority never uses plain HTTP."""
         if scheme != ("https:" if self.ca else "http:"):
             raise ValueError("use https with ca, http without")
         context = None

@@ -95,7 +95,7 @@ def test_reading_survives_damage_in_both_directions(flash, direction, text, dama
 @pytest.mark.soak
 def test_a_silent_port_is_given_up():
     with terminal() as (_, port):
-        assert "does not answer" in mp_json(*DEPLOY, "--port", os.ttyname(port), code=5)["error"]["detail"]
+        assert "does not respond" in mp_json(*DEPLOY, "--port", os.ttyname(port), code=5)["error"]["detail"]
 
 
 def test_a_port_in_use_is_named():

@@ -18,7 +18,7 @@ from shoal.firmware.layout import Block
 T = TypeVar("T")
 
 FIRST_BOOT: Final = b"shoal: the data partition of this card has not been formatted yet\n"
-"""What the block `first-boot` begins with in an image. Without it a board never formats anything."""
+"""The marker at the start of a new image's block `first-boot`. Without it, a board never formats anything."""
 
 _MAGIC: Final = b"SHOALBLK"
 _HEADER: Final = struct.Struct("<8sII")

@@ -19,7 +19,8 @@ SLOT_CLASSES: Final = ("boot", "rootfs")
 LEVEL_PREFIX: Final = "feature-level-"
 """The level is in the field `build`, because RAUC 1.8 leaves `meta` sections out of the signed manifest."""
 
-# For each level of nesting, the DER tags of the elements up to the one that leads to the manifest (RFC 5652).
+# The path to the manifest in a CMS signature (RFC 5652). Each entry has the DER tags at one level of nesting, and
+# its last tag is the element to descend into.
 _PATH_TO_MANIFEST: Final = (b"\x30", b"\x06\xa0", b"\x30", b"\x02\x31\x30", b"\x06\xa0", b"\x04")
 _NAME: Final = "([ -~]{1,128})"
 _NUMBER: Final = "([0-9]{1,12})"
@@ -27,7 +28,7 @@ _DIGEST: Final = "([0-9a-f]{64})"
 
 
 class SlotImage(NamedTuple):
-    """What is written to one partition."""
+    """The image that a bundle writes to one partition."""
 
     slot_class: str
     size: int
@@ -35,7 +36,7 @@ class SlotImage(NamedTuple):
 
 
 class Bundle(NamedTuple):
-    """What a bundle says about itself. `feature_level` is the highest level whose data its version reads."""
+    """The manifest of a bundle. `feature_level` is the highest level whose data its version reads."""
 
     compatible: str
     version: str
@@ -59,7 +60,7 @@ def read_bundle(path: Path) -> Bundle:
 
 
 def check_payload(path: Path, bundle: Bundle) -> None:
-    """Raises ValueError if the payload or the hash tree is not what the manifest says, and OSError."""
+    """Raises ValueError if the payload or the hash tree does not match the manifest, and OSError."""
     with path.open("rb") as file:
         tree, root_hash = hash_tree(file, bundle.payload_bytes, bundle.salt)
         if (root_hash, len(tree), tree) != (bundle.root_hash, bundle.tree_bytes, file.read(len(tree))):

@@ -21,7 +21,7 @@ from shoal.firmware.layout import MIB
 MAGIC: Final = b"shoal delta 1\n"
 HEADER: Final = struct.Struct(">32s32sIIIII")
 PATCH: Final = struct.Struct(">II")
-"""Stands before each patch: the offset of its window in the base, and the length of the patch."""
+"""The header of each patch: the offset of its window in the base, and the length of the patch."""
 SEGMENT_BYTES: Final = 8 * MIB
 WINDOW_BYTES: Final = 16 * MIB
 
@@ -30,7 +30,7 @@ _MISMATCH: Final = "it was made for another build than the one that is running, 
 
 
 class Header(NamedTuple):
-    """Describes the bundle that a delta makes, and the sizes of the two images of its base."""
+    """Describes the bundle that a delta produces, and the sizes of the two images of its base."""
 
     sha256: bytes
     salt: bytes
@@ -47,7 +47,7 @@ class Header(NamedTuple):
 
 
 def delta_target(path: Path) -> tuple[str, int]:
-    """The SHA-256 and the size of the bundle that a delta makes. Raises ValueError, OSError."""
+    """The SHA-256 and the size of the bundle that a delta produces. Raises ValueError, OSError."""
     with path.open("rb") as file:
         header = _read_header(file)
     return header.sha256.hex(), header.bundle_bytes

@@ -1,4 +1,4 @@
-"""The requests and answers of `/v1/device`, which a board's agent serves."""
+"""The requests and responses of `/v1/device`, which a board's agent serves."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class LogQuery(msgspec.Struct, frozen=True):
     """Returns the recent output of a service, which the board keeps in memory."""
 
     cursor: (
-        Annotated[str, Meta(min_length=1, description="Continue after the answer that had this cursor.")]
+        Annotated[str, Meta(min_length=1, description="Continue after the response that had this cursor.")]
         | None
     ) = None
 
@@ -59,7 +59,7 @@ class RemoveAppQuery(msgspec.Struct, frozen=True):
 
 
 class LogText(msgspec.Struct, frozen=True):
-    """Output of a service. With `skipped`, the board no longer has the place that the request's cursor named."""
+    """Output of a service. `skipped` is true if the output at the request's cursor has been discarded."""
 
     text: str
     cursor: str | None

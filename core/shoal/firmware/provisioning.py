@@ -1,4 +1,4 @@
-"""What `shoal provision` writes on a card, and a board reads when it starts.
+"""The records that `shoal provision` writes to a card, and that a board reads when it starts.
 
 Unknown fields are ignored, because a card keeps these records while its firmware is updated or rolled back.
 """
@@ -69,7 +69,7 @@ class Provisioning(msgspec.Struct, frozen=True):
 class Credentials(msgspec.Struct, frozen=True):
     """The block `credentials`. The board moves its content to the data partition, and then erases it.
 
-    If it stayed, a revoked token or a replaced key would come back at the next start.
+    If the block were kept, a revoked token or a replaced key would come back at the next start.
     """
 
     files: dict[KeyFile, str] = {}

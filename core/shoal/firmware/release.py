@@ -1,4 +1,4 @@
-"""What a firmware image says about itself."""
+"""The version and the manifest of a firmware image."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Release(msgspec.Struct, frozen=True):
 
     @property
     def compatible(self) -> str:
-        """The name by which RAUC tells whether a bundle fits a board."""
+        """The name by which RAUC checks whether a bundle fits a board."""
         return f"shoal-{self.board}"
 
 
@@ -38,7 +38,7 @@ class Extent(msgspec.Struct, frozen=True):
 
 
 class ImageManifest(msgspec.Struct, frozen=True):
-    """The block `manifest`. What partitions hold outside `extents` is never read, and need not be written to a card."""
+    """The block `manifest`. Partition content outside `extents` is never read, so it need not be written."""
 
     release: Release
     size: int

@@ -1,4 +1,4 @@
-"""What the first process of a board reports about the system."""
+"""The system status that a board's init process reports."""
 
 from __future__ import annotations
 
@@ -10,13 +10,16 @@ from shoal.firmware.layout import Slot
 from shoal.firmware.release import Release
 
 REPAIR_PORT: Final = 4592
-"""Where the agent answers by itself while a board needs repair."""
+"""The port on which the agent serves its API directly while a board needs repair."""
 
 DataState = Literal["ok", "full", "read-only", "missing"]
 
 
 class CrashNote(msgspec.Struct, frozen=True):
-    """Why the board was reset, with the last lines of the log. `time_s` is by its own clock, which may be wrong."""
+    """Why the board was reset, with the last lines of the log.
+
+    `time_s` comes from the board's clock, which may be wrong.
+    """
 
     reason: str
     version: str
@@ -39,7 +42,7 @@ class SystemStatus(msgspec.Struct, frozen=True):
     """The state of a board's operating system.
 
     `problems` says what is wrong and what to do about it. With `repair`, the board has stopped resetting itself and
-    waits for a person. `store_ready` is true while the store runs and its heartbeat is fresh.
+    waits for an operator. `store_ready` is true while the store runs and its heartbeat is fresh.
     """
 
     name: str

@@ -1,4 +1,4 @@
-"""What a board reports about the updates of its firmware."""
+"""The status that a board reports about its firmware updates."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from typing import Final, Literal
 import msgspec
 
 TRIAL_S: Final = 600
-"""How long after its boot a new version has been confirmed, or given up."""
+"""The time after boot within which a new version is either confirmed or abandoned."""
 
 Phase = Literal["idle", "installing", "installed", "trying"]
 
 
 class Firmware(msgspec.Struct, frozen=True):
-    """A version of the firmware. `sha256` is that of its bundle; null for what was flashed."""
+    """A version of the firmware. `sha256` is the hash of its bundle, or null if the version was flashed."""
 
     version: str
     feature_level: int

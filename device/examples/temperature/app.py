@@ -25,6 +25,6 @@ def measure() -> dict[str, object]:
 
 
 async def main(device: Device) -> int:
-    """Return the seconds of deep sleep. Before it, the device sends its events and looks for an update."""
+    """Return the seconds of deep sleep. The device first sends its events and checks for an update."""
     device.emit("temperature.measured", measure())
     return 60

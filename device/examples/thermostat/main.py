@@ -38,10 +38,10 @@ def read_celsius() -> float:
 def open_relay() -> int:
     """Claim the relay's line as an output, and return its file descriptor."""
     with GPIO_CHIP.open("rb") as chip:
-        answer = fcntl.ioctl(
+        response = fcntl.ioctl(
             chip, GPIO_GET_LINE, LINE_REQUEST.pack(GPIO_LINE, b"thermostat", GPIO_OUTPUT, 1, 0)
         )
-    return int(LINE_REQUEST.unpack(answer)[-1])
+    return int(LINE_REQUEST.unpack(response)[-1])
 
 
 def switch(relay: int, *, on: bool) -> None:
@@ -50,7 +50,7 @@ def switch(relay: int, *, on: bool) -> None:
 
 
 def record(event: NewEvent) -> None:
-    """Append an event. The heater has to be controlled even while the store is away."""
+    """Append an event. The heater has to be controlled even while the store is unavailable."""
     env = os.environ
     try:
         with shoal.sync.connect(

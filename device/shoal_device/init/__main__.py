@@ -29,13 +29,13 @@ def main() -> None:
     """Run the board until it is restarted or switched off."""
     if os.getpid() != 1:
         sys.exit(
-            "shoal_device.init formats and restarts the machine, so it only runs as a board's first process"
+            "shoal_device.init formats and restarts the machine, so it only runs as a board's init process"
         )
     signals: set[int] = set()
     for number in (signal.SIGTERM, signal.SIGUSR2):  # what the commands `reboot` and `poweroff` send
         signal.signal(number, lambda received, _frame: signals.add(received))
-    boot = Boot(_PATHS, _say)
-    _say(f"version {boot.release.version} for {boot.release.board} in slot {boot.slot}")
+    boot = Boot(_PATHS, _log)
+    _log(f"version {boot.release.version} for {boot.release.board} in slot {boot.slot}")
     watchdog = Watchdog(PREPARE_S)
     with boot.problems.trying("use a hardware watchdog"):
         watchdog.start(Path("/dev/watchdog"))
@@ -44,12 +44,12 @@ def main() -> None:
     while not signals and not _PATHS.reboot_request.exists():
         watchdog.extend(STEP_S)
         if not supervision.step():
-            _say(f"{boot.notes.notes[-1].reason} The watchdog will reset the board.")
+            _log(f"{boot.notes.notes[-1].reason} The watchdog will reset the board.")
             watchdog.extend(0)
             time.sleep(4 * TIMEOUT_S)
-            _say("no watchdog has reset the board, so it restarts by itself")
+            _log("no watchdog has reset the board, so it restarts by itself")
             linux.restart("")
-    _say("shutting down")
+    _log("shutting down")
     supervision.stop()
     linux.Linux(_PATHS.card).run("umount", "-r", str(_PATHS.data))
     if signal.SIGUSR2 in signals:
@@ -57,7 +57,7 @@ def main() -> None:
     linux.restart("" if signals else _PATHS.reboot_request.read_text())
 
 
-def _say(text: str) -> None:
+def _log(text: str) -> None:
     line = f"shoal: {text}\n".encode(errors="replace")
     append_log(_PATHS, "system", line)
     with suppress(OSError):  # a board may have no console

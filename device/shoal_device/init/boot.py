@@ -1,4 +1,4 @@
-"""The steps between the kernel's start and the first service. A step that fails is reported, and the next follows."""
+"""The steps between the kernel's start and the first service. A failed step is reported and skipped."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ from shoal_device.paths import APP_USER, STORE_USER, BoardPaths
 from shoal_device.slots.selector import SELECTORS
 
 _SPARE: Final = "shoal.spare"
-"""The kernel argument by which the boot script says that it could not start the slot that it tried first."""
+"""The kernel argument that the boot script adds if it could not start the first slot that it tried."""
 _PROVISION: Final = "Put the card into your computer and run `shoal provision`."
 
 
 class Boot:
     """One start of a board. `prepare` fills in `settings`, `notes`, and `client` if the store can be started."""
 
-    def __init__(self, paths: BoardPaths, say: Callable[[str], None]) -> None:
+    def __init__(self, paths: BoardPaths, log: Callable[[str], None]) -> None:
         self.paths = paths
-        self.say = say
-        self.problems = Problems(say)
+        self.log = log
+        self.problems = Problems(log)
         self.release = msgspec.json.decode(paths.release.read_bytes(), type=Release)
         self._arguments = (paths.root / "proc/cmdline").read_text().split()
         self.slot: Slot = "B" if "rauc.slot=B" in self._arguments else "A"
@@ -49,7 +49,7 @@ class Boot:
         self._selector = SELECTORS[self.release.selector](self._card, self._layout)
 
     def prepare(self) -> None:
-        """Take all steps."""
+        """Run all boot steps."""
         trying = self.problems.trying
         with trying("prepare its data partition", "Write the image to another card."):
             self._mount_data()
@@ -84,12 +84,12 @@ class Boot:
 
     def _is_preferred(self) -> bool:
         preferred = self.slot
-        with self.problems.trying("tell which slot is preferred"):
+        with self.problems.trying("determine which slot is preferred"):
             preferred = self._selector.preferred()
         return preferred == self.slot
 
     def _replace_broken_slot(self) -> None:
-        """If the preferred slot cannot be started, falling back to it would go on for ever."""
+        """Prefer this slot if the preferred one cannot boot. Otherwise the board would keep falling back to it."""
         if _SPARE in self._arguments and not self._is_preferred():
             self.problems.report(
                 "slot", "The other slot is damaged, so this earlier version runs. Update the board."
@@ -107,7 +107,7 @@ class Boot:
     def _mount_data(self) -> None:
         kernel, size = Linux(self.paths.card), self._card.size()
         if data_partition.format_once(self._card, size, self._layout, kernel):
-            self.say(f"formatted the data partition, {(size - self._layout.data.offset) // MIB} MiB")
+            self.log(f"formatted the data partition, {(size - self._layout.data.offset) // MIB} MiB")
         data_partition.mount(self._layout.data, self.paths.data, kernel)
 
     def _make_directories(self) -> None:
@@ -157,7 +157,7 @@ class Boot:
             )
             return
         self.settings = found
-        with trying("take over its keys and tokens", _PROVISION):
+        with trying("import its keys and tokens", _PROVISION):
             settings.move_credentials(self._card, self._layout, self.paths)
         with trying("configure the store"):
             self.client = settings.configure_store(self.paths, found)

@@ -1,4 +1,4 @@
-"""Gives a board without a hardware clock a time that is not absurd."""
+"""Gives a board without a hardware clock a plausible time at boot."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SAVE_EVERY_S: Final = 3600
 def starting_time(now_s: float, built_s: int, file: Path) -> int | None:
     """The time to set the clock to, or None if it is plausible. Raises OSError.
 
-    A plausible clock is believed even if the saved time is later, because that may have come from a wrong clock.
+    A plausible clock is trusted even if the saved time is later, because the saved time may be wrong.
     """
     if now_s >= built_s:
         return None

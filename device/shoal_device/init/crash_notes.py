@@ -16,7 +16,7 @@ KEPT_NOTES: Final = 10
 
 
 class _File(msgspec.Struct, frozen=True):
-    """The last `recent` notes were written since the store last worked for an hour."""
+    """The last `recent` notes count towards the reset limit. An hour of healthy operation clears the count."""
 
     notes: tuple[CrashNote, ...] = ()
     recent: int = 0
@@ -39,7 +39,7 @@ class CrashNotes:
         return self._file.notes
 
     def too_many(self, version: str) -> bool:
-        """Whether this version was reset three times within an hour, measured by uptimes: the clock may be wrong."""
+        """Whether this version was reset three times within an hour. It uses uptimes, since the clock may be wrong."""
         last = self.notes[-RESET_LIMIT:]
         return (
             self._file.recent >= RESET_LIMIT
@@ -48,11 +48,11 @@ class CrashNotes:
         )
 
     def add(self, note: CrashNote) -> None:
-        """Keep a note durably. Raises OSError."""
+        """Store a note durably. Raises OSError."""
         self._save(_File((*self.notes, note)[-KEPT_NOTES:], self._file.recent + 1))
 
     def start_counting_again(self) -> None:
-        """The store has worked for an hour. Raises OSError."""
+        """Clear the count of resets after the store has worked for an hour. Raises OSError."""
         if self._file.recent:
             self._save(_File(self.notes))
 

@@ -21,13 +21,13 @@ _FSCK_UNCORRECTED: Final = 4
 
 
 class Kernel(Protocol):
-    """What preparing the partition needs of the operating system."""
+    """The operating system calls that are needed to prepare the partition."""
 
     def run(self, *command: str) -> int:
         """Run a program, and return its exit code."""
 
     def resize_partition(self, partition: Partition, size: int) -> None:
-        """Tell the kernel the new size of a partition. Raises OSError."""
+        """Notify the kernel of the new size of a partition. Raises OSError."""
 
 
 def format_once(card: Card, card_size: int, layout: Layout, kernel: Kernel) -> bool:
@@ -39,7 +39,7 @@ def format_once(card: Card, card_size: int, layout: Layout, kernel: Kernel) -> b
     if card.read(permission.offset, len(FIRST_BOOT)) != FIRST_BOOT:
         return False
     kernel.resize_partition(layout.data, grow(card, card_size, layout.data))
-    # Few inodes, initialised now: otherwise the kernel goes on writing to a large card for a long time.
+    # Create few inodes and initialise them now. Otherwise the kernel keeps writing to a large card for a long time.
     options = "-q -F -t ext4 -b 4096 -m 1 -N 131072 -J size=16 -E nodiscard,lazy_itable_init=0"
     if kernel.run("/sbin/mke2fs", *options.split(), layout.data.device) != 0:
         raise OSError("mke2fs failed")
@@ -64,10 +64,10 @@ def grow(card: Card, card_size: int, data: Partition) -> int:
 
 
 def mount(data: Partition, directory: Path, kernel: Kernel) -> None:
-    """Mount the partition: read-only if it is damaged or cannot be written. `state_of` tells the result."""
+    """Mount the partition: read-only if it is damaged or cannot be written. `state_of` returns the result."""
     command = ("mount", "-t", "ext4", data.device, str(directory), "-o")
-    sound = 0 <= kernel.run("/sbin/e2fsck", "-p", data.device) < _FSCK_UNCORRECTED
-    if not sound or kernel.run(*command, "noatime,nosuid,nodev,errors=remount-ro") != 0:
+    intact = 0 <= kernel.run("/sbin/e2fsck", "-p", data.device) < _FSCK_UNCORRECTED
+    if not intact or kernel.run(*command, "noatime,nosuid,nodev,errors=remount-ro") != 0:
         kernel.run(*command, "ro,noload,nosuid,nodev")
 
 

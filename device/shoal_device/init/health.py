@@ -16,7 +16,7 @@ from shoal_device.paths import BoardPaths
 
 TRIAL_STARTS: Final = 3
 START_S: Final = 180.0
-"""Additional time until the store is ready: a slow board needs some of it just to load Python."""
+"""The additional time that the store gets to become ready. A slow board takes long just to load Python."""
 Action = Literal["none", "restart-store", "reset-board"]
 
 _CONFIGURATION_REFUSED: Final = "exit code 2"
@@ -40,11 +40,11 @@ class Heartbeat:
         self.expect_start(now_s)
 
     def expect_start(self, now_s: float) -> None:
-        """Give a store that is about to start time for that."""
+        """Extend the deadline for a store that is about to start."""
         self._due_s = now_s + self._timeout_s + START_S
 
     def receive(self, message: bytes, now_s: float) -> None:
-        """Take note of a message from the store."""
+        """Process a message from the store."""
         for line in message.decode(errors="replace").splitlines():
             if line == "READY=1" and self.ready_since_s is None:
                 self.ready_since_s, self._due_s = now_s, now_s + self._timeout_s
@@ -54,7 +54,10 @@ class Heartbeat:
                 self.status = line.removeprefix("STATUS=")
 
     def ended(self, now_s: float) -> None:
-        """The store's process is gone. Only one that had become ready gets new time, so a crash loop is noticed."""
+        """Record that the store has exited.
+
+        The deadline is extended only if it was ready, so a crash loop is detected.
+        """
         if self.ready_since_s is not None:
             self.expect_start(now_s)
         self.ready_since_s, self.status = None, ""
@@ -65,7 +68,7 @@ class Heartbeat:
 
 
 class StoreHealth:
-    """A reset is the cure for a hanging kernel or card. It is not used for what a reset cannot change."""
+    """Resets the board if the kernel or the card may be hanging, but not for problems that a reset cannot fix."""
 
     def __init__(
         self,
@@ -83,7 +86,7 @@ class StoreHealth:
         self._notes = notes
         self._problems = problems
         self.repair = False
-        """Whether the board waits for a person."""
+        """Whether the board waits for an operator."""
 
     def check(self, store: ServiceStatus | None, data: DataState, uptime_s: float, time_s: float) -> Action:
         """Report what is wrong, and return what to do. `store` is None on a board where it cannot be started."""
@@ -102,7 +105,7 @@ class StoreHealth:
         if store is None or not heartbeat.is_overdue(uptime_s):
             return "none"
         if data == "ok" and not self.repair:
-            # A reset that cannot be recorded cannot be counted either, and could repeat for ever.
+            # A reset that cannot be recorded cannot be counted either, and could repeat indefinitely.
             with self._problems.trying("write its crash notes"):
                 notes.add(self._note(failure, uptime_s, time_s))
                 return "reset-board"
@@ -113,10 +116,12 @@ class StoreHealth:
         self._problems.report("card", _CARD_PROBLEMS.get(data))
         stopped = resets = None
         if failure is not None:
-            said = [
+            errors = [
                 line for line in log_tail(self._paths, "store").splitlines() if line.startswith("shoald: ")
             ]
-            stopped = " ".join((f"The store has stopped ({failure}) and is being started again.", *said[-1:]))
+            stopped = " ".join(
+                (f"The store has stopped ({failure}) and is being started again.", *errors[-1:])
+            )
         if too_many:
             resets = (
                 f"The board was reset {RESET_LIMIT} times within an hour, and now stays up for repair. "
@@ -134,7 +139,7 @@ class StoreHealth:
 
 
 class FailedTrial(NamedTuple):
-    """Why the board falls back, and the service whose log tells more."""
+    """Why the board falls back, and the service whose log has the details."""
 
     reason: str
     service: str

@@ -1,4 +1,4 @@
-"""The system calls that only the first process makes."""
+"""The system calls that only init makes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _POWER_OFF: Final = 0x4321FEDC
 
 
 class Linux:
-    """The kernel of a board that started from `card`. See shoal_device.init.data_partition.Kernel."""
+    """Implements `data_partition.Kernel` on a board that booted from `card`."""
 
     def __init__(self, card: Path) -> None:
         self._card = card

@@ -58,11 +58,11 @@ def interfaces(paths: BoardPaths) -> list[str]:
 
 
 def addresses(paths: BoardPaths) -> list[str]:
-    """The IPv4 addresses of those interfaces that are connected. A static address is set without a connection too."""
+    """The IPv4 addresses of the connected interfaces. A disconnected one may still have a static address."""
     found = []
     with socket.socket(type=socket.SOCK_DGRAM) as probe:
         for name in interfaces(paths):
-            with suppress(OSError):  # it has none
+            with suppress(OSError):  # the interface has no address
                 if (paths.root / f"sys/class/net/{name}/operstate").read_text().strip() not in {
                     "up",
                     "unknown",

@@ -1,4 +1,4 @@
-"""What is wrong with a board at present."""
+"""The current problems of a board, as its status reports them."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from contextlib import contextmanager
 
 
 class Problems:
-    """One sentence for each subject. `say` gets it when it is new."""
+    """Holds one message for each subject, and passes each new message to `log`."""
 
-    def __init__(self, say: Callable[[str], None]) -> None:
-        self._say = say
+    def __init__(self, log: Callable[[str], None]) -> None:
+        self._log = log
         self._current: dict[str, str] = {}
 
     def all(self) -> tuple[str, ...]:
@@ -23,14 +23,14 @@ class Problems:
             self._current.pop(subject, None)
         elif self._current.get(subject) != problem:
             self._current[subject] = problem
-            self._say(problem)
+            self._log(problem)
 
     @contextmanager
     def trying(self, action: str, advice: str = "") -> Iterator[None]:
-        """Report an error in the block, and go on: a board that has booted can say what is wrong with it."""
+        """Report an error in the block and continue, because only a board that boots can report its problems."""
         try:
             yield
-        except Exception as error:  # noqa: BLE001 - reported; if the first process ended, the board would boot in a loop
+        except Exception as error:  # noqa: BLE001 - reported; if init exited, the board would boot in a loop
             self.report(action, f"The board cannot {action}: {error}. {advice}".strip())
         else:
             self.report(action, None)

@@ -40,7 +40,7 @@ class _Supervised:
     process: subprocess.Popen[bytes] | None = None
     starts: int = 0
     start_s: float = 0.0
-    """When it was started, or when it will be."""
+    """The time of the last start, or of the next one if the process is not running."""
     failures: int = 0
     kill_s: float | None = None
     last_exit: str | None = None
@@ -64,7 +64,7 @@ class Processes:
         self._all: dict[str, _Supervised] = {}
 
     def reconcile(self, wanted: Mapping[str, Service], now_s: float) -> None:
-        """Start what is wanted, and stop the rest. A service whose description changed is restarted."""
+        """Start the wanted services, and stop all others. A service whose description changed is restarted."""
         for name, each in list(self._all.items()):
             if each.process is not None and (code := each.process.poll()) is not None:
                 self._ended(name, f"exit code {code}" if code >= 0 else f"signal {-code}", now_s)
@@ -98,7 +98,7 @@ class Processes:
         }
 
     def reap_orphans(self) -> None:
-        """Release ended processes that the kernel handed to the first process when their parents ended."""
+        """Reap the exited processes that the kernel reparented to init."""
         own = {status.pid for status in self.status().values()}
         with suppress(ChildProcessError):
             while (
@@ -134,7 +134,7 @@ class Processes:
                 Path(f"/proc/{process.pid}/oom_score_adj").write_text(str(service.oom_score))
 
     def _ended(self, name: str, how: str, now_s: float) -> None:
-        self.send(name, signal.SIGKILL)  # what it started must not run twice after the restart
+        self.send(name, signal.SIGKILL)  # its child processes must not run twice after the restart
         each = self._all[name]
         self._clean_up(each.service)
         ran_long = now_s - each.start_s > 2 * LONGEST_DELAY_S

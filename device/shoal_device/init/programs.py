@@ -1,4 +1,4 @@
-"""The services that a board exists for: the store, the agent and the user's program."""
+"""The main services of a board: the store, the agent and the user's program."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from shoal_device.paths import APP_USER, STORE_USER, BoardPaths
 
 
 class Programs:
-    """`client` has the variables by which the store is reached; it is None if the store cannot be configured."""
+    """`client` has the environment variables for connecting to the store, or is None if the store cannot be set up."""
 
     def __init__(
         self, paths: BoardPaths, settings: Provisioning, client: Mapping[str, str] | None, problems: Problems
@@ -25,7 +25,7 @@ class Programs:
         self._tokens = ProgramTokens(paths, settings.node_id)
 
     def services(self) -> dict[str, Service]:
-        """What should run now. The agent always does, because it tells people what is wrong."""
+        """The services that should run now. The agent always runs, because it reports the board's problems."""
         paths, settings = self._paths, self._settings
         agent: tuple[str, ...] = (sys.executable, "-m", "shoal_device.board_agent", "--root", str(paths.root))
         agent += ("--node", settings.node_id, "--interval", str(settings.reading_interval_s))

@@ -1,4 +1,4 @@
-"""Takes over what `shoal provision` wrote on the card. All functions raise OSError, ValueError or ConfigError."""
+"""Applies the records that `shoal provision` wrote. All functions raise OSError, ValueError or ConfigError."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def move_credentials(card: Card, layout: Layout, paths: BoardPaths) -> None:
 
 
 def configure_store(paths: BoardPaths, provisioning: Provisioning) -> dict[str, str]:
-    """Write the configuration of `shoald`, and return the variables by which programs on the board reach it."""
+    """Write the configuration of `shoald`, and return the variables that local programs need to connect to it."""
     settings = store_settings(
         provisioning, paths.store, paths.keys, {file.name for file in paths.keys.iterdir()}
     )
@@ -61,7 +61,7 @@ def _client_variables(paths: BoardPaths, settings: dict[str, Any]) -> dict[str, 
 
 
 class ProgramTokens:
-    """The access tokens of the programs on a board. One that is revoked is replaced by a new one."""
+    """The access tokens of the programs on a board. A revoked token is replaced by a new one."""
 
     def __init__(self, paths: BoardPaths, board: str) -> None:
         self._directory = paths.system

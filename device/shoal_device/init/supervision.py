@@ -1,4 +1,4 @@
-"""The main loop of the first process."""
+"""The main loop of init."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from shoal_device.init.programs import Programs
 from shoal_device.logs import log_tail
 from shoal_device.paths import APP_USER, STORE_USER
 
-NETWORK_PATIENCE_S: Final = 60
+NETWORK_GRACE_S: Final = 60
 _NO_NETWORK: Final = "The board has no network. Check the cable, or the name and password of the Wi-Fi."
 
 
@@ -40,13 +40,13 @@ class Supervision:
         self._heartbeat = Heartbeat(boot.settings.watchdog_s, now_s)
         self._health = StoreHealth(paths, boot.release, boot.slot, self._heartbeat, boot.notes, boot.problems)
         self._started_s = self._time_saved_s = now_s
-        self._on_trial = True  # until the card says otherwise, which is only asked when it matters
+        self._on_trial = True  # assumed; the card is read only when the trial would fail
         self._status: SystemStatus | None = None
         self._addresses: list[str] = []
         self._notifications = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._notifications.bind(str(paths.notify_socket))
         os.chown(paths.notify_socket, STORE_USER, STORE_USER)
-        self._selector.register(self._notifications, selectors.EVENT_READ, self._hear_store)
+        self._selector.register(self._notifications, selectors.EVENT_READ, self._receive_heartbeat)
 
     def step(self) -> bool:
         """Supervise for a second. Returns false if the board has to be reset."""
@@ -62,49 +62,52 @@ class Supervision:
             self._publish(data)
         if now_s - self._time_saved_s > SAVE_EVERY_S:
             self._save_time()
-        self._listen(1.0)
+        self._poll(1.0)
         return action != "reset-board"
 
     def stop(self) -> None:
-        """End all services: the store after its clients, and before the network that it needs to hand over."""
+        """Stop all services.
+
+        The store stops after its clients, and before the network, which it needs to transfer leadership.
+        """
         wanted = self._wanted()
         for group in ({"app", "agent"}, {"store"}, set(wanted)):
             wanted = {name: service for name, service in wanted.items() if name not in group}
             deadline_s = time.monotonic() + STOP_S + 2
             while group & self._processes.status().keys() and time.monotonic() < deadline_s:
                 self._processes.reconcile(wanted, time.monotonic())
-                self._listen(0.05)
+                self._poll(0.05)
         self._save_time()
 
     def _wanted(self) -> dict[str, Service]:
         return network_services(self._boot.paths, self._boot.settings) | self._programs.services()
 
     def _clean_up(self, service: Service) -> None:
-        """End what the user's program left in sessions of their own, so that no two copies drive one relay."""
+        """Kill the detached processes of the user's program, so that two copies never control the same hardware."""
         if service.user == APP_USER:
             with self._boot.problems.trying("end the processes of the program"):
                 subprocess.run(
                     ("/bin/sh", "-c", "kill -KILL -1"), user=APP_USER, capture_output=True, check=False
                 )
 
-    def _listen(self, seconds: float) -> None:
+    def _poll(self, seconds: float) -> None:
         deadline_s = time.monotonic() + seconds
         while (left_s := deadline_s - time.monotonic()) > 0:
             for key, _ in self._selector.select(left_s):
                 key.data()
 
-    def _hear_store(self) -> None:
+    def _receive_heartbeat(self) -> None:
         was_ready = self._heartbeat.ready_since_s is not None
         self._heartbeat.receive(self._notifications.recv(4096), time.monotonic())
         if self._heartbeat.ready_since_s is not None and not was_ready:
-            self._boot.say(f"READY after {time.monotonic():.1f} s: {self._heartbeat.status}")
+            self._boot.log(f"READY after {time.monotonic():.1f} s: {self._heartbeat.status}")
 
     def _check_network(self, now_s: float) -> None:
         found = addresses(self._boot.paths)
         if found and found != self._addresses:
-            self._boot.say(f"{self._boot.settings.node_id} has the address {', '.join(found)}")
+            self._boot.log(f"{self._boot.settings.node_id} has the address {', '.join(found)}")
         self._addresses = found
-        overdue = not found and now_s - self._started_s > NETWORK_PATIENCE_S
+        overdue = not found and now_s - self._started_s > NETWORK_GRACE_S
         self._boot.problems.report("network", _NO_NETWORK if overdue else None)
 
     def _check_trial(self, now_s: float, data: DataState) -> None:
@@ -114,7 +117,7 @@ class Supervision:
             return
         self._on_trial = boot.is_on_trial()
         if self._on_trial:
-            boot.say(f"{failed.reason} The board falls back to the previous version.")
+            boot.log(f"{failed.reason} The board falls back to the previous version.")
             log = log_tail(boot.paths, failed.service)
             with boot.problems.trying("write its crash notes"):
                 boot.notes.add(

@@ -1,4 +1,4 @@
-"""Feeds the hardware watchdog for as long as it has been told to."""
+"""Feeds the hardware watchdog until a deadline that init keeps extending."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Watchdog:
         threading.Thread(target=self._feed, args=(descriptor,), name="watchdog", daemon=True).start()
 
     def extend(self, seconds: float) -> None:
-        """Go on feeding for so long from now."""
+        """Keep feeding the watchdog for `seconds` from now."""
         self._until_s = time.monotonic() + seconds
 
     def _feed(self, descriptor: int) -> None:

@@ -1,1 +1,4 @@
-"""Selects which of the two firmware slots a board boots."""
+"""Selects which of the two firmware slots a board boots.
+
+`selector` defines the interface, and each supported bootloader has a module that implements it.
+"""

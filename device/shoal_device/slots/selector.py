@@ -22,7 +22,7 @@ class SlotSelector(Protocol):
         """Never boot this slot, which is about to be overwritten. Raises ValueError if it is the preferred one."""
 
     def try_once(self, slot: Slot) -> str:
-        """Arrange one try of this slot, and return the argument that the reboot needs for it."""
+        """Schedule a single trial boot of this slot, and return the argument to pass to the reboot."""
 
     def confirm(self, slot: Slot) -> None:
         """Make this slot the preferred one."""

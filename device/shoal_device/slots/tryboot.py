@@ -29,7 +29,7 @@ def autoboot_file(layout: Layout, preferred: Slot, tried: Slot) -> bytes:
 class TrybootSelector:
     """A `SlotSelector` that changes one sector and none of the file system's structures.
 
-    The partition must not be mounted. A try happens only if the reboot has the argument that `try_once` returns.
+    The partition must not be mounted. A trial boot happens only if the reboot has the argument that `try_once` returns.
     """
 
     def __init__(self, card: Card, layout: Layout) -> None:
@@ -58,7 +58,7 @@ class TrybootSelector:
         self._write(slot, slot)
 
     def _write(self, preferred: Slot, tried: Slot) -> None:
-        # Content that looks right is written too: after a failed write, it may be only in the kernel's cache.
+        # Write even if the content is unchanged: after a failed write, it may be only in the kernel's cache.
         self._card.write(self._locate(), autoboot_file(self._layout, preferred, tried).ljust(SECTOR, b"\0"))
 
     def _locate(self) -> int:

@@ -1,4 +1,4 @@
-"""What an update needs of the program that checks bundles and writes slots."""
+"""The interface to the program that verifies bundles and writes slots."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from shoal.firmware.layout import Slot
 
 
 class SignedBundle(NamedTuple):
-    """What a bundle with a good signature says about itself."""
+    """The manifest of a bundle whose signature is valid."""
 
     compatible: str
     version: str
@@ -21,7 +21,7 @@ class UpdateEngine(Protocol):
     """Calls block, and raise OSError if the engine itself fails."""
 
     def check(self) -> None:
-        """Return if the engine could install a bundle."""
+        """Raise OSError if the engine is unable to install bundles."""
 
     def verify(self, bundle: Path) -> SignedBundle:
         """Check a bundle's signature, and write nothing. Raises InvalidRequest."""

@@ -20,7 +20,7 @@ class FakeEngine:
         self._trusted = trusted
 
     def check(self) -> None:
-        """It needs nothing that could be missing."""
+        """Always succeeds, because this engine has no dependencies."""
 
     def verify(self, bundle: Path) -> SignedBundle:
         if bundle.name not in self._trusted:

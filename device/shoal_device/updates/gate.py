@@ -1,4 +1,4 @@
-"""Examines whether a version that is being tried works."""
+"""The health checks that a new version must pass before it is confirmed."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from shoal_device.updates.record import Contacts, Objection
 
 
 class Gate:
-    """`ask` sends a request to the board's own store, and raises ShoalError."""
+    """`send` sends a request to the board's own store, and raises ShoalError."""
 
-    def __init__(self, ask: Callable[[Outgoing], Awaitable[Any]]) -> None:
-        self._ask = ask
+    def __init__(self, send: Callable[[Outgoing], Awaitable[Any]]) -> None:
+        self._send = send
 
     async def contacts(self, system: SystemStatus) -> Contacts:
-        """What the board is in contact with now. A store that is broken has no contacts, and may still be updated."""
+        """The board's current connectivity. A broken store has no peers, but its board may still be updated."""
         try:
-            return _contacts(system, await self._ask(Outgoing("GET", "/v1/cluster")))
+            return _contacts(system, await self._send(Outgoing("GET", "/v1/cluster")))
         except ShoalError:
             return Contacts(network=_has_network(system))
 
     async def examine(self, system: SystemStatus, before: Contacts) -> Objection | None:
-        """What speaks against the running version, if anything. Its own faults come first.
+        """The reason not to confirm the running version, if any. Faults of the firmware are checked first.
 
         The store is only ready when it has opened its databases and checked its journal.
         """
@@ -38,9 +38,9 @@ class Gate:
                 " ".join(("The store is not ready.", *system.problems)), own_fault=system.data == "ok"
             )
         try:
-            cluster = await self._ask(Outgoing("GET", "/v1/cluster"))
+            cluster = await self._send(Outgoing("GET", "/v1/cluster"))
         except ShoalError as error:
-            return Objection(f"The store does not answer: {error}", own_fault=True)
+            return Objection(f"The store does not respond: {error}", own_fault=True)
         now = _contacts(system, cluster)
         if before.network and not now.network:
             return Objection("The board has no network address.", own_fault=False)
@@ -52,7 +52,7 @@ class Gate:
 
     async def _examine_writing(self, system: SystemStatus, *, alone: bool) -> Objection | None:
         try:
-            with suppress(StreamTombstoned):  # somebody deleted the stream for good, and the store knows that
+            with suppress(StreamTombstoned):  # this response also shows that the store works
                 await self._append_and_read(system)
         except ShoalError as error:
             outside = isinstance(error, DiskFull) or (isinstance(error, Unavailable) and not alone)
@@ -64,12 +64,12 @@ class Gate:
     async def why_unreadable(self, firmware: Firmware | None, running: Firmware) -> str | None:
         """Why `firmware` cannot read the data, if that is known.
 
-        A store that cannot be asked must not prevent its own repair. At worst, the version is tried and falls back.
+        A store that does not respond must not block its own repair. At worst, the version is tried and falls back.
         """
         if firmware is None or firmware.feature_level >= running.feature_level:
             return None
         try:
-            level = (await self._ask(Outgoing("GET", "/v1/cluster/level")))["confirmed"]
+            level = (await self._send(Outgoing("GET", "/v1/cluster/level")))["confirmed"]
         except ShoalError:
             return None
         if firmware.feature_level >= level:
@@ -80,18 +80,18 @@ class Gate:
         )
 
     async def _append_and_read(self, system: SystemStatus) -> None:
-        """The read succeeds only when this board has caught up. The event's id makes it one event for each boot."""
-        stores = (await self._ask(Outgoing("GET", "/v1/info")))["stores"]
+        """The read succeeds only when this board has caught up. The boot id as event id prevents duplicates."""
+        stores = (await self._send(Outgoing("GET", "/v1/info")))["stores"]
         store = "main" if "main" in stores or not stores else stores[0]
         path = f"/v1/stores/{store}/streams/firmware-{system.name}"
         data = {"version": system.release.version, "slot": system.slot}
         event = {"event_id": system.boot_id, "event_type": "firmware_tried", "data": data}
-        await self._ask(Outgoing("POST", path, body=msgspec.json.encode({"events": [event]})))
-        await self._ask(Outgoing("GET", path, {"limit": "1", "consistency": "linearizable"}))
+        await self._send(Outgoing("POST", path, body=msgspec.json.encode({"events": [event]})))
+        await self._send(Outgoing("GET", path, {"limit": "1", "consistency": "linearizable"}))
 
 
 def _has_network(system: SystemStatus) -> bool:
-    """A board gives itself a link-local address when it hears nobody, so that proves nothing."""
+    """A board gives itself a link-local address when no DHCP server responds, so that address does not count."""
     return any(not address.startswith("169.254.") for address in system.addresses)
 
 

@@ -34,12 +34,12 @@ _NAME: Final = "de.pengutronix.rauc"
 _INSTALLER: Final = DBusAddress("/", _NAME, f"{_NAME}.Installer")
 _KEYRING: Final = Path("/etc/rauc/keyring.pem")
 _MOUNTED_BUNDLE: Final = Path("/run/rauc/bundle")
-_ANSWER_S: Final = 120
+_TIMEOUT_S: Final = 120
 _WRITE_S: Final = 3600
 
 
 class RaucEngine:
-    """See shoal_device.updates.engine.UpdateEngine."""
+    """An `UpdateEngine` that starts RAUC for each call."""
 
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
@@ -76,7 +76,7 @@ class RaucEngine:
                     (result,) = bus.recv_until_filtered(signals, timeout=1).body
                 except TimeoutError:
                     _call(bus, Properties(_INSTALLER).get("Operation"))  # fails if RAUC has ended
-                    # RAUC's own progress stands still while an image is copied, which is most of the time.
+                    # RAUC's own progress does not advance while an image is copied, which is most of the time.
                     progress(min(99, 100 * (self._written(slot) - before) // total))
                     continue
                 if result != 0:
@@ -96,7 +96,7 @@ class RaucEngine:
 
 
 def _call(bus: DBusConnection, message: Message) -> Any:
-    return unwrap_msg(bus.send_and_get_reply(message, timeout=_ANSWER_S))
+    return unwrap_msg(bus.send_and_get_reply(message, timeout=_TIMEOUT_S))
 
 
 @contextmanager
@@ -118,8 +118,8 @@ def _service() -> Iterator[DBusConnection]:
         rauc = stack.enter_context(subprocess.Popen(("/usr/bin/rauc", "service"), env=env))
         stack.callback(rauc.kill)
         try:
-            bus = stack.enter_context(open_dbus_connection(address, auth_timeout=_ANSWER_S))
-            deadline_s = time.monotonic() + _ANSWER_S
+            bus = stack.enter_context(open_dbus_connection(address, auth_timeout=_TIMEOUT_S))
+            deadline_s = time.monotonic() + _TIMEOUT_S
             while not _call(bus, message_bus.NameHasOwner(_NAME))[0]:
                 if rauc.poll() is not None or time.monotonic() > deadline_s:
                     raise OSError("RAUC does not start")

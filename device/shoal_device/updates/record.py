@@ -1,4 +1,4 @@
-"""What a board remembers about updates. Both the old and the new version read it, so fields may only be added."""
+"""The stored record of a board's updates. Both the old and the new version read it, so fields may only be added."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from shoal.firmware.update import Firmware, UpdateFailure
 
 
 class Contacts(msgspec.Struct, frozen=True):
-    """What a board is in contact with. A new version has to restore what the old one had, and no more."""
+    """A board's connectivity. A new version only has to regain the connectivity that the old version had."""
 
     network: bool = False
     peers: frozenset[str] = frozenset()

@@ -1,4 +1,4 @@
-"""Puts the updater of a board together when it is first needed, and keeps the uploaded bundles."""
+"""Creates a board's updater when it is first needed, and keeps the uploaded bundles."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ from shoal_device.updates.gate import Gate
 from shoal_device.updates.updater import Updater, open_steps
 from shoal_device.uploads import Uploads, require_space
 
-_ANSWER_MS: Final = 15_000
+_TIMEOUT_MS: Final = 15_000
 _NO_CHECK_TIME: Final = 0x200000
-"""As in shoal.security.identity, which would load `cryptography` into the agent."""
+"""OpenSSL's flag to ignore validity dates. Importing it from shoal.security.identity would load `cryptography`."""
 BUNDLE_BYTES: Final = 352 * MIB
 """A whole slot, and a tenth more for checksums."""
 
 
 class UpdateService:
-    """The agent has to answer even if the card cannot be read, so nothing is read before it is needed."""
+    """The agent has to respond even if the card cannot be read, so nothing is read before it is needed."""
 
     def __init__(self, paths: BoardPaths, make_engine: Callable[[Layout], UpdateEngine]) -> None:
         self._paths = paths
@@ -46,14 +46,14 @@ class UpdateService:
         self.bundles = Uploads(paths.bundles, max_bytes=BUNDLE_BYTES, max_files=2)
 
     async def updater(self, system: SystemStatus) -> Updater:
-        """Raises OSError."""
+        """The updater, which is created at the first call. Raises OSError."""
         async with self._opening:
             if self._updater is None:
                 self._updater = await asyncio.to_thread(self._open, system)
             return self._updater
 
     async def updater_if_any(self, system: SystemStatus) -> Updater | None:
-        """None if the card cannot be used. The agent's job that advances updates logs the reason."""
+        """The updater, or None if the card cannot be used. The agent's update task logs the reason."""
         try:
             return await self.updater(system)
         except OSError:
@@ -68,7 +68,7 @@ class UpdateService:
         layout, delta = parse_layout(self._paths.layout.read_bytes()), self.bundles.file(sha256)
         boot, root = (self._paths.root / of(running).device.lstrip("/") for of in (layout.boot, layout.root))
         work = self._paths.bundles.with_suffix(".work")
-        shutil.rmtree(work, ignore_errors=True)  # what a power cut left
+        shutil.rmtree(work, ignore_errors=True)  # left over after a power cut
         work.mkdir(0o700)
         try:
             target, size = delta_target(delta)
@@ -88,11 +88,11 @@ class UpdateService:
         selector = SELECTORS[system.release.selector](CardFile(self._paths.card), layout)
         steps = open_steps(self._paths, system, selector, report)
         return Updater(
-            self._paths, steps, self._make_engine(layout), Gate(partial(ask_local_store, os.environ))
+            self._paths, steps, self._make_engine(layout), Gate(partial(request_local_store, os.environ))
         )
 
 
-async def ask_local_store(environ: Mapping[str, str], request: Outgoing) -> Any:
+async def request_local_store(environ: Mapping[str, str], request: Outgoing) -> Any:
     """Send a request to the node that SHOAL_URL in `environ` names, and decode the response. Raises ShoalError.
 
     An ordinary client would fail over to other members, which would hide that the local node is broken.
@@ -106,7 +106,7 @@ async def ask_local_store(environ: Mapping[str, str], request: Outgoing) -> Any:
     exchange = HttpExchange(environ.get("SHOAL_TOKEN"), tls)
     try:
         return msgspec.json.decode(
-            (await exchange.send(environ["SHOAL_URL"], request, _ANSWER_MS, _ANSWER_MS)).body
+            (await exchange.send(environ["SHOAL_URL"], request, _TIMEOUT_MS, _TIMEOUT_MS)).body
         )
     finally:
         await exchange.close()

@@ -46,7 +46,7 @@ class UpdateSteps:
         return UpdateStatus(phase, self._running(), pending, record.working.get(self._other), record.failures)
 
     def recover(self) -> None:
-        """Work out what became of an update that was in progress when the agent last ran."""
+        """Determine the outcome of an update that was in progress when the agent last ran."""
         pending = self.record.pending
         if pending is None or self.on_trial:
             return
@@ -73,7 +73,7 @@ class UpdateSteps:
             )
 
     def begin(self, firmware: Firmware) -> Pending:
-        """Give up the other slot, so that `write` can fill it."""
+        """Disable the other slot, so that `write` can fill it."""
         pending = Pending(self._other, firmware, "writing")
         self._selector.disable(self._other)
         self._store(replace(self.record, working={self._system.slot: self._running()}, pending=pending))
@@ -99,7 +99,7 @@ class UpdateSteps:
         self._store(replace(self.record, pending=Pending(self._other, previous, "written")))
 
     def prepare_restart(self, contacts: Contacts) -> str:
-        """Arrange one try of the version that waits, if there is one. Returns the argument for the restart."""
+        """Schedule a trial boot of the pending version, if there is one. Returns the argument for the restart."""
         pending, system = self.record.pending, self._system
         if pending is None or self._phase() != "installed":
             return ""
@@ -120,12 +120,12 @@ class UpdateSteps:
         self.on_trial = False
 
     def give_up(self, objection: Objection) -> None:
-        """Leave the reason for the previous version, which the next restart boots."""
+        """Record why the trial failed, so that the previous version can report it after the restart."""
         if self.record.pending is not None:
             self._store(replace(self.record, pending=replace(self.record.pending, objection=objection)))
 
     def discard(self, reason: str) -> None:
-        """Do not try the version that waits."""
+        """Record the pending version as failed, without booting it."""
         if self.record.pending is not None:
             self._fail(self.record.pending, Objection(reason, own_fault=False))
 

@@ -1,4 +1,4 @@
-"""Carries out the requests about updates, one at a time, and concludes the trial of a new version."""
+"""Executes update requests, one at a time, and concludes the trial of a new version."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from shoal_device.updates.steps import UpdateSteps
 STEADY_S: Final = 10
 """How long a new version must pass the gate without a restart of its store."""
 GIVE_UP_S: Final = TRIAL_S - 60
-"""Before the first process gives up, which knows less about the reason."""
+"""The agent ends a trial before init does, because the agent can record a more precise reason."""
 
 
 def open_steps(
@@ -39,7 +39,7 @@ def open_steps(
         with suppress(FileNotFoundError):
             record = msgspec.json.decode(paths.update_record.read_bytes(), type=UpdateRecord)
     except ValueError as error:
-        report(f"the record of earlier updates is damaged, and is begun again: {error}")
+        report(f"the record of earlier updates is damaged, so a new one is started: {error}")
     steps = UpdateSteps(
         system, selector, record, lambda new: write_durably(paths.update_record, msgspec.json.encode(new))
     )
@@ -70,7 +70,7 @@ class Updater:
 
     async def install(self, system: SystemStatus, bundle: Path, wanted: InstallBundle) -> None:
         """Check a bundle, and have it written in the background. If it is refused, nothing has changed."""
-        async with self._alone():
+        async with self._exclusive():
             self._steps.admit(wanted.sha256, force=wanted.force)
             signed = await asyncio.to_thread(self._engine.verify, bundle)
             if signed.compatible != system.release.compatible:
@@ -83,22 +83,22 @@ class Updater:
             self._to_write = (await asyncio.to_thread(self._steps.begin, firmware), bundle, wanted.reboot)
 
     async def reboot(self, system: SystemStatus) -> None:
-        """Restart the board, with the version that waits for that if there is one."""
-        async with self._alone():
+        """Restart the board, into the pending version if there is one."""
+        async with self._exclusive():
             if self._steps.on_trial:
                 await self._fall_back(Objection("The board was restarted on request.", own_fault=False))
             else:
                 await self._restart(system)
 
     async def confirm(self) -> None:
-        """Keep the version that is being tried, whatever the gate says."""
-        async with self._alone():
+        """Keep the version that is being tried, even if it fails the health checks."""
+        async with self._exclusive():
             if self._steps.on_trial:
                 await self._confirm()
 
     async def rollback(self, system: SystemStatus) -> None:
         """Restart with the previous version."""
-        async with self._alone():
+        async with self._exclusive():
             if reason := await self._why_unreadable(self.status().previous):
                 raise InvalidRequest(reason)
             if self._steps.on_trial:
@@ -113,11 +113,11 @@ class Updater:
             if self._to_write is not None:
                 await self._write(system, *self._to_write)
             elif self._steps.on_trial and not self._restarting:
-                await self._judge(system, uptime_s)
+                await self._evaluate_trial(system, uptime_s)
 
     @asynccontextmanager
-    async def _alone(self) -> AsyncIterator[None]:
-        self._require_idle()  # at once, and not after a whole installation
+    async def _exclusive(self) -> AsyncIterator[None]:
+        self._require_idle()  # refuse now instead of waiting for an installation to finish
         async with self._lock:
             self._require_idle()
             yield
@@ -140,7 +140,7 @@ class Updater:
         if written and reboot:
             await self._restart(system)
 
-    async def _judge(self, system: SystemStatus, uptime_s: float) -> None:
+    async def _evaluate_trial(self, system: SystemStatus, uptime_s: float) -> None:
         pending, store = self._steps.record.pending, system.services.get("store")
         before = Contacts() if pending is None else pending.contacts
         objection = await self._gate.examine(system, before) or await self._examine_engine()

@@ -1,4 +1,4 @@
-"""Checks what a provisioning file says about one board, and converts it. All functions raise ConfigError."""
+"""Validates and converts one board's settings in a provisioning file. All functions raise ConfigError."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from shoal_host.cards.settings_file import (
     BoardTable,
     SettingsFile,
     WifiTable,
-    blaming,
+    as_config_error,
     read_small_file,
     suggestion,
 )
@@ -59,7 +59,7 @@ def system_settings(file: SettingsFile, board: BoardTable, base: Path) -> Provis
         advice = suggestion(file.time_zone, zones, "write a name such as Europe/Berlin")
         raise ConfigError("time_zone", f"{file.time_zone!r} is not known, {advice}")
     for key, hosts in (("hosts", board.hosts), ("ntp_servers", file.ntp_servers)):
-        with blaming(key):
+        with as_config_error(key):
             for host in hosts:
                 (ip_address if host.replace(".", "").isdecimal() else general_name)(host)
     numbers: dict[str, Any] = {"watchdog_s": file.watchdog_s, "reading_interval_s": file.reading_interval_s}
@@ -118,7 +118,7 @@ def given_files(board: BoardTable, cluster_id: str, base: Path) -> dict[KeyFile,
                 "https_dir",
                 "it needs certificates in ca.pem and cert.pem, and the unencrypted key of cert.pem",
             ) from error
-        with blaming("https_dir"):
+        with as_config_error("https_dir"):
             names = hosts_of(files["https-cert.pem"].encode())
         if "127.0.0.1" not in names:
             raise ConfigError(
@@ -128,7 +128,7 @@ def given_files(board: BoardTable, cluster_id: str, base: Path) -> dict[KeyFile,
 
 
 def _ssh_keys(entry: str, base: Path) -> list[str]:
-    """An entry is a public key, or the name of a file with some."""
+    """An entry is a public key, or the name of a file with public keys."""
     is_key = re.match(r"(ssh|ecdsa|sk)-\S+\s|\s*-----", entry)
     text = entry if is_key else read_small_file(base / expand_home(entry))
     if "PRIVATE KEY" in text:
@@ -163,14 +163,14 @@ def _static(file: SettingsFile, board: BoardTable) -> StaticAddress | None:
         if board.interface or ((file.gateway or file.dns) and not any(each.address for each in file.board)):
             raise ConfigError("address", "gateway, dns and interface need a static address below [[board]]")
         return None
-    with blaming("address"):
+    with as_config_error("address"):
         address = IPv4Interface(board.address)
         if address.ip in {address.network.network_address, address.network.broadcast_address}:
             raise ValueError("write the board's address with its prefix length, such as 192.168.1.7/24")
-    with blaming("gateway"):
+    with as_config_error("gateway"):
         if file.gateway is not None and IPv4Address(file.gateway) not in address.network:
             raise ValueError(f"write an address in the board's network, {address.network}")
-    with blaming("dns"):
+    with as_config_error("dns"):
         servers = tuple(str(ip_address(server)) for server in file.dns or filter(None, [file.gateway]))
     return StaticAddress(
         board.interface or ("wlan0" if file.wifi else "eth0"), str(address), file.gateway, servers

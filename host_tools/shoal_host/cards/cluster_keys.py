@@ -16,12 +16,12 @@ from shoal.security.tokens import Token, make_token
 from shoal.system.durable import locked, write_durably
 from shoal.system.ownership import make_directories
 from shoal_host.cards.https import issue_https, make_https_ca
-from shoal_host.cards.settings_file import blaming, read_small_file
+from shoal_host.cards.settings_file import as_config_error, read_small_file
 from shoal_host.cards.sudo import give_to_caller
 
 
 class MadeCard(msgspec.Struct, frozen=True):
-    """What a board was given. Its card no longer shows this once it has booted."""
+    """How a board was provisioned. This cannot be read from its card after the first boot."""
 
     https: bool
     join_token_sha256: str
@@ -44,7 +44,7 @@ class ClusterKeys:
         self.https_ca_file = directory / "https-ca.pem"
         self._ca_file = directory / "ca.pem"
         self._inventory_file = directory / "cards.json"
-        with blaming(str(self._ca_file)):
+        with as_config_error(str(self._ca_file)):
             found = cluster_of(self._ca_file.read_bytes()) if self._ca_file.exists() else None
         if found and cluster_id and found != cluster_id:
             raise ConfigError(
@@ -62,7 +62,7 @@ class ClusterKeys:
     def inventory(self) -> Inventory:
         """The cards that were made so far."""
         file = self._inventory_file
-        with blaming(str(file)):
+        with as_config_error(str(file)):
             return msgspec.json.decode(file.read_bytes(), type=Inventory) if file.exists() else Inventory()
 
     def remember(self, change: Inventory, *, forget_others: bool) -> None:
@@ -72,7 +72,7 @@ class ClusterKeys:
             write_durably(self._inventory_file, msgspec.json.encode(Inventory(change.founders, cards)))
 
     def identity(self, node_id: str) -> dict[KeyFile, str]:
-        """A new key and certificate by which the other boards know this one."""
+        """A new key and certificate that identify this node to its peers."""
         if not self._ca_file.exists():
             create_authority(self.directory, self.cluster_id)
         authorities, key = load_authority(self.directory), make_key()
@@ -99,13 +99,13 @@ class ClusterKeys:
         }
 
     def discovery_secret(self) -> str:
-        """The secret by which the boards find each other."""
-        return _kept(self.secret_file, secrets.token_hex(24))
+        """The shared secret for peer discovery."""
+        return _read_or_create(self.secret_file, secrets.token_hex(24))
 
     def admin_token(self) -> Token:
         """The hash of the first access token."""
-        text = _kept(self.token_file, make_token("admin")[0])
-        with blaming(str(self.token_file)):
+        text = _read_or_create(self.token_file, make_token("admin")[0])
+        with as_config_error(str(self.token_file)):
             secret = bytes.fromhex(text.rpartition("_")[2])
             again, token = make_token("admin", name="shoal provision", random_bytes=lambda _: secret)
             if again != text or not secret:
@@ -115,7 +115,7 @@ class ClusterKeys:
         return token
 
 
-def _kept(file: Path, new: str) -> str:
+def _read_or_create(file: Path, new: str) -> str:
     if not file.exists():
         write_durably(file, f"{new}\n".encode())
     if not (text := read_small_file(file).strip()):

@@ -19,7 +19,7 @@ _FIRST_SECTORS: Final = struct.Struct("<446x" + "8xI4x" * 4 + "2x")
 
 
 def image_pieces(layout: Layout, image: Path) -> Pieces:
-    """All that must be written, whatever a card held before. Raises Failure, OSError."""
+    """The sectors that must be written, regardless of the card's previous content. Raises Failure, OSError."""
     manifest, card = read_manifest(layout, image), CardFile(image)
     if has_booted(layout, card):
         raise Failure(

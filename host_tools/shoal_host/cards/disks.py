@@ -1,4 +1,4 @@
-"""Finds out from /sys and /proc below `root` which disks may be overwritten. All functions raise OSError."""
+"""Reads /sys and /proc below `root` to determine which disks may be overwritten. All functions raise OSError."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Disk(NamedTuple):
 
 
 def writable_disks(root: Path) -> list[Disk]:
-    """The disks that are not refused."""
+    """The disks that may be written."""
     disks = [_describe(root, entry.resolve()) for entry in sorted(root.glob("sys/block/*"))]
     return [disk for disk in disks if disk.refusal is None]
 
@@ -97,5 +97,5 @@ def _in_use(root: Path, entry: Path) -> str | None:
 
 
 def _text(file: Path) -> str:
-    """Which attributes exist depends on the driver."""
+    """The content of a file, or "" if it is missing. The attributes in /sys depend on the driver."""
     return os.fsdecode(file.read_bytes()).strip() if file.is_file() else ""

@@ -1,4 +1,4 @@
-"""Tells the user how to reach the boards whose cards were just provisioned."""
+"""Prints how to reach the boards whose cards were just provisioned."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from shoal_host.terminal.output import note
 
 
 def client_variables(keys: ClusterKeys, board: BoardRecords) -> dict[str, str]:
-    """The environment variables by which `shoal` reaches a board."""
+    """The environment variables that `shoal` needs to connect to a board."""
     files = {"SHOAL_CA_FILE": board.ca_file, "SHOAL_TOKEN_FILE": keys.token_file}
     return {"SHOAL_URL": board.url} | {
         name: str(file.absolute()) for name, file in files.items() if file and file.exists()
@@ -22,7 +22,7 @@ def client_variables(keys: ClusterKeys, board: BoardRecords) -> dict[str, str]:
 
 
 def print_next_steps(keys: ClusterKeys, boards: Sequence[BoardRecords]) -> None:
-    """Print advice, and on stdout a line for the shell."""
+    """Print advice on stderr, and an `export` line for the shell on stdout."""
     for board in boards:
         name, expected = board.provisioning.node_id, board.provisioning.shoald["bootstrap_expect"]
         if board.credentials.files.keys().isdisjoint({"key.pem", "join-token"}):

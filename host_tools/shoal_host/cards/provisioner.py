@@ -20,7 +20,7 @@ from shoal.system.durable import locked
 from shoal_host.cards.board_settings import HTTPS_FILES, given_files, given_store_settings, system_settings
 from shoal_host.cards.cluster_keys import ClusterKeys, Inventory, MadeCard
 from shoal_host.cards.contents import Pieces
-from shoal_host.cards.settings_file import BoardTable, SettingsFile, blaming, suggestion
+from shoal_host.cards.settings_file import BoardTable, SettingsFile, as_config_error, suggestion
 from shoal_host.cards.sudo import expand_home
 from shoal_host.image.sources import card_layout
 
@@ -34,7 +34,7 @@ class BoardRecords(NamedTuple):
     ca_file: Path | None
 
     def pieces(self) -> Pieces:
-        """The blocks, with the credentials first: a card that has settings is taken to have its keys."""
+        """The blocks, with the credentials first: a card that has settings is assumed to have its keys."""
         blocks = card_layout().blocks
         records = ((blocks["credentials"], self.credentials), (blocks["provisioning"], self.provisioning))
         return {block.offset: encode_record(record, block) for block, record in records}
@@ -87,7 +87,7 @@ class Provisioner:
     def same_card(
         self, board: BoardTable, previous: Provisioning | None, pending: Credentials
     ) -> BoardRecords:
-        """New settings for a card that keeps its identity. `pending` is what its board has not taken over yet."""
+        """New settings for a card that keeps its identity. `pending` has the credentials not yet imported."""
         made, before = self._made.get(board.node_id), previous.shoald if previous else {}
         if made is None or before.get("cluster_id", self.keys.cluster_id) != self.keys.cluster_id:
             raise ConfigError(
@@ -96,14 +96,14 @@ class Provisioner:
             )
         if made.https and not self._file.https and "key.pem" not in pending.files:
             raise ConfigError(
-                "https", "the board has stored its certificate, and will go on using it: remove this line"
+                "https", "the board has stored its certificate, and will keep using it: remove this line"
             )
         records = self._checked(board, before.get("bootstrap_expect", 0))
         given = records.credentials.files
         files = {name: text for name, text in pending.files.items() if name not in HTTPS_FILES}
         if "join-token" in given and _join_token_hash(records) != made.join_token_sha256:
             files["join-token"] = given["join-token"]
-        with locked(self.keys.directory), blaming(board.node_id):
+        with locked(self.keys.directory), as_config_error(board.node_id):
             records = records._replace(
                 credentials=Credentials(files | self._https(board, records), pending.tokens)
             )
@@ -111,7 +111,7 @@ class Provisioner:
         return records
 
     def written(self, records: BoardRecords) -> None:
-        """Note that a card is complete."""
+        """Record in the inventory that a card has been written."""
         name = records.provisioning.node_id
         earlier = self._made[name].join_token_sha256 if name in self._made else ""
         card = MadeCard(self._file.https, _join_token_hash(records) or earlier)
@@ -146,7 +146,7 @@ class Provisioner:
         )
         if self._file.https:  # clients would otherwise learn an address from DHCP, which no certificate has
             shoald.setdefault("advertise", address)
-        with blaming(board.node_id):  # decoded as the board will decode it
+        with as_config_error(board.node_id):  # decoded as the board will decode it
             record = msgspec.json.decode(
                 msgspec.json.encode(replace(system, shoald=shoald)), type=Provisioning
             )
@@ -166,13 +166,13 @@ class Provisioner:
 
     def _with_keys(self, board: BoardTable, records: BoardRecords) -> BoardRecords:
         self.keys.create_directory()
-        with locked(self.keys.directory), blaming(board.node_id):
+        with locked(self.keys.directory), as_config_error(board.node_id):
             files = records.credentials.files | self._https(board, records)
             if not board.tls_dir and not board.join_token_file:
                 files |= self.keys.identity(board.node_id)
             if self._has_secret(board):
                 files["discovery-secret"] = self.keys.discovery_secret()
-            # A board that joins gets the cluster's tokens. Ours may have been revoked there.
+            # A board that joins gets the cluster's tokens. The local admin token may have been revoked there.
             tokens = (self.keys.admin_token(),) if records.provisioning.shoald["bootstrap_expect"] else ()
             records = records._replace(credentials=Credentials(files, tokens))
             records.pieces()

@@ -26,7 +26,7 @@ class WifiTable(msgspec.Struct, frozen=True):
 
 
 class BoardTable(msgspec.Struct, frozen=True):
-    """`[[board]]`: what differs from board to board."""
+    """`[[board]]`: the settings of a single board."""
 
     node_id: str
     address: str | None = None
@@ -77,20 +77,20 @@ def read_settings(file: Path) -> SettingsFile:
     _check_keys(table.get("wifi"), "below [wifi]")
     for board in boards:
         _check_keys(board, "below [[board]]")
-    with blaming(str(file)):
+    with as_config_error(str(file)):
         settings = msgspec.convert(table, SettingsFile)
     for key, values in (
         ("node_id", [board.node_id.lower() for board in settings.board]),
         ("address", [board.address.partition("/")[0] for board in settings.board if board.address]),
     ):
         if len(set(values)) < len(values):
-            raise ConfigError(key, "two boards have the same: give each its own")
+            raise ConfigError(key, "two boards have the same value: give each its own")
     return settings
 
 
 def read_small_file(file: Path) -> str:
     """The text of a file with settings or keys."""
-    with blaming(str(file)), file.open("rb") as opened:
+    with as_config_error(str(file)), file.open("rb") as opened:
         content = opened.read(_FILE_BYTES_MAX + 1)
         if len(content) > _FILE_BYTES_MAX:
             raise ValueError("it is too large for settings or a key: name another file")
@@ -98,7 +98,7 @@ def read_small_file(file: Path) -> str:
 
 
 @contextmanager
-def blaming(key: str) -> Iterator[None]:
+def as_config_error(key: str) -> Iterator[None]:
     """Report a ValueError or OSError as a mistake in `key`."""
     try:
         yield

@@ -1,4 +1,4 @@
-"""Acts for the person who called `sudo`, which writing to a card usually needs."""
+"""Uses the ownership and home directory of the user who called `sudo`. Writing a card usually needs sudo."""
 
 from __future__ import annotations
 

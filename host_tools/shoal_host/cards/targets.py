@@ -59,7 +59,7 @@ def examine(path: Path, root: Path = Path("/")) -> Disk | None:
 
 @contextmanager
 def open_target(path: Path, disk: Disk | None, *, new_size: int | None = None) -> Iterator[OpenTarget]:
-    """Open exclusively what `examine` found. With `new_size`, a file is created or emptied. Raises Failure, OSError."""
+    """Open the examined target exclusively. With `new_size`, a file is created or emptied. Raises Failure, OSError."""
     if examine(path) != disk:
         raise Failure(f"{path} is no longer the same disk, and was not written: run the command again", USAGE)
     is_new = not path.exists()
@@ -92,7 +92,7 @@ def _open(path: Path, flags: int) -> int:
 
 
 def _lock(path: Path, descriptor: int) -> None:
-    """QEMU holds such locks on the cards of running boards."""
+    """Lock an image file. QEMU holds the same kind of lock on the cards of running boards."""
     try:
         fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError as error:

@@ -41,7 +41,7 @@ def check_size(size: int, image_size: int) -> None:
 def write_card(target: Target, pieces: Pieces, nonce: bytes, advance: Callable[[int], None]) -> None:
     """Replace what is on a card. Raises Failure.
 
-    `nonce` is a few random bytes. `advance` is told of each byte of `pieces` twice: when written, and when compared.
+    `nonce` is a few random bytes. `advance` counts each byte of `pieces` twice: when written and when verified.
     """
     try:
         size = target.size()

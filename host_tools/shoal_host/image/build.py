@@ -28,7 +28,8 @@ from shoal_host.image.system_files import add_directory, add_file, add_system_fi
 from shoal_host.terminal.exits import USAGE, Failure
 
 _PACKAGES: Final = ("shoal", "shoal_device", "shoal_mp")
-# The cached base system is made again when one of these modules changes, or a source other than these.
+# The cached base system is rebuilt when a module in _BASE_MODULES changes, or a source file that is not in
+# _NOT_IN_BASE.
 _BASE_MODULES: Final = ("base_system", "generated", "initramfs", "sbom", "selection", "system_files")
 _NOT_IN_BASE: Final = ("README.md", "system.conf.in")
 
@@ -48,7 +49,7 @@ def build_image(
     overlay: Path | None = None,
     refresh: bool = False,
 ) -> None:
-    """Write an image, and its SBOM beside it. `step` is told what is being done. Raises Failure, OSError.
+    """Write an image, and its SBOM beside it. `step` receives progress messages. Raises Failure, OSError.
 
     The files in `overlay` are added to the root file system. With `refresh`, Debian's packages are downloaded again.
     """

@@ -50,7 +50,7 @@ def entries(cache: Path, name: str) -> list[Path]:
 
 
 def _remove(directory: Path) -> None:
-    """It is renamed first, so that an interruption does not leave half an entry."""
+    """Remove an entry. It is renamed first, so that an interruption does not leave half an entry."""
     replaced = directory.with_name("replaced")
     if replaced.exists():
         shutil.rmtree(replaced)

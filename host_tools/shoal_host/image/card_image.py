@@ -1,4 +1,4 @@
-"""Puts file systems together into the image of a card, and checks such images."""
+"""Assembles file systems into the image of a card, and checks such images."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def assemble(
 
 
 def read_manifest(layout: Layout, image: Path) -> ImageManifest:
-    """The manifest of an image or a card. Raises Failure if it is foreign or truncated, and OSError."""
+    """The manifest of an image or a card. Raises Failure for a truncated or non-shoal image, and OSError."""
     card = CardFile(image)
     try:
         manifest = read_record(card, layout.blocks["manifest"], ImageManifest)

@@ -41,7 +41,7 @@ class Certificates(msgspec.Struct, frozen=True):
 
     @property
     def keyring(self) -> str:
-        """What an image that is built now trusts."""
+        """The certificates that a newly built image trusts."""
         return self.root + self.intermediate
 
     def key_id(self, role: Role) -> str:
@@ -83,7 +83,7 @@ def is_development(keyring: str) -> bool:
 
 
 def describe_keyring(keyring: str) -> str:
-    """Words that complete "The image trusts"."""
+    """A description of a keyring for messages, such as "the keys with the root 1f2e"."""
     if not keyring:
         return "no keys"
     return (

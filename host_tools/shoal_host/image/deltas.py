@@ -88,7 +88,10 @@ def _encode(path: Path, bundle: Bundle, boot: bytes, root: bytes) -> bytes:
 
 
 def _window_offset(base: bytes, segment: bytes, position: int) -> int:
-    """Centre the window on where samples of the segment are in the base, since added files move all that follows."""
+    """Centre the window on the segment's position in the base.
+
+    Added files shift that position, so it is found by searching for samples.
+    """
     starts = []
     for at in range(0, len(segment), SEGMENT_BYTES // 8):
         sample = segment[at : at + _SAMPLE_BYTES]

@@ -1,4 +1,4 @@
-"""Runs the programs that building and emulating need, and says how to install missing ones."""
+"""Runs the programs that building and emulating need, and explains how to install missing ones."""
 
 from __future__ import annotations
 

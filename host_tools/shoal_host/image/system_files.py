@@ -23,7 +23,7 @@ _LINKS: Final = {
     "etc/resolv.conf": "/run/shoal/resolv.conf",
     "var/run": "/run",
 }
-"""The root file system is read-only, so what differs between boards is in memory."""
+"""The root file system is read-only, so files that differ between boards are links into memory."""
 
 
 def add_system_files(root: Path, release: Release, modules: Iterable[str]) -> None:
@@ -57,7 +57,7 @@ def add_file(root: Path, name: str | Path, content: bytes, *, executable: bool =
 
 
 def _vacate(root: Path, name: str | Path) -> Path:
-    """Remove what has this name. Overwriting it could follow a link into the cache, or into this machine's files."""
+    """Remove the file at `name`. Overwriting it could follow a link into the cache, or into this machine's files."""
     path = root / name
     if not path.parent.resolve().is_relative_to(root.resolve()):
         raise Failure(

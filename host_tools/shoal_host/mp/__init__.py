@@ -1,1 +1,4 @@
-"""Tools for microcontrollers."""
+"""Flashes, provisions and updates microcontrollers.
+
+This is the logic of `shoal mp`. The code that runs on the devices is in `shoal_mp`.
+"""

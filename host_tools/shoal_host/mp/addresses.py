@@ -22,8 +22,8 @@ from shoal_host.mp.settings import Settings
 from shoal_host.terminal.exits import USAGE, Failure
 
 LOOPBACK_ADVICE: Final = """\
-The device has a loopback address for the board. That works only with the unix port on this machine.
-For a real device, stop the board and let it listen on the network:
+The device has a loopback address for the node. That works only with the unix port on this machine.
+For a real device, stop the node and let it listen on the network:
   shoal tokens create --role admin --data-dir ./shoal-data > admin.token
   shoald --data-dir ./shoal-data --listen 0.0.0.0:4589
 Then provision again with --url http://ADDRESS:4589 --token-file admin.token, and deploy."""
@@ -80,10 +80,10 @@ def _certificate(ca_file: Path) -> str:
     usable = [each for each in found if isinstance(each.public_key(), EllipticCurvePublicKey | RSAPublicKey)]
     if not usable:
         raise Failure(
-            f"MicroPython cannot use the kind of key in {ca_file}: give the board an ECDSA or RSA certificate "
+            f"MicroPython cannot use the kind of key in {ca_file}: give the node an ECDSA or RSA certificate "
             "in http.tls_cert, and name its authority with --ca-file",
             USAGE,
         )
     if len(usable) > 1:
-        raise Failure(f"{ca_file} has several authorities: name a file with only that of the boards", USAGE)
+        raise Failure(f"{ca_file} has several authorities: name a file with only that of the nodes", USAGE)
     return b64encode(usable[0].public_bytes(Encoding.DER)).decode()

@@ -21,7 +21,7 @@ MAIN: Final = b"""\
 import sys
 import time
 
-sys.path.insert(0, "lib")  # the unix port does not look there by itself
+sys.path.insert(0, "lib")  # the unix port does not search lib by default
 try:
     import shoal_mp.boot
 

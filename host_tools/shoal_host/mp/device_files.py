@@ -1,4 +1,4 @@
-"""The files of a device, and a folder that stands for them under the unix port."""
+"""The files of a device, and their implementation as a local folder for MicroPython's unix port."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ class LoggedEvent(msgspec.Struct, frozen=True):
 
 
 class BadRecord(msgspec.Struct, frozen=True):
-    """A record that is no valid event, or the first of several that are missing."""
+    """A record that is not a valid event, or the first of several that are missing."""
 
     seq: int
     error: str

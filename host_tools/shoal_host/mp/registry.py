@@ -1,4 +1,4 @@
-"""Keeps the cluster's registry of devices and the files on this machine in step. All functions raise ShoalError."""
+"""Keeps the cluster's registry of devices and the files on this machine in sync. All functions raise ShoalError."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from shoal_host.terminal.output import note
 
 
 def registered_devices(target: Target) -> list[RegisteredDevice]:
-    """What the answering board knows about each device."""
+    """The registered devices, as the responding node reports them."""
     try:
         found = msgspec.json.decode(_request(target, "GET", ""), type=RegisteredDevices)
     except (NotFound, msgspec.DecodeError) as error:
         raise NotFound(
-            f"{target.urls[0]} has no registry of devices: check --url, or update the board"
+            f"{target.urls[0]} has no registry of devices: check --url, or update the node"
         ) from error
     if found.problem is not None:
         note(one_line(f"warning: {found.problem}"))
@@ -49,7 +49,7 @@ def register(target: Target, directory: Path, settings: Settings) -> None:
     if host.salt and host.former_keys:  # the device may not have finished its last rotation
         body |= {"key": host.former_keys[-1], "salt": host.salt}
     if is_new := not path.exists():
-        save_settings(directory, settings)  # the key must survive a lost answer
+        save_settings(directory, settings)  # the key must survive a lost response
     try:
         _request(target, "PUT", f"/{settings.name}", msgspec.json.encode(body))
     except AlreadyExists as error:
@@ -74,7 +74,7 @@ def revoke_key(target: Target, directory: Path, name: str) -> None:
     try:
         _request(target, "DELETE", f"/{name}")
     finally:
-        retire_settings(directory, name)  # even a lost answer must leave no key to be registered again
+        retire_settings(directory, name)  # even a lost response must leave no key to be registered again
 
 
 def _request(target: Target, method: str, path: str, body: bytes | None = None) -> bytes:

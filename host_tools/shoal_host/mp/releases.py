@@ -88,9 +88,9 @@ def compile_module(path: Path, *options: str) -> bytes:
         source = Path(scratch, "module.py")
         source.write_bytes(_source(path))
         process = mpy_cross.run("-s", path.name, *options, source, stderr=subprocess.PIPE, errors="replace")
-        _, complaint = process.communicate()
+        _, stderr = process.communicate()
         if process.returncode:
-            place_and_reason = complaint.rpartition('.py", ')[2].strip().replace("\n", ": ")
+            place_and_reason = stderr.rpartition('.py", ')[2].strip().replace("\n", ": ")
             raise Failure(f"MicroPython cannot compile {path}: {place_and_reason}", USAGE)
         return source.with_suffix(".mpy").read_bytes()
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from mpremote.transport_serial import SerialTransport
 
 TRIES: Final = 3
-ANSWER_S: Final = 3.0
+TIMEOUT_S: Final = 3.0
 _PARTIAL: Final = "deploy.tmp"
 _SOFT_RESET: Final = b"\x04"
 
@@ -49,11 +49,11 @@ def serial_device(port: Path) -> Iterator[SerialDevice]:
 
     check_port(port)
     try:
-        transport = SerialTransport(str(port), timeout=ANSWER_S)
+        transport = SerialTransport(str(port), timeout=TIMEOUT_S)
     except TransportError as error:
         raise Failure(f"{port} cannot be opened: close other programs that use it", UNAVAILABLE) from error
     with closing(transport.serial):
-        transport.serial.write_timeout = ANSWER_S
+        transport.serial.write_timeout = TIMEOUT_S
         try:
             yield SerialDevice(transport)
         finally:
@@ -101,7 +101,7 @@ class SerialDevice:
             self._transport.fs_writefile(_PARTIAL, content)
             self._verify(_PARTIAL, content)
             self._transport.exec(f"import os\nos.rename({_PARTIAL!r}, {path!r})")
-            self._verify(path, content)  # the name, too, may have been damaged on its way
+            self._verify(path, content)  # the name, too, may have been damaged in transit
 
         self._retrying(f"write {path}", attempt)
 
@@ -126,9 +126,9 @@ class SerialDevice:
             try:
                 with redirect_stdout(io.StringIO()):  # mpremote prints what it did not expect
                     if not self._transport.in_raw_repl:
-                        self._transport.enter_raw_repl(soft_reset=False, timeout_overall=ANSWER_S)
+                        self._transport.enter_raw_repl(soft_reset=False, timeout_overall=TIMEOUT_S)
                     return attempt()
-            # The last three are what mpremote raises when it parses a damaged answer.
+            # The last three are what mpremote raises when it parses a damaged response.
             except (TransportError, OSError, ValueError, SyntaxError, struct.error) as error:
                 failure = self._explain(what, error)
             self._transport.in_raw_repl = False
@@ -139,7 +139,7 @@ class SerialDevice:
         port = self._transport.device_name
         if not self._transport.in_raw_repl:
             return Failure(
-                f"MicroPython does not answer on {port}: check the cable and reset the device. "
+                f"MicroPython does not respond on {port}: check the cable and reset the device. "
                 "A new device needs `shoal mp flash` first",
                 UNAVAILABLE,
             )
@@ -149,8 +149,8 @@ class SerialDevice:
 
 
 def _twice(ask: Callable[[], T]) -> T:
-    """Confirm an answer that has no hash. A damaged name would otherwise look like a missing file."""
-    answer = ask()
-    if ask() != answer:
-        raise ValueError("the device gave two different answers")
-    return answer
+    """Run a query twice, because its result has no hash. A damaged name would otherwise look like a missing file."""
+    result = ask()
+    if ask() != result:
+        raise ValueError("the device gave two different responses")
+    return result

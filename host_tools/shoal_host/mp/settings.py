@@ -34,7 +34,7 @@ class LogSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class HostNotes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """What is needed to provision a device again. It is not copied to the device."""
+    """The settings that are needed to provision a device again. They are not copied to the device."""
 
     streams: tuple[str, ...] = ()
     chosen_urls: tuple[str, ...] = ()
@@ -49,7 +49,7 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     name: str
     key: Key
     key_id: str
-    """A random id that stays the same when the key is rotated, and changes when it is revoked and made anew."""
+    """A random id that stays the same when the key is rotated, and changes when it is revoked and replaced."""
     urls: tuple[str, ...]
     target: str
     ota_keys: tuple[Key, ...]
@@ -83,7 +83,7 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """Who a device is, according to its own dev.json."""
+    """The identity of a device, according to its own dev.json."""
 
     name: str
     key: Key
@@ -130,7 +130,7 @@ def save_settings(directory: Path, settings: Settings) -> None:
 
 
 def retire_settings(directory: Path, name: str) -> None:
-    """Set a device's file aside, if there is one, so that its key is never registered again."""
+    """Rename a device's file, if there is one, so that its key is never registered again."""
     path = settings_path(directory, name)
     if path.exists():
         move_durably(path, path.with_name("revoked.json"))

@@ -1,4 +1,4 @@
-"""The bundles that an operator names, and how they get to a board."""
+"""Opens bundle files, and uploads them to a board whole or as deltas."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class BundleFile(NamedTuple):
 
 
 def open_bundle(path: Path) -> BundleFile:
-    """Blocks. Raises Failure, OSError."""
+    """Read a bundle's manifest and compute its hash. Blocks. Raises Failure, OSError."""
     try:
         bundle = read_bundle(path)
     except ValueError as error:
@@ -49,13 +49,13 @@ class Sender:
         self.sent_bytes = 0
 
     async def send(self, bundle: BundleFile, running_version: str) -> None:
-        """Send a delta if that works, and then whatever the board still lacks. Raises ShoalError."""
+        """Send a delta if possible, and otherwise the whole bundle. Raises ShoalError."""
         if await self._has(bundle):
             return
         try:
             await self._send_delta(bundle, running_version)
         except (ShoalError, OSError) as error:
-            self._narrator.tell(f"the delta failed: {error}")
+            self._narrator.report(f"the delta failed: {error}")
         if not await self._has(bundle):
             await self._upload("the whole bundle", bundle.path)
 
@@ -68,19 +68,19 @@ class Sender:
             delta = Path(directory.name, "delta")
             if await asyncio.to_thread(make_delta, bundle.path, running_version, delta):
                 sha256 = await self._upload(f"a delta against version {running_version}", delta)
-                self._narrator.tell("applying the delta")
+                self._narrator.report("applying the delta")
                 await self._client.change("POST", "/deltas", Install(sha256))
         finally:
             await asyncio.to_thread(directory.cleanup)
 
     async def _upload(self, what: str, file: Path) -> str:
         size = (await asyncio.to_thread(file.stat)).st_size
-        self._narrator.tell(f"sending {what}, {size:,} bytes")
+        self._narrator.report(f"sending {what}, {size:,} bytes")
         begun = False
 
         def progress(received: int, _total: int) -> None:
             nonlocal begun
-            if begun:  # the first call tells what the board had already
+            if begun:  # the first call reports the bytes that the board already had
                 self.sent_bytes += max(0, received - work.done)
             begun = True
             work.advance(received - work.done)

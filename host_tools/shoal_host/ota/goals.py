@@ -1,4 +1,4 @@
-"""What a rollout is to achieve: new bundles, or a version that the boards still have."""
+"""The goal of a rollout: new bundles, or a version that the boards still have."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from shoal_host.terminal.exits import USAGE, Failure
 
 
 class Goal:
-    """What the operator has named. Its text is the same on every machine. All calls raise Failure."""
+    """The bundles or the version that the operator named.
+
+    Its string form is the same on every machine. All calls raise Failure.
+    """
 
     def __init__(self, bundles: Sequence[BundleFile], back_to: str | None, *, force: bool) -> None:
         self._bundles = {each.compatible: each for each in bundles}
@@ -41,7 +44,7 @@ class Goal:
         return bundle
 
     def firmware_for(self, status: DeviceStatus) -> Firmware:
-        """What this board is to run in the end."""
+        """The firmware that this board should run after the rollout."""
         if not self.back_to:
             return self.bundle_for(status).firmware
         update = update_of(status)
@@ -53,10 +56,10 @@ class Goal:
         )
 
     def is_reached(self, status: DeviceStatus) -> bool:
-        """Whether the board runs it."""
+        """Whether the board runs the intended firmware."""
         return update_of(status).running == self.firmware_for(status)
 
     def is_installed(self, status: DeviceStatus) -> bool:
-        """Whether it waits in the board's other slot."""
+        """Whether the intended firmware is in the board's other slot."""
         update = update_of(status)
         return (update.previous if self.back_to else update.pending) == self.firmware_for(status)

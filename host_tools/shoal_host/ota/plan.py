@@ -1,6 +1,6 @@
 """The plan of a rollout, kept in the store. Each event has the whole plan, so only the last one counts.
 
-Whoever may append can write this stream. A plan is therefore only compared with what the operator has named: it
+Any client that may append can write this stream. A plan is therefore only compared with what the operator has named: it
 supplies no bundle, no address and no option.
 """
 
@@ -71,7 +71,10 @@ def require_open(plan: Plan | None) -> Plan:
 
 
 def claim(found: Plan | None, goal: str, runner: str, *, resume: bool) -> Plan:
-    """The plan with which `runner` begins or takes over. Raises Failure if that does not fit the plan it `found`."""
+    """The plan with which `runner` begins or takes over.
+
+    Raises Failure if that conflicts with the existing plan, `found`.
+    """
     if resume and (planned := require_open(found).goal) != goal:
         raise Failure(
             f"the rollout is not for what you named, but for {planned}: `shoal ota abort` ends it", CONFLICT
@@ -84,7 +87,7 @@ def claim(found: Plan | None, goal: str, runner: str, *, resume: bool) -> Plan:
 
 
 async def interrupt(store: Store, state: Literal["paused", "aborted"]) -> Plan:
-    """Take the rollout away from the command that runs it. Raises ShoalError."""
+    """Pause or abort the rollout, which stops the command that runs it. Raises ShoalError."""
     for _ in range(_TRIES):
         found, version = await read_plan(store)
         plan = msgspec.structs.replace(require_open(found), state=state, runner="")

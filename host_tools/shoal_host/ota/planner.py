@@ -56,7 +56,7 @@ def next_step(
 ) -> Step:
     """The next step of a rollout. Boards in `installed` need only a restart.
 
-    Raises ValueError if the cluster is too small to do without one of the outdated boards, unless that is allowed.
+    Raises ValueError if restarting an outdated board would cost the cluster its quorum, unless `allow_outage` is set.
     """
     if problems(members):
         return Step("wait")

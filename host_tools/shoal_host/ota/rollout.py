@@ -1,6 +1,6 @@
-"""Carries out the planner's steps on a cluster.
+"""Executes the planner's steps on a cluster.
 
-What is left to do is always read from the boards. The plan decides who may act: each step is appended to it first, with
+The remaining work is always read from the boards. The plan decides who may act: each step is appended to it first, with
 the expected version, so a command that was paused or replaced begins no further step.
 """
 
@@ -25,7 +25,7 @@ from shoal_host.ota.board import Board, failure_count, require_no_failure, updat
 from shoal_host.ota.goals import Goal
 from shoal_host.ota.plan import Plan, Restart, claim, read_plan, write_plan
 from shoal_host.ota.planner import Step, in_order, next_step, problems
-from shoal_host.ota.survey import Survey, hand_over, survey
+from shoal_host.ota.survey import Survey, survey, transfer_leadership
 from shoal_host.ota.waiting import OUTCOME_S, Narrator, polls
 from shoal_host.terminal.exits import CONFLICT, UNAVAILABLE, Failure
 
@@ -40,7 +40,7 @@ async def roll_out(target: Target, goal: Goal, *, resume: bool, allow_outage: bo
     """Begin or resume a rollout, and return the finished plan. Raises ShoalError if it ends in any other way."""
     async with boards_of(target) as cluster:
         asked = await cluster.ask_all()
-    views(asked)  # raises if no board answers
+    views(asked)  # raises if no board responds
     # The board that was named will restart too, so the others have to be known by then.
     target = replace(target, urls=tuple(each.url for each in asked))
     store = shoal.connect(
@@ -108,7 +108,7 @@ class _Rollout:
             try:
                 await self._record(state="failed", reason=str(error))
             except ShoalError as second:
-                self.narrator.tell(f"the failure could not be recorded in the plan: {second}")
+                self.narrator.report(f"the failure could not be recorded in the plan: {second}")
             raise
         return self.plan
 
@@ -122,7 +122,7 @@ class _Rollout:
                     require_no_failure(status, restart.failures)
                     await self._watch(restart.board, status)
                 break
-            self.narrator.tell(f"waiting, because an earlier command may be restarting {restart.board}")
+            self.narrator.report(f"waiting, because an earlier command may be restarting {restart.board}")
         await self._record(restart=None)
 
     async def _healthy(self) -> Survey:
@@ -134,7 +134,7 @@ class _Rollout:
                 why = str(error)
             if not why:
                 return found
-            self.narrator.tell(f"waiting, because {why}")
+            self.narrator.report(f"waiting, because {why}")
         raise Failure(f"the cluster does not become healthy ({why}): see `shoal doctor`", UNAVAILABLE)
 
     def _decide(self, found: Survey) -> tuple[Step, tuple[str, ...]]:
@@ -154,23 +154,23 @@ class _Rollout:
             )
         step, remaining = self._decide(found)
         if not remaining and not self.plan.remaining:
-            self.narrator.tell("nothing to do, because every board runs that version already")
+            self.narrator.report("nothing to do, because every board runs that version already")
         await self._record(remaining=remaining, restart=None, state="running" if remaining else "finished")
         if step.action == "install":
             board = self._board(found, step.board)
             await board.install(self.goal.bundle_for(board.status), force=self.goal.force)
         elif step.action == "hand-over":
-            await hand_over(self.cluster, step.board)
+            await transfer_leadership(self.cluster, step.board)
         elif step.action == "restart":
             await self._restart(step, self._board(found, step.board))
         elif others := [each.name for each in found.members if each.name not in found.devices]:
-            self.narrator.tell(f"left out, because they do not run the firmware image: {', '.join(others)}")
+            self.narrator.report(f"left out, because they do not run the firmware image: {', '.join(others)}")
 
     def _board(self, found: Survey, name: str) -> Board:
         return Board(found.devices[name], self.cluster.device(found.urls[name]))
 
     async def _restart(self, step: Step, board: Board) -> None:
-        begun_s = time.time()  # unlike the monotonic clock, this one goes on while a laptop sleeps
+        begun_s = time.time()  # unlike the monotonic clock, this one advances while a laptop sleeps
         await self._record(
             restart=Restart(step.board, board.status.system.boot_id, failure_count(board.status))
         )
@@ -183,7 +183,7 @@ class _Rollout:
     async def _watch(self, name: str, confirmed: DeviceStatus) -> None:
         await self._healthy()
         version = update_of(confirmed).running.version
-        Narrator(name).tell(f"runs version {version} and has caught up; watching it for {self.watch_s:g} s")
+        Narrator(name).report(f"runs version {version} and has caught up; watching it for {self.watch_s:g} s")
         await asyncio.sleep(self.watch_s)
         later = (await self._healthy()).devices.get(name)
         if later is not None and _processes(later) != _processes(confirmed):

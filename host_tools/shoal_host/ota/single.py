@@ -1,4 +1,4 @@
-"""Updates one board or takes it back, without costing its cluster the quorum."""
+"""Updates or rolls back one board, while its cluster keeps a quorum."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from shoal_host.terminal.exits import NOT_FOUND, USAGE, Failure
 
 @dataclass(frozen=True, slots=True)
 class SingleUpdate:
-    """`target` names one board. If that is by its repair port, it answers at `store_url` when its store works.
+    """`target` names one board. If `target` is a repair port, `store_url` is the board's usual address.
 
     All calls raise ShoalError.
     """

@@ -1,4 +1,4 @@
-"""Asks the members of a cluster how they are, and prepares the restart of one."""
+"""Queries the health of a cluster's members, and prepares the restart of one member."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _ELECTION_S: Final = 5
 
 
 class Survey(NamedTuple):
-    """By name: the `urls` of the members that answer, and the `devices` among them that run the firmware image."""
+    """A cluster's state. `urls` has the members that respond, and `devices` those that run the firmware image."""
 
     members: list[Member]
     urls: dict[str, str]
@@ -24,7 +24,7 @@ class Survey(NamedTuple):
 
 
 async def device_status(cluster: ClusterClient, url: str) -> DeviceStatus | ShoalError:
-    """The state of a board, or the error in its place. Raises only if the token is refused."""
+    """The state of a board, or the error from querying it. Raises only if the token is refused."""
     try:
         return await cluster.device(url).status()
     except (Unauthorized, Forbidden):
@@ -34,18 +34,18 @@ async def device_status(cluster: ClusterClient, url: str) -> DeviceStatus | Shoa
 
 
 async def survey(cluster: ClusterClient) -> Survey:
-    """The members as they are now. Raises Unavailable if no leader answers."""
+    """The current state of the members. Raises Unavailable if no leader responds."""
     asked = await cluster.ask_all()
     own = {view["node_id"]: view for view in views(asked)}
     if len({view["cluster_id"] for view in own.values()}) > 1:
         raise Failure("these boards are not one cluster: name the boards of only one with --url")
     urls = {each.view["node_id"]: each.url for each in asked if each.view is not None}
-    answers = await asyncio.gather(*(device_status(cluster, url) for url in urls.values()))
-    states = dict(zip(urls, answers, strict=True))
+    responses = await asyncio.gather(*(device_status(cluster, url) for url in urls.values()))
+    states = dict(zip(urls, responses, strict=True))
     earlier = max(own.values(), key=lambda view: (view["term"], view["role"] == "leader"))
     leader = await cluster.view(urls[earlier["node_id"]])
     if leader["role"] != "leader":
-        raise NoLeader("no leader of the cluster answers")
+        raise NoLeader("no leader of the cluster responds")
     members = [
         Member(
             each["id"],
@@ -63,12 +63,12 @@ async def survey(cluster: ClusterClient) -> Survey:
 def problem_of(
     member: View, own: View | None, device: DeviceStatus | ShoalError | None, committed: int
 ) -> str:
-    """Why a member cannot be relied on, by what the leader, its own store and its agent say; otherwise empty.
+    """Why a member cannot be relied on, according to the leader, its own node and its agent; otherwise empty.
 
-    Under load a lag is rarely 0, so a member has caught up if it has what was `committed` a moment earlier.
+    Under load the lag is rarely 0, so a member counts as caught up when it reaches the earlier index `committed`.
     """
     if own is None or not member["alive"]:
-        return "does not answer"
+        return "does not respond"
     if own["status"] or own["disk_full"]:
         return f"has a problem ({own['status'] or 'its disk is full'})"
     if member["match_index"] < committed:
@@ -80,14 +80,14 @@ def problem_of(
     return ""
 
 
-async def hand_over(cluster: ClusterClient, leader: str) -> None:
+async def transfer_leadership(cluster: ClusterClient, leader: str) -> None:
     """Make this member the leader. Raises ShoalError."""
-    Narrator(leader).tell("taking over as the leader")
+    Narrator(leader).report("taking over as the leader")
     await cluster.change("transfer-leader", {"node_id": leader}, lambda view: view["leader"] == leader)
 
 
 async def prepare_restart(cluster: ClusterClient) -> None:
-    """Return when the cluster can do without the board at its first URL. Raises Failure if it cannot."""
+    """Return when the cluster can tolerate a restart of the board at its first URL. Raises Failure if it cannot."""
     why = "it is still the leader"
     async for _ in polls(_ELECTION_S):
         try:
@@ -98,7 +98,7 @@ async def prepare_restart(cluster: ClusterClient) -> None:
             if costs_quorum(members, view["node_id"]):
                 why = problems(members) or "it has too few voters"
             elif leader := successor(members, view["node_id"]):
-                await hand_over(cluster, leader)
+                await transfer_leadership(cluster, leader)
             else:
                 return
         except Unavailable as error:

@@ -1,4 +1,4 @@
-"""Waits for boards, and tells the operator what for."""
+"""Polls boards, and prints progress for the operator."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ async def polls(limit_s: float) -> AsyncIterator[None]:
         yield
 
 
-def tell_people(line: str) -> None:
-    """Print a line, which may come from a board, on stderr. With --json, stderr is kept for the error's document."""
+def print_progress(line: str) -> None:
+    """Print a line, which may come from a board, on stderr. With --json, stderr is reserved for JSON errors."""
     if not wants_json(click.get_current_context()):
         click.echo(one_line(line), err=True)
 
@@ -40,8 +40,8 @@ class Narrator:
         self._subject = subject
         self.last = ""
 
-    def tell(self, text: str) -> None:
+    def report(self, text: str) -> None:
         """Print `text`, which may come from a board."""
         if text != self.last:
-            tell_people(f"{self._subject}: {text}")
+            print_progress(f"{self._subject}: {text}")
         self.last = text

@@ -1,1 +1,4 @@
-"""Boots the images of cards in the QEMU emulator."""
+"""Boots the images of cards in the QEMU emulator.
+
+`cards` provisions a card for each emulated board, and `machine` runs one emulator.
+"""

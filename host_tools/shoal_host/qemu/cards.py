@@ -31,7 +31,7 @@ def copy_to_card(image: Path, card: Path) -> None:
 
 
 def make_cards(image: Path, cards: list[Path]) -> None:
-    """Make the cards, which become a cluster if there are several, and last the file with an admin token for them."""
+    """Make the cards, which form a cluster if there are several. The file with their admin token is written last."""
     boards = [
         BoardTable(
             card.stem, f"10.1.0.{number}/24", "eth1", shoald={"advertise_peer": f"10.1.0.{number}:4590"}
@@ -52,7 +52,7 @@ def make_cards(image: Path, cards: list[Path]) -> None:
 
 
 def advertise(card: Path, port: int) -> None:
-    """Have a board tell clients the port by which it is reached from outside the emulator. Raises Failure."""
+    """Make a board advertise the port that is forwarded to it from outside the emulator. Raises Failure."""
     try:
         settings = read_record(CardFile(card), card_layout().blocks["provisioning"], Provisioning)
     except ValueError as error:

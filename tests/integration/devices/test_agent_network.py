@@ -13,7 +13,7 @@ from shoal.firmware.status import REPAIR_PORT
 from shoal.security.tokens import TokenFile
 from shoal_device import mdns
 from shoal_device.api import DeviceApi
-from shoal_device.repair import PATIENCE_S, RepairPort
+from shoal_device.repair import GRACE_S, RepairPort
 from shoal_device.updates.rauc import RaucEngine
 from shoal_device.updates.service import UpdateService
 from tests.support.fixtures.board_files import board_paths, publish
@@ -41,7 +41,7 @@ async def test_the_repair_port_listens_only_when_needed_and_only_to_admins(tmp_p
     await port.update(waiting, 0)
     with pytest.raises(aiohttp.ClientConnectorError):
         await ask()
-    await port.update(waiting, PATIENCE_S)
+    await port.update(waiting, GRACE_S)
     assert await ask() == (401, "This board needs repair because its store does not become ready.")
     for role, streams, expected in (("append", [], 403), ("admin", ["a"], 403), ("admin", [], 200)):
         token = await asyncio.to_thread(tokens.add, role, streams=streams)

@@ -30,7 +30,7 @@ def archive(tmp_path, modes):
 
 def test_uploads_ignore_gaps_accept_repeats_and_check_the_hash(tmp_path):
     uploads = Uploads(tmp_path, max_bytes=4, max_files=1)
-    with pytest.raises(InvalidRequest, match="another SHA-256"):
+    with pytest.raises(InvalidRequest, match="different SHA-256"):
         uploads.write(HASH, "bytes 0-3/4", b"abcx")
     assert uploads.write(HASH, "bytes 2-3/4", b"cd") == Upload(0, complete=False)
     assert uploads.write(HASH, "bytes 0-1/4", b"ab") == Upload(2, complete=False)

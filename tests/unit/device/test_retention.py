@@ -12,7 +12,7 @@ import shoal
 from shoal.errors import Forbidden
 from shoal.store.api import Store
 from shoal.types import NewEvent
-from shoal_device.retention import KEPT_BYTES, LARGE_EVENT_BYTES, TURNS_AFTER_REFUSAL, DefaultRetention
+from shoal_device.retention import KEPT_BYTES, LARGE_EVENT_BYTES, POLLS_AFTER_REFUSAL, DefaultRetention
 
 STREAMS = ("board-n1", "board-n1-minutes")
 
@@ -79,10 +79,10 @@ async def test_a_refusal_is_told_once_and_tried_again_later(
     retention = DefaultRetention(store, STREAMS, reports.append)
     with monkeypatch.context() as patched:
         patched.setattr(store, "retention", Refusing())
-        for _ in range(TURNS_AFTER_REFUSAL + 1):
+        for _ in range(POLLS_AFTER_REFUSAL + 1):
             await retention.ensure()
     assert len(reports) == 1
     assert "admin" in reports[0]
-    for _ in range(TURNS_AFTER_REFUSAL):
+    for _ in range(POLLS_AFTER_REFUSAL):
         await retention.ensure()
     assert await policies(store) == dict.fromkeys(STREAMS, KEPT_BYTES)

@@ -15,7 +15,7 @@ from shoal.store.api import Store
 from shoal.types import Event, NewEvent
 from shoal_device.minutes import SUMMARISED, Minutes, summarised
 from shoal_device.readings import MEASURED
-from shoal_device.summaries import READINGS_A_STATE, Summaries
+from shoal_device.summaries import READINGS_PER_SNAPSHOT, Summaries
 
 START_US = 1_800_000_000_000_000
 STREAM, MINUTES = "board-n1", "board-n1-minutes"
@@ -221,7 +221,7 @@ async def test_a_store_that_refuses_ends_the_summaries_with_one_line(
 
 
 async def test_states_are_saved_and_both_streams_fold_to_the_same_totals(store: Store) -> None:
-    count = 2 * READINGS_A_STATE + 61
+    count = 2 * READINGS_PER_SNAPSHOT + 61
     for start in range(0, count, 1_000):
         await store.streams.append(STREAM, -2, [*map(reading, range(start, min(start + 1_000, count)))])
     before = await store.aggregate(STREAM)
@@ -240,7 +240,7 @@ async def test_readings_that_a_person_removed_early_cost_their_total_not_the_sum
     await store.streams.append(STREAM, -2, [*map(reading, range(150))])
     await look_at_all(summaries)
     await store.streams.scavenge(STREAM, keep_versions=10, require_snapshot=False)
-    for start in range(150, READINGS_A_STATE + 300, 750):
+    for start in range(150, READINGS_PER_SNAPSHOT + 300, 750):
         await store.streams.append(STREAM, -2, [*map(reading, range(start, start + 750))])
         await look_at_all(summaries)
     await look_at_all(summaries_of(store))

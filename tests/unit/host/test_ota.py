@@ -53,7 +53,7 @@ def test_a_member_counts_only_if_it_answers_has_caught_up_and_is_not_about_to_re
     assert (
         problem_of(member, None, None, 7)
         == problem_of(member | {"alive": False}, own, idle, 7)
-        == "does not answer"
+        == "does not respond"
     )
     assert "disk is full" in problem_of(member, own | {"disk_full": True}, idle, 7)
     assert "does not report" in problem_of(member, own, Unavailable("starting"), 7)

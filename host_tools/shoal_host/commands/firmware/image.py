@@ -131,7 +131,7 @@ def bundle(file: Path, *, output: Path | None, keys: Path | None, as_json: bool)
     _show_bundle(output, keys, as_json=as_json)
     if read_manifest(card_layout(), file).keyring != read_certificates(keys).keyring:
         note(
-            "The image was built before a rotation, so it still trusts the replaced keys. Build it again to end that."
+            "The image was built before a rotation, so it still trusts the replaced keys. Rebuild it to revoke them."
         )
 
 

@@ -29,8 +29,8 @@ from shoal_host.terminal.exits import UNAVAILABLE, USAGE, Failure, one_line
 from shoal_host.terminal.output import note, print_json
 
 
-def describe_update(name: str, update: UpdateStatus) -> str:
-    """What a board runs, and what it is doing."""
+def _describe_update(name: str, update: UpdateStatus) -> str:
+    """A sentence with a board's version and the progress of its update."""
     if update.phase == "trying":
         return f"{name} is trying version {update.running.version}. {update.waiting_for}".strip()
     runs = f"{name} runs version {update.running.version}"
@@ -71,7 +71,9 @@ def ota() -> None:
 @click.argument("bundle", type=_BUNDLE)
 @_force
 @click.option(
-    "--no-reboot", is_flag=True, help="Only install it. The same command without this option goes on."
+    "--no-reboot",
+    is_flag=True,
+    help="Only install it. The same command without this option restarts the board.",
 )
 @_allow_outage
 @_store_url
@@ -138,8 +140,8 @@ def status(*, logs: bool, target: Target, as_json: bool) -> None:
         if isinstance(state, DeviceStatus) and state.update is not None:
             boards.append({"url": url, "name": state.system.name, "update": state.update})
             lines += [
-                describe_update(state.system.name, state.update),
-                *failure_lines(state.update, logs=logs),
+                _describe_update(state.system.name, state.update),
+                *_failure_lines(state.update, logs=logs),
             ]
         else:
             why = str(state) if isinstance(state, ShoalError) else "the board cannot use its card for updates"
@@ -151,13 +153,15 @@ def status(*, logs: bool, target: Target, as_json: bool) -> None:
             plan, _ = with_store(replace(target, urls=stores), read_plan)
     except ShoalError as error:
         note(one_line(f"the plan of a rollout cannot be read: {error}"))
-    _show({"boards": boards, "rollout": plan}, [*lines, *(plan_lines(plan) if plan else ())], as_json=as_json)
+    _show(
+        {"boards": boards, "rollout": plan}, [*lines, *(_plan_lines(plan) if plan else ())], as_json=as_json
+    )
     if not all(isinstance(each, NotFound) for each in errors):
         click.get_current_context().exit(UNAVAILABLE)
 
 
 async def _ask_all(cluster: ClusterClient) -> tuple[dict[str, DeviceStatus | ShoalError], tuple[str, ...]]:
-    """The state of each member by its URL, and the URLs at which a store answers."""
+    """The state of each member by its URL, and the URLs at which a store responds."""
     asked = await cluster.ask_all()
     states = await asyncio.gather(*(device_status(cluster, each.url) for each in asked))
     return dict(zip((each.url for each in asked), states, strict=True)), tuple(
@@ -200,9 +204,9 @@ def rollout(**options: Any) -> None:
 @ota.command(epilog="\b\nExamples:\n  shoal ota resume build/rpi4.raucb\n")
 @_rollout_options
 def resume(**options: Any) -> None:
-    """Go on with a paused or interrupted rollout, from any machine.
+    """Continue a paused or interrupted rollout, from any machine.
 
-    Name its bundles and options again. A command that still runs the rollout elsewhere ends.
+    Name its bundles and options again. If another command is still running the rollout, that command stops.
     """
     _roll_out(resume=True, **options)
 
@@ -230,11 +234,11 @@ def abort(*, target: Target, as_json: bool) -> None:
 
 def _show_board(found: DeviceStatus, *, as_json: bool, **figures: float) -> None:
     name, update = found.system.name, update_of(found)
-    _show({"name": name, "update": update, **figures}, [describe_update(name, update)], as_json=as_json)
+    _show({"name": name, "update": update, **figures}, [_describe_update(name, update)], as_json=as_json)
 
 
 def _show_plan(plan: Plan, *, as_json: bool) -> None:
-    _show(plan, plan_lines(plan), as_json=as_json)
+    _show(plan, _plan_lines(plan), as_json=as_json)
 
 
 def _show(document: object, lines: Iterable[str], *, as_json: bool) -> None:
@@ -244,7 +248,7 @@ def _show(document: object, lines: Iterable[str], *, as_json: bool) -> None:
         click.echo("\n".join(map(one_line, lines)))
 
 
-def failure_lines(update: UpdateStatus, *, logs: bool) -> Iterator[str]:
+def _failure_lines(update: UpdateStatus, *, logs: bool) -> Iterator[str]:
     """The failed updates of a board, oldest first."""
     for failure in update.failures:
         what = "fell back" if failure.booted else "was not installed"
@@ -254,8 +258,8 @@ def failure_lines(update: UpdateStatus, *, logs: bool) -> Iterator[str]:
             yield from (f"    {line}" for line in failure.log.expandtabs().splitlines())
 
 
-def plan_lines(plan: Plan) -> Iterator[str]:
-    """How far a rollout is."""
+def _plan_lines(plan: Plan) -> Iterator[str]:
+    """The progress of a rollout."""
     yield f"Rollout {plan.state}: {plan.goal}"
     if plan.reason:
         yield f"  Reason: {plan.reason}"

@@ -57,7 +57,7 @@ def provision(
         settings = replace(settings, ssh_keys=(*settings.ssh_keys, str(ssh_key.absolute())))
     provisioner = Provisioner(settings, file.parent if file else Path(), ca_dir)
     disk = examine(card)
-    if disk is None:  # before opening changes the permissions of a file that is no image
+    if disk is None:  # before opening changes the permissions of a file that is not an image
         read_manifest(card_layout(), card)
     with open_target(card, disk) as target:
         read_manifest(card_layout(), card)
@@ -101,7 +101,7 @@ def _records(provisioner: Provisioner, card: Card, node_id: str | None, *, has_f
 
 
 def _pending(card: Card) -> Credentials:
-    """The keys and tokens that the board has not taken over yet."""
+    """The keys and tokens that the board has not imported yet."""
     try:
         pending = read_record(card, card_layout().blocks["credentials"], Credentials)
     except ValueError:

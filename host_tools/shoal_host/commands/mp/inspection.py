@@ -1,4 +1,4 @@
-"""`shoal mp list` and `logs`: look at microcontrollers."""
+"""`shoal mp list` and `logs`: inspect microcontrollers."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def list_(target: Target, *, as_json: bool) -> None:
     """List the USB serial ports and the registered devices.
 
     If one of the lists is unavailable, the other is still shown. The version, last contact and last error of a device
-    are those that the answering board has seen since it started.
+    are those that the responding node has seen since it started.
     """
     errors: dict[str, ShoalError] = {}
 
@@ -90,7 +90,7 @@ def logs(source: Path, *, as_json: bool) -> None:
     """Show the events in the flash log of a device.
 
     SOURCE is a serial port, a raw image of the flash, or the folder of the unix port. A device on a port is interrupted
-    and then restarted. The oldest events shown may have been delivered already. With --json one record per line.
+    and then restarted. The oldest events shown may have been delivered already. With --json, each record is one line.
     """
     with steps(quiet=True) as step:
         records = read_log(source, step)

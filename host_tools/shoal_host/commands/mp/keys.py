@@ -43,7 +43,10 @@ Examples:
 )
 @click.option("--wifi", "ssid", metavar="SSID", help="The Wi-Fi network that the device joins.")
 @click.option(
-    "--target", "release_target", type=SHORT_NAME, help="Whose releases it installs; at first `default`."
+    "--target",
+    "release_target",
+    type=SHORT_NAME,
+    help="The release target of the device; initially `default`.",
 )
 @click.option(
     "--stream",
@@ -75,10 +78,10 @@ def provision(
 ) -> None:
     """Make and register the key and settings of a device.
 
-    The device gets the addresses of the cluster's boards, and for HTTPS the certificate in --ca-file. The password for
+    The device gets the addresses of the cluster's nodes, and for HTTPS the certificate in --ca-file. The password for
     --wifi is asked for, or read from standard input.
 
-    Repeating the command keeps the key and the options that you leave out, and gives the key back to a restored board.
+    Repeating the command keeps the key and the options that you leave out, and gives the key back to a restored node.
     """
     if every and not any((name, ssid, release_target, streams, urls)):
         _register_all(target, mp_dir, as_json=as_json)
@@ -133,7 +136,7 @@ def _show(settings: Settings, file: Path, *, as_json: bool) -> None:
         )
         return
     click.echo(one_line(f"{name} is registered and will send to {' '.join(settings.urls)}"))
-    note(one_line(f"Back up {file}: backups of the board contain no keys."))
+    note(one_line(f"Back up {file}: backups of the node contain no keys."))
     if settings.ca and needs_clock(settings.ca):
         note(CLOCK_ADVICE)
     if loopback:
