@@ -115,7 +115,7 @@ def test_a_port_in_use_is_named():
         ("deploy barn . --folder f", 2, "app.py"),
         ("deploy shed app --folder f", 4, "shoal mp provision shed"),
         ("deploy ../barn app --folder f", 2, "up to 32 letters"),
-        ("image barn app app/app.py --board pico-w --source", 2, "there already"),
+        ("image barn app app/app.py --board pico-w --source", 2, "already exists"),
         ("image barn app x.uf2 --board esp32-4mb --source", 2, "takes no UF2"),
         ("logs app", 4, "has not run"),
         ("logs app/app.py", 2, "no littlefs"),

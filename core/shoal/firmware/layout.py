@@ -95,5 +95,5 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def parse_layout(toml: bytes) -> Layout:
-    """Raises ValueError for a table with a mistake."""
+    """Parse `layout.toml`. Raises ValueError if it is invalid."""
     return msgspec.toml.decode(toml, type=Layout)

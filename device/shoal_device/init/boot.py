@@ -125,7 +125,7 @@ class Boot:
         os.sync()  # the store makes its files durable, but not the directory that it is given
 
     def _renew_seed(self) -> None:
-        """The seed is mixed in, but not counted as entropy, because copies of a card have the same one."""
+        """Mix in the saved random seed and replace it. It does not count as entropy, because copied cards share it."""
         seed = self.paths.system / "random-seed"
         if seed.exists():
             (self.paths.root / "dev/urandom").write_bytes(seed.read_bytes())

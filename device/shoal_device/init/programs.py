@@ -13,7 +13,10 @@ from shoal_device.paths import APP_USER, STORE_USER, BoardPaths
 
 
 class Programs:
-    """`client` has the environment variables for connecting to the store, or is None if the store cannot be set up."""
+    """Describes the main services.
+
+    `client` has the environment variables for connecting to the store, or is None if the store cannot be set up.
+    """
 
     def __init__(
         self, paths: BoardPaths, settings: Provisioning, client: Mapping[str, str] | None, problems: Problems

@@ -25,7 +25,7 @@ class Watchdog:
         self.extend(seconds)
 
     def start(self, device: Path) -> None:
-        """Raises OSError if the board has no watchdog."""
+        """Open the device and start feeding it. Raises OSError if the board has no watchdog."""
         descriptor = os.open(device, os.O_WRONLY)
         threading.Thread(target=self._feed, args=(descriptor,), name="watchdog", daemon=True).start()
 

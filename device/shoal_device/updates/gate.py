@@ -16,7 +16,7 @@ from shoal_device.updates.record import Contacts, Objection
 
 
 class Gate:
-    """`send` sends a request to the board's own store, and raises ShoalError."""
+    """Runs the health checks. `send` sends a request to the board's own store, and raises ShoalError."""
 
     def __init__(self, send: Callable[[Outgoing], Awaitable[Any]]) -> None:
         self._send = send

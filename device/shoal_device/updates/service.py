@@ -35,7 +35,7 @@ BUNDLE_BYTES: Final = 352 * MIB
 
 
 class UpdateService:
-    """The agent has to respond even if the card cannot be read, so nothing is read before it is needed."""
+    """Reads the card only on demand, because the agent has to respond even if the card is unreadable."""
 
     def __init__(self, paths: BoardPaths, make_engine: Callable[[Layout], UpdateEngine]) -> None:
         self._paths = paths

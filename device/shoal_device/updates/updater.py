@@ -48,7 +48,10 @@ def open_steps(
 
 
 class Updater:
-    """Its calls raise ShoalError and OSError. `advance` has to be called regularly, and does the long work."""
+    """Runs updates; its calls raise ShoalError and OSError.
+
+    `advance` has to be called regularly, and does the long work.
+    """
 
     def __init__(self, paths: BoardPaths, steps: UpdateSteps, engine: UpdateEngine, gate: Gate) -> None:
         self._paths = paths

@@ -159,7 +159,10 @@ class Provisioner:
         return BoardRecords(record, Credentials(files), url, ca_file if self._file.https else None)
 
     def _has_secret(self, board: BoardTable) -> bool:
-        """A new secret would be of no use in a cluster whose keys were made elsewhere."""
+        """Whether the board gets a discovery secret.
+
+        A new secret is useless if the cluster's keys were made elsewhere.
+        """
         return self.keys.secret_file.exists() or not (
             board.join_token_file or (board.tls_dir and self._file.seeds)
         )

@@ -58,7 +58,7 @@ def library_files(*, compiled: bool) -> dict[str, bytes]:
 
 
 def read_program(app_dir: Path, *, compiled: bool) -> Program:
-    """Raises Failure if the application is not valid."""
+    """Read the client and the application. Raises Failure if the application is not valid."""
     return Program(library_files(compiled=compiled), application_files(app_dir, compiled=compiled))
 
 

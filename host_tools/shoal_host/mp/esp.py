@@ -33,7 +33,7 @@ CHIPS: Final = {
     18: Chip("esp32p4", 0x2000),
     23: Chip("esp32c5", 0x2000),
 }
-"""By the id in the header of a firmware."""
+"""The chips by the id in a firmware's header."""
 
 
 def chip_of(firmware: bytes) -> Chip:
@@ -48,7 +48,7 @@ def chip_of(firmware: bytes) -> Chip:
 
 
 def esptool_arguments(file: Path, chip: Chip, port: Path, *, erase: bool) -> list[str]:
-    """Because the chip is named, esptool refuses any other. It verifies what it has written."""
+    """The arguments name the chip, so that esptool refuses any other. esptool verifies what it has written."""
     connection = ["--chip", chip.name, "--port", str(port), "--baud", "460800"]
     return [
         *connection,

@@ -101,7 +101,7 @@ def device_names(directory: Path) -> list[str]:
 
 
 def load_settings(directory: Path, name: str) -> Settings:
-    """Raises Failure if the file is missing or wrong."""
+    """Read a device's settings. Raises Failure if the file is missing or invalid."""
     path = settings_path(directory, name)
     if not path.exists():
         raise Failure(

@@ -20,7 +20,7 @@ _END_MAGIC: Final = 0x0AB16F30
 _HAS_FAMILY: Final = 0x2000
 _PAGE_BYTES: Final = 256
 _FAMILIES: Final = {"RPI-RP2": {RP2040}, "RP2350": set(range(RP2350_ABSOLUTE, 0xE48BFF5C))}
-"""By the id in a drive's INFO_UF2.TXT. A boot loader ignores other families without a message."""
+"""The chip families by the id in a drive's INFO_UF2.TXT. A boot loader silently ignores other families."""
 
 
 def encode(content: bytes, address: int, family: int) -> bytes:

@@ -75,7 +75,10 @@ class SingleUpdate:
 
 
 def usual_store_url(repair_url: str) -> str:
-    """Raises Failure for a forwarded port, because the token must not be sent to an address that is a guess."""
+    """The store's URL for a repair URL.
+
+    Raises Failure for a forwarded port, because the token must not be sent to a guessed address.
+    """
     parts = urlsplit(repair_url)
     if parts.port != REPAIR_PORT:
         raise Failure(

@@ -27,7 +27,7 @@ from shoal_host.terminal.progress import steps
 _FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 _OUTPUT: Final = click.Path(dir_okay=False, path_type=Path)
 _SQUASHFS: Final = b"hsqs"
-"""A bundle begins with this, and a card does not."""
+"""The magic number that distinguishes a bundle from a card image."""
 
 _keys_option: Final = click.option(
     "--keys",
