@@ -2,8 +2,8 @@
 
 The name of an event is a tuple that begins with `shoal`. `EVENTS` lists the measurements and metadata of each event.
 Durations are in nanoseconds, and `system_time` is in milliseconds since 1970. A handler is called on the thread where
-the event happens, which may be one of the storage, so it must be fast. A handler that raises an error is detached, and
-the error is logged. Only KeyboardInterrupt and SystemExit are raised further.
+the event happens, which may be a storage thread, so it must be fast. A handler that raises an error is detached, and
+the error is logged. Only KeyboardInterrupt and SystemExit propagate.
 
     telemetry.attach("my-handler", [telemetry.STREAM_WRITE_STOP], handle, config=None)
 
@@ -171,7 +171,7 @@ def enabled(event: EventName) -> bool:
 def emit(event: EventName, measurements: Values, metadata: Values) -> None:
     """Call the handlers of an event. A handler that raises an error is detached, and the error is logged.
 
-    Only KeyboardInterrupt and SystemExit are raised further.
+    Only KeyboardInterrupt and SystemExit propagate.
     """
     handlers = _attached.get(event)
     if handlers is None:
@@ -187,7 +187,7 @@ def emit(event: EventName, measurements: Values, metadata: Values) -> None:
 
 def _report(handler_id: str, event: EventName, error: BaseException) -> None:
     if not _detach(handler_id):
-        return  # it failed on another thread at the same time, and is reported there
+        return  # the handler failed on another thread at the same time, and is reported there
     name = ".".join(event)
     _log.error("telemetry handler %r failed at %s and is detached", handler_id, name, exc_info=error)
     emit(HANDLER_FAILED, {"count": 1}, {"handler_id": handler_id, "event": name, "reason": repr(error)})
@@ -245,7 +245,7 @@ class Span:
 def span(
     start: EventName, stop: EventName, error: EventName | None, metadata: Values, **starting: Any
 ) -> Span:
-    """A context manager for an operation. See Span."""
+    """Create a `Span`, the context manager that emits an operation's start, stop and error events."""
     return Span(start, stop, error, metadata, starting)
 
 

@@ -1,7 +1,7 @@
 """Sums, counts and statistics over the data of many events, computed without folding them.
 
-An item is what the aggregator folds (`shoal.base.tagged.fields_of`). Whole numbers stay exact however large;
-the reference's native code sums in doubles.
+An item is anything that the aggregator can fold (`shoal.base.tagged.fields_of`). Integers of any size stay exact,
+because they are never converted to floats.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def implementation() -> Literal["native", "python"]:
 
 
 def sum_field(events: Iterable[Any], field: str, *, exact: bool = False) -> int | float | Decimal:
-    """Sum of a field: plain numbers and `Sum` tags count, anything else does not. `exact` is as in `foldl`."""
+    """Sum the plain numbers and `Sum` tags in a field, and ignore other values. `exact` is as in `foldl`."""
     total: int | float | Decimal = 0
     for fields in _fields(events, exact=exact):
         value = read_tag(fields.get(field))
@@ -45,7 +45,7 @@ def sum_field(events: Iterable[Any], field: str, *, exact: bool = False) -> int 
 
 
 def count_where(events: Iterable[Any], field: str, value: Any) -> int:
-    """How many items have the field with exactly this value: 1, 1.0 and true are three values."""
+    """How many items have the field with exactly this value: 1, 1.0 and true are three different values."""
     kind = type(value)
     return sum(
         1

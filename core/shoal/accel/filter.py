@@ -42,18 +42,18 @@ def implementation() -> Literal["native", "python"]:
 
 
 def wildcard_match(text: str, pattern: str) -> bool:
-    """Whether the whole text matches the wildcard; for many texts compile it once."""
+    """Whether the whole text matches the wildcard. For many texts, use `compile_wildcard`."""
     return compile_wildcard(pattern)(text)
 
 
 def regex_match(text: str, pattern: str) -> bool:
-    """Whether the regular expression is found in the text; an invalid one matches nothing."""
+    """Whether the regular expression is found in the text. An invalid expression matches nothing."""
     compiled = _compiled(pattern)
     return compiled is not None and compiled.search(text) is not None
 
 
 def is_valid_regex(pattern: str) -> bool:
-    """Whether `re` takes the regular expression."""
+    """Whether `re` can compile the regular expression."""
     return _compiled(pattern) is not None
 
 
@@ -73,7 +73,7 @@ def filter_by_wildcard(texts: Iterable[str], pattern: str) -> list[str]:
 
 
 def filter_by_regex(texts: Iterable[str], pattern: str) -> list[str]:
-    """The texts the regular expression is found in; none if it is invalid."""
+    """The texts in which the regular expression is found. An invalid expression matches nothing."""
     compiled = _compiled(pattern)
     return [] if compiled is None else list(filter(compiled.search, texts))
 

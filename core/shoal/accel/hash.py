@@ -47,7 +47,7 @@ def xxh3_64(data: Data, seed: int = 0) -> int:
 
 
 def fnv1a(data: Data) -> int:
-    """FNV-1a of `data`, 64 bits. Its loop is Python always: 0.1 us a byte."""
+    """The 64-bit FNV-1a hash of `data`. It always runs in Python and takes about 0.1 us per byte."""
     value = _FNV_OFFSET
     for byte in bytes(data):
         value = (value ^ byte) * _FNV_PRIME & _U64

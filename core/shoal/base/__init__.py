@@ -1,1 +1,4 @@
-"""Small building blocks without dependencies that every other package may use."""
+"""Small building blocks that every other package may use, such as clocks, ids and addresses.
+
+They import only each other, `shoal.errors` and `shoal.types`.
+"""

@@ -1,4 +1,4 @@
-"""Issues warnings at the line of the program that called shoal, also if the call runs on another thread."""
+"""Issues warnings at the line of the program that called shoal, even if the call runs on another thread."""
 
 from __future__ import annotations
 

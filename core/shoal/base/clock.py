@@ -27,13 +27,13 @@ class Clock(Protocol):
     """The source of time, passed to everything that waits or creates timestamps."""
 
     def monotonic_ms(self) -> int:
-        """Milliseconds that never go back; only differences mean anything."""
+        """Milliseconds that never decrease. Only differences are meaningful."""
 
     def wall(self) -> WallReading:
         """The wall clock time and its quality."""
 
     def epoch_ms(self) -> int:
-        """The wall clock as it is, in milliseconds since 1970; for ids, whose order is not promised."""
+        """The unchecked wall clock in milliseconds since 1970. It is meant for ids, whose order is not guaranteed."""
 
 
 class SystemClock:
@@ -67,12 +67,12 @@ class SystemClock:
 
 
 def has_hardware_clock() -> bool:
-    """Whether a battery or a hypervisor keeps the time; every PC has such a clock, listed or not."""
+    """Whether a battery or a hypervisor keeps the time; every PC is assumed to have such a clock."""
     return os.uname().machine in {"x86_64", "i686"} or os.path.exists("/sys/class/rtc/rtc0")  # noqa: PTH110
 
 
 class _Timex(ctypes.Structure):
-    """The head of `struct timex` (adjtimex(2)), and room for its rest."""
+    """The first fields of `struct timex` (adjtimex(2)), and padding for the remaining ones."""
 
     _fields_ = (
         ("modes", ctypes.c_uint),
@@ -88,7 +88,7 @@ class _Timex(ctypes.Structure):
 def kernel_synchronised() -> bool:
     """Whether the kernel's clock is synchronised. False if the system call is missing or forbidden.
 
-    This is judged by the maximum error, because chrony leaves STA_UNSYNC set unless `rtcsync` is configured.
+    The test uses the maximum error, because chrony leaves STA_UNSYNC set unless `rtcsync` is configured.
     """
     call = getattr(ctypes.CDLL(None), "adjtimex", None)
     if call is None:

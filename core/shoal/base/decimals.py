@@ -1,4 +1,4 @@
-"""Exact numbers. Each is a float if that is written with the same digits, and otherwise an int or a Decimal."""
+"""Exact numbers. A number is a float if that preserves its digits, and otherwise an int or a Decimal."""
 
 from __future__ import annotations
 

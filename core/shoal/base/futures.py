@@ -7,16 +7,16 @@ from typing import Any
 
 
 def resolve(future: asyncio.Future[Any], outcome: object) -> None:
-    """Give a future its result, unless nobody waits for it any more."""
+    """Set a future's result, unless the future is already done or cancelled."""
     if not future.done():
         future.set_result(outcome)
 
 
 def fail(future: asyncio.Future[Any], error: BaseException) -> None:
-    """Give a future an error, unless it has an outcome already.
+    """Set a future's exception, unless the future is already done or cancelled.
 
-    Whoever awaits it gets the error. Where nobody does any more, that is no reason for asyncio to complain in the log
-    that an exception was never retrieved.
+    The exception is marked as retrieved, so that asyncio does not log "exception was never retrieved" if the waiter
+    has gone.
     """
     if not future.done():
         future.set_exception(error)

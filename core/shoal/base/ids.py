@@ -1,6 +1,6 @@
-"""Event ids: made as UUIDv7, stored as 16 bytes when they are UUIDs in canonical form.
+"""Event ids, which are generated as UUIDv7. Any UUID in canonical form is stored as 16 bytes.
 
-Ids of one maker always grow, so that index pages of a B-tree are filled one after the other
+The ids of one generator always increase, so that index pages of a B-tree are filled one after the other
 (0.7 kB per event against 2.6 kB with random ids).
 """
 
@@ -41,7 +41,7 @@ class EventIds:
         own(self)
 
     def inherited(self) -> None:
-        """See shoal.base.processes. Two processes with the same random bits ahead would make the same ids."""
+        """Discard the buffered random bits after a fork, because parent and child would generate the same ids."""
         self._tails.clear()
 
     def take(self, count: int) -> list[bytes]:
@@ -52,7 +52,7 @@ class EventIds:
         tails = self._tails
         while len(tails) < count:
             tails += [tail & _TAIL_BITS | _VARIANT for tail in _WORDS.unpack(self._entropy(_WORDS.size))]
-        if count == 1:  # the usual append: spare setting up a loop
+        if count == 1:  # the common case avoids the cost of a loop
             return [_HEAD_AND_TAIL(tick >> _COUNTER_BITS << 16 | _VERSION | tick & _COUNTER, tails.pop())]
         return [
             _HEAD_AND_TAIL(each >> _COUNTER_BITS << 16 | _VERSION | each & _COUNTER, tails.pop())
@@ -61,7 +61,7 @@ class EventIds:
 
 
 def pack(text: str) -> bytes | str:
-    """What is stored for an event id: 16 bytes for a UUID in canonical lower-case form, else the text."""
+    """The stored form of an event id: 16 bytes for a canonical lower-case UUID, and otherwise the text."""
     if len(text) == 36 and _CANONICAL(text):
         return bytes.fromhex(text.replace("-", ""))
     return text

@@ -35,9 +35,9 @@ def not_ours(what: str) -> OtherProcess:
     )
 
 
-def _tell() -> None:
+def _notify_owned() -> None:
     for thing in list(_owned):
         thing.inherited()
 
 
-os.register_at_fork(after_in_child=_tell)
+os.register_at_fork(after_in_child=_notify_owned)

@@ -2,7 +2,7 @@
 
 A tag says how a field of an event changes the field of the state it is folded into. In JSON and CBOR
 tags travel as `{"$sum": n}` and `{"$overwrite": value}`. `model.aggregates` and `accel.aggregate` share
-this, as they may not import each other.
+this module, because they may not import each other.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from shoal.types import Event
 
 
 class Sum(msgspec.Struct, frozen=True):
-    """Adds `value` to the field; one that is not a number replaces the field instead."""
+    """Adds `value` to the field. A value that is not a number replaces the field instead."""
 
     value: Any = msgspec.field(name="$sum")
 
@@ -34,7 +34,7 @@ _TAGS = {"$sum": Sum, "$overwrite": Overwrite}
 
 
 def read_tag(value: Any) -> Any:
-    """The tag that an object as it comes from JSON stands for; any other value as it is."""
+    """Convert the JSON form of a tag to `Sum` or `Overwrite`. Any other value is returned unchanged."""
     if type(value) is dict and len(value) == 1:
         ((key, inner),) = value.items()
         tag = _TAGS.get(key)
@@ -44,9 +44,9 @@ def read_tag(value: Any) -> Any:
 
 
 def fields_of(item: Any, *, exact: bool = False) -> Mapping[str, Any] | None:
-    """The fields of an item: of an event its `data`, of a mapping the mapping under `data`, else itself.
+    """The fields of an item: an event's `data`, a mapping's `data` if that is a mapping, or else the mapping itself.
 
-    None for everything else, such as an event whose data is no mapping. With `exact`, an event's numbers keep
+    Returns None for anything else, such as an event whose data is not a mapping. With `exact`, an event's numbers keep
     all their digits.
     """
     if isinstance(item, Mapping):
@@ -71,6 +71,6 @@ def add(left: float | Decimal, right: float | Decimal) -> int | float:
     left, right = (float(number) if isinstance(number, Decimal) else number for number in (left, right))
     try:
         finite = isfinite(left + right)
-    except OverflowError:  # an int beyond every double
+    except OverflowError:  # the int is too large for a float
         finite = False
     return left + right if finite else int(left) + int(right)

@@ -1,6 +1,6 @@
-"""The wildcard grammar of stream patterns: `*` any run, `?` one character, all else literal, anchored.
+"""Wildcards of stream patterns. `*` matches any text and `?` one character, and the whole text must match.
 
-Shared by `model.query` and `accel.filter`, which may not import each other.
+`model.reads.query` and `accel.filter` share this module, because they may not import each other.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 
 def compile_wildcard(pattern: str) -> Callable[[str], bool]:
-    """A predicate for whole texts. Its time is at most len(pattern) * len(text), whatever the pattern."""
+    """Compile a predicate for whole texts. A match takes at most len(pattern) * len(text) steps."""
     stars = pattern.count("*")
     if "?" not in pattern:
         if stars == 0:
@@ -25,9 +25,9 @@ def compile_wildcard(pattern: str) -> Callable[[str], bool]:
 def wildcard_to_regex(pattern: str) -> str:
     """A regular expression equal to `pattern`, for `re.fullmatch` with `re.DOTALL`.
 
-    Each run between two stars is taken at its first place, in an atomic group: a later place can never
-    match where the first does not, and so there is nothing to backtrack into. The run behind the last
-    star is looked for at the end only.
+    Each literal between two stars is matched at its first occurrence, in an atomic group. A later occurrence can never
+    succeed where the first fails, so no backtracking is needed. The literal after the last
+    star is matched only at the end of the text.
     """
     first, *runs = re.split(r"\*+", pattern)
     if not runs:
@@ -46,7 +46,7 @@ def overlap(one: str, other: str, never_first: str = "") -> bool:
         ends = (*zip(ones[0], others[0], strict=False), *zip(ones[-1][::-1], others[-1][::-1], strict=False))
         return all(a == b or "?" in (a, b) for a, b in ends)
     fixed, pattern = (other, one) if "*" in one else (one, other)
-    # Bit i of `places[c]` says that the text can have c at index i, and of `reached` that i characters can be matched.
+    # Bit i of `places[c]` is set if the text can have c at index i, and bit i of `reached` if i characters can match.
     places = dict.fromkeys((*fixed, "?"), 0)
     for index, character in enumerate(fixed):
         places[character] |= 1 << index

@@ -19,6 +19,8 @@ from shoal.config.converters import (
     Converter,
     choice,
     matching,
+    one_line,
+    parse_toml,
     several,
     to_address,
     to_boolean,
@@ -37,7 +39,6 @@ from shoal.config.settings import (
     StoreConfig,
     StoreSettings,
 )
-from shoal.config.toml_text import one_line, parse_toml
 from shoal.errors import ConfigError
 from shoal.types import Limits
 
@@ -90,7 +91,7 @@ class Key(msgspec.Struct, frozen=True):
 
     @property
     def default(self) -> Any:
-        """Its default; for `store` the names of the stores."""
+        """The key's default value. For `store`, this is the names of the default stores."""
         value: Any = Config()
         if self.path == "store":
             return tuple(store.name for store in value.stores)
@@ -121,14 +122,12 @@ _COUNT = whole(1, 1_000_000)
 _MODE = choice("single", "cluster")
 _LEVEL = choice("debug", "info", "warning", "error")
 _METHODS = several(choice("multicast", "mdns", "k8s", "static"))
-_HOSTS_DOC = "further host names that a board without tokens accepts, besides those of its own machine"
-_ORIGINS_DOC = "origins of web pages that may call the board (CORS)"
+_HOSTS_DOC = "further host names that a node without tokens accepts, besides those of its own machine"
+_ORIGINS_DOC = "origins of web pages that may call the node (CORS)"
 _TLS_DOC = "certificate for HTTPS in a cluster: http.tls_cert, or the one in tls_dir"
-_METHODS_DOC = "how boards of a cluster find each other: multicast, mdns, k8s, static, or none"
+_METHODS_DOC = "how nodes of a cluster find each other: multicast, mdns, k8s, static, or none"
 _SERVICE = matching(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,251}[A-Za-z0-9])?", "the DNS name of a headless service")
-_HOST = matching(
-    r"[a-z0-9_:]([a-z0-9_.:-]{0,251}[a-z0-9])?", "a host's name in small letters, without a port"
-)
+_HOST = matching(r"[a-z0-9_:]([a-z0-9_.:-]{0,251}[a-z0-9])?", "a host name in lower case, without a port")
 _HANDLERS = several(choice("logger", "opentelemetry"))
 
 CONFIGURATION: Final[tuple[Key, ...]] = (
@@ -137,37 +136,37 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     Key(
         "peer_listen",
         to_address,
-        "address for connections from other boards; by default 0.0.0.0:4590",
+        "address for connections from other nodes; by default 0.0.0.0:4590",
         "--peer-listen",
         "HOST:PORT",
     ),
     Key(
         "advertise",
         to_reachable,
-        "address at which clients reach this board, if it is not that of listen (NAT, published ports)",
+        "address at which clients reach this node, if it is not that of listen (NAT, published ports)",
         "--advertise",
         "HOST:PORT",
     ),
     Key(
         "advertise_peer",
         to_reachable,
-        "address at which other boards reach this board, if it is not that of peer_listen",
+        "address at which other nodes reach this node, if it is not that of peer_listen",
         "--advertise-peer",
         "HOST:PORT",
     ),
-    Key("node_id", _ID, "name of this board; generated at the first start", "--node-id", "ID"),
+    Key("node_id", _ID, "name of this node; generated at the first start", "--node-id", "ID"),
     Key("cluster_id", _ID, "id of the cluster; generated at the first start", "--cluster-id", "ID"),
-    Key("mode", _MODE, "whether this board works alone or in a cluster", "--mode", "single|cluster"),
+    Key("mode", _MODE, "whether this node works alone or in a cluster", "--mode", "single|cluster"),
     Key(
         "bootstrap_expect",
         whole(0, 9),
-        "boards that form a new cluster; 0 waits to be added to one. By default 1, or 0 with seeds or a join token",
+        "number of nodes that form a new cluster; 0 waits to be added. By default 1, or 0 with seeds or a join token",
         "--bootstrap-expect",
     ),
     Key(
         "seeds",
         several(to_address),
-        "peer address of another board, to find the cluster",
+        "peer address of another node, to find the cluster",
         "--seed",
         "HOST:PORT",
     ),
@@ -176,7 +175,7 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     Key(
         "reader_pool_size",
         _POOL,
-        "reads of a store that run at the same time; a third of them, and at least three, may be slow or large",
+        "concurrent reads per store; a third of them, and at least three, may be slow or large",
     ),
     Key(
         "telemetry_handlers",
@@ -186,11 +185,11 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     ),
     Key("log_format", choice("text", "json"), "format of log lines", "--log-format", "text|json"),
     Key("log_level", _LEVEL, "lowest level that is logged", metavar="LEVEL"),
-    Key("tls_dir", to_path, "directory of this board's keys: ca.pem, cert.pem, key.pem", "--tls-dir", "DIR"),
+    Key("tls_dir", to_path, "directory of this node's keys: ca.pem, cert.pem, key.pem", "--tls-dir", "DIR"),
     Key(
         "join_token_file",
         to_path,
-        "file with a join token, with which a board without keys gets them from a seed; then it is deleted",
+        "file with a join token, used to get this node's certificate from a seed and then deleted",
         "--join-token-file",
         "FILE",
     ),
@@ -239,7 +238,7 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     Key("http.body_timeout_ms", _MS, "how long a client may take to send the body of a request"),
     Key("http.max_connections", whole(1, 65_536), "maximum number of open connections"),
     Key("http.heartbeat_ms", _MS, "interval of comments that keep an idle event stream (SSE) open"),
-    Key("http.max_stores", whole(1, 1024), "maximum number of stores on a board"),
+    Key("http.max_stores", whole(1, 1024), "maximum number of stores on a node"),
     Key("http.page", to_boolean, "whether the web page is served at /", metavar="true|false"),
     Key("http.allowed_hosts", several(_HOST), _HOSTS_DOC, metavar="LIST"),
     Key("http.allowed_origins", several(to_origin), _ORIGINS_DOC, metavar="LIST"),
@@ -252,13 +251,13 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     Key(
         "discovery.device_port",
         whole(0, 65_535),
-        "UDP port at which microcontrollers find a node; 0 for none",
+        "UDP port at which microcontrollers find a node; 0 disables it",
     ),
     Key("discovery.interval_ms", whole(100, _DAY_MS), "time between two beacons, and between two lookups"),
     Key(
         "discovery.k8s_service",
         _SERVICE,
-        "headless Kubernetes service whose DNS records list the boards",
+        "headless Kubernetes service whose DNS records list the nodes",
         metavar="NAME",
     ),
     Key("discovery.secret", _SECRET, "shared key that signs the beacons; it is never sent", metavar="TEXT"),
@@ -412,10 +411,10 @@ def _check(config: Config) -> Config:
     if config.seeds and not in_cluster:
         raise ConfigError("seeds", 'set mode to "cluster", or leave them out')
     if http.tls == "cluster" and config.tls_dir is None:
-        raise ConfigError("http.tls", "set tls_dir, the directory of the board's keys")
+        raise ConfigError("http.tls", "set tls_dir, the directory of the node's keys")
     if (http.tls_cert is None) != (http.tls_key is None):
         missing = "http.tls_cert" if http.tls_cert is None else "http.tls_key"
-        raise ConfigError(missing, "give both, the certificate and its key")
+        raise ConfigError(missing, "set both the certificate and its key")
     if limits.event_bytes > limits.body_bytes:
         raise ConfigError("limits.event_bytes", f"write at most limits.body_bytes, {limits.body_bytes}")
     if len(secrets) > 1:
@@ -423,9 +422,7 @@ def _check(config: Config) -> Config:
     if in_cluster and "multicast" in discovery.methods and not secrets:
         raise ConfigError("discovery.secret", "set it or discovery.secret_file, or discovery.methods to none")
     if in_cluster and "k8s" in discovery.methods and discovery.k8s_service is None:
-        raise ConfigError(
-            "discovery.k8s_service", "name the headless service of the boards, or leave k8s out"
-        )
+        raise ConfigError("discovery.k8s_service", "name the headless service of the nodes, or leave k8s out")
     if in_cluster and limits.body_bytes > CLUSTER_BODY_BYTES:
         raise ConfigError("limits.body_bytes", f"write at most {CLUSTER_BODY_BYTES} in a cluster")
     if len(config.stores) > http.max_stores:

@@ -16,7 +16,7 @@ _MIB: Final = 1024 * 1024
 
 
 class StoreConfig(msgspec.Struct, frozen=True):
-    """A store that exists from the start. None stands for the value of the node."""
+    """A store that is opened at startup. A setting that is None is inherited from the node."""
 
     name: str
     data_dir: Path | None = None
@@ -66,7 +66,7 @@ class HttpConfig(msgspec.Struct, frozen=True):
 
 
 class DiscoveryConfig(msgspec.Struct, frozen=True):
-    """How boards find each other. Without `methods` they use only seeds and known addresses."""
+    """How nodes find each other. Without `methods` they use only seeds and known addresses."""
 
     methods: tuple[str, ...] = ("multicast",)
     port: int = 45892
@@ -124,9 +124,9 @@ class Config(msgspec.Struct, frozen=True):
 
     @property
     def begins_with(self) -> int:
-        """How many boards form a new cluster, this one included; 0 if it waits to be added to an existing one.
+        """How many nodes form a new cluster, this one included; 0 if it waits to be added to an existing one.
 
-        A board with seeds or a join token belongs to an existing cluster, so by default it never forms another one.
+        A node with seeds or a join token belongs to an existing cluster, so by default it never forms another one.
         """
         if self.bootstrap_expect is not None:
             return self.bootstrap_expect

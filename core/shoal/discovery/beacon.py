@@ -1,4 +1,4 @@
-"""Beacons, the signed announcements that boards send on the LAN, and the table of boards heard.
+"""Beacons, the signed announcements that nodes send on the LAN, and the table of discovered nodes.
 
 A datagram consists of `SHB1`, a 32-byte HMAC-SHA256 over magic and body, and the msgpack body. The secret is
 never sent, and nothing is parsed until the signature is verified. Boards have no reliable clock, so beacons
@@ -25,7 +25,7 @@ TEXT_MAX: Final = 128
 
 
 class Beacon(msgspec.Struct, frozen=True, array_like=True):
-    """One board's announcement. Peers reach it at `addresses` (`HOST:PORT`). New fields go at the end."""
+    """One node's announcement. Peers reach it at `addresses` (`HOST:PORT`). New fields go at the end."""
 
     cluster_id: str
     node_id: str
@@ -35,7 +35,7 @@ class Beacon(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Peer(msgspec.Struct, frozen=True):
-    """A discovered board. It is only a hint about where to connect and proves no identity."""
+    """A discovered node. It is only a hint about where to connect and proves no identity."""
 
     cluster_id: str
     node_id: str
@@ -49,7 +49,7 @@ _decoder: Final = msgspec.msgpack.Decoder(Beacon)
 
 
 def encode(beacon: Beacon, secret: bytes) -> bytes:
-    """The datagram. Raises ValueError for a beacon that a receiver would refuse."""
+    """Encode and sign a beacon. Raises ValueError if a receiver would refuse it."""
     body = _encoder.encode(beacon)
     size = len(MAGIC) + _MAC_BYTES + len(body)
     if size > DATAGRAM_BYTES_MAX or not _sane(beacon):
@@ -87,7 +87,7 @@ def _sane(beacon: Beacon) -> bool:
 
 
 class DiscoveredPeers:
-    """The boards from which beacons were received recently.
+    """The nodes from which beacons were received recently.
 
     A beacon counts only if its (boot counter, sequence) exceeds the highest seen from its node, so replaying
     a datagram has no effect. That value is kept after the peer expires, until `NODES_MAX` nodes are known and
@@ -97,47 +97,51 @@ class DiscoveredPeers:
     def __init__(self, own_node_id: str, expire_ms: int) -> None:
         self._own_node_id = own_node_id
         self._expire_ms = expire_ms
-        self._heard: dict[str, tuple[Beacon, int]] = {}  # by node id, the one longest silent first
+        self._seen: dict[str, tuple[Beacon, int]] = {}  # by node id, least recently seen first
         self._least_boots: dict[str, int] = {}
 
     def expect_boots(self, boots: dict[str, int]) -> None:
-        """Ignore these nodes' beacons from before the given boots, which this board saw before it restarted."""
+        """Ignore beacons with lower boot counters than these, which this node saw before it restarted."""
         self._least_boots = dict(boots)
 
     def boot_of(self, node_id: str) -> int:
-        """The highest boot counter seen of a node, 0 without one."""
-        heard = self._heard.get(node_id)
-        return max(0 if heard is None else heard[0].boot_counter, self._least_boots.get(node_id, 0))
+        """The highest boot counter received from a node, or 0 if there is none."""
+        seen = self._seen.get(node_id)
+        return max(0 if seen is None else seen[0].boot_counter, self._least_boots.get(node_id, 0))
 
     def receive(self, beacon: Beacon, now_ms: int) -> Peer | None:
-        """Remember a beacon; the peer if it is new, came back, or says something else than before."""
-        before = self._heard.get(beacon.node_id)
+        """Record a beacon. Returns its peer if that is new, has returned or has changed."""
+        before = self._seen.get(beacon.node_id)
         if beacon.boot_counter < self._least_boots.get(beacon.node_id, 0):
             return None
         if beacon.node_id == self._own_node_id or (
             before is not None and _order(beacon) <= _order(before[0])
         ):
             return None
-        if before is None and len(self._heard) >= NODES_MAX and not self._make_room(now_ms):
+        if before is None and len(self._seen) >= NODES_MAX and not self._evict_expired(now_ms):
             return None
-        self._heard.pop(beacon.node_id, None)
-        self._heard[beacon.node_id] = (beacon, now_ms)
-        known = before is not None and self._alive(before[1], now_ms) and _told(before[0]) == _told(beacon)
+        self._seen.pop(beacon.node_id, None)
+        self._seen[beacon.node_id] = (beacon, now_ms)
+        known = (
+            before is not None
+            and self._alive(before[1], now_ms)
+            and _announced(before[0]) == _announced(beacon)
+        )
         return None if known else _peer(beacon, now_ms)
 
     def alive(self, now_ms: int) -> list[Peer]:
-        """Those heard within the expiry time, by node id."""
-        alive = [_peer(*heard) for heard in self._heard.values() if self._alive(heard[1], now_ms)]
+        """The peers that have not expired, sorted by node id."""
+        alive = [_peer(*seen) for seen in self._seen.values() if self._alive(seen[1], now_ms)]
         return sorted(alive, key=lambda peer: peer.node_id)
 
     def _alive(self, last_seen_ms: int, now_ms: int) -> bool:
         return now_ms - last_seen_ms <= self._expire_ms
 
-    def _make_room(self, now_ms: int) -> bool:
-        silent, (_, last_seen_ms) = next(iter(self._heard.items()))
+    def _evict_expired(self, now_ms: int) -> bool:
+        silent, (_, last_seen_ms) = next(iter(self._seen.items()))
         if self._alive(last_seen_ms, now_ms):
             return False
-        del self._heard[silent]
+        del self._seen[silent]
         return True
 
 
@@ -149,5 +153,5 @@ def _order(beacon: Beacon) -> tuple[int, int]:
     return beacon.boot_counter, beacon.sequence
 
 
-def _told(beacon: Beacon) -> tuple[str, tuple[str, ...]]:
+def _announced(beacon: Beacon) -> tuple[str, tuple[str, ...]]:
     return beacon.cluster_id, beacon.addresses

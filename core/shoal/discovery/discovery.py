@@ -1,4 +1,4 @@
-"""Finds the boards of a cluster by several methods in parallel. In single mode nothing is opened or sent.
+"""Finds the nodes of a cluster by several methods in parallel. In single mode nothing is opened or sent.
 
 The results are untrusted hints about where to connect. If the network is missing or not up yet, discovery
 logs a warning and retries in the next round. It never stops the node.
@@ -63,7 +63,7 @@ def read_secret(config: DiscoveryConfig) -> bytes:
 
 
 class Discovery:
-    """Announces `own` every `interval_ms` during `run` and records other boards. Without `own` it only listens.
+    """Announces `own` every `interval_ms` during `run` and records other nodes. Without `own` it only listens.
 
     This class increments `own.sequence`. `on_peer` is called for each peer that is new, has returned or has
     changed.
@@ -94,34 +94,34 @@ class Discovery:
         self._known = KnownPeers()
         self._known_changed = asyncio.Event()
         self._foreign: set[str] = set()
-        self._namesakes: dict[str, int] = {}
+        self._duplicates: dict[str, int] = {}
         self.multicast = Multicast(config.discovery, self._next_beacon, self.heard, interfaces)
-        self.mdns = Mdns(lambda: self._own, clock, self._heard_of)
+        self.mdns = Mdns(lambda: self._own, clock, self._discovered)
         port = split_address(config.peer_listen or config.listen)[1]
         self.k8s = K8s(config.discovery.k8s_service or "", port, clock, expire_ms)
         offered: list[Method] = [self.multicast, self.mdns, self.k8s]
         self._methods = [method for method in offered if method.name in config.discovery.methods]
-        self._trouble: dict[str, str] = {}
+        self._problems: dict[str, str] = {}
 
     def peers(self) -> list[Peer]:
-        """The recently discovered boards by node id. A board's signed announcement overrides its unsigned one."""
+        """The recently discovered nodes by node id. A node's signed announcement overrides its unsigned one."""
         heard = {peer.node_id: peer for peer in self.mdns.peers()}
         heard |= {peer.node_id: peer for peer in self._peers.alive(self._clock.monotonic_ms())}
         return [heard[node_id] for node_id in sorted(heard)]
 
     def strangers(self) -> list[Peer]:
-        """The discovered boards that belong to another cluster."""
-        return [peer for peer in self.peers() if self._is_stranger(peer)]
+        """The discovered nodes that belong to another cluster."""
+        return [peer for peer in self.peers() if self._is_foreign(peer)]
 
     def addresses(self) -> list[str]:
         """The addresses to try: seeds, announcements not from other clusters, DNS results and members' last addresses.
 
-        If another board uses this board's name, TLS will identify it. Usually it runs from a clone of this
+        If another node uses this node's name, TLS will identify it. Usually it runs from a clone of this
         card.
         """
-        heard = [each for peer in self.peers() if not self._is_stranger(peer) for each in peer.addresses]
+        heard = [each for peer in self.peers() if not self._is_foreign(peer) for each in peer.addresses]
         known = [address for peer in self._known.all() for address in peer.addresses]
-        return list(dict.fromkeys([*self._seeds, *heard, *self._namesakes, *self.k8s.addresses(), *known]))
+        return list(dict.fromkeys([*self._seeds, *heard, *self._duplicates, *self.k8s.addresses(), *known]))
 
     def remember(self, node_id: str, addresses: Sequence[str]) -> None:
         """Persist a member's address after a successful TLS handshake."""
@@ -129,59 +129,59 @@ class Discovery:
         self._known_changed.set()
 
     def moved(self, addresses: Sequence[str]) -> None:
-        """This board is at other addresses now: say these from now on."""
+        """Announce these addresses from now on."""
         if self._own is not None:
             self._own = msgspec.structs.replace(self._own, addresses=tuple(addresses))
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Announce this node and discover others until cancelled."""
         if not self.active:
             await asyncio.Event().wait()
         async with asyncio.TaskGroup() as tasks:
             if self._own is not None:
                 tasks.create_task(self._keep_known(await self._restore_known()))
             for method in self._methods:
-                tasks.create_task(self._keep(method))
+                tasks.create_task(self._repeat(method))
 
     def heard(self, datagram: bytes, sender: str = "") -> None:
-        """A datagram came in from the host `sender`, from anybody."""
+        """Handle an untrusted datagram from the host `sender`."""
         beacon = decode(datagram, self._secret)
         if beacon is None:
             return
-        told = tuple(_reachable(address, sender) for address in beacon.addresses)
+        announced = tuple(_reachable(address, sender) for address in beacon.addresses)
         if self._own is not None and beacon.node_id == self._own.node_id:
-            self._hear_namesake(told, self._own.addresses)
+            self._record_duplicate_id(announced, self._own.addresses)
         peer = self._peers.receive(
-            msgspec.structs.replace(beacon, addresses=told), self._clock.monotonic_ms()
+            msgspec.structs.replace(beacon, addresses=announced), self._clock.monotonic_ms()
         )
         if self._known.count_boot(beacon.node_id, self._peers.boot_of(beacon.node_id)):
             self._known_changed.set()
         if peer is not None:
-            self._heard_of(peer)
+            self._discovered(peer)
 
-    def _hear_namesake(self, told: tuple[str, ...], own: tuple[str, ...]) -> None:
-        """Handle a beacon with this board's name, which is either its own or that of a board with the same name."""
+    def _record_duplicate_id(self, announced: tuple[str, ...], own: tuple[str, ...]) -> None:
+        """Record the addresses of another node that uses this node's id. This node's own beacons are ignored."""
         now_ms = self._clock.monotonic_ms()
-        alive = {address: at for address, at in self._namesakes.items() if now_ms - at <= self._expire_ms}
-        others = [address for address in told if address not in own]
-        self._namesakes = dict(list((alive | dict.fromkeys(others, now_ms)).items())[-ADDRESSES_MAX:])
+        alive = {address: at for address, at in self._duplicates.items() if now_ms - at <= self._expire_ms}
+        others = [address for address in announced if address not in own]
+        self._duplicates = dict(list((alive | dict.fromkeys(others, now_ms)).items())[-ADDRESSES_MAX:])
 
-    def _heard_of(self, peer: Peer) -> None:
+    def _discovered(self, peer: Peer) -> None:
         where = ", ".join(peer.addresses) or "no address"
-        if not self._is_stranger(peer):
+        if not self._is_foreign(peer):
             cluster = peer.cluster_id or "none yet"
             _log.info(
-                "heard of board %s of cluster %s at %s by %s", peer.node_id, cluster, where, peer.method
+                "discovered node %s of cluster %s at %s by %s", peer.node_id, cluster, where, peer.method
             )
         elif peer.cluster_id not in self._foreign and len(self._foreign) < NODES_MAX:
             self._foreign.add(peer.cluster_id)
             _log.warning(
-                "another cluster, %s, is on this network (board %s at %s); nothing of it is taken over",
+                "another cluster, %s, is on this network (board %s at %s); it is ignored",
                 *(peer.cluster_id, peer.node_id, where),
             )
         self._on_peer(peer)
 
-    def _is_stranger(self, peer: Peer) -> bool:
+    def _is_foreign(self, peer: Peer) -> bool:
         mine = "" if self._own is None else self._own.cluster_id
         return mine != "" and peer.cluster_id not in {"", mine}
 
@@ -191,26 +191,26 @@ class Discovery:
         self._own = msgspec.structs.replace(self._own, sequence=self._own.sequence + 1)
         return encode(self._own, self._secret)
 
-    async def _keep(self, method: Method) -> None:
+    async def _repeat(self, method: Method) -> None:
         """Run one method repeatedly, independently of the others."""
         try:
             while True:
                 try:
-                    trouble = await method.turn()
-                except Exception as error:  # noqa: BLE001 - no method ends the others, or the node
-                    trouble = repr(error)
-                self._judge(method.name, trouble)
+                    problem = await method.turn()
+                except Exception as error:  # noqa: BLE001 - a failure must not stop the node
+                    problem = repr(error)
+                self._log_status(method.name, problem)
                 await self._sleep(self._interval_s)
         finally:
             await method.close()
 
-    def _judge(self, name: str, trouble: str) -> None:
-        before = self._trouble.get(name, "")
-        if trouble and trouble != before:
-            _log.warning("discovery by %s does not work now, it is tried again: %s", name, trouble)
-        elif before and not trouble:
+    def _log_status(self, name: str, problem: str) -> None:
+        before = self._problems.get(name, "")
+        if problem and problem != before:
+            _log.warning("discovery by %s failed and will be retried: %s", name, problem)
+        elif before and not problem:
             _log.info("discovery by %s works now", name)
-        self._trouble[name] = trouble
+        self._problems[name] = problem
 
     async def _restore_known(self) -> tuple[KnownPeer, ...]:
         saved = await asyncio.to_thread(load_peers, self._data_dir)
@@ -219,7 +219,7 @@ class Discovery:
         return saved
 
     async def _keep_known(self, saved: tuple[KnownPeer, ...]) -> None:
-        """Write the known peers when they changed, once an interval at most: flash wears out."""
+        """Save the known peers when they change, but at most once per interval, to limit flash wear."""
         while True:
             await self._known_changed.wait()
             self._known_changed.clear()
@@ -228,10 +228,10 @@ class Discovery:
                 try:
                     await asyncio.to_thread(save_peers, self._data_dir, known)
                 except OSError as error:
-                    self._judge(PEERS_FILE, str(error))
+                    self._log_status(PEERS_FILE, str(error))
                     self._known_changed.set()
                 else:
-                    self._judge(PEERS_FILE, "")
+                    self._log_status(PEERS_FILE, "")
                     saved = known
                 await self._sleep(self._interval_s)
 

@@ -1,4 +1,4 @@
-"""Boards in Kubernetes: the addresses that the DNS has for a headless service, one for each pod."""
+"""Discovery in Kubernetes, where the DNS has one address for each pod of a headless service."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ async def resolve_by_loop(host: str, port: int) -> list[tuple[Any, ...]]:
 
 
 class K8s:
-    """Queries the DNS in each round. Answers are valid for `expire_ms`, so that a brief outage loses no peers."""
+    """Queries the DNS in each round. Results are valid for `expire_ms`, so that a brief outage loses no peers."""
 
     name = "k8s"
 
@@ -38,19 +38,19 @@ class K8s:
         self._found_ms = 0
 
     def addresses(self) -> list[str]:
-        """Where the pods are; this board's own is among them."""
+        """The addresses of the pods, including this node's own."""
         return list(self._found) if self._clock.monotonic_ms() - self._found_ms <= self._expire_ms else []
 
     async def turn(self) -> str:
         """Query the DNS. Returns a description of the problem, if there is one."""
         try:
-            answers = await self._resolve(self._service, self._port)
+            records = await self._resolve(self._service, self._port)
         except (OSError, UnicodeError) as error:
             return f"the DNS has no address of {self._service}: {error}"
-        hosts = dict.fromkeys(str(answer[4][0]) for answer in answers)
+        hosts = dict.fromkeys(str(record[4][0]) for record in records)
         self._found = [join_address(host, self._port) for host in hosts][:ADDRESSES_MAX]
         self._found_ms = self._clock.monotonic_ms()
         return ""
 
     async def close(self) -> None:
-        """Nothing is open between turns."""
+        """Do nothing, because nothing stays open between rounds."""

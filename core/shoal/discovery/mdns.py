@@ -1,4 +1,4 @@
-"""Discovery by multicast DNS: announces this board as a `_shoal._tcp.local.` service and browses for others.
+"""Discovery by multicast DNS: announces this node as a `_shoal._tcp.local.` service and browses for others.
 
 The records are unsigned and, like beacons, only hints about where to connect. The zeroconf package implements
 the protocol and is imported only if this method is enabled.
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 SERVICE: Final = "_shoal._tcp.local."
 ASKING_MAX: Final = 16
-_ASK_MS: Final = 3000
+_QUERY_MS: Final = 3000
 _WILDCARDS: Final = frozenset({"0.0.0.0", "::"})  # noqa: S104 - recognised, not listened on
 
 _log: Final = logging.getLogger("shoal.discovery")
@@ -46,19 +46,19 @@ class Mdns:
         self._on_peer = on_peer
         self.hosts = hosts
         self._opened: list[str] = []
-        self._said: Beacon | None = None
+        self._announced: Beacon | None = None
         self._zeroconf: AsyncZeroconf | None = None
         self._browser: AsyncServiceBrowser | None = None
         self._info: AsyncServiceInfo | None = None
-        self._asking: dict[str, asyncio.Task[None]] = {}
+        self._queries: dict[str, asyncio.Task[None]] = {}
         self._found: dict[str, Peer] = {}  # by the service's name
 
     def peers(self) -> list[Peer]:
-        """Those announced now, by node id."""
+        """The currently announced peers, sorted by node id."""
         return sorted(self._found.values(), key=lambda peer: peer.node_id)
 
     async def turn(self) -> str:
-        """Open mDNS, or reopen it if the networks changed, and announce this board's changes. Returns any problem."""
+        """Open mDNS, or reopen it if the networks changed, and announce this node's changes. Returns any problem."""
         hosts = await asyncio.to_thread(self.hosts)
         if hosts != self._opened:
             await self.close()
@@ -71,12 +71,12 @@ class Mdns:
 
     async def close(self) -> None:
         """Withdraw the announcement and stop all queries."""
-        for task in self._asking.values():
+        for task in self._queries.values():
             task.cancel()
-        self._asking.clear()
+        self._queries.clear()
         self._found.clear()
         browser, zeroconf = self._browser, self._zeroconf
-        self._browser = self._zeroconf = self._info = self._said = None
+        self._browser = self._zeroconf = self._info = self._announced = None
         self._opened = []
         if browser is not None:
             await browser.async_cancel()
@@ -93,14 +93,18 @@ class Mdns:
 
     async def _announce(self, hosts: list[str]) -> None:
         own, zeroconf = self._own(), self._zeroconf
-        if own is None or zeroconf is None or (self._said is not None and _told(self._said) == _told(own)):
+        if (
+            own is None
+            or zeroconf is None
+            or (self._announced is not None and _announcement(self._announced) == _announcement(own))
+        ):
             return
         info = service_info(own, hosts)
         if self._info is None:
             await zeroconf.async_register_service(info)
         else:
             await zeroconf.async_update_service(info)
-        self._info, self._said = info, own
+        self._info, self._announced = info, own
 
     def _changed(self, zeroconf: Zeroconf, service_type: str, name: str, state_change: Any) -> None:
         from zeroconf import ServiceStateChange
@@ -108,20 +112,20 @@ class Mdns:
         mine = self._info is not None and name == self._info.name
         if state_change is ServiceStateChange.Removed:
             self._found.pop(name, None)
-        elif not mine and name not in self._asking and len(self._asking) < ASKING_MAX:
-            task = asyncio.get_running_loop().create_task(self._ask(zeroconf, service_type, name))
-            self._asking[name] = task
-            task.add_done_callback(lambda _: self._asking.pop(name, None))
+        elif not mine and name not in self._queries and len(self._queries) < ASKING_MAX:
+            task = asyncio.get_running_loop().create_task(self._query(zeroconf, service_type, name))
+            self._queries[name] = task
+            task.add_done_callback(lambda _: self._queries.pop(name, None))
 
-    async def _ask(self, zeroconf: Zeroconf, service_type: str, name: str) -> None:
+    async def _query(self, zeroconf: Zeroconf, service_type: str, name: str) -> None:
         from zeroconf.asyncio import AsyncServiceInfo
 
         try:
             info = AsyncServiceInfo(service_type, name)
-            if await info.async_request(zeroconf, _ASK_MS):
+            if await info.async_request(zeroconf, _QUERY_MS):
                 self._take(name, info)
-        except Exception as error:  # noqa: BLE001 - whatever a stranger's records did to the package
-            _log.debug("a service of mDNS is passed over: %r", error)
+        except Exception as error:  # noqa: BLE001 - untrusted records may raise any error
+            _log.debug("an mDNS service is ignored: %r", error)
 
     def _take(self, name: str, info: ServiceInfo) -> None:
         peer = peer_of(info, self._clock.monotonic_ms())
@@ -132,12 +136,12 @@ class Mdns:
         if before is None and len(self._found) >= NODES_MAX:
             return
         self._found[name] = peer
-        if before is None or _told(before) != _told(peer):
+        if before is None or _announcement(before) != _announcement(peer):
             self._on_peer(peer)
 
 
 def service_info(own: Beacon, hosts: list[str]) -> AsyncServiceInfo:
-    """The records that announce this board. Its instance name is a hash: a node id may be longer than a label."""
+    """The records that announce this node. Its instance name is a hash: a node id may be longer than a label."""
     from zeroconf.asyncio import AsyncServiceInfo
 
     label = hashlib.sha256(own.node_id.encode()).hexdigest()[:32]
@@ -154,7 +158,7 @@ def service_info(own: Beacon, hosts: list[str]) -> AsyncServiceInfo:
 
 
 def peer_of(info: ServiceInfo, now_ms: int) -> Peer | None:
-    """The board that a service announces, or None for what no board announces."""
+    """The node that a service announces, or None if its records are invalid."""
     try:
         cluster_id = (info.properties.get(b"cluster") or b"").decode()
         node_id = (info.properties.get(b"node") or b"").decode()
@@ -168,5 +172,5 @@ def peer_of(info: ServiceInfo, now_ms: int) -> Peer | None:
     return Peer(cluster_id, node_id, addresses, now_ms, "mdns")
 
 
-def _told(said: Beacon | Peer) -> tuple[str, str, tuple[str, ...]]:
-    return said.cluster_id, said.node_id, said.addresses
+def _announcement(source: Beacon | Peer) -> tuple[str, str, tuple[str, ...]]:
+    return source.cluster_id, source.node_id, source.addresses

@@ -23,20 +23,20 @@ _log = logging.getLogger("shoal.discovery")
 
 
 class Multicast:
-    """Sends the datagrams from `say` (None to only listen), and calls `heard` with each one received and its source."""
+    """Sends the datagrams from `next_beacon`, if any, and calls `on_datagram` with each received one and its source."""
 
     name = "multicast"
 
     def __init__(
         self,
         config: DiscoveryConfig,
-        say: Callable[[], bytes | None],
-        heard: Callable[[bytes, str], None],
+        next_beacon: Callable[[], bytes | None],
+        on_datagram: Callable[[bytes, str], None],
         interfaces: Callable[[], Iterable[Interface]],
     ) -> None:
         self._config = config
-        self._say = say
-        self._heard = heard
+        self._next_beacon = next_beacon
+        self._on_datagram = on_datagram
         self.interfaces = interfaces
         self._socket: socket.socket | None = None
         self._transport: asyncio.DatagramTransport | None = None
@@ -50,7 +50,7 @@ class Multicast:
             opened = self._socket or await self._open()
         except OSError as error:
             return f"UDP port {self._config.port} cannot be opened: {error}"
-        return self._send(opened, self._say())
+        return self._send(opened, self._next_beacon())
 
     async def _open(self) -> socket.socket:
         opened = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
@@ -62,7 +62,7 @@ class Multicast:
             opened.bind((self._config.multicast_addr, self._config.port))
             loop = asyncio.get_running_loop()
             self._transport, _ = await loop.create_datagram_endpoint(
-                lambda: _Listener(self._heard), sock=opened
+                lambda: _Listener(self._on_datagram), sock=opened
             )
         except BaseException:
             opened.close()
@@ -74,29 +74,29 @@ class Multicast:
     def _send(self, opened: socket.socket, datagram: bytes | None) -> str:
         """Listen on each interface and send the beacon there, if there is one. Returns the problem if all fail."""
         group = (self._config.multicast_addr, self._config.port)
-        errors, sent, deaf = [], False, []
+        errors, sent, not_joined = [], False, []
         interfaces = list(self.interfaces())
         self._leave(self._joined.keys() - {index for index, _ in interfaces})
         for index, name in interfaces:
             try:
                 opened.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, self._request(index))
                 if not self._join(index):
-                    deaf.append(name)
+                    not_joined.append(name)
                 if datagram is not None:
                     opened.sendto(datagram, group)
                 sent = True
             except OSError as error:
                 self._leave({index})
                 errors.append(f"{name}: {error}")
-        self._tell_deaf(deaf)
+        self._warn_not_joined(not_joined)
         return "" if sent else "; ".join(errors) or "there is no network interface"
 
     def _request(self, index: int) -> bytes:
-        """An interface, and the group (`struct ip_mreqn`, ip(7))."""
+        """Pack the group and an interface as `struct ip_mreqn` (see ip(7))."""
         return struct.pack("4s4si", socket.inet_aton(self._config.multicast_addr), bytes(4), index)
 
     def _join(self, index: int) -> bool:
-        """Hear the group on an interface; False if the kernel has no room for that. Raises OSError."""
+        """Join the group on an interface. Returns False if the kernel's limit is reached. Raises OSError."""
         if index in self._joined:
             return True
         for joining in self._joining:
@@ -125,15 +125,15 @@ class Multicast:
         for index in indexes:
             joined = self._joined.pop(index, None)
             if joined is not None:
-                with suppress(OSError):  # the kernel has forgotten it with the interface
+                with suppress(OSError):  # the kernel dropped the membership with the interface
                     joined.setsockopt(socket.IPPROTO_IP, socket.IP_DROP_MEMBERSHIP, self._request(index))
 
-    def _tell_deaf(self, names: Sequence[str]) -> None:
+    def _warn_not_joined(self, names: Sequence[str]) -> None:
         """Report once on which interfaces beacons cannot be received."""
         text = ", ".join(names)
         if text and text != self._not_joined:
             _log.warning(
-                "boards on %s are not heard by multicast: the kernel has no room for more, see igmp_max_memberships",
+                "nodes on %s cannot be discovered by multicast: raise the kernel's limit igmp_max_memberships",
                 text,
             )
         self._not_joined = text
@@ -142,7 +142,7 @@ class Multicast:
         if self._transport is not None:
             self._transport.close()
         self._socket, self._transport = None, None
-        for joining in self._joining[1:]:  # the first is the transport's
+        for joining in self._joining[1:]:  # the transport owns the first socket
             joining.close()
         self._joining.clear()
         self._joined.clear()
@@ -151,8 +151,8 @@ class Multicast:
 class _Listener(asyncio.DatagramProtocol):
     """Forwards incoming datagrams. Errors of single UDP datagrams are ignored."""
 
-    def __init__(self, heard: Callable[[bytes, str], None]) -> None:
-        self._heard = heard
+    def __init__(self, on_datagram: Callable[[bytes, str], None]) -> None:
+        self._on_datagram = on_datagram
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-        self._heard(data, addr[0])
+        self._on_datagram(data, addr[0])

@@ -1,1 +1,4 @@
-"""How a board with a join token gets its certificate."""
+"""Enrolment, in which a new node uses a join token to get its certificate.
+
+This package contains the tokens, the protocol's messages, its client (`applicant`) and its server (`signer`).
+"""

@@ -1,7 +1,7 @@
-"""The client side of enrolment, in which a board with a join token obtains its certificate.
+"""The client side of enrolment, in which a node with a join token obtains its certificate.
 
-The board does not verify the TLS certificate. Instead, the server presents the authority's signature of the
-TLS key of this connection, and the token contains that authority's fingerprint. A node of the cluster that
+The node does not verify the TLS certificate. Instead, the server presents the authority's signature of the
+TLS key of this connection, and the token contains that authority's fingerprint. A member of the cluster that
 lacks the authority's key therefore cannot act as a man in the middle.
 """
 
@@ -65,7 +65,7 @@ _log: Final = logging.getLogger("shoal.enrolment")
 
 
 class _Request(NamedTuple):
-    """What a board asks for."""
+    """A node's request for a certificate."""
 
     node_id: str
     key_hash: bytes
@@ -81,16 +81,16 @@ async def enrol(
     renew: bool = False,
     timeout_s: float = TURN_S,
 ) -> Subject:
-    """Get this board's certificate from the first of the `HOST:PORT`s that gives it one, and keep it in `directory`.
+    """Get this node's certificate from the first of `addresses` that issues one, and store it in `directory`.
 
     Without `node_id`, the node is named after its key. With `renew`, a node that has a certificate gets one
     for a new key. Retrying after any failure is safe: the key stays the same, so the token remains valid.
     Raises ConfigError if the token is malformed or the directory already has a certificate, EnrolmentRefused
-    if the cluster refuses, Unreachable if no authenticated node of the cluster answers, and OSError.
+    if the cluster refuses, Unreachable if no authenticated node of the cluster responds, and OSError.
     """
     text = read_token(token)
     request = await asyncio.to_thread(_request, directory, node_id, renew=renew)
-    troubles: list[str] = []
+    problems: list[str] = []
     refusal: EnrolmentRefused | None = None
     for address in addresses:
         try:
@@ -99,16 +99,16 @@ async def enrol(
             _check_given(certificate, ca_pem, request)
         except EnrolmentRefused as error:
             refusal = refusal if error.reason == NOT_NOW else error
-            troubles.append(f"{address}: {error}")
+            problems.append(f"{address}: {error}")
         except (OSError, ValueError, TimeoutError) as error:
             advice = await http_port_advice(address) if isinstance(error, ssl.SSLError | FrameError) else ""
-            troubles.append(advice or f"{address}: {str(error) or 'no answer in time'}")
+            problems.append(advice or f"{address}: {str(error) or 'no response in time'}")
         else:
             await asyncio.to_thread(write_identity, directory, ca_pem, certificate)
             return subject_of(certificate)
     if refusal is not None:
-        raise EnrolmentRefused("; ".join(troubles), reason=refusal.reason)
-    raise Unreachable("nobody enrolled this board; " + ("; ".join(troubles) or "no address was given"))
+        raise EnrolmentRefused("; ".join(problems), reason=refusal.reason)
+    raise Unreachable("this node could not be enrolled; " + ("; ".join(problems) or "no address was given"))
 
 
 async def enrol_at_first_start(
@@ -120,26 +120,26 @@ async def enrol_at_first_start(
     stop: asyncio.Event,
     retry_s: float = RETRY_S,
 ) -> None:
-    """Enrol a board that has no certificate with the token in a file, which is then erased; tries until `stop` is set.
+    """Enrol a node that has no certificate, retrying until `stop` is set, and then delete the token file.
 
     Raises ConfigError, EnrolmentRefused, OSError.
     """
     if not await asyncio.to_thread((directory / CERTIFICATE_FILE).exists):
         token = await asyncio.to_thread(_read_token_file, token_file)
         if not addresses:
-            raise ConfigError("seeds", "name the HOST:PORT of a board that enrols this one")
-        while not await _tried(addresses, token, directory, node_id):
+            raise ConfigError("seeds", "specify the HOST:PORT of a node that enrols this one")
+        while not await _try_enrol(addresses, token, directory, node_id):
             with suppress(TimeoutError):
                 await asyncio.wait_for(stop.wait(), retry_s)
                 return
     try:
         await asyncio.to_thread(partial(token_file.unlink, missing_ok=True))
     except OSError as error:
-        _log.warning("the join token is used, but its file cannot be erased: %s", error)
+        _log.warning("the join token was used, but its file cannot be erased: %s", error)
 
 
-async def _tried(addresses: Sequence[str], token: str, directory: Path, node_id: str | None) -> bool:
-    """Whether it is enrolled now; False if another try makes sense."""
+async def _try_enrol(addresses: Sequence[str], token: str, directory: Path, node_id: str | None) -> bool:
+    """Try to enrol once. Returns False if the attempt failed and can be retried."""
     try:
         subject = await enrol(addresses, token, directory, node_id)
     except Unreachable as error:
@@ -154,7 +154,8 @@ def _request(directory: Path, node_id: str | None, *, renew: bool) -> _Request:
     if certificate.exists():
         if not renew:
             raise ConfigError(
-                "tls_dir", f"{directory} holds a certificate already: renew it (--renew), or name another"
+                "tls_dir",
+                f"{directory} holds a certificate already: renew it (--renew), or specify another directory",
             )
         node_id = node_id or _named(certificate)
     try:
@@ -180,33 +181,33 @@ def _named(certificate: Path) -> str | None:
 
 
 async def _ask(address: str, text: TokenText, request: _Request) -> tuple[bytes, bytes]:
-    """Authorities and certificate. Raises EnrolmentRefused, OSError, ValueError."""
+    """Return the authorities and the certificate from one server. Raises EnrolmentRefused, OSError, ValueError."""
     host, port = split_address(address)
     reader, writer = await asyncio.open_connection(host, port, ssl=joining_context(), server_hostname="")
     try:
         tls = writer.get_extra_info("ssl_object")
         if tls.selected_alpn_protocol() != ENROLMENT:
-            raise FrameError("another protocol is spoken there")
+            raise FrameError("the server uses another protocol")
         offer: Offer = await receive(reader, Offer)
         _check_offer(offer, text.fingerprint, tls.getpeercert(binary_form=True))
         send(writer, Join(text.secret, request.node_id, request.pem))
-        answer = await receive(reader, Enrolled | Denied)
+        response = await receive(reader, Enrolled | Denied)
     finally:
         writer.transport.abort()
-    if isinstance(answer, Denied):
-        raise EnrolmentRefused(_printable(answer.detail), reason=_printable(answer.reason))
-    return offer.ca_pem, answer.certificate
+    if isinstance(response, Denied):
+        raise EnrolmentRefused(_printable(response.detail), reason=_printable(response.reason))
+    return offer.ca_pem, response.certificate
 
 
 def _check_offer(offer: Offer, pinned: bytes, tls_certificate: bytes) -> None:
-    """Raises CertificateError unless the token's authority vouches for this very connection."""
+    """Raises CertificateError unless the token's authority has signed the TLS key of this connection."""
     if offer.version != ENROLMENT_VERSION:
-        raise CertificateError(f"it speaks version {offer.version} of enrolment: update the older of the two")
+        raise CertificateError(f"the server uses enrolment version {offer.version}: update the older side")
     root = next(
         (each for each in roots(offer.ca_pem) if hmac.compare_digest(fingerprint(each), pinned)), None
     )
     if root is None:
-        raise CertificateError("it is not of the cluster that the token is for; nothing was said to it")
+        raise CertificateError("the server does not belong to the token's cluster; nothing was sent to it")
     check_vouched(root, offered(subject_of(tls_certificate).key_hash, offer.ca_pem), offer.voucher)
 
 
@@ -214,7 +215,7 @@ def _check_given(certificate: bytes, ca_pem: bytes, request: _Request) -> None:
     """Raises CertificateError for a certificate that is not the one asked for."""
     check_issued(certificate, ca_pem)
     if subject_of(certificate) != Subject(cluster_of(ca_pem), request.node_id, request.key_hash):
-        raise CertificateError("it gave a certificate for another node or key")
+        raise CertificateError("the server issued a certificate for another node or key")
 
 
 def _read_token_file(path: Path) -> str:

@@ -1,14 +1,14 @@
-"""One-time tokens with which a board requests its certificate.
+"""One-time tokens with which a node requests its certificate.
 
-A token has two parts. The authority's fingerprint lets the board authenticate the cluster before it sends
-anything, and a secret lets the cluster authenticate the board. Only the secret's SHA-256 is stored, in
+A token has two parts. The authority's fingerprint lets the node authenticate the cluster before it sends
+anything, and a secret lets the cluster authenticate the node. Only the secret's SHA-256 is stored, in
 `join-tokens.json` next to the signing key. The secret has 128 random bits, so it cannot be guessed.
 
 Boards have no reliable clock, so a token's lifetime is measured in the signer's running time. Each minute is
 deducted in advance, so that a restart never extends it. If the wall clock is known to be right, it applies
 too, and the earlier expiry wins.
 
-A token is valid for one key of one node. The same board may retry after a lost reply, but no other board can
+A token is valid for one key of one node. That node may retry after a lost response, but no other node can
 use it.
 """
 
@@ -55,7 +55,7 @@ class JoinToken(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     used_key_hash: str = ""
 
     def lives(self, wall_us: int | None) -> bool:
-        """Whether it can be used; `wall_us` is the time where it is known."""
+        """Whether the token has not expired. `wall_us` is the current time, or None if that is unknown."""
         return self.left_s > 0 and (
             wall_us is None or wall_us < self.created_us + self.lifetime_s * 1_000_000
         )
@@ -73,18 +73,18 @@ class TokenText(NamedTuple):
     secret: bytes
 
     def __repr__(self) -> str:
-        """Without the secret, for logs."""
+        """Leave out the secret, since this text may be logged."""
         return f"TokenText({self.fingerprint.hex()}, ***)"
 
 
 def write_token(text: TokenText) -> str:
-    """A token as a person passes it on: one word of letters, digits, `-` and `_`."""
+    """Encode a token as a single word of letters, digits, `-` and `_`."""
     content = text.fingerprint + text.secret
     return _PREFIX + base64.urlsafe_b64encode(content + _check(content)).decode()
 
 
 def read_token(text: str) -> TokenText:
-    """Inverse of `write_token`. Raises ConfigError, which never shows the text."""
+    """Decode the result of `write_token`. Raises ConfigError, whose message never contains the text."""
     text = text.strip()
     try:
         if len(text) > TEXT_CHARS_MAX or not text.startswith(_PREFIX):
@@ -92,12 +92,12 @@ def read_token(text: str) -> TokenText:
         raw = base64.b64decode(text.removeprefix(_PREFIX).encode("ascii"), altchars=b"-_", validate=True)
     except ValueError:
         raise ConfigError(
-            "token", "it is no join token; give what `shoal ca join-tokens create` printed"
+            "token", "it is not a join token; use what `shoal ca join-tokens create` printed"
         ) from None
     content, check = raw[:-_CHECK_BYTES], raw[-_CHECK_BYTES:]
     if len(content) != _FINGERPRINT_BYTES + SECRET_BYTES or check != _check(content):
         raise ConfigError(
-            "token", "it is cut short or mistyped; give what `shoal ca join-tokens create` printed"
+            "token", "it is truncated or mistyped; use what `shoal ca join-tokens create` printed"
         )
     return TokenText(content[:_FINGERPRINT_BYTES], content[_FINGERPRINT_BYTES:])
 
@@ -109,7 +109,7 @@ class JoinTokens:
         self.path = directory / TOKENS_FILE
 
     def tokens(self) -> tuple[JoinToken, ...]:
-        """All tokens, also those that are used."""
+        """All tokens, including used ones."""
         try:
             content = msgspec.json.decode(read_text(self.path.read_bytes()), type=_File)
         except FileNotFoundError:
@@ -144,7 +144,7 @@ class JoinTokens:
         return secret, made
 
     def revoke(self, token_id: str) -> JoinToken:
-        """Take a token away. Raises NotFound."""
+        """Remove a token. Raises NotFound."""
         with self._changing() as tokens:
             for token in tokens:
                 if token.id == token_id:
@@ -155,7 +155,7 @@ class JoinTokens:
     def age(self, seconds: int, wall_us: int | None) -> None:
         """Deduct time from each token's lifetime, and drop the expired ones."""
         if not self.tokens():
-            return  # nothing is written while there are none
+            return  # avoid a write when there are no tokens
         with self._changing() as tokens:
             tokens[:] = [
                 msgspec.structs.replace(token, left_s=token.left_s - seconds)
@@ -174,7 +174,7 @@ class JoinTokens:
         return found
 
     def redeem(self, secret: bytes, node_id: str, key_hash: bytes, wall_us: int | None) -> JoinToken:
-        """Use a token for this key of this node: durably, before anything is signed. Raises EnrolmentRefused."""
+        """Durably mark a token as used by this node and key. Raises EnrolmentRefused."""
         key = key_hash.hex()
         with self._changing() as tokens:
             token = self.find(secret, wall_us)

@@ -1,11 +1,11 @@
-"""The messages of enrolment, which a signing node and a joining board send in turn.
+"""The messages of enrolment, which the signer and the joining node send in turn.
 
-    node   Offer      the authorities' certificates, and their key's signature of them and of the node's own TLS key
-    board  Join       the token's secret and a signing request
-    node   Enrolled   the certificate; or Denied, and why
+    signer     Offer      the authorities' certificates, and a signature of these and of the signer's TLS key
+    applicant  Join       the token's secret and a signing request
+    signer     Enrolled   the certificate, or Denied with a reason
 
-Each message is one frame of a few KiB. The board sends nothing until it has verified that the offer comes
-from the authority in its token. The node signs nothing until it has verified that the secret belongs to a
+Each message is one frame of a few KiB. The applicant sends nothing until it has verified that the offer comes
+from the authority in its token. The signer signs nothing until it has verified that the secret belongs to a
 valid token.
 """
 
@@ -20,11 +20,11 @@ import msgspec
 from shoal.peers.frames import ControlMessage, Decoder, FrameError, encode, pack, unpack
 
 ENROLMENT_VERSION: Final = 1
-WORD_BYTES_MAX: Final = 16 * 1024
+MESSAGE_BYTES_MAX: Final = 16 * 1024
 TURN_S: Final = 10.0
-"""How long the whole conversation may take."""
+"""The timeout for the whole exchange."""
 NOT_NOW: Final = "unavailable"
-"""The reason of a denial that is worth another try."""
+"""The reason of a denial that may be retried."""
 _READ_BYTES: Final = 4096
 
 T = TypeVar("T")
@@ -39,7 +39,7 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, tag="offer"):
 
 
 class Join(msgspec.Struct, frozen=True, array_like=True, tag="join"):
-    """Asks for the certificate of a node; `request` (PEM) is signed with its key."""
+    """Requests a node's certificate. `request` (PEM) is signed with the node's key."""
 
     secret: bytes
     node_id: str
@@ -64,14 +64,14 @@ def offered(tls_key_hash: bytes, ca_pem: bytes) -> bytes:
     return b"enrols" + tls_key_hash + hashlib.sha256(ca_pem).digest()
 
 
-def send(writer: asyncio.StreamWriter, word: Offer | Join | Enrolled | Denied) -> None:
+def send(writer: asyncio.StreamWriter, message: Offer | Join | Enrolled | Denied) -> None:
     """Send a message."""
-    writer.write(encode(ControlMessage(pack(word))))
+    writer.write(encode(ControlMessage(pack(message))))
 
 
 async def receive(reader: asyncio.StreamReader, kind: Any) -> Any:
-    """Receive a message of type `kind`. The peer must send nothing more until it is answered. Raises FrameError."""
-    decoder = Decoder(WORD_BYTES_MAX)
+    """Receive a message of type `kind`. The peer must send nothing more until it gets a reply. Raises FrameError."""
+    decoder = Decoder(MESSAGE_BYTES_MAX)
     while True:
         data = await reader.read(_READ_BYTES)
         if not data:
@@ -80,5 +80,5 @@ async def receive(reader: asyncio.StreamReader, kind: Any) -> Any:
         if values:
             break
     if len(values) != 1 or not isinstance(values[0], ControlMessage):
-        raise FrameError("something other than one word of enrolment")
+        raise FrameError("expected exactly one enrolment message")
     return unpack(values[0].value, kind)

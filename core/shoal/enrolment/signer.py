@@ -42,16 +42,16 @@ _log: Final = logging.getLogger("shoal.enrolment")
 
 
 def can_enrol(directory: Path) -> bool:
-    """Whether a directory holds a key that signs. Blocks."""
+    """Whether a directory contains the authority's signing key. Blocks."""
     return (directory / CA_KEY_FILE).exists()
 
 
 class Enroller:
-    """Serves boards that have a join token. `protocol` creates a connection's handler (see PeerTransport's `enrol`).
+    """Serves nodes that have a join token. `protocol` creates a connection's handler (see PeerTransport's `enrol`).
 
     `key_hash` identifies the TLS key that the port currently presents. `taken` says whether a node id belongs
     to a member with a different key. Use it only on the event loop's thread, and call `close` when done. The
-    files are read again for each board.
+    files are read again for each node.
     """
 
     def __init__(
@@ -71,7 +71,7 @@ class Enroller:
         self._clock = clock
         self._sleep = sleep
         self._timeout_s = timeout_s
-        self._now: Counter[str] = Counter()
+        self._in_flight: Counter[str] = Counter()
         self._failed: Counter[str] = Counter()
         self._serving: set[asyncio.Task[None]] = set()
         self._ageing = asyncio.ensure_future(self._age())
@@ -82,13 +82,13 @@ class Enroller:
         return asyncio.StreamReaderProtocol(reader, self._begin)
 
     async def close(self) -> None:
-        """Answer nobody any more."""
+        """Cancel all enrolments in progress, and stop ageing the tokens."""
         tasks = {self._ageing, *self._serving}
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    # -- one board -------------------------------------------------------------------------------
+    # -- one node -------------------------------------------------------------------------------
 
     def _begin(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.ensure_future(self._serve(reader, writer))
@@ -100,19 +100,19 @@ class Enroller:
         if not self._admits(host):
             writer.transport.abort()
             return
-        self._now[host] += 1
+        self._in_flight[host] += 1
         self._failed[host] += 1  # counted as a failure until it succeeds
         try:
             async with asyncio.timeout(self._timeout_s):
-                if await self._answer(reader, writer, host):
+                if await self._respond(reader, writer, host):
                     self._failed[host] -= 1
                 await writer.drain()
         except (OSError, TimeoutError, FrameError) as error:
             _log.info("no enrolment for %s: %s", host, str(error) or "it was too slow")
         finally:
-            self._now[host] -= 1
-            if not self._now[host]:
-                del self._now[host]
+            self._in_flight[host] -= 1
+            if not self._in_flight[host]:
+                del self._in_flight[host]
             writer.close()
 
     def _admits(self, host: str) -> bool:
@@ -120,12 +120,12 @@ class Enroller:
         return (
             known
             and self._failed[host] < FAILED_PER_HOST_MAX
-            and self._now[host] < AT_ONCE_PER_HOST_MAX
-            and self._now.total() < AT_ONCE_MAX
+            and self._in_flight[host] < AT_ONCE_PER_HOST_MAX
+            and self._in_flight.total() < AT_ONCE_MAX
         )
 
-    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, host: str) -> bool:
-        """Whether a certificate was given."""
+    async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, host: str) -> bool:
+        """Run one exchange, and return whether a certificate was issued."""
         try:
             authorities = await asyncio.to_thread(load_authority, self._directory)
             send(writer, self._offer(authorities))
@@ -136,8 +136,8 @@ class Enroller:
             send(writer, Denied(error.reason, str(error)))
             return False
         except ConfigError as error:
-            _log.warning("no enrolment for anybody: %s", error)
-            send(writer, Denied(NOT_NOW, "this node cannot enrol now, its log says why"))
+            _log.warning("enrolment is unavailable: %s", error)
+            send(writer, Denied(NOT_NOW, "this node cannot enrol others now; see its log"))
             return False
         send(writer, Enrolled(certificate))
         _log.info(
@@ -170,7 +170,7 @@ class Enroller:
     def _sign(
         self, authorities: Authorities, join: Join, key_hash: bytes, wall_us: int | None
     ) -> tuple[JoinToken, bytes]:
-        """Sign first, since that may fail, and hand out only once the use of the token is durable."""
+        """Sign first, since that may fail. Return the certificate only once the token is durably marked as used."""
         certificate = sign(authorities.signing, join.request, authorities.cluster_id, join.node_id)
         return self._tokens.redeem(join.secret, join.node_id, key_hash, wall_us), certificate
 
@@ -185,12 +185,12 @@ class Enroller:
             try:
                 await asyncio.to_thread(self._tokens.age, AGE_S, self._wall_us())
             except ConfigError as error:
-                _log.warning("join tokens do not age, and are not taken: %s", error)
+                _log.warning("join tokens cannot be updated, so they are refused: %s", error)
             self._failed.clear()
             await self._sleep(AGE_S)
 
 
 _TAKEN: Final = (
-    "node id {!r} is a member's with another key: choose another, or remove that member, "
-    "or make a token for this very node id"
+    "node id {!r} belongs to a member with another key: choose another id, remove that member, "
+    "or make a token for this specific node id"
 )

@@ -7,7 +7,7 @@ trust:
 
     begin    a new authority is trusted beside the old one, which still signs
     switch   the new one signs, the old one is still trusted: every node gets a new certificate
-    finish   the old one is trusted no more
+    finish   the old one is no longer trusted
 
 Every call blocks.
 """
@@ -37,12 +37,12 @@ class Authorities(NamedTuple):
 
     @property
     def cluster_id(self) -> str:
-        """The cluster they sign for."""
+        """The id of the cluster that the authorities sign for."""
         return cluster_of(self.ca_pem)
 
 
 def create_authority(directory: Path, cluster_id: str) -> Authorities:
-    """A new authority in a directory that has none. Raises ConfigError, OSError, CertificateError."""
+    """Create an authority in a directory that has none. Raises ConfigError, OSError, CertificateError."""
     if (directory / CA_KEY_FILE).exists() or (directory / CA_FILE).exists():
         raise ConfigError("--ca-dir", f"{directory} holds an authority already: name another directory")
     made = make_ca(cluster_id)
@@ -59,7 +59,9 @@ def load_authority(directory: Path) -> Authorities:
         cluster_of(ca_pem)
         signing = Authority(root_of_key(ca_pem, key), key)
     except FileNotFoundError as error:
-        advice = f"{directory} holds no key that signs: make an authority with `shoal ca init`, or name its directory"
+        advice = (
+            f"{directory} holds no signing key: make an authority with `shoal ca init`, or name its directory"
+        )
         raise ConfigError("--ca-dir", advice) from error
     except (OSError, ValueError) as error:
         raise ConfigError("--ca-dir", f"the authority in {directory} cannot be used: {error}") from error
@@ -67,17 +69,17 @@ def load_authority(directory: Path) -> Authorities:
 
 
 def copy_authority(source: Path, target: Path) -> None:
-    """Let a node's directory sign too. Raises ConfigError, OSError."""
+    """Copy the authority and its signing key to a node's directory. Raises ConfigError, OSError."""
     found = load_authority(source)
     write_durably(target / CA_FILE, found.ca_pem, mode=0o644)
     write_durably(target / CA_KEY_FILE, found.signing.key)
 
 
 def rotate(directory: Path, step: Step) -> Authorities:
-    """Take one step of replacing the authority. Raises ConfigError when another is due, OSError."""
+    """Perform one step of a rotation. Raises ConfigError if it is not the next step, and OSError."""
     found = load_authority(directory)
     if step != found.next_step:
-        raise ConfigError("STEP", f"after what was done to {directory}, the next step is {found.next_step!r}")
+        raise ConfigError("STEP", f"the next step of the rotation in {directory} is {found.next_step!r}")
     if step == "begin":
         made = make_ca(found.cluster_id)
         write_durably(directory / NEXT_CA_KEY_FILE, made.key)

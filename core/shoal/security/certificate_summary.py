@@ -1,4 +1,4 @@
-"""Describes a certificate for people."""
+"""Summarises a certificate for display."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ Use = Literal["https", "cluster"]
 
 
 class CertificateSummary(msgspec.Struct, frozen=True):
-    """A certificate that the board shows to clients (`https`) or to other boards (`cluster`).
+    """A certificate that the node shows to clients (`https`) or to other nodes (`cluster`).
 
     `names` are the host names and addresses that it is valid for, and `sha256` is its fingerprint in hexadecimal.
     """
@@ -25,7 +25,7 @@ class CertificateSummary(msgspec.Struct, frozen=True):
 
 def summarize(use: Use, pem: bytes) -> CertificateSummary:
     """Describe the first certificate of a PEM file. Blocks. Raises ValueError."""
-    # Imported here, because a board without certificates does not need these megabytes.
+    # Imported here, because a node without certificates should not spend memory on this package.
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes
 

@@ -37,13 +37,13 @@ _URI: Final = re.compile(f"shoal://({_ID})/({_ID})")
 _HOST: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,252}")
 ROOTS_MAX: Final = 4
 HOSTS_MAX: Final = 32
-"""Names and addresses in a certificate."""
+"""The maximum number of names and addresses in a certificate."""
 _STATEMENT: Final = b"shoal statement\0"
 """The prefix of everything that `vouch` signs. No certificate begins with it, so the two cannot be confused."""
 
 
 class CertificateError(ValueError):
-    """A certificate, request or key that cannot be used; the text says why."""
+    """A certificate, request or key that cannot be used. The message gives the reason."""
 
 
 class Authority(NamedTuple):
@@ -62,7 +62,7 @@ class Subject(NamedTuple):
 
 
 def make_ca(cluster_id: str) -> Authority:
-    """A new authority, which can sign for `cluster_id` alone. Raises CertificateError."""
+    """Create an authority that can sign only for `cluster_id`. Raises CertificateError."""
     _check_id("cluster id", cluster_id)
     key = Ed25519PrivateKey.generate()
     name = x509.Name([x509.NameAttribute(NameOID.ORGANIZATION_NAME, cluster_id)])
@@ -82,8 +82,8 @@ def make_key() -> bytes:
 def make_request(node_id: str, key_pem: bytes, hosts: Iterable[str] = ()) -> bytes:
     """A signing request (PEM) with `node_id` as its common name. Raises CertificateError.
 
-    `hosts` are the names and addresses under which clients call the node over HTTPS; boards among themselves look at
-    the node id alone.
+    `hosts` are the names and addresses that clients use to reach the node over HTTPS. Other nodes check only
+    the node id.
     """
     _check_id("node id", node_id)
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, node_id)])
@@ -94,12 +94,12 @@ def make_request(node_id: str, key_pem: bytes, hosts: Iterable[str] = ()) -> byt
 
 
 def sign(authority: Authority, request: bytes, cluster_id: str, node_id: str) -> bytes:
-    """The certificate (PEM) for a request made for this very node. Raises CertificateError."""
+    """Issue a certificate (PEM) for a request, which must name `node_id`. Raises CertificateError."""
     asked = _request(request)
     _check_id("cluster id", cluster_id)
     _check_id("node id", node_id)
     if cluster_of(authority.certificate) != cluster_id:
-        raise CertificateError(f"this authority is of cluster {cluster_of(authority.certificate)!r}")
+        raise CertificateError(f"this authority belongs to cluster {cluster_of(authority.certificate)!r}")
     names = [str(name.value) for name in asked.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
     if names != [node_id]:
         raise CertificateError(f"the request is made for {names}, not for {node_id!r}")
@@ -135,7 +135,7 @@ def subject_of(certificate: bytes) -> Subject:
 
 
 def hosts_of(certificate: bytes) -> tuple[str, ...]:
-    """Names and addresses in a certificate, under which clients may call the node. Raises CertificateError."""
+    """The host names and addresses that a certificate is valid for. Raises CertificateError."""
     return _hosts(_certificate(certificate))
 
 
@@ -186,7 +186,7 @@ def check_issued(certificate: bytes, ca_pem: bytes) -> None:
             reason = str(error) or type(error).__name__
         else:
             return
-    raise CertificateError(f"the certificate is not of this authority: {reason}")
+    raise CertificateError(f"the certificate was not issued by this authority: {reason}")
 
 
 def vouch(authority: Authority, statement: bytes) -> bytes:
@@ -211,7 +211,7 @@ def _roots(ca_pem: bytes) -> list[x509.Certificate]:
     except ValueError as error:
         raise CertificateError(f"not the certificate of an authority: {error}") from None
     if len(found) > ROOTS_MAX:
-        raise CertificateError(f"{len(found)} authorities, at most {ROOTS_MAX} are taken")
+        raise CertificateError(f"{len(found)} authorities, at most {ROOTS_MAX} are allowed")
     return found
 
 
@@ -230,23 +230,23 @@ def _hosts(signed: x509.Certificate | x509.CertificateSigningRequest) -> tuple[s
     except x509.ExtensionNotFound:
         return ()
     except (x509.DuplicateExtension, ValueError) as error:
-        raise CertificateError(f"its names cannot be read: {error}") from None
+        raise CertificateError(f"the host names cannot be read: {error}") from None
     if len(hosts) > HOSTS_MAX:
-        raise CertificateError(f"{len(hosts)} names and addresses, at most {HOSTS_MAX} are taken")
+        raise CertificateError(f"{len(hosts)} names and addresses, at most {HOSTS_MAX} are allowed")
     return hosts
 
 
 def is_host_name(text: str) -> bool:
-    """Whether a certificate can have this name of a host."""
+    """Whether the text is a host name that a certificate can contain."""
     return _HOST.fullmatch(text) is not None
 
 
 def general_name(host: str) -> x509.GeneralName:
-    """Raises CertificateError, also for a wildcard: a board has names of its own."""
+    """Convert a host name or address for a certificate. Raises CertificateError if it is invalid or a wildcard."""
     with suppress(ValueError):
         return x509.IPAddress(ip_address(host))
     if not is_host_name(host):
-        raise CertificateError(f"{host!r} is neither a host's name nor an address")
+        raise CertificateError(f"{host!r} is neither a host name nor an address")
     return x509.DNSName(host)
 
 

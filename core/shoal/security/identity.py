@@ -5,7 +5,7 @@ root is the cluster's authority, or two of them during a rotation. Host names an
 checked, because boards move and have no reliable clock.
 
 A new key is written to `next-key.pem` and replaces the old one once `cert.pem` matches it. That one file
-decides which key is valid, so a power cut is safe at any moment.
+decides which key is valid, so a power cut is safe at any point.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def identity_files(directory: Path) -> tuple[Path, ...]:
 
 
 def load_identity(directory: Path) -> TlsIdentity:
-    """The identity kept in `directory`. Blocks. Raises ConfigError, saying what does not fit together."""
+    """Load the identity in `directory`. Blocks. Raises ConfigError if its files are missing or inconsistent."""
     try:
         _promote_next_key(directory)
         ca_pem = (directory / CA_FILE).read_bytes()
@@ -74,7 +74,7 @@ def load_identity(directory: Path) -> TlsIdentity:
         check_issued(certificate, ca_pem)
         subject = subject_of(certificate)
         if subject.cluster_id != cluster_of(ca_pem):
-            raise CertificateError(f"the certificate is of another cluster, {subject.cluster_id!r}")
+            raise CertificateError(f"the certificate belongs to another cluster, {subject.cluster_id!r}")
         if subject.key_hash != key_hash_of(key_pem):
             raise CertificateError(f"{KEY_FILE} is not the key of {CERTIFICATE_FILE}")
         contexts = [_context(directory, ca_pem, accepts) for accepts in (False, False, True)]
@@ -91,7 +91,7 @@ def load_identity(directory: Path) -> TlsIdentity:
 
 
 def joining_context() -> ssl.SSLContext:
-    """The TLS context for a board without a certificate or trusted root. shoal.enrolment authenticates the peer."""
+    """The TLS context for a node without a certificate or trusted root. shoal.enrolment authenticates the peer."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -108,9 +108,9 @@ def write_identity(directory: Path, ca_pem: bytes, certificate: bytes) -> None:
 
 
 def node_key(directory: Path, *, renew: bool = False) -> bytes:
-    """The key in `directory`, made and kept first if there is none. Blocks. Raises OSError, CertificateError.
+    """Load the key in `directory`, creating it if necessary. Blocks. Raises OSError, CertificateError.
 
-    With `renew` it is the next one: the same at each call until `write_identity` has a certificate of it.
+    With `renew`, return the next key, which stays the same until `write_identity` stores a certificate for it.
     """
     path = directory / (NEXT_KEY_FILE if renew and (directory / KEY_FILE).exists() else KEY_FILE)
     try:
@@ -157,18 +157,18 @@ def _promote_next_key(directory: Path) -> None:
         if subject_of((directory / CERTIFICATE_FILE).read_bytes()).key_hash == key_hash:
             move_durably(directory / NEXT_KEY_FILE, directory / KEY_FILE)
     except FileNotFoundError:
-        pass  # there is none, or another process was quicker
+        pass  # there is no next key, or another process has promoted it
 
 
-def _context(directory: Path, ca_pem: bytes, accepts: bool) -> ssl.SSLContext:  # noqa: FBT001 - mapped over
+def _context(directory: Path, ca_pem: bytes, accepts: bool) -> ssl.SSLContext:  # noqa: FBT001 - called in a comprehension
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if accepts else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
-    # A joining board has no certificate yet. link.py passes such a connection to enrolment or closes it.
+    # A joining node has no certificate yet. link.py passes such a connection to enrolment or closes it.
     context.verify_mode = ssl.CERT_OPTIONAL if accepts else ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VerifyFlags(NO_CHECK_TIME)
     context.load_verify_locations(cadata=ca_pem.decode("ascii"))
     if accepts:
-        context.num_tickets = 0  # nobody resumes a session
+        context.num_tickets = 0  # sessions are never resumed
     context.load_cert_chain(directory / CERTIFICATE_FILE, directory / KEY_FILE)
     return context

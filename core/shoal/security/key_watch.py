@@ -52,7 +52,7 @@ class KeyWatch(Generic[T]):
         self._use = use
         self._loaded = loaded
         self._sleep = sleep
-        self._said = ""
+        self._last_error = ""
         self._one_at_a_time = asyncio.Lock()
 
     async def run(self) -> None:
@@ -67,18 +67,18 @@ class KeyWatch(Generic[T]):
         """Check the files now."""
         async with self._one_at_a_time:
             seen = await asyncio.to_thread(stamp_of, self._files)
-            if seen != self._loaded and await self._take():
+            if seen != self._loaded and await self._reload():
                 self._loaded = seen
 
-    async def _take(self) -> bool:
-        """Whether the files are in use now, or need another change to be looked at again."""
+    async def _reload(self) -> bool:
+        """Load and apply the files. Returns False if they are inconsistent, so that the next poll retries."""
         try:
             self._use(await asyncio.to_thread(self._load))
         except ConfigError as error:
-            if str(error) != self._said:
-                _log.warning("the new key is not used, the one before is: %s", error)
-            self._said = str(error)
+            if str(error) != self._last_error:
+                _log.warning("the new key is not used, and the previous key stays in use: %s", error)
+            self._last_error = str(error)
             return False
-        self._said = ""
+        self._last_error = ""
         _log.info("new keys or certificates are in use: %s", ", ".join(map(str, self._files)))
         return True

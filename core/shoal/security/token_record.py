@@ -1,4 +1,4 @@
-"""Tracks what a board's `tokens.json` contained and which of its changes the cluster knows.
+"""Tracks what a node's `tokens.json` contained and which of its changes the cluster knows.
 
 The record is `tokens-shared.json` in the same directory. Commands that change tokens on this machine read it
 to see how far a change has propagated.
@@ -24,20 +24,20 @@ class TokenRecord(msgspec.Struct, frozen=True):
 
     format: int = _FORMAT
     shared: bool = False
-    """Whether the boards of the cluster share their tokens: from feature level 2 on."""
+    """Whether the nodes of the cluster share their tokens, which they do from feature level 2 on."""
     index: int = 0
     seen: tuple[str, ...] = ()
     """The ids of the tokens seen in `tokens.json`. A locally revoked one stays until the cluster knows of that."""
     unshared: tuple[str, ...] = ()
-    """Ids of tokens that were made or revoked here, which the cluster does not know yet."""
+    """The ids of tokens that were created or revoked here and that the cluster does not know yet."""
     waits_for: tuple[str, ...] = ()
-    """Boards whose `tokens.json` may still be as it was before."""
+    """The nodes whose `tokens.json` may still be out of date."""
     incarnation: str = ""
-    """The incarnation of the board's data. With another one it is a different member, and `index` is meaningless."""
+    """The incarnation of the node's data. If it changes, the node is a different member and `index` is meaningless."""
 
 
 def load_record(data_dir: Path) -> TokenRecord | None:
-    """The record; None for a board that was in no cluster. Blocks. Raises ConfigError for a damaged one."""
+    """Load the record, or None if the node was never in a cluster. Blocks. Raises ConfigError if it is damaged."""
     path = data_dir / RECORD_FILE
     try:
         record = msgspec.json.decode(path.read_bytes(), type=TokenRecord)
@@ -47,13 +47,13 @@ def load_record(data_dir: Path) -> TokenRecord | None:
         return None
     except (OSError, ValueError, RecursionError) as error:
         raise ConfigError(
-            RECORD_FILE, f"{path} cannot be used: {error}. Remove it, and the board writes it anew"
+            RECORD_FILE, f"{path} cannot be used: {error}. Remove it, and the node writes it again"
         ) from error
     return record
 
 
 def stand_alone(data_dir: Path) -> None:
-    """Record that the board runs alone, so that its changes are not shared. Blocks. Raises ConfigError."""
+    """Record that the node runs alone, so that its changes are not shared. Blocks. Raises ConfigError."""
     record = load_record(data_dir)
     if record is not None and record.shared:
         save_record(data_dir, msgspec.structs.replace(record, shared=False, waits_for=()))

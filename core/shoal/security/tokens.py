@@ -1,8 +1,8 @@
 """Access tokens: who may read, append or administer, kept as SHA-256 hashes in `data_dir/tokens.json`.
 
-The text of a token is shown once, when it is made, and is nowhere afterwards. A token has 256 random
+The text of a token is shown once, when it is created, and is never stored. A token has 256 random
 bits, so a plain SHA-256 is enough: there is nothing to guess. The server reads the file again when it
-changes, so that `shoal tokens` needs no running server and no restart. The boards of a cluster share what is in their
+changes, so that `shoal tokens` needs no running server and no restart. The nodes of a cluster share what is in their
 files (shoal.cluster.token_sync).
 
 Each role includes the ones before it: `read` < `append` < `admin`.
@@ -36,9 +36,9 @@ _FORMAT: Final = 1
 
 
 class Token(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A token as kept: everything but its text.
+    """A stored token, which has a hash in place of the token's text.
 
-    `streams` are wildcards on stream ids (`*` any run, `?` one character); empty means every stream.
+    `streams` are wildcards on stream ids (`*` for any text, `?` for one character). An empty tuple allows every stream.
     """
 
     id: str
@@ -66,7 +66,7 @@ def make_token(
     created_us: int = 0,
     random_bytes: Callable[[int], bytes] = secrets.token_bytes,
 ) -> tuple[str, Token]:
-    """A new token: its text, to be shown once, and what is kept of it."""
+    """Create a token. Returns its text, which is shown once, and the record to store."""
     text = _PREFIX + random_bytes(_RANDOM_BYTES).hex()
     digest = _digest(text)
     return text, Token(digest[:12], digest, role, name, tuple(streams), created_us)
@@ -91,7 +91,7 @@ def find(tokens: Sequence[Token], text: str) -> Token | None:
 
 
 class Shared(NamedTuple):
-    """The new contents of a board's token file (None if unchanged), and the record to save with it.
+    """The new contents of a node's token file (None if unchanged), and the record to save with it.
 
     `made` and `revoked` are changes of the file that the cluster does not know yet.
     """
@@ -124,8 +124,8 @@ class TokenFile:
     def guards(self) -> bool:
         """Whether a token is required. It is once the first has been created, even if all are revoked later.
 
-        Only removing the file opens the board again, and not if its cluster has ever had tokens. Raises
-        ConfigError.
+        Only removing the file allows access without a token again, unless the node's cluster has ever had tokens.
+        Raises ConfigError.
         """
         if self._stamp() is not None:
             return True
@@ -133,18 +133,18 @@ class TokenFile:
         return record is not None and record.index > 0
 
     def add(self, role: Role, *, name: str = "", streams: Sequence[str] = (), created_us: int = 0) -> str:
-        """Make a token and keep its hash; the result is its text, which is not kept."""
+        """Create a token and store its hash. Returns its text, which is not stored."""
         text, token = make_token(role, name=name, streams=streams, created_us=created_us)
         self.keep(token)
         return text
 
     def keep(self, token: Token) -> None:
-        """Let a token in from now on, durably. Raises ConfigError."""
+        """Durably store a token, which is accepted from then on. Raises ConfigError."""
         with self._changing() as tokens:
             tokens.append(token)
 
     def remove(self, token_id: str) -> Token:
-        """Take a token away, durably. Raises NotFound, ConfigError."""
+        """Durably revoke a token. Raises NotFound, ConfigError."""
         with self._changing() as tokens:
             for token in tokens:
                 if token.id == token_id:
@@ -158,7 +158,7 @@ class TokenFile:
 
         `step` receives None if there is no file. Raises ConfigError.
         """
-        with self._alone():
+        with self._locked():
             held = None if self._stamp() is None else self.tokens()
             before = load_record(self.path.parent) or TokenRecord()
             after = step(held, before)
@@ -171,7 +171,7 @@ class TokenFile:
     @contextmanager
     def _changing(self) -> Iterator[list[Token]]:
         """Yield the tokens for modification, and write them unless an exception is raised."""
-        with self._alone():
+        with self._locked():
             tokens = [] if self._stamp() is None else list(self._read())
             yield tokens
             self._write(tokens)
@@ -179,7 +179,7 @@ class TokenFile:
     def _note_revoked(self, token_id: str) -> None:
         """Record a revocation for the cluster.
 
-        It must be shared even if a power cut lost the record that the token was here, or if the file is
+        The revocation must reach the cluster even if a power cut lost the record of the token, or if the file is
         removed.
         """
         record = load_record(self.path.parent)
@@ -194,7 +194,7 @@ class TokenFile:
         write_durably(self.path, content + b"\n")
 
     @contextmanager
-    def _alone(self) -> Iterator[None]:
+    def _locked(self) -> Iterator[None]:
         """Lock the file against changes by other processes. Raises ConfigError."""
         try:
             with locked(self.path.parent):

@@ -1,4 +1,7 @@
-"""Fakes that ship with shoal and satisfy the same contracts as the real components. Only tests import them."""
+"""Fakes, fault injection, simulation and history checkers.
+
+Tests use them, and so do `shoal lab` and the benchmark. The fakes behave like the real components that they replace.
+"""
 
 from shoal.testing.power_cut import PowerCutDisk, RecordingFiles, scratch_root
 from shoal.testing.power_cut_images import Image, build_image, images

@@ -1,4 +1,4 @@
-"""A clock that moves only when told to."""
+"""A fake clock that advances only when a test advances it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 from shoal.base.clock import Quality, WallReading
 
 START_US: Final = 1_798_761_600_000_000
-"""2027-01-01: where a FakeClock begins."""
+"""2027-01-01, the default start of a FakeClock."""
 
 
 class FakeClock:
@@ -23,7 +23,7 @@ class FakeClock:
         return self._monotonic_us // 1000
 
     def wall(self) -> WallReading:
-        """What was set, and what was advanced since."""
+        """The wall clock time that was last set, plus the time advanced since."""
         return WallReading(self._epoch_us, self.quality)
 
     def epoch_ms(self) -> int:

@@ -21,7 +21,7 @@ class DiskState:
         self._places: dict[int, tuple[int, str]] = {}
 
     def advance(self, entry: Entry) -> None:
-        """Take one more entry as done."""
+        """Apply the next entry of the log."""
         match entry:
             case Write() | Resize():
                 self.unsynced[entry.node].append(entry)
@@ -73,7 +73,7 @@ class DiskState:
 
 
 def make(tree: Tree, change: Change) -> None:
-    """Change the names in `tree`."""
+    """Apply a link, unlink or rename to `tree`."""
     names = tree[change.parent]
     match change:
         case Link():
@@ -94,7 +94,7 @@ def put(content: bytearray, offset: int, data: bytes) -> None:
 
 
 def resize(content: bytearray, size: int) -> None:
-    """Cut, or extend with zeros."""
+    """Truncate the content, or extend it with zeros."""
     del content[size:]
     content.extend(bytes(size - len(content)))
 

@@ -23,7 +23,7 @@ _WHOLE: Final = -1
 
 
 def surviving_changes(fate: Fate, count: int, rng: random.Random) -> list[bool]:
-    """Which of a directory's un-synced changes are found later; each is atomic."""
+    """Choose which of a directory's unsynced changes survive. Each change is atomic."""
     match fate:
         case "lost":
             return [False] * count
@@ -39,7 +39,7 @@ def surviving_changes(fate: Fate, count: int, rng: random.Random) -> list[bool]:
 def surviving_bytes(
     durable: bytearray, waiting: Sequence[Write | Resize], fate: Fate, rng: random.Random
 ) -> tuple[bytearray, int]:
-    """A file's bytes after the cut, and how many of its un-synced operations left a trace."""
+    """A file's bytes after the cut, and how many of its unsynced operations survived at least in part."""
     if fate == "lost":
         return durable, 0
     masks, sizes_kept = _choose(durable, waiting, fate, rng)
@@ -51,7 +51,7 @@ def _choose(
 ) -> tuple[list[int], int]:
     """Which sectors of each write reached the disk (a mask), and how many changes of the size did.
 
-    Sizes are metadata, which a file system journals: they survive in order, but not with the data.
+    Sizes are metadata, which a file system journals. They survive in order, but independently of the data.
     """
     count = len(waiting)
     if fate == "kept":
@@ -70,7 +70,7 @@ def _choose(
 
 
 def _sectors(op: Write | Resize, rng: random.Random) -> int:
-    """Some of the sectors of a write: a half, a quarter or three quarters of them, by and large."""
+    """A random mask of about a quarter, a half or three quarters of a write's sectors."""
     if isinstance(op, Resize):
         return _WHOLE
     count = len(op.data) // SECTOR
@@ -100,7 +100,7 @@ def _rebuild(
         elif op.size < cached and changes <= sizes_kept:
             del content[op.size :]
         elif op.size < cached:
-            # The truncation was lost: what was written to blocks taken after it belongs to no file.
+            # The truncation was lost: data in blocks allocated after it belongs to no file.
             ceiling = op.size if ceiling is None else min(ceiling, op.size)
         cached = op.size
     resize(content, size)

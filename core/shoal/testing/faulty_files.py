@@ -15,7 +15,7 @@ from shoal.storage.disk.files import Files, RealFiles
 
 ERRORS: Final = {"ENOSPC": errno.ENOSPC, "EIO": errno.EIO}
 CALLS: Final = ("create", "allocate", "write", "sync_data", "sync_dir", "replace")
-"""Calls that may be told to fail."""
+"""The calls into which a failure can be injected."""
 
 
 class DiskFaults(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -37,7 +37,7 @@ class DiskFaults(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         unknown = [name for name in self.fails if name not in CALLS]
         unknown += [name for name in self.fails.values() if name not in ERRORS]
         if unknown:
-            raise ValueError(f"{unknown[0]!r} is none of {', '.join((*CALLS, *ERRORS))}")
+            raise ValueError(f"{unknown[0]!r} is not one of {', '.join((*CALLS, *ERRORS))}")
 
 
 class FaultyFiles:
@@ -122,7 +122,7 @@ class FaultyFiles:
         faults = self._faults()
         name = "ENOSPC" if grows and faults.full else faults.fails.get(call)
         if name is not None:
-            raise OSError(ERRORS[name], f"{os.strerror(ERRORS[name])} (as told to)")
+            raise OSError(ERRORS[name], f"{os.strerror(ERRORS[name])} (injected)")
 
 
 class FaultFile:
@@ -134,7 +134,7 @@ class FaultFile:
         self._faults = DiskFaults()
 
     def __call__(self) -> DiskFaults:
-        """The faults as the file has them now. Raises msgspec.ValidationError for one that makes no sense."""
+        """The faults that the file currently specifies. Raises msgspec.ValidationError if the file is invalid."""
         try:
             status = self._path.stat()
         except FileNotFoundError:

@@ -1,7 +1,7 @@
 """A history of client operations and the store's final contents, which `history_checks` verifies.
 
-An operation is one call and its answer. A retry is recorded as another operation with the same event ids.
-Times are microseconds of one monotonic clock, and `completed_us` is None if the answer never arrived.
+An operation is one call and its response. A retry is recorded as another operation with the same event ids.
+Times are microseconds of one monotonic clock, and `completed_us` is None if the response never arrived.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ DRAIN = "drain"
 """The client that drains the subscription after all faults are healed."""
 
 CONFLICT = "wrong-expected-version"
-"""The `error` of an append whose answer told the stream's version."""
+"""The `error` of an append whose response reported the stream's version."""
 
 
 class Placed(msgspec.Struct, frozen=True):
@@ -37,9 +37,9 @@ class Placed(msgspec.Struct, frozen=True):
 
 
 class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One call and its answer.
+    """One call and its response.
 
-    `events` are those that an append sent (with positions once answered), that a read or pull returned, or
+    `events` are those that an append sent (with positions once acknowledged), that a read or pull returned, or
     that an ack settles. `version` is the stream's version reported by an append, a read or a conflict, and
     None if none was reported. `position` is that of an append's last event, or the head reported by
     `read_all`. `after` is where a read began: the first version for `read`, and the position before the first
@@ -64,23 +64,23 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def applied(self) -> bool:
-        """Whether the answer said that it was done."""
+        """Whether the response confirmed that the operation was applied."""
         return self.outcome == "applied" and self.completed_us is not None
 
     @property
     def conflict(self) -> bool:
-        """Whether it is an append refused for the stream's version, which the answer told."""
+        """Whether this is an append that was refused with a version conflict, and the response reported the version."""
         return self.error == CONFLICT and self.version is not None and self.completed_us is not None
 
     def __str__(self) -> str:
         ids = ", ".join(event.event_id for event in self.events[:3]) if self.kind == "append" else ""
         what = " ".join(filter(None, (self.kind.replace("_", " "), self.stream_id, ids and f"[{ids}]")))
-        end = "no answer" if self.completed_us is None else f"{self.completed_us / 1e6:.6f} s"
+        end = "no response" if self.completed_us is None else f"{self.completed_us / 1e6:.6f} s"
         return f"#{self.number} of {self.client} ({what}, {self.invoked_us / 1e6:.6f} s to {end})"
 
 
 def placed(events: Sequence[Placed], first_version: int, position: int) -> tuple[Placed, ...]:
-    """The events of one append to one stream at their places; `position` is that of the last."""
+    """Assign versions and positions to the events of one append. `position` is that of the last event."""
     first_position = position - len(events) + 1
     return tuple(
         msgspec.structs.replace(event, version=first_version + number, position=first_position + number)
@@ -108,7 +108,7 @@ class History:
 
     @cached_property
     def appends(self) -> list[Operation]:
-        """Appends that sent something."""
+        """The appends that sent at least one event."""
         return [operation for operation in self.operations if operation.kind == "append" and operation.events]
 
     @cached_property
@@ -122,7 +122,7 @@ class History:
 
     @cached_property
     def by_id(self) -> dict[str, Placed]:
-        """The final events by id, the first where an id is there twice."""
+        """The final events by id. If an id occurs twice, the first event is used."""
         found: dict[str, Placed] = {}
         for event in self.final:
             found.setdefault(event.event_id, event)

@@ -15,8 +15,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from shoal.testing.delivery_checks import check_deliveries
-from shoal.testing.history import History, Operation, Placed
+from shoal.testing.history import DRAIN, History, Operation, Placed
 from shoal.types import ANY_VERSION, NO_STREAM, STREAM_EXISTS
 
 _SHOWN: Final = 20
@@ -24,14 +23,14 @@ _SHOWN: Final = 20
 
 
 def check(history: History) -> list[str]:
-    """All violations of all checkers, `_SHOWN` of each at most."""
+    """Run all checkers, and return at most `_SHOWN` violations from each."""
     found: list[str] = []
-    judges = (check_kept, check_unique, check_order, check_expected, check_reads, check_linearizable)
-    for judge in (*judges, check_deliveries):
-        violations = judge(history)
+    checkers = (check_kept, check_unique, check_order, check_expected, check_reads, check_linearizable)
+    for checker in (*checkers, check_deliveries):
+        violations = checker(history)
         found += violations[:_SHOWN]
         if len(violations) > _SHOWN:
-            found.append(f"and {len(violations) - _SHOWN:,} more of this kind ({judge.__name__})")
+            found.append(f"and {len(violations) - _SHOWN:,} more of this kind ({checker.__name__})")
     return found
 
 
@@ -64,9 +63,9 @@ def check_unique(history: History) -> list[str]:
     for event in history.by_id.values():
         sent = history.sent.get(event.event_id)
         if sent is None:
-            found.append(f"event {event.event_id} at position {event.position} was sent by nobody")
+            found.append(f"event {event.event_id} at position {event.position} was never sent")
         elif sent.refused:
-            found.append(f"event {event.event_id} is there, but {sent.first} was answered as not applied")
+            found.append(f"event {event.event_id} is there, but {sent.first} was reported as not applied")
         elif not any(_same(event, other) for operation in sent.operations for other in operation.events):
             found.append(f"event {event.event_id} is there with other content than {sent.first} sent")
     for operation in history.appends:
@@ -77,7 +76,7 @@ def check_unique(history: History) -> list[str]:
 
 
 def check_order(history: History) -> list[str]:
-    """Versions are dense in each stream, positions in the store, and both grow in the order of acknowledgements."""
+    """Check that versions and positions have no gaps, and increase in the order of acknowledgements."""
     found = []
     for stream_id, events in history.streams.items():
         first = min(events) if stream_id in history.deletes else 0
@@ -98,7 +97,7 @@ def check_order(history: History) -> list[str]:
     for event in history.final:
         if event.position <= previous:
             found.append(
-                f"event {event.event_id} at position {event.position} stands after position {previous}"
+                f"event {event.event_id} at position {event.position} comes after position {previous}"
             )
         previous = event.position
     found += [
@@ -122,14 +121,14 @@ def check_expected(history: History) -> list[str]:
         deleted = first.stream_id in history.deletes
         if expected == STREAM_EXISTS:
             if version == 0:
-                found.append(f"{operation} wanted a stream that exists, and has made it")
+                found.append(f"{operation} expected an existing stream, but created it")
         elif version != expected + 1 and not (expected == NO_STREAM and deleted):
-            found.append(f"{operation} expected version {expected}, and stands at version {version}")
+            found.append(f"{operation} expected version {expected}, but is stored at version {version}")
     return found
 
 
 def check_reads(history: History) -> list[str]:
-    """Every read, of whatever consistency, returned what the store has there, in order and without holes."""
+    """Check that every read, at any consistency, returned the stored events in order and without gaps."""
     found = []
     for operation in history.operations:
         if operation.applied and operation.kind in {"read", "read_all"}:
@@ -152,21 +151,61 @@ def check_reads(history: History) -> list[str]:
 
 
 def check_linearizable(history: History) -> list[str]:
-    """Linearizable reads and conflicts fit between what was complete before they began and what began after them."""
+    """Check that linearizable reads and conflicts saw every earlier completed operation and no later one."""
     points = [*_events(history), *_observations(history)]
     found = [
-        f"{point.operation} told a head that the store never had: {point.told}"
+        f"{point.operation} reported a head that the store never had: {point.reported}"
         for point in points
         if point.low > point.high
     ]
     points = [point for point in points if point.low <= point.high]
     for earlier, later in _contradictions(points):
-        if earlier.told or later.told:
+        if earlier.reported or later.reported:
             found.append(
-                f"{earlier.operation}{_telling(earlier)} was complete before {later.operation} began"
-                f"{_telling(later)}, which is older"
+                f"{earlier.operation}{_describe_report(earlier)} was complete before {later.operation} began"
+                f"{_describe_report(later)}, which is older"
             )
     return found
+
+
+def check_deliveries(history: History) -> list[str]:
+    """Check that delivered events exist and, after draining, that none was missed or redelivered once settled.
+
+    While nodes fail, an event may arrive twice, because a deposed leader delivers until it learns of its
+    successor.
+    """
+    pulls = [each for each in history.operations if each.kind == "pull" and each.applied]
+    delivered: set[str] = set()
+    found: list[str] = []
+    for pull in pulls:
+        for event in pull.events:
+            delivered.add(event.event_id)
+            if history.by_position.get(event.position) != event and not history.may_be_deleted(event):
+                found.append(f"{pull} delivered {event}, which the store does not have")
+    drained = [pull for pull in pulls if pull.client == DRAIN]
+    if drained:
+        found += _left_out(history, delivered)
+        found += _came_again(history, drained)
+    return found
+
+
+def _left_out(history: History, delivered: set[str]) -> list[str]:
+    return [
+        f"event {event.event_id} at position {event.position} was never delivered"
+        for event in history.final
+        if event.event_id not in delivered
+    ]
+
+
+def _came_again(history: History, drained: list[Operation]) -> list[str]:
+    acks = [each for each in history.operations if each.kind == "ack" and each.applied]
+    settled = {event.event_id: ack for ack in acks if ack.client != DRAIN for event in ack.events}
+    return [
+        f"event {event.event_id} was settled by {settled[event.event_id]}, and delivered again by {pull}"
+        for pull in drained
+        for event in pull.events
+        if event.event_id in settled
+    ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,7 +217,7 @@ class _Point:
     high: float
     invoked_us: int
     completed_us: float
-    told: str = ""
+    reported: str = ""
 
 
 def _events(history: History) -> list[_Point]:
@@ -201,8 +240,8 @@ def _observations(history: History) -> Iterator[_Point]:
         read = operation.applied and operation.consistency == "linearizable"
         if read and operation.kind == "read_all" and operation.position is not None:
             point = operation.position * 2 + 1
-            told = f"head {operation.position}"
-            yield _Point(operation, point, point, operation.invoked_us, done_us, told)
+            reported = f"head {operation.position}"
+            yield _Point(operation, point, point, operation.invoked_us, done_us, reported)
         elif operation.version is not None and (operation.conflict or (read and operation.kind == "read")):
             stream = history.streams.get(operation.stream_id, {})
             last, following = stream.get(operation.version), stream.get(operation.version + 1)
@@ -210,18 +249,17 @@ def _observations(history: History) -> Iterator[_Point]:
             high = math.inf if following is None else following.position * 2 - 1
             if last is None and operation.version != NO_STREAM:
                 high = 0  # a version that is not there
-            told = f"version {operation.version} of {operation.stream_id}"
-            yield _Point(operation, low, high, operation.invoked_us, done_us, told)
+            reported = f"version {operation.version} of {operation.stream_id}"
+            yield _Point(operation, low, high, operation.invoked_us, done_us, reported)
 
 
 def _contradictions(points: Iterable[_Point]) -> Iterator[tuple[_Point, _Point]]:
-    """Pairs of which the first was complete before the second began, but cannot stand before it. O(n log n).
+    """Yield pairs in which the first completed before the second began, but cannot be ordered before it.
 
-    Each point gets the earliest place that real time allows; that all fit means that an order exists.
+    Each point gets the earliest place that real time allows. If all fit, an order exists. This takes O(n log n).
     """
-    running: list[
-        tuple[float, int, int, _Point]
-    ] = []  # by completion, with the place it got and who forced that
+    # A heap by completion time. Each item has the assigned place and the point that forced it.
+    running: list[tuple[float, int, int, _Point]] = []
     reached, by = 0, None
     for number, point in enumerate(sorted(points, key=lambda point: point.invoked_us)):
         while running and running[0][0] < point.invoked_us:
@@ -254,11 +292,11 @@ def _gaps(history: History) -> Iterator[str]:
     last = max(history.by_position)
     missing = [n for n in range(1, last) if n not in history.by_position and n not in gone]
     for position in missing[unsure:]:
-        yield f"nothing is at position {position}, but the store goes on to {last}"
+        yield f"nothing is at position {position}, but the store continues to {last}"
 
 
 def _range(history: History, operation: Operation) -> Iterator[Placed]:
-    """What the store has from where the read began to the head it told."""
+    """The stored events from the start of the read to the head that it reported."""
     if operation.kind == "read":
         stream = history.streams.get(operation.stream_id, {})
         head = -1 if operation.version is None else operation.version
@@ -268,7 +306,7 @@ def _range(history: History, operation: Operation) -> Iterator[Placed]:
 
 
 def _only(history: History, event_id: str) -> Operation | None:
-    """The operation that an event comes from, if one alone sent it."""
+    """The operation that sent an event, or None if several did."""
     operations = history.sent[event_id].operations
     return operations[0] if len(operations) == 1 else None
 
@@ -299,5 +337,5 @@ def _difference(event: Placed, kept: Placed) -> str:
     return " and ".join(parts)
 
 
-def _telling(point: _Point) -> str:
-    return f", which told {point.told}," if point.told else f" (position {point.low // 2})"
+def _describe_report(point: _Point) -> str:
+    return f", which reported {point.reported}," if point.reported else f" (position {point.low // 2})"

@@ -8,13 +8,13 @@ from shoal.storage.disk.workers import Done, Job
 
 
 class InlineWorker:
-    """Runs each job when it is submitted; its callback comes in a later turn of the loop, as with threads."""
+    """Runs each job when it is submitted. Its callback runs in a later loop iteration, as with threads."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
 
     def submit(self, job: Job, done: Done | None = None) -> None:
-        """See shoal.storage.disk.workers.Worker. Without `done` an error rises here, where a test sees it."""
+        """Run a job and schedule `done` with its outcome. Without `done`, an error is raised here."""
         try:
             result = job()
         except BaseException as error:
@@ -25,4 +25,4 @@ class InlineWorker:
             self._loop.call_soon(done, result)
 
     def close(self) -> None:
-        """Nothing is queued."""
+        """Do nothing, because no job is ever queued."""

@@ -1,4 +1,4 @@
-"""A link that loses things: a call may not arrive, may arrive twice, and its answer may be lost."""
+"""An unreliable link: a call may be lost or arrive twice, and its response may be lost."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ class LossyLink:
         self.repeated = 0
 
     async def call(self, function: Callable[[], Awaitable[T]], *, repeatable: bool = True) -> T:
-        """Call across the link. Raises Unreachable when it did not arrive, Timeout when the answer was lost."""
+        """Call across the link. Raises Unreachable if the call is lost, and Timeout if the response is lost."""
         if self._rng.random() < self.loss:
             self.lost_calls += 1
             raise Unreachable("the call was lost")
-        answer = await function()
+        response = await function()
         if repeatable and self._rng.random() < self.loss:
             self.repeated += 1
-            answer = await function()
+            response = await function()
         if self._rng.random() < self.loss:
             self.lost_answers += 1
-            raise Timeout("the answer was lost", outcome="unknown")
-        return answer
+            raise Timeout("the response was lost", outcome="unknown")
+        return response

@@ -1,7 +1,7 @@
 """`PowerCutDisk`: a directory whose every write, by the journal or by SQLite, goes into one log.
 
-Both sides act on real files, in memory where the machine offers that (`scratch_root`), so a workload
-runs at full speed; nothing is really synced. docs/design/testing.md says what the modelled disk promises.
+Both write to real files, in memory if possible (`scratch_root`), so a workload
+runs at full speed. Nothing is really synced. docs/design/testing.md says what the modelled disk promises.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from shoal.testing.write_log import Recorder, WriteLog
 
 
 def scratch_root() -> str:
-    """Where scratch directories are fastest: memory if there is a writable /dev/shm, else the usual place."""
+    """The fastest place for scratch directories: /dev/shm if it is writable, and otherwise the temporary directory."""
     shared = "/dev/shm"  # noqa: S108 - only ever the parent of a private directory
     return shared if os.access(shared, os.W_OK) else tempfile.gettempdir()
 
 
 class RecordingFiles:
-    """The `Files` port on real files, recorded. A name is durable only after `sync_dir`, as POSIX has it."""
+    """Implements `Files` on real files and records each call. As in POSIX, a name is durable only after `sync_dir`."""
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder = recorder
@@ -116,10 +116,10 @@ class RecordingFiles:
 
 
 class PowerCutDisk:
-    """A recorded directory. What is in `root` already counts as durable.
+    """A directory whose writes are recorded. The existing contents of `root` count as durable.
 
-    Give `files` to the journal and `vfs_name` to `apsw.Connection(path, vfs=...)`; note
-    acknowledgements with `mark`; then `images(disk.log, ...)` shows what power cuts would leave.
+    Pass `files` to the journal and `vfs_name` to `apsw.Connection(path, vfs=...)`, and record
+    acknowledgements with `mark`. Then `images(disk.log, ...)` builds the states that power cuts could leave.
     """
 
     def __init__(self, root: Path) -> None:
@@ -141,7 +141,7 @@ class PowerCutDisk:
         return self._recorder.log
 
     def mark(self, value: object) -> None:
-        """Note `value` in the log, at the present place."""
+        """Append `value` to the log as a mark."""
         with self._recorder.lock:
             self._recorder.mark(value)
 

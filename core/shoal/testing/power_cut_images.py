@@ -42,11 +42,11 @@ class Image:
     last: Entry | None
 
     def describe(self) -> str:
-        """How to build it again (`build_image`), and what was lost."""
+        """Describe what was lost, and the arguments with which `build_image` reproduces this image."""
         lines = [f"image seed {self.seed}, cut after {self.cut} entries, the last {_brief(self.last)}"]
         for path, fate, kept, total, size in self.decisions:
             what = "names" if size is None else f"writes, size {size}"
-            lines.append(f"  {path or '.'}: {fate}, {kept} of {total} un-synced {what}")
+            lines.append(f"  {path or '.'}: {fate}, {kept} of {total} unsynced {what}")
         return "\n".join(lines)
 
 
@@ -56,7 +56,7 @@ def images(log: WriteLog, target: Path, count: int, seed: int) -> Iterator[Image
     Each image exists until the next is requested, and the caller must have closed its files by then.
     """
     cuts = log.cuts()
-    rng = random.Random(seed)  # noqa: S311 - must repeat
+    rng = random.Random(seed)  # noqa: S311 - must be reproducible
     state, done = DiskState(), 0
     for number in range(count):
         cut = cuts[int((number + rng.random()) * len(cuts) / count)]
@@ -67,7 +67,7 @@ def images(log: WriteLog, target: Path, count: int, seed: int) -> Iterator[Image
 
 
 def build_image(log: WriteLog, target: Path, cut: int, seed: int) -> Image:
-    """The one image of that cut and image seed (`Image.seed`)."""
+    """Build the image for one cut and one image seed (`Image.seed`)."""
     state = DiskState()
     for entry in log.entries[:cut]:
         state.advance(entry)
@@ -83,11 +83,11 @@ def _build(log: WriteLog, state: DiskState, cut: int, seed: int, target: Path) -
 
 
 class _Builder:
-    """Makes one image of a state, noting what it decided."""
+    """Builds one image from a disk state, and records its random decisions."""
 
     def __init__(self, state: DiskState, seed: int) -> None:
         self._state = state
-        self._rng = random.Random(seed)  # noqa: S311 - must repeat
+        self._rng = random.Random(seed)  # noqa: S311 - must be reproducible
         self.decisions: list[Decision] = []
         self._tree = self._names()
 
@@ -109,7 +109,7 @@ class _Builder:
         return tree
 
     def directory(self, path: str, node: int) -> None:
-        """Make the directory at `path` what it should be, whatever lies there."""
+        """Make the directory at `path` match the image, replacing its current contents."""
         names = self._tree[node]
         with os.scandir(path) as found:
             present = {entry.name: entry.is_dir() for entry in found}

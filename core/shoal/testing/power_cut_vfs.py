@@ -50,7 +50,7 @@ class RecordingVFS(apsw.VFS):
                 self._recorder.sync_dir(path.parent)
 
     def xSleep(self, microseconds: int) -> int:  # noqa: N802
-        """Waiting for another connection's lock takes no time: in one thread nobody would give it up."""
+        """Return at once, because with a single thread no other connection can release its lock meanwhile."""
         return microseconds
 
 
@@ -62,7 +62,7 @@ class RecordingFile(apsw.VFSFile):
         super().__init__("", name, flags)
 
     def bind(self, node: int, directory: Path | None) -> None:
-        """Say which node this is, and which directory its first sync makes durable too."""
+        """Set the file's node in the log, and the directory that its first sync also makes durable."""
         self._node = node
         self._directory = directory
 
@@ -85,8 +85,8 @@ class RecordingFile(apsw.VFSFile):
             super().xTruncate(newsize)
             self._recorder.resize(self._node, newsize)
 
-    def xSync(self, flags: int) -> None:  # noqa: ARG002, N802 - data-only syncs the size as well
-        """Record what is durable from here on; the scratch file needs no sync."""
+    def xSync(self, flags: int) -> None:  # noqa: ARG002, N802 - a data-only sync includes the size
+        """Record the sync. The scratch file itself does not need to be synced."""
         with self._recorder.lock:
             self._recorder.sync(self._node)
             if self._directory is not None:
@@ -94,7 +94,7 @@ class RecordingFile(apsw.VFSFile):
                 self._directory = None
 
     def xFileControl(self, op: int, ptr: int) -> bool:  # noqa: N802
-        """As the default VFS, but no preallocation on a hint: that would change the size unrecorded."""
+        """Behave like the default VFS, but ignore size hints, which would change the size without a record."""
         if op == apsw.SQLITE_FCNTL_SIZE_HINT:
             return True
         return super().xFileControl(op, ptr)

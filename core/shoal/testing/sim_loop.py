@@ -21,10 +21,10 @@ from unittest import mock
 TURNS_MAX: Final = 200_000
 """More callbacks than this without time advancing count as an infinite loop."""
 LATE_S: Final = 0.0005
-"""How much later than asked a timer fires, at most: never earlier, as with a real one."""
+"""The maximum delay of a timer. Like a real timer, it never fires early."""
 START_S: Final = 1_000.0
 
-_life: ContextVar[Life | None] = ContextVar("life", default=None)
+_process: ContextVar[Life | None] = ContextVar("life", default=None)
 
 
 class Stuck(Exception):
@@ -41,7 +41,7 @@ class Life:
         self.held: list[asyncio.Handle] = []
         self.tasks: list[asyncio.Task[Any]] = []
         self.context: Final[Context] = copy_context()
-        self.context.run(_life.set, self)
+        self.context.run(_process.set, self)
 
 
 class SimLoop(asyncio.BaseEventLoop):
@@ -56,7 +56,7 @@ class SimLoop(asyncio.BaseEventLoop):
         self._turns = 0
         self._next: deque[asyncio.Handle] = deque()
         self.spent_s = 0.0
-        """What the job that runs now has taken so far (see `sim_worker`)."""
+        """The simulated time that the current job has taken so far (see `sim_worker`)."""
         self.errors: list[str] = []
         self.set_exception_handler(self._on_error)
 
@@ -70,7 +70,7 @@ class SimLoop(asyncio.BaseEventLoop):
         """The simulated time in seconds, as seen by the currently running thread."""
         return self._now_s + self.spent_s
 
-    # -- lives -----------------------------------------------------------------------------------
+    # -- processes -------------------------------------------------------------------------------
 
     def spawn(self, life: Life, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         """Start a task in the given process."""
@@ -112,7 +112,7 @@ class SimLoop(asyncio.BaseEventLoop):
     def call_later(  # type: ignore[override]  # less precise about arguments than typeshed
         self, delay: float, callback: Any, *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
-        """See call_at."""
+        """Schedule a callback after `delay` simulated seconds."""
         return self.call_at(self._now_s + max(0.0, delay), callback, *args, context=context)
 
     def call_at(  # type: ignore[override]  # less precise about arguments than typeshed
@@ -132,7 +132,7 @@ class SimLoop(asyncio.BaseEventLoop):
         future = self.create_future()
         try:
             future.set_result(func(*args))
-        except BaseException as error:  # noqa: BLE001 - handed to whoever waits
+        except BaseException as error:  # noqa: BLE001 - passed to the waiter
             future.set_exception(error)
         return future
 
@@ -146,9 +146,9 @@ class SimLoop(asyncio.BaseEventLoop):
                 self._next.append(timer)
         self._turns += 1
         if self._turns > TURNS_MAX:
-            raise Stuck(f"{TURNS_MAX} callbacks at one moment; the last: {self._next[0]!r}")
+            raise Stuck(f"{TURNS_MAX} callbacks at one instant; the last: {self._next[0]!r}")
         handle = self._next.popleft()
-        life = _life_of(handle)
+        life = _process_of(handle)
         if handle.cancelled() or (life is not None and life.dead):
             return
         if life is not None and life.stopped:
@@ -160,22 +160,22 @@ class SimLoop(asyncio.BaseEventLoop):
         """Do nothing. A cancelled timer stays in the queue and is skipped."""
 
     def _write_to_self(self) -> None:
-        """Nothing sleeps that must be woken."""
+        """Do nothing, because this loop never sleeps."""
 
     def _process_events(self, event_list: object) -> None:
         """Do nothing, because there are no I/O events."""
 
     def _on_error(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         handle = context.get("handle")
-        life = _life.get() if handle is None else _life_of(handle)
+        life = _process.get() if handle is None else _process_of(handle)
         if life is None or not life.dead:
             name = "the simulation" if life is None else life.name
             self.errors.append(f"{name}: {context['message']}: {context.get('exception')!r}")
 
 
-def _life_of(handle: asyncio.Handle) -> Life | None:
+def _process_of(handle: asyncio.Handle) -> Life | None:
     context: Context = handle._context  # type: ignore[attr-defined]  # noqa: SLF001 - asyncio keeps it there, since 3.7
-    return context.get(_life)
+    return context.get(_process)
 
 
 @contextmanager

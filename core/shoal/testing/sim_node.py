@@ -52,19 +52,19 @@ class SimClock:
         self.quality: Any = "ntp"
 
     def monotonic_ms(self) -> int:
-        """See shoal.base.clock.Clock."""
+        """Milliseconds since the simulated boot, including the oscillator's drift."""
         return int((self._loop.time() - self._booted_s) * self._rate * 1_000)
 
     def wall(self) -> WallReading:
-        """See shoal.base.clock.Clock."""
+        """The simulated wall clock, including this board's offset."""
         return WallReading(START_US + int(self._loop.time() * 1e6) + self.wall_us, self.quality)
 
     def epoch_ms(self) -> int:
-        """See shoal.base.clock.Clock."""
+        """The simulated wall clock in milliseconds."""
         return self.wall().epoch_us // 1_000
 
 
-class _Means(Dependencies):
+class _NodeDependencies(Dependencies):
     """The given dependencies, and the `node` once it has been created."""
 
     node: _Kept | None = None
@@ -75,7 +75,7 @@ class _Kept(Node):
 
     def __init__(self, config: Config, means: Dependencies) -> None:
         super().__init__(config, means)
-        if isinstance(means, _Means):
+        if isinstance(means, _NodeDependencies):
             means.node = self
 
     def let_go(self) -> None:
@@ -84,7 +84,7 @@ class _Kept(Node):
 
 
 class SimNode:
-    """One board across all its restarts. `node` is set while the node is open.
+    """One node across all its restarts. `node` is set while the node is open.
 
     Each run has its own directory. If `config` gives a store another directory, only the name is used.
     """
@@ -109,13 +109,13 @@ class SimNode:
         self.life: Life | None = None
         self.node: Node | None = None
         self.opening = False
-        self.opened: Callable[[SimNode, Node], None] = _nobody
-        """Hears of each node that has opened."""
+        self.opened: Callable[[SimNode, Node], None] = _ignore
+        """Called each time the node has opened."""
         self.lives = 0
-        self.hears_of_breaks = rng.random() < 0.5
+        self.notices_breaks = rng.random() < 0.5
         """Whether the Raft core is notified of broken connections. It must also work without that."""
         self.failure: BaseException | None = None
-        """Why the last life ended by itself."""
+        """The error with which the last process exited by itself."""
         self._loop = loop
         self._network = network
         self._config = config
@@ -123,13 +123,13 @@ class SimNode:
         self._place = config.data_dir
         self._disk: PowerCutDisk | None = None
         self._workers: dict[str, SimWorker] = {}
-        self._means: _Means | None = None
-        self._graves: list[Any] = []
+        self._dependencies: _NodeDependencies | None = None
+        self._dead_processes: list[Any] = []
 
     # -- beginning -------------------------------------------------------------------------------
 
     def found(self, members: list[Member], identity: Identity) -> None:
-        """Make the journal with the configuration that the group begins with."""
+        """Create the journal with the cluster's initial configuration."""
         directory = self._directory() / "journal"
         journal = open_journal(
             RealFiles(),
@@ -144,7 +144,7 @@ class SimNode:
 
     @property
     def listening(self) -> Life | None:
-        """See Host."""
+        """The process that accepts connections, or None while the node is not open."""
         return None if self.node is None else self.life
 
     def _directory(self) -> Path:
@@ -156,16 +156,16 @@ class SimNode:
         self.opening, self.failure = True, None
         self._disk = PowerCutDisk(self._directory())
         self._workers = {}
-        self._means = _Means(
+        self._dependencies = _NodeDependencies(
             clock=self.clock,
-            files=FaultyFiles(self._say_faults, self._disk.files, self._sleep),
+            files=FaultyFiles(self._current_faults, self._disk.files, self._sleep),
             workers=self._make_worker,
             entropy=self.rng.randbytes,
             vfs=self._disk.vfs_name,
         )
-        self._loop.spawn(life, self._live(life, self._means))
+        self._loop.spawn(life, self._run(life, self._dependencies))
 
-    async def _live(self, life: Life, means: Dependencies) -> None:
+    async def _run(self, life: Life, means: Dependencies) -> None:
         stores = [
             store
             if store.data_dir is None
@@ -175,7 +175,7 @@ class SimNode:
         config = msgspec.structs.replace(self._config, data_dir=self._directory(), stores=tuple(stores))
         try:
             node = await _Kept.open(config, means=means)
-        except Exception as error:  # noqa: BLE001 - told to the simulation
+        except Exception as error:  # noqa: BLE001 - reported to the simulation
             self._end_by_itself(life, error)
             return
         node.driver.peers = _Wire(self._network, life)
@@ -190,26 +190,26 @@ class SimNode:
             self.failure = error
             self.opening = False
 
-    # -- what the network tells --------------------------------------------------------------------
+    # -- network callbacks ----- --------------------------------------------------------------------
 
     def connected(self, _peer: str) -> None:
-        """See Host."""
+        """Give the driver a round-trip time for the new link."""
         if self.node is not None:
             self.node.driver.response_time.trip_ms = 2_000 * self._network.rest_s()
 
     def broken(self, peer: str) -> None:
-        """See Host."""
-        if self.node is not None and self.hears_of_breaks:
+        """Report a broken link to the node, if `notices_breaks` is set."""
+        if self.node is not None and self.notices_breaks:
             self.node.driver.unreachable(peer)
             self.node.sequencer.connection_broke()
 
     def gone(self, peer: str) -> None:
-        """See Host."""
+        """Report to the driver that the peer's process has exited."""
         if self.node is not None:
             self.node.driver.lost(peer)
 
     def received(self, peer: str, frame: bytes) -> None:
-        """See Host."""
+        """Decode a frame and dispatch its message."""
         node = self.node
         if node is None:
             return
@@ -224,7 +224,7 @@ class SimNode:
 
     # -- disk and threads --------------------------------------------------------------------------
 
-    def _say_faults(self) -> DiskFaults:
+    def _current_faults(self) -> DiskFaults:
         return self.faults
 
     def _sleep(self, seconds: float) -> None:
@@ -232,7 +232,7 @@ class SimNode:
 
     def _make_worker(self, name: str, threads: int) -> SimWorker:
         if self._disk is None or self.life is None:
-            raise RuntimeError("a worker of no life")
+            raise RuntimeError("a worker needs a running process")
         entries = self._disk.log.entries
         worker = SimWorker(self._loop, self.life, self.rng, threads=threads, written=lambda: len(entries))
         self._workers[name] = worker
@@ -241,7 +241,7 @@ class SimNode:
     # -- ending ------------------------------------------------------------------------------------
 
     def power_off(self) -> None:
-        """Lose all that was not synced, each write by the fate that is drawn for its file."""
+        """Cut the power. The seed decides, for each file, which unsynced writes survive."""
         if self.life is None or self._disk is None:
             return
         self._loop.kill(self.life)
@@ -254,7 +254,7 @@ class SimNode:
         shutil.rmtree(old)
 
     def _left(self, entries: list[Any]) -> list[Any]:
-        """The log without the ends of jobs that were under way."""
+        """The log without the last writes of the jobs that were in progress."""
         left: list[Any] = list(entries)
         for name in CUT_WITHIN:
             worker = self._workers.get(name)
@@ -264,13 +264,13 @@ class SimNode:
         return [entry for entry in left if entry is not None]
 
     async def stop(self) -> None:
-        """Shut down gracefully: hand over, answer and commit. Await this in the node's `Life`."""
+        """Shut down gracefully: transfer leadership, respond and commit. Await this in the node's own process."""
         if self.node is not None:
             await self.node.driver.hand_over(2.0)
             await self.node.close()
 
     def closed(self) -> None:
-        """After `stop`: the files are what the next life begins with."""
+        """Call this after `stop`, so that the next process starts with the current files."""
         if self.life is not None:
             self._loop.kill(self.life)
         old = self._directory()
@@ -280,8 +280,8 @@ class SimNode:
         shutil.rmtree(old)
 
     def bury(self) -> None:
-        """Close what a life had open; the directory stays."""
-        node = None if self._means is None else self._means.node
+        """Close everything that the process had open. The directory stays."""
+        node = None if self._dependencies is None else self._dependencies.node
         if node is not None:
             with suppress(Exception):
                 node.let_go()
@@ -289,13 +289,13 @@ class SimNode:
             self._disk.files.close_all()
             self._disk.close()
         # Keep a reference, so that garbage collection does not run this process's cleanup during a later one.
-        self._graves.append((self.life, self._means, self._workers))
-        self.life = self.node = self._disk = self._means = None
+        self._dead_processes.append((self.life, self._dependencies, self._workers))
+        self.life = self.node = self._disk = self._dependencies = None
         self.opening = False
 
 
 class _Wire:
-    """See shoal.consensus.ports.Peers."""
+    """Implements `shoal.consensus.ports.Peers` on the simulated network."""
 
     def __init__(self, network: SimNetwork, life: Life) -> None:
         self._network = network
@@ -305,5 +305,5 @@ class _Wire:
         return self._network.send(self._life, node_id, encode(encode_message(value)), bulk=bulk)
 
 
-def _nobody(_host: SimNode, _node: Node) -> None:
+def _ignore(_host: SimNode, _node: Node) -> None:
     """The default observer, which does nothing."""

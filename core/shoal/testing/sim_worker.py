@@ -11,7 +11,7 @@ from shoal.storage.disk.workers import Done, Job
 from shoal.testing.sim_loop import Life, SimLoop
 
 JOB_S_MAX: Final = 0.0003
-"""What a job takes beside its disk, at most."""
+"""The maximum time that a job takes, in addition to its disk time."""
 
 
 class SimWorker:
@@ -34,7 +34,7 @@ class SimWorker:
         self.running: dict[int, tuple[int, int]] = {}
 
     def submit(self, job: Job, done: Done | None = None) -> None:
-        """See shoal.storage.disk.workers.Worker."""
+        """Queue a job. `done` is called with its result or its exception."""
         self._queue.append((job, done))
         self._start()
 
@@ -60,7 +60,7 @@ class SimWorker:
         self._start()
 
     def close(self) -> None:
-        """Run what is queued; their callbacks come in a later turn."""
+        """Run the queued jobs. Their callbacks run in a later loop iteration."""
         while self._queue:
             job, done = self._queue.popleft()
             outcome = _outcome(job, must_work=done is None)

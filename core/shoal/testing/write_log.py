@@ -29,14 +29,14 @@ class Link(NamedTuple):
 
 
 class Unlink(NamedTuple):
-    """A name removed."""
+    """The removal of a name."""
 
     parent: int
     name: str
 
 
 class Rename(NamedTuple):
-    """A name moved over another, atomically."""
+    """An atomic rename, which may replace another name."""
 
     parent: int
     name: str
@@ -46,7 +46,7 @@ class Rename(NamedTuple):
 
 
 class Write(NamedTuple):
-    """Whole sectors from `offset` on as they were then in the page cache, and the size of the file."""
+    """A write: the whole sectors from `offset` as the page cache then held them, and the file's size."""
 
     node: int
     offset: int
@@ -55,20 +55,20 @@ class Write(NamedTuple):
 
 
 class Resize(NamedTuple):
-    """The file cut, or grown with zeros, to `size`."""
+    """A change of the file's size, by truncating it or extending it with zeros."""
 
     node: int
     size: int
 
 
 class Sync(NamedTuple):
-    """The node's bytes and size made durable."""
+    """A sync, which makes a node's bytes and size durable."""
 
     node: int
 
 
 class SyncDir(NamedTuple):
-    """The directory's names made durable."""
+    """A directory sync, which makes its names durable."""
 
     node: int
 
@@ -105,8 +105,8 @@ class _Node:
 class Recorder:
     """Appends to a `WriteLog` and keeps the page cache: every node's present bytes and names.
 
-    Callers hold `lock` over the real operation and its record, so that the log's order is the truth
-    whichever thread did what.
+    Callers hold `lock` across the real operation and its record, so that the log has the true order
+    even with several threads.
     """
 
     def __init__(self, root: Path) -> None:
@@ -117,7 +117,7 @@ class Recorder:
         self._nodes: list[_Node] = [self._root]
 
     def adopt(self) -> None:
-        """Take what lies in the directory already as durable; cuts begin after it."""
+        """Record the directory's existing contents as durable. Cut points begin after these entries."""
         for path in sorted(self.root.rglob("*")):
             if path.is_dir():
                 self.link(path, directory=True)
@@ -130,7 +130,7 @@ class Recorder:
         self.log.start = len(self.log.entries)
 
     def node(self, path: Path) -> int:
-        """The node that `path` names now. KeyError when there is none."""
+        """The node that `path` currently names. Raises KeyError if there is none."""
         return self._find(path).id
 
     def size(self, node: int) -> int:
@@ -191,11 +191,11 @@ class Recorder:
         self.log.entries.append(SyncDir(self._find(path).id))
 
     def mark(self, value: object) -> None:
-        """Record something of the test's own."""
+        """Record a value that the test supplies."""
         self.log.entries.append(Mark(value))
 
     def files(self) -> Iterator[tuple[Path, bytes]]:
-        """Every file as the log says it is now."""
+        """Yield the current path and contents of every file, according to the log."""
         yield from _files(self.root, self._root)
 
     def _find(self, path: Path) -> _Node:

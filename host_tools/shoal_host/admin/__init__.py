@@ -1,4 +1,4 @@
-"""The logic of the commands that administer running clusters and boards.
+"""The logic of the commands that administer running clusters and nodes.
 
 The commands themselves only parse arguments and print results.
 """

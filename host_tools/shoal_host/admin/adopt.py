@@ -1,7 +1,7 @@
-"""`shoal cluster add --adopt`: copy the events of a standalone board into a cluster.
+"""`shoal cluster add --adopt`: copy the events of a standalone node into a cluster.
 
-The directory is locked while it is read, so that nothing is added meanwhile. Events keep their ids, so that whatever is
-repeated after a failure is not stored twice; every event is read back from the cluster and compared by digest before
+The directory is locked while it is read, so that no events are added meanwhile. Events keep their ids, so that a
+retry after a failure stores nothing twice. Every event is read back from the cluster and compared by digest before
 the directory moves.
 """
 
@@ -38,7 +38,7 @@ TAKEN_SHOWN: Final = 10
 
 @dataclass(frozen=True, slots=True)
 class Adopted:
-    """What was given to the cluster, and where the directory is now."""
+    """The totals that were copied to the cluster, and the directory's new path."""
 
     stores: int
     streams: int
@@ -53,27 +53,27 @@ class Adopted:
 
 
 async def adopt(data_dir: Path, target: Target) -> Adopted:
-    """Give all stores of a stopped board to the cluster, verify, and move the directory aside.
+    """Copy all stores of a stopped node to the cluster, verify the copy, and move the directory aside.
 
-    Nothing is written before all streams are looked at. Raises NotFound, DataDirLocked, AlreadyExists for streams that
-    the cluster has with other events, InvalidRequest, Failure.
+    Nothing is written until all streams have been checked. Raises NotFound, DataDirLocked, AlreadyExists for streams
+    that the cluster has with other events, InvalidRequest, Failure.
     """
     await asyncio.to_thread(require_board, data_dir)
-    # As of a cluster: one that was a member is read as it is, and leads nobody.
+    # In cluster mode, a former member is read as it is and does not become a leader.
     config = Config(data_dir=data_dir, mode="cluster", telemetry_handlers=(), stores=(StoreConfig("main"),))
     counted = [0, 0, 0]
     digest = hashlib.sha256()
     async with AsyncExitStack() as stack:
         node = await stack.enter_async_context(await Node.open(config))
         await _require_no_member(node, target)
-        _tell_unconfirmed(node)
-        moving: list[_Moving] = []
-        work = stack.enter_context(LongWork("events given to the cluster"))
+        _warn_unconfirmed(node)
+        moving: list[_StoreCopy] = []
+        work = stack.enter_context(LongWork("events copied to the cluster"))
         for name in sorted(name for name, store in node.stores.items() if store.head > 0):
             await _make_store(target, name)
             remote = await stack.enter_async_context(environment().connect(replace(target, store=name)))
-            moving.append(_Moving(name, node.store(name), remote, work))
-        _require_free([taken for each in moving for taken in await each.poll()])
+            moving.append(_StoreCopy(name, node.store(name), remote, work))
+        _require_free([taken for each in moving for taken in await each.conflicts()])
         for each in moving:
             for count, more in enumerate(await each.run(digest)):
                 counted[count] += more
@@ -85,25 +85,23 @@ async def adopt(data_dir: Path, target: Target) -> Adopted:
 async def _require_no_member(node: Node, target: Target) -> None:
     """Raise InvalidRequest if the directory belongs to a member, which only needs to be started again."""
     info = node.info()
-    async with boards_of(target) as boards:
-        view = best_view(views(await boards.ask_all()))
+    async with boards_of(target) as client:
+        view = best_view(views(await client.ask_all()))
     name = info["node_id"]
     down = [member["id"] for member in view["members"] if not member["alive"]]
     if view["cluster_id"] == info["cluster_id"] and name in down:
         raise InvalidRequest(
-            f"this is the data of {name}, a member of {view['cluster_id']} that is down: start it with it. If that is "
-            f"over: shoal cluster remove {name}, then adopt",
+            f"this is the data of {name}, a member of {view['cluster_id']} that is down: start that node on this "
+            f"directory. To retire it, run `shoal cluster remove {name}` and then adopt",
             pointer="--adopt",
         )
 
 
-def _tell_unconfirmed(node: Node) -> None:
-    """Warn about log entries that this board does not know to be committed."""
+def _warn_unconfirmed(node: Node) -> None:
+    """Warn about log entries that this node does not know to be committed."""
     unconfirmed = node.driver.core.log.last_index - node.sequencer.decider.applied_index
     if unconfirmed > 0 and not node.driver.core.is_alone:
-        note(
-            f"its journal ends with {unconfirmed} entries that no leader has confirmed to it: they are not given"
-        )
+        note(f"the journal ends with {unconfirmed} entries that no leader has confirmed: they are not copied")
 
 
 def _require_free(taken: Sequence[str]) -> None:
@@ -111,14 +109,14 @@ def _require_free(taken: Sequence[str]) -> None:
     if taken:
         named = ", ".join(taken[:TAKEN_SHOWN]) + (", ..." if len(taken) > TAKEN_SHOWN else "")
         raise AlreadyExists(
-            f"the cluster has {len(taken)} streams with other events than these here: {named}. Nothing was written. "
-            "Delete these streams on one of the two sides, or leave the directory as it is and look into it with "
+            f"the cluster has {len(taken)} streams with different events: {named}. Nothing was written. "
+            "Delete these streams on one of the two sides, or leave the directory as it is and inspect it with "
             "`shoal db`",
             streams=list(taken),
         )
 
 
-class _Moving:
+class _StoreCopy:
     """Copies one store into the cluster."""
 
     def __init__(self, name: str, local: Store, remote: Store, work: LongWork) -> None:
@@ -128,23 +126,23 @@ class _Moving:
         self._work = work
         self._takes_times = True
 
-    async def poll(self) -> list[str]:
-        """Streams, as STORE/STREAM, that the cluster has with other events. Raises InvalidRequest."""
+    async def conflicts(self) -> list[str]:
+        """The streams, as STORE/STREAM, that have different events in the cluster. Raises InvalidRequest."""
         taken = []
         async for stream in _streams(self._local):
             first = await self._local.streams.read(stream, 0, 1, consistency="local")
             if not first or first[0].version != 0:
                 raise InvalidRequest(
                     f"stream {stream!r} of store {self._name!r} does not begin at version 0, so its numbering cannot "
-                    "be kept: delete it for ever, or copy it by hand first",
+                    "be kept: delete it permanently, or copy it by hand first",
                     pointer="--adopt",
                 )
-            if not await self._goes_on(stream):
+            if not await self._is_continuation(stream):
                 taken.append(f"{self._name}/{stream}")
         return taken
 
-    async def _goes_on(self, stream: str) -> bool:
-        """Whether one stream continues the other, judged by the event at which the shorter one ends."""
+    async def _is_continuation(self, stream: str) -> bool:
+        """Whether one stream is a prefix of the other. Only the last event of the shorter stream is compared."""
         theirs = await self._remote.streams.get_version(stream)
         last = max(0, min(theirs, await self._local.streams.get_version(stream, consistency="local")))
         try:
@@ -168,8 +166,8 @@ class _Moving:
             theirs = await self._digest(self._remote, stream, count, "leader")
             if ours != theirs:
                 raise Failure(
-                    f"stream {stream!r} of store {self._name!r} is not the same in the cluster: the data directory "
-                    "stays as it is. Run it again; if it stays so, report it",
+                    f"stream {stream!r} of store {self._name!r} differs from its copy: the data directory "
+                    "is unchanged. Run the command again, and report a bug if this error repeats",
                     DAMAGED,
                 )
             digest.update(ours)
@@ -188,7 +186,7 @@ class _Moving:
         return last + 1
 
     async def _append(self, stream: str, page: Sequence[Event]) -> None:
-        """The events with their own times, if the cluster's feature level supports these."""
+        """Append the events, with their original timestamps if the cluster's feature level supports that."""
         events = [_new(event) for event in page]
         if self._takes_times:
             timed = [
@@ -202,7 +200,7 @@ class _Moving:
                     raise
                 self._takes_times = False
                 note(
-                    "the cluster is at feature level 1, which keeps no times of events: these seem to happen now"
+                    "the cluster is at feature level 1, which cannot keep the events' times: they get the current time"
                 )
             else:
                 return
@@ -284,8 +282,8 @@ def _new(event: Event) -> NewEvent:
 
 
 async def _make_store(target: Target, name: str) -> None:
-    async with boards_of(target) as boards:
-        await boards.by_leader(Outgoing("PUT", f"/v1/stores/{name}"))
+    async with boards_of(target) as client:
+        await client.by_leader(Outgoing("PUT", f"/v1/stores/{name}"))
 
 
 def _move_aside(data_dir: Path) -> Path:

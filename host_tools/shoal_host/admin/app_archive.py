@@ -17,7 +17,7 @@ _LEFT_OUT: Final = frozenset({".git", "__pycache__", ".mypy_cache", ".pytest_cac
 
 
 def require_program(directory: Path) -> None:
-    """Raises Failure if a board could not start what is in the directory."""
+    """Raises Failure if the directory contains no program that a board can start."""
     run = directory / "run"
     if run.is_file() and not run.stat().st_mode & stat.S_IXUSR:
         raise Failure(f"{run} is not executable: chmod +x {run}", USAGE)

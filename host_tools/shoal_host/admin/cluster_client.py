@@ -1,4 +1,4 @@
-"""The requests of `shoal cluster` and `shoal doctor`: each board's view, and changes through the leader."""
+"""The client of `shoal cluster` and `shoal doctor`. It reads each node's view and sends changes to the leader."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from shoal.security.tokens import check_sendable
 from shoal_host.admin.device_client import DeviceClient
 from shoal_host.arguments.options import Target
 
-ANSWER_MS: Final = 3_000
+RESPONSE_MS: Final = 3_000
 CHANGE_MS: Final = 20_000
-"""A change of members waits for a quorum, and an addition for the board to be met."""
+"""A membership change waits for a quorum. Adding a node also waits until that node is discovered."""
 CONNECT_MS: Final = 1_000
 SILENCE_MS: Final = 60_000
-"""After which a long answer counts as broken off."""
+"""A streamed response fails if no data arrives for this long."""
 AGAIN_S: Final = 0.5
 TRIES: Final = 20
 
@@ -33,7 +33,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """A board with its answer to `GET /v1/cluster`, or the error in its place."""
+    """A node's response to `GET /v1/cluster`, or the error that the request raised."""
 
     url: str
     view: View | None = None
@@ -41,7 +41,7 @@ class Asked:
 
 
 class ClusterClient:
-    """The boards of a target."""
+    """Sends administrative requests to the nodes of a target."""
 
     def __init__(self, target: Target, exchange: HttpExchange) -> None:
         self.urls = tuple(_base(url) for url in target.urls)
@@ -53,31 +53,31 @@ class ClusterClient:
         return DeviceClient(url, self._exchange)
 
     async def get(self, url: str, path: str) -> Reply:
-        """An answer of one board. Raises ShoalError."""
-        return await self._exchange.send(url, Outgoing("GET", path), ANSWER_MS, CONNECT_MS)
+        """Send a GET request to one node. Raises ShoalError."""
+        return await self._exchange.send(url, Outgoing("GET", path), RESPONSE_MS, CONNECT_MS)
 
     async def view(self, url: str) -> View:
-        """The cluster as one board sees it. Raises ShoalError."""
+        """The cluster as one node sees it. Raises ShoalError."""
         try:
             reply = await self.get(url, "/v1/cluster")
         except NotFound as error:
-            raise NotFound(f"{url} knows no cluster: it is of an older release") from error
+            raise NotFound(f"{url} does not support clusters: it runs an older release") from error
         try:
             return msgspec.json.decode(reply.body, type=dict[str, Any])
         except msgspec.MsgspecError as error:
             raise InternalError(
-                f"{url} answers with something else than a cluster: is it a board?"
+                f"{url} did not respond with a cluster status: is it a shoal node?"
             ) from error
 
     @asynccontextmanager
     async def download(self, path: str, params: Mapping[str, str]) -> AsyncIterator[AsyncIterator[bytes]]:
-        """The pieces of a long answer of the first board that gives one. Raises the last board's ShoalError."""
+        """Stream the response of the first available node in chunks. Raises the last node's ShoalError."""
         outgoing, headers = Outgoing("GET", path, params), {"Accept": "*/*"}
         async with AsyncExitStack() as stack:
             for url in self.urls:
-                answer = self._exchange.stream(url, outgoing, headers, CONNECT_MS, SILENCE_MS)
+                stream = self._exchange.stream(url, outgoing, headers, CONNECT_MS, SILENCE_MS)
                 try:
-                    response = await stack.enter_async_context(answer)
+                    response = await stack.enter_async_context(stream)
                     break
                 except Unavailable:
                     if url == self.urls[-1]:
@@ -85,7 +85,7 @@ class ClusterClient:
             yield response.content.iter_any()
 
     async def ask_all(self) -> list[Asked]:
-        """Ask the given boards, then all other members that they know."""
+        """Query the given nodes, and then all other members that they report."""
         asked = list(await asyncio.gather(*(self._ask(url) for url in self.urls)))
         known = {each.view["node_id"] for each in asked if each.view is not None}
         others: dict[str, str] = {}
@@ -104,13 +104,13 @@ class ClusterClient:
             return Asked(url, error=error)
 
     def _as_safe(self, url: str) -> bool:
-        """A token that was given for TLS is not sent in the clear because a board says so."""
+        """Whether `url` is as secure as the given URLs. A token meant for TLS is never sent in clear text."""
         return not self._tls or url.startswith("https:")
 
     async def change(self, what: str, body: dict[str, Any], done: Callable[[View], bool]) -> View:
-        """Have the leader change the cluster; where nobody says whether it did, `done` tells it from a view.
+        """Ask the leader to change the cluster. If the outcome is unknown, poll the views until `done` accepts one.
 
-        That is usual for a leader that goes. Raises ShoalError.
+        An unknown outcome is normal when the leader removes itself. Raises ShoalError.
         """
         outgoing = Outgoing("POST", f"/v1/cluster/{what}", body=msgspec.json.encode(body))
         try:
@@ -132,18 +132,18 @@ class ClusterClient:
             level = await self.by_leader(Outgoing("GET", "/v1/cluster/level"))
         except NotFound as error:
             raise Unavailable(
-                "the board that leads runs an earlier release, which knows no feature levels: update every board, then "
+                "the leader runs an earlier release, which does not support feature levels: update every node, then "
                 "confirm"
             ) from error
         return msgspec.json.decode(level, type=dict[str, Any])
 
     async def confirm(self, level: int) -> dict[str, Any]:
-        """Put a feature level in force; safe to repeat. Raises ShoalError."""
+        """Activate a feature level. It is safe to repeat the call. Raises ShoalError."""
         outgoing = Outgoing("POST", "/v1/cluster/confirm", body=msgspec.json.encode({"level": level}))
         return msgspec.json.decode(await self.by_leader(outgoing), type=dict[str, Any])
 
     async def by_leader(self, outgoing: Outgoing) -> bytes:
-        """Send a request to the leader through any board, retrying temporary refusals. Raises ShoalError."""
+        """Send a request to the leader through any node, retrying temporary refusals. Raises ShoalError."""
         urls = list(self.urls)
         last: ShoalError | None = None
         for _ in range(TRIES):
@@ -159,7 +159,7 @@ class ClusterClient:
         raise last
 
     async def time(self, url: str) -> View:
-        """What time it is on each board, as one board knows. Raises ShoalError."""
+        """The current time of each node, as reported by the node at `url`. Raises ShoalError."""
         return msgspec.json.decode((await self.get(url, "/v1/cluster/time")).body, type=dict[str, Any])
 
     async def corrections(self, store: str) -> list[dict[str, Any]]:
@@ -169,7 +169,7 @@ class ClusterClient:
         return found
 
     async def correct(self, store: str, correction: dict[str, Any]) -> dict[str, Any]:
-        """Correct the time of a stretch of events; with an `id`, which makes it safe to repeat. Raises ShoalError."""
+        """Correct the timestamps of a range of events. An `id` makes it safe to retry. Raises ShoalError."""
         outgoing = Outgoing("POST", _corrections(store), body=msgspec.json.encode(correction))
         return msgspec.json.decode(await self.by_leader(outgoing), type=dict[str, Any])
 
@@ -178,7 +178,7 @@ class ClusterClient:
         await self.by_leader(Outgoing("DELETE", f"{_corrections(store)}/{quote(correction_id, safe='')}"))
 
     async def post(self, url: str, what: str, body: dict[str, Any]) -> View:
-        """Send a POST request to one board. Raises ShoalError."""
+        """Send a POST request to one node. Raises ShoalError."""
         outgoing = Outgoing("POST", f"/v1/cluster/{what}", body=msgspec.json.encode(body))
         reply = await self._exchange.send(url, outgoing, CHANGE_MS, CONNECT_MS)
         return msgspec.json.decode(reply.body, type=dict[str, Any])
@@ -189,7 +189,7 @@ def _corrections(store: str) -> str:
 
 
 def _may_try_again(error: ShoalError, *, alone: bool) -> bool:
-    """Whether the request was not applied and may succeed later or at another board."""
+    """Whether the request was not applied and may succeed later or at another node."""
     if isinstance(error, Unreachable):
         return error.outcome == "not-applied" and not alone
     return isinstance(error, NoLeader) or type(error) is Unavailable
@@ -197,7 +197,7 @@ def _may_try_again(error: ShoalError, *, alone: bool) -> bool:
 
 @asynccontextmanager
 async def boards_of(target: Target) -> AsyncIterator[ClusterClient]:
-    """The boards at the target's urls. Raises ConfigError."""
+    """Open a client for the target's URLs. Raises ConfigError."""
     if target.token:
         check_sendable(target.token)
     exchange = HttpExchange(target.token, None if target.ca_file is None else trusting(target.ca_file))
@@ -208,7 +208,7 @@ async def boards_of(target: Target) -> AsyncIterator[ClusterClient]:
 
 
 def with_boards(target: Target, use: Callable[[ClusterClient], Awaitable[T]]) -> T:
-    """Connect to the boards at the target's URLs and call `use` with them. Raises ShoalError."""
+    """Open a client for the target's URLs and call `use` with it. Raises ShoalError."""
 
     async def run() -> T:
         async with boards_of(target) as boards:
@@ -218,7 +218,7 @@ def with_boards(target: Target, use: Callable[[ClusterClient], Awaitable[T]]) ->
 
 
 def views(asked: Sequence[Asked]) -> list[View]:
-    """The views of the boards that answered. Raises the first error if none did."""
+    """The views of the nodes that responded. Raises the first error if none did."""
     found = [each.view for each in asked if each.view is not None]
     if not found:
         raise next(each.error for each in asked if each.error is not None)
@@ -227,5 +227,5 @@ def views(asked: Sequence[Asked]) -> list[View]:
 
 def _base(url: str) -> str:
     if not is_node_url(url):
-        raise ConfigError("--url", f"{url!r} is not a board's address, such as http://board-1:4589")
+        raise ConfigError("--url", f"{url!r} is not a node's address, such as http://board-1:4589")
     return url.rstrip("/")

@@ -1,8 +1,8 @@
 """`shoal ca rename`: give a copied card an identity of its own.
 
-A copy has the name, the key and the data of its original. The key and the name are replaced; the data is moved aside,
-since it belongs to the original, and two boards with one history of votes and acknowledgements lose events. All other
-files of the board, such as its access tokens, stay.
+A copy has the name, the key and the data of its original. The key and the name are replaced. The data is moved aside,
+since it belongs to the original, and two nodes with one history of votes and acknowledgements lose events. All other
+files of the node, such as its access tokens, stay.
 """
 
 from __future__ import annotations
@@ -29,15 +29,13 @@ _KEYS: Final = (identity.CERTIFICATE_FILE, identity.KEY_FILE, identity.NEXT_KEY_
 def rename_card(authorities: Authorities, node_id: str, tls_dir: Path, data_dir: Path) -> Path | None:
     """Give a stopped board a new identity. Returns where its data was moved, or None if its log was empty.
 
-    When it was interrupted it may be called again. Raises ConfigError, DataDirLocked, CertificateError, OSError.
+    It is safe to call this again after an interruption. Raises ConfigError, DataDirLocked, CertificateError, OSError.
     """
     certificate = tls_dir / identity.CERTIFICATE_FILE
     if certificate.exists() and subject_of(certificate.read_bytes()).node_id == node_id:
-        raise ConfigError("NODE_ID", f"{tls_dir} is of {node_id} already: give the copy another name")
+        raise ConfigError("NODE_ID", f"{tls_dir} already belongs to {node_id}: give the copy another name")
     if not data_dir.is_dir():
-        raise ConfigError(
-            "--data-dir", f"{data_dir} is no directory: name the one in which the card has its data"
-        )
+        raise ConfigError("--data-dir", f"{data_dir} is not a directory: specify the card's data directory")
     with closing(Lock(data_dir)):
         aside = _put_data_aside(data_dir)
         (data_dir / BOOTSTRAP_FILE).unlink(missing_ok=True)
@@ -63,7 +61,7 @@ def _put_data_aside(data_dir: Path) -> Path | None:
 
 
 def _has_entries(journal_dir: Path) -> bool:
-    """Whether a board ever was in a group, or began one."""
+    """Whether the node has ever joined or bootstrapped a cluster."""
     if not journal_dir.exists():
         return (journal_dir.parent / "db").exists()  # an interrupted call has moved the journal already
     nobody = Identity("", "", b"")

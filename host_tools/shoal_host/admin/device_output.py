@@ -20,11 +20,11 @@ def describe_service(service: ServiceStatus | None) -> str:
     state = "waiting to be started again" if service.pid is None else "running"
     if service.last_exit is None:
         return state
-    return one_line(f"{state} (starts: {service.starts}, last end: {service.last_exit})")
+    return one_line(f"{state} (starts: {service.starts}, last exit: {service.last_exit})")
 
 
 async def print_log(client: DeviceClient, service: str, *, follow: bool, as_json: bool) -> None:
-    """Print a service's log; with `follow`, also what is added, until cancelled."""
+    """Print a service's log. With `follow`, keep printing new output until cancelled."""
     cursor = None
     while True:
         log = await client.log(service, cursor)

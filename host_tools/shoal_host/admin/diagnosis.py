@@ -1,4 +1,4 @@
-"""Pure functions that turn the boards' views into findings for `shoal cluster status` and `shoal doctor`."""
+"""Pure functions that turn the nodes' views into findings for `shoal cluster status` and `shoal doctor`."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from shoal.errors import Forbidden, ShoalError, Unauthorized
 from shoal_host.admin.cluster_client import Asked, View
 
 LAG_ENTRIES = 1_000
-"""A member that lacks more is worth a word."""
+"""A member that lags by more entries than this is reported."""
 _TWO = 2
-_TO_BEGIN = (
-    "boards find each other on one network by the same secret (--secret-file), or by --seed with the address at which "
-    "one of them listens for other boards"
+_BOOTSTRAP_ADVICE = (
+    "nodes find each other on one network through a shared secret (--secret-file), or through --seed with the "
+    "peer address of another node"
 )
 
 Level = Literal["error", "warning", "info"]
@@ -22,7 +22,7 @@ Level = Literal["error", "warning", "info"]
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """Something that a person should know: what it is, and what to do about it."""
+    """A problem or notice for the operator, with the recommended action."""
 
     level: Level
     what: str
@@ -34,7 +34,7 @@ class Finding:
 
 
 def best_view(found: Sequence[View]) -> View:
-    """The view of the latest leader or, without a leader, of the most up-to-date board."""
+    """The view of the latest leader or, without a leader, of the most up-to-date node."""
     return max(found, key=lambda view: (view["role"] == "leader", view["term"], view["last_index"]))
 
 
@@ -50,16 +50,16 @@ def diagnose(asked: Sequence[Asked]) -> list[Finding]:
         *_leaders(found),
         *_quorum(view, {each["node_id"] for each in found}),
         *_down(view, asked),
-        *(finding for each in found for finding in _of_board(each)),
+        *(finding for each in found for finding in _of_node(each)),
         *_members(view),
-        *(_strangers(view) if view["members"] else ()),
+        *(_non_members(view) if view["members"] else ()),
     ]
     order = ("error", "warning", "info")
     return sorted(findings, key=lambda finding: order.index(finding.level))
 
 
 def takes_writes(findings: Iterable[Finding]) -> bool:
-    """Whether no finding says that the cluster refuses writes or is split."""
+    """Whether the cluster accepts writes and is not split, according to the findings."""
     return all(finding.level != "error" for finding in findings)
 
 
@@ -68,8 +68,8 @@ def _clusters(found: Sequence[View]) -> Iterator[Finding]:
     if len(ids) > 1:
         yield Finding(
             "error",
-            f"the boards asked belong to {len(ids)} clusters: {', '.join(ids)}",
-            "name boards of one cluster only",
+            f"the queried nodes belong to {len(ids)} clusters: {', '.join(ids)}",
+            "specify nodes of one cluster only",
         )
 
 
@@ -77,67 +77,67 @@ def _leaders(found: Sequence[View]) -> Iterator[Finding]:
     leaders = sorted((v["term"], v["node_id"]) for v in found if v["role"] == "leader")
     if len({node_id for _, node_id in leaders}) < _TWO or len({v["cluster_id"] for v in found}) > 1:
         return
-    told = " and ".join(f"{node_id} leads in term {term}" for term, node_id in leaders)
+    leaders_text = " and ".join(f"{node_id} leads in term {term}" for term, node_id in leaders)
     yield Finding(
         "error",
-        f"split brain: {told}",
-        "ask again in a few seconds: a leader that was cut off notices and steps down. If both stay, somebody has run "
-        "`shoal cluster recover` while others lived: stop the boards of the one with fewer events, move their data "
-        "directories aside, and add them to the other",
+        f"split brain: {leaders_text}",
+        "check again in a few seconds: a leader that was cut off notices and steps down. If both remain, somebody ran "
+        "`shoal cluster recover` while other nodes were alive: stop the group with fewer events, move its data "
+        "directories aside, and add its nodes to the other group",
     )
 
 
 def _conflicts(found: Sequence[View]) -> Iterator[Finding]:
-    """Findings about boards that share an identity. Earlier releases do not report these."""
+    """Findings about nodes that share an identity. Earlier releases do not report these."""
     for view in found:
         what, _, todo = view.get("conflict", "").partition(". ")
         if what:
             yield Finding("warning" if view["members"] else "error", what, todo)
 
 
-def _quorum(view: View, answering: Container[str]) -> Iterator[Finding]:
+def _quorum(view: View, responding: Container[str]) -> Iterator[Finding]:
     quorum = view["quorum"]
     voting = [m for m in view["members"] if m["role"] != "learner"]
     if not view["members"]:
-        yield Finding("error", view["status"] or "no group has begun", _TO_BEGIN)
+        yield Finding("error", view["status"] or "no cluster has formed yet", _BOOTSTRAP_ADVICE)
     elif quorum["margin"] < 0:
         missing = [m["id"] for m in voting if not m["alive"]]
-        down, running = ", ".join(missing), ", ".join(name for name in missing if name in answering)
-        todo = view["status"] or f"start {down}; only if they are destroyed for ever: shoal cluster recover"
+        down, running = ", ".join(missing), ", ".join(name for name in missing if name in responding)
+        todo = view["status"] or f"start {down}; only if they are permanently lost: shoal cluster recover"
         yield Finding(
             "error",
             f"no quorum: {quorum['alive']} of {len(voting)} voters are alive and {quorum['size']} are needed; nothing "
-            f"can be written. Not reached: {down}",
-            f"still running: {running}. Look at the network between the boards" if running else todo,
+            f"can be written. Unreachable: {down}",
+            f"still running: {running}. Check the network between the nodes" if running else todo,
         )
     elif view["leader"] is None:
-        todo = view["status"] or "wait a second or two, an election is under way"
+        todo = view["status"] or "wait a second or two: an election is in progress"
         yield Finding("error", "there is no leader", todo)
     elif quorum["margin"] == 0 and len(voting) > 1:
-        todo = "bring back the board that is down"
+        todo = "bring back the node that is down"
         if all(m["alive"] for m in voting):
-            todo = "add one: shoal cluster add NODE, or --role witness for a third device"
-        yield Finding("warning", "no board may fail now: one more, and nothing can be written", todo)
+            todo = "add a node: shoal cluster add NODE, or --role witness for a third device"
+        yield Finding("warning", "no node may fail now: after one more failure, nothing can be written", todo)
 
 
 def _down(view: View, asked: Sequence[Asked]) -> Iterator[Finding]:
-    answering = {each.view["node_id"]: each.view for each in asked if each.view is not None}
+    responding = {each.view["node_id"]: each.view for each in asked if each.view is not None}
     for member in view["members"]:
         name = member["id"]
-        if not member["alive"] and name not in answering:
-            gone = f"; if it is gone for good: shoal cluster remove {name}" if view["leader"] else ""
+        if not member["alive"] and name not in responding:
+            gone = f"; if it is permanently lost: shoal cluster remove {name}" if view["leader"] else ""
             yield Finding(
                 "warning",
                 f"{name} is down: neither {view['node_id']} nor this machine reaches it",
-                f"see whether it has power and shoald runs{gone}",
+                f"check that the board has power and that shoald is running{gone}",
             )
         elif not member["alive"] and not _was_wiped(view, name):
-            said = answering[name]["status"]
+            status = responding[name]["status"]
             where = " ".join(member["addresses"]) or "its peer address"
             yield Finding(
                 "warning",
-                f"{view['node_id']} does not reach {name}, which answers here",
-                f"{name} says: {said}" if said else f"look at the network between them, at {where}",
+                f"{view['node_id']} cannot reach {name}, although this machine can",
+                f"{name} reports: {status}" if status else f"check the network between them, at {where}",
             )
     down = {member["url"].rstrip("/") for member in view["members"] if not member["alive"]}
     for each in asked:
@@ -147,26 +147,26 @@ def _down(view: View, asked: Sequence[Asked]) -> Iterator[Finding]:
 
 def _todo(error: ShoalError | None) -> str:
     if isinstance(error, Unauthorized | Forbidden):
-        return "give a token with --token-file; one that was just made is known to all boards a moment later"
-    return "see whether shoald runs there, and this machine may reach it"
+        return "pass a token with --token-file; a new token takes a moment to reach all nodes"
+    return "check that shoald is running there and that this machine can reach it"
 
 
 def _was_wiped(view: View, name: str) -> bool:
-    return any(met["empty"] and met["id"] == name for met in view["met"])
+    return any(peer["empty"] and peer["id"] == name for peer in view["met"])
 
 
-def _of_board(view: View) -> Iterator[Finding]:
+def _of_node(view: View) -> Iterator[Finding]:
     name = view["node_id"]
     if view["disk_full"]:
         yield Finding(
             "warning",
             f"the disk of {name} is full: it refuses appends",
-            f"free some space on {name}, or delete streams for ever (--hard); reads go on",
+            f"free some space on {name}, or delete streams permanently (--hard); reads still work",
         )
     if view["removed"]:
         yield Finding("warning", f"{name}: {view['status']}", f"wipe {name} and add it again, or turn it off")
     elif view["status"] and view["members"] and view["leader"] is not None:
-        yield Finding("info", f"{name}: {view['status']}", "nothing, if it does not last")
+        yield Finding("info", f"{name}: {view['status']}", "nothing, unless this persists")
 
 
 def _members(view: View) -> Iterator[Finding]:
@@ -174,37 +174,37 @@ def _members(view: View) -> Iterator[Finding]:
         if member["role"] == "learner":
             yield Finding(
                 "info",
-                f"{member['id']} learns and does not vote",
-                f"nothing: it votes when it has caught up. One added with --role learner: shoal cluster promote "
+                f"{member['id']} is a learner and does not vote",
+                f"nothing: it votes when it has caught up. If it was added with --role learner: shoal cluster promote "
                 f"{member['id']}",
             )
         if (member["lag"] or 0) > LAG_ENTRIES and member["alive"]:
             yield Finding(
                 "warning",
                 f"{member['id']} is {member['lag']:,} entries behind",
-                "wait, or look at its disk and network",
+                "wait, or check its disk and network",
             )
 
 
-def _strangers(view: View) -> Iterator[Finding]:
+def _non_members(view: View) -> Iterator[Finding]:
     members = {member["id"] for member in view["members"]}
-    for met in view["met"]:
-        name = met["id"]
-        if met["empty"] and name in members:
+    for peer in view["met"]:
+        name = peer["id"]
+        if peer["empty"] and name in members:
             what = f"{name} was wiped and waits to be added again"
             yield Finding("warning", what, f"shoal cluster add {name}")
-        elif met["empty"]:
+        elif peer["empty"]:
             yield Finding("info", f"{name} waits to be added", f"shoal cluster add {name}")
         else:
             yield Finding(
                 "warning",
-                f"{name} holds data of this cluster and is no member of it",
+                f"{name} holds data of this cluster and is not a member of it",
                 "turn it off, or move its data directory aside and add it again",
             )
 
 
 def member_rows(view: View, found: Sequence[View]) -> list[tuple[Any, ...]]:
-    """The table of members: id, role, url, alive, lag; with what each says of itself where it was asked."""
+    """The table of members: id, role, url, alive and lag. A missing lag is computed from the member's own view."""
     own = {each["node_id"]: each for each in found}
     rows = []
     for member in view["members"]:

@@ -1,4 +1,4 @@
-"""Enrol boards from the operator's machine, so that no board needs the authority's key."""
+"""Enrol nodes from the operator's machine, so that no node needs the authority's key."""
 
 from __future__ import annotations
 
@@ -20,40 +20,40 @@ from shoal.security.identity import ENROLMENT, TlsIdentity, issue, load_identity
 from shoal.system.listening import take_address
 
 NODE_ID: Final = "enrolment-desk"
-"""In the certificate that this machine shows; its key is forgotten at once."""
+"""The node id in this machine's temporary certificate, whose key is not kept."""
 _HANDSHAKE_S: Final = 5.0
 
 
-class _Notes(logging.Handler):
-    """Hands log lines to a person."""
+class _LogForwarder(logging.Handler):
+    """Forwards log messages to a callback that shows them to the operator."""
 
-    def __init__(self, tell: Callable[[str], None]) -> None:
+    def __init__(self, report: Callable[[str], None]) -> None:
         super().__init__(logging.INFO)
-        self._tell = tell
+        self._report = report
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._tell(record.getMessage())
+        self._report(record.getMessage())
 
 
-async def answer_boards(
-    ca_dir: Path, listen: str, *, ready: Callable[[tuple[str, int]], None], tell: Callable[[str], None]
+async def serve_enrolment(
+    ca_dir: Path, listen: str, *, ready: Callable[[tuple[str, int]], None], report: Callable[[str], None]
 ) -> None:
-    """Enrol boards until SIGTERM or Ctrl-C; `ready` gets the address, `tell` a line for each. Raises ConfigError."""
+    """Enrol nodes until SIGTERM or Ctrl-C. `ready` gets the address and `report` the log lines. Raises ConfigError."""
     identity = await asyncio.to_thread(_own_identity, ca_dir)
     identity.accept.set_alpn_protocols([ENROLMENT])
     enroller = Enroller(ca_dir, lambda: identity.key_hash, clock=SystemClock())
-    log, notes = logging.getLogger("shoal.enrolment"), _Notes(tell)
+    log, notes = logging.getLogger("shoal.enrolment"), _LogForwarder(report)
     log.addHandler(notes)
     log.setLevel(logging.INFO)
     try:
         async with AsyncExitStack() as listening:
-            for taken in await _take(listen):
+            for bound in await _bind(listen):
                 server = await asyncio.get_running_loop().create_server(
-                    enroller.protocol, sock=taken, ssl=identity.accept, ssl_handshake_timeout=_HANDSHAKE_S
+                    enroller.protocol, sock=bound, ssl=identity.accept, ssl_handshake_timeout=_HANDSHAKE_S
                 )
                 await listening.enter_async_context(server)
-            ready(taken.getsockname()[:2])
-            await _until_told()
+            ready(bound.getsockname()[:2])
+            await _wait_for_signal()
     finally:
         await enroller.close()
         log.removeHandler(notes)
@@ -66,20 +66,20 @@ def _own_identity(ca_dir: Path) -> TlsIdentity:
         return load_identity(Path(place))
 
 
-async def _take(listen: str) -> list[socket.socket]:
+async def _bind(listen: str) -> list[socket.socket]:
     try:
         return await take_address(listen)
     except (OSError, ValueError) as error:
         raise ConfigError("--listen", f"cannot listen on {listen}: {error}") from error
 
 
-async def _until_told() -> None:
-    told = asyncio.Event()
+async def _wait_for_signal() -> None:
+    stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, told.set)
+        loop.add_signal_handler(number, stop.set)
     try:
-        await told.wait()
+        await stop.wait()
     finally:
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.remove_signal_handler(number)

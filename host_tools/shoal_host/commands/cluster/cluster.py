@@ -1,4 +1,4 @@
-"""`shoal cluster`: who is in it, what is wrong with it, and changes of that."""
+"""`shoal cluster`: shows the members and problems of a cluster, and changes its membership."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _COLUMNS: Final = ("id", "role", "url", "alive", "lag")
 def cluster() -> None:
     """Show the state of a cluster and change its members.
 
-    You can ask any board: changes are forwarded to the leader. They need a token with the role admin.
+    You can use any node: changes are forwarded to the leader. They need a token with the role admin.
     """
 
 
@@ -50,20 +50,20 @@ Examples:
 def status(*, target: Target, as_json: bool) -> None:
     """Show the members, and what to do if something is wrong.
 
-    It asks the boards at --url and all members that they know. The exit code is 0 if the cluster accepts
+    It queries the nodes at --url and all members that they know. The exit code is 0 if the cluster accepts
     writes, and 5 if it does not or if there are two leaders.
 
-    With --json one document: {"ok", "cluster", "boards": [{"url", "view", "error"}], "findings": [{"level",
+    With --json it prints one document: {"ok", "cluster", "boards": [{"url", "view", "error"}], "findings": [{"level",
     "what", "do"}]}; `cluster` is the leader's view.
     """
-    asked = with_boards(target, lambda boards: boards.ask_all())
+    asked = with_boards(target, lambda client: client.ask_all())
     found = views(asked)
     view, findings = best_view(found), diagnose(asked)
     good = takes_writes(findings)
     if as_json:
-        boards = [{"url": a.url, "view": a.view, "error": a.error and a.error.code} for a in asked]
-        told = [finding.fields() for finding in findings]
-        print_json({"ok": good, "cluster": view, "boards": boards, "findings": told})
+        client = [{"url": a.url, "view": a.view, "error": a.error and a.error.code} for a in asked]
+        fields = [finding.fields() for finding in findings]
+        print_json({"ok": good, "cluster": view, "boards": client, "findings": fields})
     else:
         print_table(_COLUMNS, member_rows(view, found))
         click.echo(one_line(_summary(view)))
@@ -84,12 +84,12 @@ Examples:
 @click.argument("node", metavar="[NODE]", type=NAME, required=False)
 @target_options
 def transfer_leader(node: str | None, *, target: Target, as_json: bool) -> None:
-    """Make another board the leader.
+    """Make another node the leader.
 
     Without NODE, the most up-to-date member is chosen. Writes wait for a moment, and nothing is lost.
     """
     view = _change(target, "transfer-leader", {"node_id": node}, lambda view: node in {None, view["leader"]})
-    _done(view, f"{view['leader'] or node or 'another board'} leads now", as_json=as_json)
+    _done(view, f"{view['leader'] or node or 'another node'} is now the leader", as_json=as_json)
 
 
 @cluster.command(
@@ -106,23 +106,23 @@ Examples:
     type=click.Choice(("voter", "learner", "witness")),
     default="voter",
     show_default=True,
-    help="A learner never votes; a witness votes, and never leads for long.",
+    help="A learner never votes. A witness votes, but never stays the leader.",
 )
 @click.option(
     "--adopt",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     metavar="DATA_DIR",
-    help="On the board to add, with its shoald stopped: first give the cluster the events of this directory.",
+    help="First copy this directory's events to the cluster. Run it on the new node while shoald is stopped.",
 )
 @target_options
 def add(board: str, *, role: str, adopt: Path | None, target: Target, as_json: bool) -> None:
-    """Add an empty board. It votes when it has caught up.
+    """Add an empty node. It votes when it has caught up.
 
     Name it by its node id or by its peer address. It must run with --mode cluster and a certificate of this
-    cluster. A wiped board replaces the member of the same name.
+    cluster. A wiped node replaces the member of the same name.
 
-    A board that has events is refused. To keep them, stop it and use --adopt, which appends them to the
-    cluster's streams, verifies the copy, and moves the data directory aside. Then start the board, and it is
+    A node that has events is refused. To keep them, stop it and use --adopt, which appends them to the
+    cluster's streams, verifies the copy, and moves the data directory aside. Then start the node, and it is
     added. It is safe to repeat an interrupted adoption.
 
     Adoption keeps streams, versions, events and snapshots, but not subscriptions. The cluster assigns new
@@ -133,34 +133,34 @@ def add(board: str, *, role: str, adopt: Path | None, target: Target, as_json: b
     if adopt is None:
         view = _change(target, "join", body, lambda view: board in _names(view))
         votes = (
-            "it learns until `shoal cluster promote`"
+            "it is a learner until `shoal cluster promote`"
             if role == "learner"
             else "it votes when it has caught up"
         )
         _done(view, f"{board} is added; {votes}", as_json=as_json)
         return
-    from shoal_host.admin.adopt import adopt as give
+    from shoal_host.admin.adopt import adopt as copy_events
 
-    adopted = asyncio.run(give(adopt, target))
+    adopted = asyncio.run(copy_events(adopt, target))
     note(
         f"{adopted.events} events of {adopted.streams} streams are in the cluster, digest {adopted.digest[:16]}"
     )
-    note(f"{adopt} is now {adopted.moved_to}; start {board} with an empty data directory, it is waited for")
-    view = with_boards(target, lambda boards: _add_when_met(boards, board, body))
+    note(f"{adopt} is now {adopted.moved_to}; waiting for you to start {board} with an empty data directory")
+    view = with_boards(target, lambda client: _add_when_discovered(client, board, body))
     _done(view | {"adopted": adopted.fields()}, f"{board} is added", as_json=as_json)
 
 
-async def _add_when_met(boards: ClusterClient, board: str, body: dict[str, Any]) -> View:
-    """As soon as the board has been started. Raises NotFound when it is not."""
+async def _add_when_discovered(client: ClusterClient, board: str, body: dict[str, Any]) -> View:
+    """Add the node as soon as it has started. Raises NotFound if it does not start in time."""
     try:
         async with asyncio.timeout(ADOPTED_WAIT_S):
             while True:
                 with suppress(NotFound):
-                    return await boards.change("join", body, lambda view: board in _names(view))
+                    return await client.change("join", body, lambda view: board in _names(view))
                 await asyncio.sleep(AGAIN_S)
     except TimeoutError:
         raise NotFound(
-            f"the events are in the cluster, but {board} was not met in {ADOPTED_WAIT_S} s: start it, then "
+            f"the events are in the cluster, but {board} was not discovered in {ADOPTED_WAIT_S} s: start it, then "
             f"shoal cluster add {board}"
         ) from None
 
@@ -174,15 +174,15 @@ Example:
 @click.argument("node", metavar="NODE", type=NAME)
 @target_options
 def remove(node: str, *, target: Target, as_json: bool) -> None:
-    """Remove a member, also one that is gone for good.
+    """Remove a member, even one that is permanently lost.
 
-    A leader that is removed hands over first.
+    If the member is the leader, it transfers the leadership first.
 
-    The removed board keeps its data and takes no requests any more. To take it back, move its data directory aside,
+    The removed node keeps its data and accepts no more requests. To add it again, move its data directory aside,
     start it and add it.
     """
     view = _change(target, "leave", {"node_id": node}, lambda view: node not in _names(view))
-    _done(view, f"{node} is no member any more", as_json=as_json)
+    _done(view, f"{node} is no longer a member", as_json=as_json)
 
 
 @cluster.command(
@@ -196,7 +196,7 @@ Example:
 def promote(node: str, *, target: Target, as_json: bool) -> None:
     """Turn a learner into a voting member."""
     view = _change(target, "promote", {"node_id": node}, lambda view: node in _names(view, voting=True))
-    _done(view, f"{node} votes", as_json=as_json)
+    _done(view, f"{node} is now a voter", as_json=as_json)
 
 
 @cluster.command(
@@ -212,11 +212,11 @@ def accept(node: str, *, target: Target, as_json: bool) -> None:
 
     A member waits for this command when its card was put into another board.
 
-    Until then it neither votes nor acknowledges events. The board on which it was before must never run again with the
-    data that it had. Any board may be asked, also while there is no leader.
+    Until then it neither votes nor acknowledges events. The previous board must never run again with its old
+    data. You can use any node for this command, even while there is no leader.
     """
     view = _change(target, "accept", {"node_id": node}, lambda view: node in _names(view))
-    text = f"{node} takes part again. The board on which it was before must never run again with its data"
+    text = f"{node} takes part again. Its previous board must never run again with the old data"
     _done(view, text, as_json=as_json)
 
 
@@ -230,36 +230,38 @@ Examples:
 @click.option(
     "--confirm",
     metavar="NODE@CLUSTER",
-    help="Confirm without being asked: the surviving board and its cluster. For scripts.",
+    help="Confirm without a prompt, by naming the surviving node and its cluster. For scripts.",
 )
 @target_options
 def recover(confirm: str | None, *, target: Target, as_json: bool) -> None:
-    """Continue with ONE board after most were destroyed.
+    """Continue with ONE node after most were destroyed.
 
-    Acknowledged events that only the destroyed boards had are lost.
+    Acknowledged events that only the destroyed nodes had are lost.
 
-    The board at --url becomes a cluster of one and keeps all its data. Choose the survivor with the highest log
-    entry. Then wipe the other boards and add them again. They must never run with their old data, or there
+    The node at --url becomes a cluster of one and keeps all its data. Choose the survivor with the highest log
+    entry. Then wipe the other nodes and add them again. They must never run with their old data, or there
     would be two diverging stores. The command is refused while a majority is alive.
     """
     if len(target.urls) != 1:
-        raise ConfigError("--url", "name one board, the one that goes on")
-    asked = with_boards(target, lambda boards: boards.ask_all())
+        raise ConfigError("--url", "specify exactly one node: the survivor")
+    asked = with_boards(target, lambda client: client.ask_all())
     view = asked[0].view or views(asked[:1])[0]
     _require_furthest(view, views(asked))
     wanted = f"{view['node_id']}@{view['cluster_id']}"
     if confirm is None and as_json:
-        raise InvalidRequest(_nobody_typed(wanted), pointer="--confirm")
+        raise InvalidRequest(_unconfirmed(wanted), pointer="--confirm")
     if confirm is None:
         for line in _warning(view):
             note(one_line(line))
         confirm = _typed(wanted)
     node_id, at, cluster_id = confirm.rpartition("@")
     if confirm != wanted or not at:
-        raise InvalidRequest(f"nothing was done: {wanted} was to be typed", pointer="--confirm")
+        raise InvalidRequest(
+            f"the confirmation does not match: type {wanted}. Nothing was changed", pointer="--confirm"
+        )
     body = {"node_id": node_id, "cluster_id": cluster_id}
-    done = with_boards(target, lambda boards: boards.post(boards.urls[0], "recover", body))
-    text = f"{node_id} goes on alone from entry {view['last_index']}; wipe the other boards, then add them"
+    done = with_boards(target, lambda client: client.post(client.urls[0], "recover", body))
+    text = f"{node_id} continues alone from entry {view['last_index']}; wipe the other nodes, then add them"
     _done(done, text, as_json=as_json)
 
 
@@ -275,13 +277,13 @@ Examples:
 def confirm(*, yes: bool, target: Target, as_json: bool) -> None:
     """Confirm an update after it has proved itself.
 
-    This puts the newest rules and file formats of the installed release in force.
+    This activates the newest rules and file formats of the installed release.
 
     After an update the data stays as the previous release left it, so that you can go back to that release. When the
-    new one has proved itself on every board, confirm it. The command says what changes, and that the previous release
-    can then no longer open the data. It is the same for one board and for a cluster.
+    new release has proved itself on every node, confirm it. The command lists the changes, after which the previous
+    release can no longer open the data. It works the same way for a single node and for a cluster.
     """
-    level = with_boards(target, lambda boards: boards.feature_level())
+    level = with_boards(target, lambda client: client.feature_level())
     if level["confirmed"] == level["latest"]:
         _done(
             level,
@@ -290,12 +292,12 @@ def confirm(*, yes: bool, target: Target, as_json: bool) -> None:
         )
         return
     if level["waits_for"]:
-        raise Unavailable(f"not yet: {'; '.join(level['waits_for'])}. Update every board, then confirm")
+        raise Unavailable(f"not yet: {'; '.join(level['waits_for'])}. Update every node, then confirm")
     for line in _what_is_confirmed(level):
         note(one_line(line))
     if not yes and not agreed("Confirm?"):
-        raise InvalidRequest("nothing was done; scripts write --yes", pointer="--yes")
-    done = with_boards(target, lambda boards: boards.confirm(level["latest"]))
+        raise InvalidRequest("nothing was changed; in a script, pass --yes", pointer="--yes")
+    done = with_boards(target, lambda client: client.confirm(level["latest"]))
     _done(done, f"the data is at feature level {done['confirmed']} now", as_json=as_json)
 
 
@@ -305,26 +307,26 @@ def _what_is_confirmed(level: dict[str, Any]) -> list[str]:
         f"The data is at feature level {before}; level {after} changes this:",
         *(f"- {change}" for change in level["changes"]),
         f"Releases that know only level {before} can then no longer open the data.",
-        "The only way back to them is a backup made before.",
+        "The only way back to them is an earlier backup.",
     ]
 
 
 def _typed(wanted: str) -> str:
-    """What a person types. Raises InvalidRequest where there is nobody."""
+    """Prompt for the confirmation. Raises InvalidRequest if there is no input."""
     try:
-        return str(click.prompt(f"Type {wanted} to go on", default="", show_default=False, err=True))
+        return str(click.prompt(f"Type {wanted} to continue", default="", show_default=False, err=True))
     except click.Abort:
         if sys.stdin.isatty():  # Ctrl-C
             raise
-        raise InvalidRequest(_nobody_typed(wanted), pointer="--confirm") from None
+        raise InvalidRequest(_unconfirmed(wanted), pointer="--confirm") from None
 
 
-def _nobody_typed(wanted: str) -> str:
-    return f"nothing was done: nobody typed {wanted}; scripts write --confirm {wanted}"
+def _unconfirmed(wanted: str) -> str:
+    return f"nothing was changed: no confirmation was typed; in a script, pass --confirm {wanted}"
 
 
 def _require_furthest(view: View, found: list[View]) -> None:
-    """No other board that answers has more. Raises InvalidRequest."""
+    """Raise InvalidRequest if another responding node has a more recent log."""
     own = (view["last_term"], view["last_index"])
     further = [
         other["node_id"]
@@ -333,8 +335,8 @@ def _require_furthest(view: View, found: list[View]) -> None:
     ]
     if further:
         raise InvalidRequest(
-            f"STOP: nothing was done: {', '.join(further)} has more than {view['node_id']}, which would be lost. "
-            "Recover that one instead; one that cannot be, turn off first",
+            f"STOP: {', '.join(further)} has newer entries than {view['node_id']}, which would be lost. "
+            "Nothing was changed. Recover that node instead or, if that is impossible, turn it off first",
             pointer="--url",
         )
 
@@ -343,16 +345,16 @@ def _warning(view: View) -> list[str]:
     others = [m["id"] for m in view["members"] if m["id"] != view["node_id"]]
     return [
         f"{view['node_id']} of {view['cluster_id']} has entry {view['last_index']} of term {view['last_term']}.",
-        "It will go on as a cluster of one.",
-        "Acknowledged events that only the others had are lost, and their positions are given anew.",
-        f"These must never run again with their data: {', '.join(others) or 'nobody'}.",
+        "It will continue as a cluster of one.",
+        "Acknowledged events that only the others had are lost, and their positions are assigned again.",
+        f"These nodes must never run again with their data: {', '.join(others) or 'none'}.",
     ]
 
 
 def _summary(view: View) -> str:
     quorum = view["quorum"]
     if not view["members"]:
-        return f"cluster {view['cluster_id']} has not begun here"
+        return f"cluster {view['cluster_id']} has not formed on this node"
     margin = quorum["margin"]
     may = "nothing can be written" if margin < 0 else f"{margin} may fail" if margin else "none may fail"
     return (
@@ -375,4 +377,4 @@ def _names(view: View, *, voting: bool = False) -> set[str]:
 
 
 def _change(target: Target, what: str, body: dict[str, Any], done: Callable[[View], bool]) -> View:
-    return with_boards(target, lambda boards: boards.change(what, body, done))
+    return with_boards(target, lambda client: client.change(what, body, done))

@@ -1,4 +1,4 @@
-"""`shoal discover`: which boards can be heard from this machine."""
+"""`shoal discover`: lists the nodes that this machine can discover."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from shoal.config import Config
     from shoal.discovery.beacon import Peer
 
-_LOOK_S: Final = 0.2
+_POLL_S: Final = 0.2
 _WITHOUT_SECRET: Final = {"discovery.methods": "mdns"}
 
 
@@ -32,17 +32,15 @@ Examples:
   shoal discover --discovery mdns --for 3 --json
 """
 )
-@click.option(
-    "--config", metavar="FILE", envvar="SHOAL_CONFIG", show_envvar=True, help="TOML file, as shoald takes it."
-)
-@click.option("--discovery", metavar="LIST", help="Methods: multicast, mdns, k8s, with commas between.")
+@click.option("--config", metavar="FILE", envvar="SHOAL_CONFIG", show_envvar=True, help="shoald's TOML file.")
+@click.option("--discovery", metavar="LIST", help="Comma-separated methods: multicast, mdns, k8s.")
 @click.option("--secret-file", metavar="FILE", help="File with the secret that signs the beacons.")
 @click.option(
     "--for",
     "listen_s",
     type=click.FloatRange(0.1, 600),
     metavar="SECONDS",
-    help="How long to listen; without it a second more than the time between beacons.",
+    help="How long to listen. The default is the beacon interval plus one second.",
 )
 @json_option
 def discover(
@@ -53,12 +51,12 @@ def discover(
     listen_s: float | None,
     as_json: bool,
 ) -> None:
-    """Find boards on the network and list them by cluster.
+    """Find nodes on the network and list them by cluster.
 
     It sends nothing except mDNS and DNS queries. Multicast announcements are signed, so give the cluster's
     secret to see them. The SHOAL_DISCOVERY_... variables of shoald apply here too.
 
-    With --json one document: {"clusters": [{"cluster_id", "boards": [{"node_id", "addresses", "method"}]}],
+    With --json it prints one document: {"clusters": [{"cluster_id", "boards": [{"node_id", "addresses", "method"}]}],
     "addresses"}. The outer `addresses` are those whose board is not known by name.
     """
     from shoal.__main__ import read_config
@@ -73,7 +71,7 @@ def discover(
         settings = read_config({"config": config, "mode": "cluster"} | given | _WITHOUT_SECRET, os.environ)
         if not as_json:
             note(
-                "shoal: without the boards' secret only those that use mDNS are heard; for all: --secret-file FILE"
+                "shoal: without the secret, only nodes that use mDNS are found; to find all, pass --secret-file FILE"
             )
     duration_s = listen_s or settings.discovery.interval_ms / 1000 + 1
     secret = read_secret(settings.discovery)
@@ -89,28 +87,28 @@ def discover(
         print_table(("cluster", "board", "addresses", "method"), rows)
     else:
         methods = settings.discovery.methods
-        hint = "the boards must use it too, on this network"
+        hint = "the nodes must use the same method, on this network"
         if "multicast" in methods:
-            hint = "the secret, group and port must be the boards' own"
-        note(f"nobody was heard in {duration_s:g} s by {', '.join(methods) or 'no method'}: {hint}")
+            hint = "the secret, group and port must match those of the nodes"
+        note(f"no node was found in {duration_s:g} s by {', '.join(methods) or 'no method'}: {hint}")
 
 
 async def listen(config: Config, secret: bytes, duration_s: float) -> tuple[list[Peer], list[str]]:
-    """Boards that are heard for so long, and addresses without a board's name. Raises OSError."""
+    """Listen for `duration_s`, and return the discovered nodes and the addresses without a name. Raises OSError."""
     from shoal.base.clock import SystemClock
     from shoal.discovery.discovery import Discovery
 
-    ears = Discovery(config, None, secret, SystemClock())
-    listening = asyncio.create_task(ears.run())
+    discovery = Discovery(config, None, secret, SystemClock())
+    listening = asyncio.create_task(discovery.run())
     try:
-        with LongWork("boards heard") as work, suppress(TimeoutError):
+        with LongWork("nodes found") as work, suppress(TimeoutError):
             async with asyncio.timeout(duration_s):
                 while True:
-                    work.advance(len(ears.peers()) - work.done)
-                    await asyncio.sleep(_LOOK_S)
-        peers = ears.peers()
+                    work.advance(len(discovery.peers()) - work.done)
+                    await asyncio.sleep(_POLL_S)
+        peers = discovery.peers()
         named = {address for peer in peers for address in peer.addresses}
-        return peers, [address for address in ears.addresses() if address not in named]
+        return peers, [address for address in discovery.addresses() if address not in named]
     finally:
         listening.cancel()
         await asyncio.gather(listening, return_exceptions=True)

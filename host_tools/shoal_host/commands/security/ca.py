@@ -27,29 +27,29 @@ if TYPE_CHECKING:
 _DIRECTORY: Final = click.Path(file_okay=False, path_type=Path)
 
 _WHAT_NOW: Final[dict[Step, str]] = {
-    "begin": "bring {ca_dir}/ca.pem to every node's directory; once all have it: shoal ca rotate switch",
-    "switch": "give every node a new certificate: shoal ca issue NODE_ID --to DIR (with --enrols for one that "
+    "begin": "copy {ca_dir}/ca.pem to every node's directory; once all have it: shoal ca rotate switch",
+    "switch": "give every node a new certificate: shoal ca issue NODE_ID --to DIR (with --enrols for a node that "
     "enrols others); once all have one: shoal ca rotate finish",
-    "finish": "bring {ca_dir}/ca.pem to every node's directory; the old authority is trusted no more",
+    "finish": "copy {ca_dir}/ca.pem to every node's directory; the old authority is no longer trusted",
 }
 
 
-class _Unanswered(Failure):
-    """As `errors.Unreachable`, with advice for a board that is to be enrolled."""
+class _EnrolmentFailed(Failure):
+    """Like `errors.Unreachable`, with advice for a node that is being enrolled."""
 
     code = "unreachable"
-    title = "Nobody enrolled the board"
+    title = "The node could not be enrolled"
 
 
 @click.group()
 def ca() -> None:
-    """Create and renew the keys of a cluster: its authority, its boards' certificates, and join tokens.
+    """Create and renew the keys of a cluster: its authority, its nodes' certificates, and join tokens.
 
-    The certificate authority (ca.pem and ca-key.pem) decides which boards belong together. Keep its directory
-    safe: whoever has ca-key.pem can make a certificate for any board.
+    The certificate authority (ca.pem and ca-key.pem) decides which nodes belong together. Keep its directory
+    safe: whoever has ca-key.pem can make a certificate for any node.
 
-    Each board needs a directory with ca.pem, cert.pem and key.pem (shoald's --tls-dir). Either write it before
-    the board starts (`issue`), or let the board make its own key and request a certificate with a join token
+    Each node needs a directory with ca.pem, cert.pem and key.pem (shoald's --tls-dir). Either write it before
+    the node starts (`issue`), or let the node make its own key and request a certificate with a join token
     (`join-tokens`, `serve`, `enrol`).
 
     Certificates do not expire, because boards may not know the time. To shut a board out, use `shoal cluster
@@ -103,10 +103,10 @@ Examples:
     "hosts",
     multiple=True,
     metavar="NAME",
-    help="Name or address in URLs of the board, for HTTPS; may be repeated. NODE_ID and localhost are known.",
+    help="Name or address in the node's HTTPS URLs; may be repeated. NODE_ID and localhost are always included.",
 )
 @click.option("--new-key", is_flag=True, help="Replace the existing key too.")
-@click.option("--enrols", is_flag=True, help="Include ca-key.pem, so that this board can accept join tokens.")
+@click.option("--enrols", is_flag=True, help="Include ca-key.pem, so that this node can accept join tokens.")
 @ca_dir_option
 @json_option
 def issue(
@@ -119,7 +119,7 @@ def issue(
     ca_dir: Path,
     as_json: bool,
 ) -> None:
-    """Write a board's key and certificate into a directory.
+    """Write a node's key and certificate into a directory.
 
     The directory may be on the board's SD card.
 
@@ -139,7 +139,7 @@ def issue(
             there = subject_of(certificate.read_bytes())
             if (there.cluster_id, there.node_id) != (authorities.cluster_id, node_id):
                 raise CertificateError(
-                    f"{directory} is of node {there.node_id!r} of {there.cluster_id!r}: name another directory"
+                    f"{directory} belongs to node {there.node_id!r} of {there.cluster_id!r}: name another directory"
                 )
         identity.issue(
             authorities.signing, node_id, directory, ca_pem=authorities.ca_pem, renew=new_key, hosts=hosts
@@ -152,7 +152,7 @@ def issue(
     else:
         click.echo(f"{directory} is node {node_id} of cluster {made.cluster_id}")
         note(
-            f"its key has the fingerprint {made.key_hash.hex()[:12]}. On the board: shoald --mode cluster --tls-dir DIR"
+            f"its key has the fingerprint {made.key_hash.hex()[:12]}. On the node: shoald --mode cluster --tls-dir DIR"
         )
         note(
             "add --bootstrap-expect 3 for a new cluster of three, or --bootstrap-expect 0 to join an existing one"
@@ -166,8 +166,8 @@ Example:
 """
 )
 @click.argument("node_id", metavar="NODE_ID")
-@click.option("--to", "directory", type=_DIRECTORY, required=True, help="The card's directory of keys.")
-@click.option("--data-dir", type=_DIRECTORY, required=True, help="The card's directory of data.")
+@click.option("--to", "directory", type=_DIRECTORY, required=True, help="The card's key directory.")
+@click.option("--data-dir", type=_DIRECTORY, required=True, help="The card's data directory.")
 @ca_dir_option
 @json_option
 def rename(node_id: str, *, directory: Path, data_dir: Path, ca_dir: Path, as_json: bool) -> None:
@@ -191,8 +191,8 @@ def rename(node_id: str, *, directory: Path, data_dir: Path, ca_dir: Path, as_js
         return
     click.echo(f"{directory} is node {node_id} of cluster {made.cluster_id}, with a key of its own")
     if aside is not None:
-        note(f"the data of the original is in {aside}: remove it when nobody needs it")
-    note(f"start it; if the cluster runs already, then: shoal cluster add {node_id}")
+        note(f"the data of the original is in {aside}: remove it when you no longer need it")
+    note(f"start the node; if the cluster is already running, also run: shoal cluster add {node_id}")
 
 
 @ca.command(
@@ -229,7 +229,7 @@ def rotate(step: Step, *, ca_dir: Path, as_json: bool) -> None:
     """Replace the authority in three steps, without downtime.
 
     After `begin`, the old and the new authority are both trusted. After `switch`, the new one signs
-    certificates. After `finish`, the old one is no longer trusted. Each step says what to copy to the boards
+    certificates. After `finish`, the old one is no longer trusted. Each step says what to copy to the nodes
     before the next.
     """
     from shoal.security import authority
@@ -253,13 +253,13 @@ Example:
 @ca_dir_option
 @json_option
 def serve(*, listen: str, ca_dir: Path, as_json: bool) -> None:
-    """Issue certificates to boards that have a join token.
+    """Issue certificates to nodes that have a join token.
 
-    It runs until Ctrl-C. This way no board needs a copy of ca-key.pem.
+    It runs until Ctrl-C. This way no node needs a copy of ca-key.pem.
 
     Accepted and refused requests are logged to stderr. With --json the first line is {"listen": "HOST:PORT"}.
     """
-    from shoal_host.admin.enrolment_server import answer_boards
+    from shoal_host.admin.enrolment_server import serve_enrolment
 
     def ready(place: tuple[str, int]) -> None:
         host, port = place
@@ -268,12 +268,12 @@ def serve(*, listen: str, ca_dir: Path, as_json: bool) -> None:
             print_json({"listen": where})
         else:
             click.echo(
-                f"answering boards on {where}; in another terminal: "
+                f"enrolling nodes on {where}; in another terminal: "
                 f"shoal ca join-tokens create NODE_ID --ca-dir {ca_dir}"
             )
         sys.stdout.flush()
 
-    asyncio.run(answer_boards(ca_dir, listen, ready=ready, tell=note))
+    asyncio.run(serve_enrolment(ca_dir, listen, ready=ready, report=note))
 
 
 @ca.command(
@@ -290,7 +290,7 @@ Examples:
     multiple=True,
     required=True,
     metavar="HOST:PORT",
-    help="Address of `shoal ca serve` or of a board that enrols; may be repeated.",
+    help="Address of `shoal ca serve` or of a node that enrols; may be repeated.",
 )
 @click.option(
     "--token-file",
@@ -299,9 +299,9 @@ Examples:
     help="File with the join token, - for standard input.",
 )
 @click.option(
-    "--to", "directory", type=_DIRECTORY, required=True, help="This board's directory, made if needed."
+    "--to", "directory", type=_DIRECTORY, required=True, help="This node's directory, made if needed."
 )
-@click.option("--renew", is_flag=True, help="Replace key and certificate of a board that has them.")
+@click.option("--renew", is_flag=True, help="Replace key and certificate of a node that has them.")
 @json_option
 def enrol(
     node_id: str | None,
@@ -312,9 +312,9 @@ def enrol(
     renew: bool,
     as_json: bool,
 ) -> None:
-    """On a board: get its certificate with a join token.
+    """Get this node's certificate with a join token.
 
-    The key never leaves the board. shoald does the same at its first start with --join-token-file.
+    The key never leaves the node. shoald does the same at its first start with --join-token-file.
     """
     from shoal.enrolment.applicant import enrol as ask
     from shoal.security.identity import load_identity
@@ -324,7 +324,7 @@ def enrol(
             asyncio.run(ask(addresses, _token(token_file), directory, node_id, renew=renew))
         except Unreachable as error:
             hint = "is `shoal ca serve`, or a shoald with ca-key.pem, running there?"
-            raise _Unanswered(f"{error}; {hint}", UNAVAILABLE) from error
+            raise _EnrolmentFailed(f"{error}; {hint}", UNAVAILABLE) from error
     made = load_identity(directory)
     if as_json:
         print_json(_identity_fields(made, directory))
@@ -335,7 +335,7 @@ def enrol(
 
 
 def _token(file: BinaryIO) -> str:
-    """What the file holds. Raises ConfigError, which never shows it."""
+    """Read the token from the file. Raises ConfigError, whose message never contains the token."""
     try:
         return read_text(file.read(TEXT_CHARS_MAX + 2))
     except ValueError as error:

@@ -1,4 +1,4 @@
-"""What the commands of `shoal ca` share: the authority's directory, and names of nodes."""
+"""The options and checks that the commands of `shoal ca` share."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ def ca_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
         type=click.Path(file_okay=False, path_type=Path),
         default="./shoal-ca",
         show_default=True,
-        help="The authority's directory, or a board's --tls-dir with ca-key.pem.",
+        help="The authority's directory, or a node's --tls-dir with ca-key.pem.",
     )
     return option(command)
 
 
 @contextmanager
 def mistakes(key: str) -> Iterator[None]:
-    """What a certificate cannot be made of was typed so."""
+    """Report a CertificateError as a mistake in the option or argument `key`."""
     from shoal.security.certificates import CertificateError
 
     try:
@@ -36,7 +36,7 @@ def mistakes(key: str) -> Iterator[None]:
 
 
 def check_node_id(node_id: str) -> None:
-    """Before anything is written for it."""
+    """Raise ConfigError if a certificate cannot contain this node id. Call this before writing any file."""
     from shoal.security.certificates import make_key, make_request
 
     with mistakes("NODE_ID"):

@@ -1,4 +1,4 @@
-"""`shoal ca join-tokens`: what lets a new board get a certificate of the cluster."""
+"""`shoal ca join-tokens`: manages the tokens with which new nodes get their certificates."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ _MINUTES: Final = click.IntRange(5, LIFETIME_S_MAX // 60)
 
 @click.group("join-tokens")
 def join_tokens() -> None:
-    """Make, list and revoke tokens that let new boards join.
+    """Make, list and revoke tokens that let new nodes join.
 
-    A new board uses a join token once, to get its certificate. Clients need access tokens instead: see `shoal
+    A new node uses a join token once, to get its certificate. Clients need access tokens instead: see `shoal
     tokens`.
     """
 
@@ -43,9 +43,9 @@ Examples:
 @ca_dir_option
 @json_option
 def create(node_id: str, *, minutes: int, ca_dir: Path, as_json: bool) -> None:
-    """Create a join token for one board. It is shown only once.
+    """Create a join token for one node. It is shown only once.
 
-    The board presents it to `shoal ca serve` running on the same --ca-dir, or to the shoald whose --tls-dir is
+    The node presents it to `shoal ca serve` running on the same --ca-dir, or to the shoald whose --tls-dir is
     that directory.
     """
     from shoal.enrolment.join_tokens import TokenText, write_token
@@ -62,7 +62,7 @@ def create(node_id: str, *, minutes: int, ca_dir: Path, as_json: bool) -> None:
         print_json({"token": text} | _token_fields(kept))
         return
     click.echo(text)
-    note(f"join token {kept.id} is good for {minutes} minutes; the text above is shown only this once")
+    note(f"join token {kept.id} is valid for {minutes} minutes; the text above is shown only this once")
 
 
 @join_tokens.command(
@@ -107,7 +107,7 @@ Example:
 def revoke(token_id: str, *, ca_dir: Path, as_json: bool) -> None:
     """Revoke the join token ID.
 
-    A board that has already used it keeps its certificate.
+    A node that has already used it keeps its certificate.
     """
     kept = JoinTokens(ca_dir).revoke(token_id)
     if as_json:

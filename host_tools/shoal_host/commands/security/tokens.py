@@ -1,4 +1,4 @@
-"""`shoal tokens`: who may use a board, kept in its data directory."""
+"""`shoal tokens`: manages the access tokens in a node's data directory."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import get_args
 import click
 
 from shoal.security.tokens import Role, Token, TokenFile, make_token
-from shoal_host.admin.token_progress import follow, other_boards, shares_tokens
+from shoal_host.admin.token_progress import follow, other_nodes, shares_tokens
 from shoal_host.arguments.options import data_dir_option, json_option
 from shoal_host.local.data_dir import has_board, refuse_cluster
 from shoal_host.terminal.exits import UNAVAILABLE
@@ -26,19 +26,19 @@ _wait_option = partial(
     type=click.FloatRange(min=0),
     metavar="SECONDS",
     show_default=True,
-    help="How long to wait until all boards of the cluster know.",
+    help="How long to wait until all nodes of the cluster have the change.",
 )
-_OWN_TOKENS = "each board has its own tokens until `shoal cluster confirm`"
+_OWN_TOKENS = "each node has its own tokens until `shoal cluster confirm`"
 
 
 @click.group()
 def tokens() -> None:
-    """Make, list and revoke access tokens, which say who may use a board.
+    """Make, list and revoke access tokens, which say who may use a node.
 
     Run these commands on the board itself: tokens are stored as hashes in its data directory, and a running
-    shoald sees a change at once. The boards of a cluster share their tokens, so any of them will do.
+    shoald sees a change at once. The nodes of a cluster share their tokens, so any of them will do.
 
-    A new board that joins a cluster needs a join token instead: see `shoal ca join-tokens`.
+    A new node that joins a cluster needs a join token instead: see `shoal ca join-tokens`.
     """
 
 
@@ -71,14 +71,14 @@ def create(
 ) -> None:
     """Create an access token. It is shown only once.
 
-    This board accepts it at once, and the other boards of its cluster as soon as it has reached them.
+    This node accepts it at once, and the other nodes of its cluster as soon as they receive it.
     """
     file = _file_in(data_dir)
     text, token = make_token(role, name=name, streams=streams, created_us=time.time_ns() // 1000)
     if not file.guards():
         if not has_board(data_dir):
-            note(f"no board has been started on {data_dir} yet: the token is for one that you start there")
-        _open_no_more(token, asks=sys.stdin.isatty() and not as_json)
+            note(f"no node has been started on {data_dir} yet: the token is for one that you start there")
+        _warn_first_token(token, asks=sys.stdin.isatty() and not as_json)
     file.keep(token)
     if as_json:
         print_json({"token": text} | _fields(token))
@@ -88,9 +88,9 @@ def create(
     sys.stdout.flush()
     if shares_tokens(data_dir):
         if not follow(data_dir, token.id, made=True, patience_s=patience_s):
-            note("the boards that do not know it yet will take it when they are reached")
-    elif others := other_boards(data_dir):
-        note(f"{_OWN_TOKENS}: copy {file.path} to {others} too, and they take this one")
+            note("the nodes that do not have the token yet will accept it once they are reachable")
+    elif others := other_nodes(data_dir):
+        note(f"{_OWN_TOKENS}: copy {file.path} to {others} too, so that they accept this token")
 
 
 @tokens.command(
@@ -136,18 +136,18 @@ Example:
 def revoke(token_id: str, *, patience_s: float, data_dir: Path, as_json: bool) -> None:
     """Revoke the token ID permanently.
 
-    This board refuses the token at once. The command waits until the other boards of the cluster do too. If
+    This node refuses the token at once. The command waits until the other nodes of the cluster do too. If
     some cannot be reached in time, it names them and ends with exit code 5; they refuse the token as soon as
     they are connected again.
     """
     file = _file_in(data_dir)
     token = file.remove(token_id)
     shared = shares_tokens(data_dir)
-    if not shared and (others := other_boards(data_dir)):
-        note(f"{_OWN_TOKENS}: if {others} had this one, revoke it there too")
+    if not shared and (others := other_nodes(data_dir)):
+        note(f"{_OWN_TOKENS}: if {others} had this token, revoke it there too")
     if not file.tokens():
         note(
-            "that was the last token: nobody gets in until you make another"
+            "that was the last token: all requests are refused until you create another"
             + _how_to_open(file, shared=shared)
         )
     if as_json:
@@ -156,7 +156,7 @@ def revoke(token_id: str, *, patience_s: float, data_dir: Path, as_json: bool) -
         click.echo(f"revoked {token.id}")
     sys.stdout.flush()
     if shared and not follow(data_dir, token.id, made=False, patience_s=patience_s):
-        note("the boards that do not know yet let it in until they are reached")
+        note("the nodes that do not have the change yet accept the token until they are reachable")
         sys.exit(UNAVAILABLE)
 
 
@@ -171,16 +171,16 @@ def _how_to_open(file: TokenFile, *, shared: bool) -> str:
     return f". To let every program on this machine do everything again, remove {file.path}"
 
 
-def _open_no_more(first: Token, *, asks: bool) -> None:
-    """Say what the first token means for everybody else; with `asks`, go on only if that is wanted."""
-    note("this is the board's first token: from now on, requests without a token are refused")
+def _warn_first_token(first: Token, *, asks: bool) -> None:
+    """Warn that the first token locks out other clients. With `asks`, prompt before continuing."""
+    note("this is the node's first token: from now on, requests without a token are refused")
     if first.role == "admin" and not first.streams:
         return
     note(
-        "and this one does not allow everything: for yourself, make another with `shoal tokens create --role admin`"
+        "this token does not allow everything: create one for yourself with `shoal tokens create --role admin`"
     )
     if asks:
-        click.confirm("Make it?", abort=True, err=True)
+        click.confirm("Create it?", abort=True, err=True)
 
 
 def _fields(token: Token) -> dict[str, object]:
