@@ -102,7 +102,7 @@ async def test_shoald_that_waits_to_be_enrolled_leaves_when_told(desk: str, tmp_
     )
     assert board.stderr is not None
     async with asyncio.timeout(PATIENCE_S):
-        assert "nobody enrolled this board" in (await board.stderr.readline()).decode()
+        assert "this node could not be enrolled" in (await board.stderr.readline()).decode()
         board.terminate()
         await board.communicate()
     assert board.returncode == 0

@@ -1,6 +1,6 @@
 """An event loop with virtual time. It jumps to the next due callback, so a simulated minute takes milliseconds.
 
-The tasks, timers and callbacks of a simulated process carry its `Life` in their context. The process can
+The tasks, timers and callbacks of a simulated process refer to it in their context. The process can
 therefore be killed at any point (none of them runs again) or paused (they run later). Nothing waits for real
 time or I/O, and `Stuck` is raised when nothing is left to run.
 """

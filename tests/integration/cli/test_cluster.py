@@ -141,10 +141,10 @@ async def test_status_shows_members_quorum_and_findings(tmp_path: Path) -> None:
         assert lines[0].split("\t") == ["id", "role", "url", "alive", "lag"]
         assert lines[1].split("\t") == ["n1", "leader", url, "yes", "0"]
         assert lines[3] == "cluster reef, leader n1, term 3; quorum: 2 needed, 2 alive, none may fail"
-        assert lines[4].startswith("warning: no board may fail now")
+        assert lines[4].startswith("warning: no node may fail now")
         document = json.loads((await shoal("cluster", "status", "--url", url, "--json")).stdout)
         assert (document["ok"], document["cluster"]["node_id"]) == (True, "n1")
-        assert document["findings"][0]["do"].startswith("add one")
+        assert document["findings"][0]["do"].startswith("add a node")
 
 
 async def test_status_asks_the_members_and_sees_two_leaders(tmp_path: Path) -> None:
@@ -236,7 +236,7 @@ async def test_recovery_wants_the_names_typed(tmp_path: Path) -> None:
         two.seen["last_index"] = 12
         for given in ((), ("--confirm", "n1@reef")):
             stopped = await shoal("cluster", "recover", "--url", url, *given, stdin="n1@reef\n", code=2)
-            assert "STOP: nothing was done: n2 has more than n1" in stopped.stderr
+            assert "STOP: n2 has newer entries than n1" in stopped.stderr
         two.seen["last_index"] = 9
         result = await shoal("cluster", "recover", "--url", url, stdin="n1\n", code=2)
         assert "n1 of reef has entry 9 of term 3" in result.stderr
@@ -244,9 +244,9 @@ async def test_recovery_wants_the_names_typed(tmp_path: Path) -> None:
         assert one.changes == []
         await shoal("cluster", "recover", "--url", url, "--confirm", "n2@reef", code=2)
         nobody = await shoal("cluster", "recover", "--url", url, stdin="", code=2)
-        assert "scripts write --confirm n1@reef" in nobody.stderr
+        assert "in a script, pass --confirm n1@reef" in nobody.stderr
         nobody = await shoal("cluster", "recover", "--url", url, "--json", stdin="", code=2)
-        assert "scripts write --confirm n1@reef" in json.loads(nobody.stderr)["error"]["detail"]
+        assert "in a script, pass --confirm n1@reef" in json.loads(nobody.stderr)["error"]["detail"]
         assert one.changes == []
         await shoal("cluster", "recover", "--url", url, stdin="n1@reef\n")
         await shoal("cluster", "recover", "--url", url, "--confirm", "n1@reef", "--json")
@@ -267,7 +267,7 @@ async def test_a_feature_level_is_confirmed_by_a_person_who_was_told_what_change
             refused = await shoal(*confirm, stdin=answer, code=2)
             assert "is refused with event-deleted" in refused.stderr
             assert "can then no longer open the data" in refused.stderr
-            assert "scripts write --yes" in refused.stderr
+            assert "in a script, pass --yes" in refused.stderr
         assert one.level.confirmed == 1
         assert (
             f"the data is at feature level {LATEST_LEVEL} now" in (await shoal(*confirm, stdin="y\n")).stdout
@@ -410,10 +410,7 @@ async def test_what_the_cluster_has_otherwise_is_not_adopted(cluster: Reef, tmp_
     await leader.board.call("PUT", "/v1/stores/other")
     await leader.board.call("POST", "/v1/stores/other/streams/o", [{"event_type": "t", "data": 1}])
     result = await shoal("cluster", "add", "n2", "--adopt", str(alone), "--url", leader.board.url, code=3)
-    assert (
-        "4 streams with other events than these here: main/s, main/t, main/u, other/o. Nothing"
-        in result.stderr
-    )
+    assert "4 streams with different events: main/s, main/t, main/u, other/o. Nothing" in result.stderr
     assert alone.exists()
     assert (await leader.board.call("GET", "/v1/streams/a")).status == 404
 
@@ -438,7 +435,7 @@ async def test_an_adoption_that_broke_off_goes_on_also_where_the_cluster_has_gon
     asked = ("cluster", "add", "n2", "--adopt", str(alone), "--url", leader.board.url)
     result = await shoal(*asked, code=4)
     assert "6 events of 2 streams are in the cluster" in result.stderr
-    assert "n2 was not met in 0.1 s: start it, then shoal cluster add n2" in result.stderr
+    assert "n2 was not discovered in 0.1 s: start it, then shoal cluster add n2" in result.stderr
     assert not alone.exists()
     for stream, count in (("begun", 3), ("done", 4)):
         found = (await leader.board.call("GET", f"/v1/streams/{stream}")).json["events"]

@@ -98,7 +98,7 @@ async def test_nobody_is_a_note(port: int, monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setenv("SHOAL_DISCOVERY_SECRET", "another secret of us")
     result = await discover("--for", "0.3", boards=BOARDS, port=port)
     assert (result.exit_code, result.stdout) == (0, "")
-    assert "nobody was heard in 0.3 s by multicast" in result.stderr
+    assert "no node was found in 0.3 s by multicast" in result.stderr
 
 
 @pytest.mark.parametrize(("arguments", "code"), [((), 0), (("--discovery", "multicast"), 2)])

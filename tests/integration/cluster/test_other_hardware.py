@@ -73,7 +73,9 @@ async def test_a_member_on_other_hardware_waits_for_one_command_at_any_board(
     assert first.node._driver.core.followers()["n3"][0] < first.node._driver.commit_index
 
     assert "knows of no member 'n2' that waits" in await shoal(first, "cluster", "accept", "n2")
-    assert "must never run again with its data" in await shoal(cluster.up["n2"], "cluster", "accept", "n3")
+    assert "must never run again with the old data" in await shoal(
+        cluster.up["n2"], "cluster", "accept", "n3"
+    )
     await cluster.ready("n3")
     await until(lambda: first.node.view()["conflict"] == "")
     assert voters(first) == 3

@@ -320,7 +320,7 @@ async def test_the_command_names_boards_that_do_not_know_yet_and_ends_when_all_d
     where = ("--data-dir", str(place(first)))
     await until_shared(first)
     made = await shoal("tokens", "create", "--role", "admin", *where)
-    assert (made.exit_code, "every board of the cluster has the token" in made.stderr) == (0, True), (
+    assert (made.exit_code, "every node of the cluster has the token" in made.stderr) == (0, True), (
         made.stderr
     )
     for member in cluster.up.values():
@@ -335,7 +335,7 @@ async def test_the_command_names_boards_that_do_not_know_yet_and_ends_when_all_d
     await until_reached(first, "n3")
     await cluster.start("n3")
     revoked = await revoking
-    assert (revoked.exit_code, "every board of the cluster refuses the token" in revoked.stderr) == (0, True)
+    assert (revoked.exit_code, "every node of the cluster refuses the token" in revoked.stderr) == (0, True)
 
 
 async def test_a_backup_of_a_cluster_has_no_tokens(cluster: Reef, tmp_path: Path) -> None:

@@ -157,8 +157,8 @@ async def test_two_boards_on_one_host_find_each_other_through_the_network_too() 
     one, two = Board(config, "one"), Board(config, "two")
     one.discovery.multicast.interfaces = two.discovery.multicast.interfaces = networks
     async with running(one, two):
-        if one.discovery._trouble["multicast"]:
-            pytest.skip(f"no multicast on a network here: {one.discovery._trouble}")
+        if one.discovery._problems["multicast"]:
+            pytest.skip(f"no multicast on a network here: {one.discovery._problems}")
         await one.next_round()
         assert (await two.told.get()).node_id == "one"
 
@@ -331,7 +331,7 @@ async def test_a_disk_that_takes_no_file_is_a_warning_and_tried_again(
     async with running(board):
         board.discovery.remember("two", ("two:1",))
         await board.rounds.get()
-        assert caplog.text.count("discovery by peers.json does not work now") == 1
+        assert caplog.text.count("discovery by peers.json failed and will be retried") == 1
         (tmp_path / "file").unlink()
         for _ in range(2):
             board.turns.put_nowait(None)
@@ -363,7 +363,7 @@ async def test_no_method_ends_the_others(caplog: pytest.LogCaptureFixture) -> No
             await board.rounds.get()
         send(port, encode(Beacon("reef", "two", (), 1, 1), SECRET))
         assert (await board.told.get()).node_id == "two"
-    assert caplog.text.count("discovery by broken does not work now") == 1
+    assert caplog.text.count("discovery by broken failed and will be retried") == 1
 
 
 async def test_in_a_flood_the_loop_answers_and_memory_stays_flat() -> None:
@@ -437,7 +437,7 @@ async def test_where_nobody_can_be_heard_is_said_once(
         assert await multicast.turn() == ""
     await multicast.close()
     (record,) = caplog.records
-    assert record.getMessage().startswith("boards on lo are not heard by multicast")
+    assert record.getMessage().startswith("nodes on lo cannot be discovered by multicast")
 
 
 MANY = 61

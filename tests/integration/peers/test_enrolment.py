@@ -13,7 +13,7 @@ import pytest
 from shoal.enrolment import signer as enroller_module
 from shoal.enrolment.applicant import enrol, enrol_at_first_start
 from shoal.enrolment.join_tokens import JoinTokens, TokenText, read_token, write_token
-from shoal.enrolment.messages import TURN_S, WORD_BYTES_MAX, Denied, Enrolled, Join, Offer, receive, send
+from shoal.enrolment.messages import MESSAGE_BYTES_MAX, TURN_S, Denied, Enrolled, Join, Offer, receive, send
 from shoal.enrolment.signer import AGE_S
 from shoal.errors import ConfigError, EnrolmentRefused, Unreachable
 from shoal.peers.frames import ControlMessage, encode, pack
@@ -224,14 +224,14 @@ async def test_a_request_is_not_looked_at_without_a_token(
 
 
 FRAMES = {
-    "too long": (WORD_BYTES_MAX + 1).to_bytes(4, "big") + b"\0",
+    "too long": (MESSAGE_BYTES_MAX + 1).to_bytes(4, "big") + b"\0",
     "the longest": b"\xff" * 5,
     "too deep": b"\0\0\0\x23\x02" + b"\x81" * 33 + b"\0",
     "no CBOR": b"\0\0\0\2\2\xff",
     "no word": encode(["join", b"x", "board", b""]),
     "another word": encode(ControlMessage(["hello"])),
     "two words": encode(ControlMessage(pack(Join(b"", "a", b"")))) * 2,
-    "large by LZ4": encode(ControlMessage(pack(Join(bytes(WORD_BYTES_MAX * 2), "a", b"")))),
+    "large by LZ4": encode(ControlMessage(pack(Join(bytes(MESSAGE_BYTES_MAX * 2), "a", b"")))),
 }
 
 
@@ -252,7 +252,7 @@ async def test_who_leaves_in_the_middle_leaves_nothing_behind(issuer: Desk, fram
     asker.writer.write(frame)
     asker.writer.close()
     await until(lambda: not issuer.enroller._serving)
-    assert not issuer.enroller._now
+    assert not issuer.enroller._in_flight
 
 
 async def test_who_says_nothing_is_dropped(tmp_path: Path) -> None:
@@ -273,7 +273,7 @@ async def test_a_crowd_at_the_desk_is_bounded(issuer: Desk, tmp_path: Path) -> N
         asker.writer.transport.abort()
     await until(lambda: not issuer.enroller._serving)
     assert (await enrol([issuer.address], token, tmp_path / "new", "board")).node_id == "board"
-    assert not issuer.enroller._now
+    assert not issuer.enroller._in_flight
 
 
 async def test_who_fails_too_often_waits_for_the_next_minute(issuer: Desk, tmp_path: Path) -> None:
@@ -305,7 +305,7 @@ async def test_a_token_of_another_authority_says_nothing_to_this_one(issuer: Des
             return await real(*arguments)
 
         issuer.enroller._enrol = listening  # type: ignore[method-assign]
-        with pytest.raises(Unreachable, match="nothing was said to it"):
+        with pytest.raises(Unreachable, match="nothing was sent to it"):
             await enrol([issuer.address], token, tmp_path / "new", "board")
         await until(lambda: not issuer.enroller._serving)
         assert heard == []
@@ -384,7 +384,7 @@ async def test_a_damaged_token_file_enrols_nobody_and_is_told_here_only(
     await asyncio.to_thread((issuer.directory / "join-tokens.json").write_text, "{")
     with (
         caplog.at_level(logging.WARNING, "shoal.enrolment"),
-        pytest.raises(Unreachable, match="its log says why"),
+        pytest.raises(Unreachable, match="see its log"),
     ):
         await enrol([issuer.address], token, tmp_path / "new", "board")
     assert "repair or remove it" in caplog.text

@@ -165,4 +165,4 @@ class TestPeers:
         peers.receive(spoken("n0", sequence=2), 900)
         assert peers.receive(spoken("late"), 1500) is not None
         assert {"n0", "late"} <= {peer.node_id for peer in peers.alive(1500)}
-        assert len(peers._heard) == NODES_MAX
+        assert len(peers._seen) == NODES_MAX

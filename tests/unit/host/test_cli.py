@@ -327,7 +327,7 @@ def test_the_other_boards_of_a_cluster_are_named_when_tokens_change(tmp_path: Pa
     made = run("tokens", "create", "--role", "admin", "--json", *where)
     assert f"copy {tmp_path / 'tokens.json'} to n2, n3 too" in made.stderr
     gone = run("tokens", "revoke", json.loads(made.stdout)["id"], *where)
-    assert "if n2, n3 had this one, revoke it there too" in gone.stderr
+    assert "if n2, n3 had this token, revoke it there too" in gone.stderr
 
 
 def test_revoking_the_last_token_says_how_the_board_opens_again(tmp_path: Path) -> None:

@@ -11,11 +11,11 @@ from tests.support.fixtures.cli import run
 
 def test_a_token_for_a_board_that_was_never_started_says_so(tmp_path: Path) -> None:
     options = ("tokens", "create", "--role", "admin", "--data-dir", str(tmp_path))
-    assert f"no board has been started on {tmp_path} yet" in run(*options).stderr
+    assert f"no node has been started on {tmp_path} yet" in run(*options).stderr
     (tmp_path / "tokens.json").unlink()
     (tmp_path / "db").mkdir()
     (tmp_path / "db" / "CURRENT").write_text("1")
-    assert "no board" not in run(*options).stderr
+    assert "no node" not in run(*options).stderr
 
 
 @pytest.mark.parametrize(

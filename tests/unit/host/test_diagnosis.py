@@ -75,7 +75,7 @@ def test_no_quorum_names_who_is_down_and_what_to_do() -> None:
     level, what, todo = told(view(members=members, role="follower", leader=None))[0]
     assert level == "error"
     assert "1 of 3 voters are alive and 2 are needed" in what
-    assert "Not reached: n2, n3" in what
+    assert "Unreachable: n2, n3" in what
     assert todo.startswith("start n2, n3")
     assert "shoal cluster recover" in todo
 
@@ -84,7 +84,7 @@ def test_a_board_that_is_down_is_named_and_the_margin_is_gone() -> None:
     members = [member("n1", "leader"), member("n2"), member("n3", alive=False)]
     found = told(view(members=members), view("n2", members=members))
     assert [level for level, _, _ in found] == ["warning", "warning"]
-    assert "no board may fail now" in found[0][1]
+    assert "no node may fail now" in found[0][1]
     assert "n3 is down" in found[1][1]
     assert "shoal cluster remove n3" in found[1][2]
     assert takes_writes(diagnose(asked(view(members=members))))
@@ -92,9 +92,9 @@ def test_a_board_that_is_down_is_named_and_the_margin_is_gone() -> None:
 
 def test_a_board_that_only_the_leader_misses_is_a_matter_of_the_network() -> None:
     members = [member("n1", "leader"), member("n2"), member("n3", alive=False)]
-    assert "n1 does not reach n3, which answers here" in str(told(view(members=members), view("n3")))
+    assert "n1 cannot reach n3, although this machine can" in str(told(view(members=members), view("n3")))
     refused = view("n3") | {"status": "its key is older"}
-    assert "n3 says: its key is older" in str(told(view(members=members), refused))
+    assert "n3 reports: its key is older" in str(told(view(members=members), refused))
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,7 @@ def test_a_wiped_board_is_no_matter_of_the_network() -> None:
     members = [member("n1", "leader"), member("n2"), member("n3", alive=False)]
     found = told(view(members=members, met=[{"id": "n3", "addresses": [], "empty": True}]), view("n3"))
     assert "n3 was wiped and waits to be added again" in [what for _, what, _ in found]
-    assert "does not reach" not in str(found)
+    assert "cannot reach" not in str(found)
 
 
 def test_before_a_group_has_begun_nobody_waits_to_be_added() -> None:
@@ -146,18 +146,21 @@ def test_before_a_group_has_begun_nobody_waits_to_be_added() -> None:
 def test_a_board_that_wants_another_token_is_no_matter_of_the_network(error: ShoalError) -> None:
     for others in ((), asked(view())):
         found = diagnose([*others, Asked("http://n9", error=error)])
-        assert any("give a token" in finding.todo for finding in found)
+        assert any("pass a token" in finding.todo for finding in found)
 
 
 def test_learners_and_members_that_lag_are_named() -> None:
     members = [member("n1", "leader"), member("n2", lag=5_000), member("n3"), member("n4", "learner")]
     found = told(view(members=members))
-    assert [what for _, what, _ in found] == ["n2 is 5,000 entries behind", "n4 learns and does not vote"]
+    assert [what for _, what, _ in found] == [
+        "n2 is 5,000 entries behind",
+        "n4 is a learner and does not vote",
+    ]
 
 
 def test_boards_of_two_clusters_are_not_mixed_up() -> None:
     found = told(view(), view("n3", role="leader", leader="n3", cluster_id="reed"))
-    assert found[0][1] == "the boards asked belong to 2 clusters: reed, reef"
+    assert found[0][1] == "the queried nodes belong to 2 clusters: reed, reef"
     assert "split" not in str(found)
 
 

@@ -44,7 +44,7 @@ class TestBundle:
         certificate = sign(signer, make_request("board", make_key()), "reef", "board")
         check_issued(certificate, self.both)
         other = NEW if signer is OLD else OLD
-        with pytest.raises(CertificateError, match="not of this authority"):
+        with pytest.raises(CertificateError, match="not issued by this authority"):
             check_issued(certificate, other.certificate)
 
     def test_authorities_of_two_clusters_are_refused(self) -> None:
@@ -132,7 +132,7 @@ class TestRotation:
         for due in ("begin", "switch", "finish"):
             before = {path: path.read_bytes() for path in tmp_path.iterdir()}
             for other in {"begin", "switch", "finish"} - {due}:
-                with pytest.raises(ConfigError, match=f"next step is '{due}'"):
+                with pytest.raises(ConfigError, match=f"next step of .* is '{due}'"):
                     rotate(tmp_path, other)
             assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
             rotate(tmp_path, due)

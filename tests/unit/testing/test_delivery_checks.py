@@ -40,7 +40,7 @@ def test_without_a_drain_it_is_not_known_what_was_left_out() -> None:
 
 def test_an_event_that_was_left_out_is_found() -> None:
     (found,) = judged(did(10, "pull", STORED[:1]), did(11, "pull", STORED[2:], DRAIN))
-    assert "event e1 at position 2 was delivered to nobody" in found
+    assert "event e1 at position 2 was never delivered" in found
 
 
 def test_an_event_that_the_store_does_not_have_is_found() -> None:

@@ -61,9 +61,9 @@ def test_a_call_fails_as_told_and_does_nothing(disk, call, error) -> None:
 
 
 def test_what_is_told_must_be_known() -> None:
-    with pytest.raises(ValueError, match="'unlink' is none of create"):
+    with pytest.raises(ValueError, match="'unlink' is not one of create"):
         DiskFaults(fails={"unlink": "EIO"})
-    with pytest.raises(ValueError, match="'EPERM' is none of"):
+    with pytest.raises(ValueError, match="'EPERM' is not one of"):
         DiskFaults(fails={"write": "EPERM"})
 
 

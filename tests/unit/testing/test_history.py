@@ -93,7 +93,7 @@ def test_what_was_not_applied_and_was_sent_again_may_appear() -> None:
 
 def test_an_event_that_nobody_sent_is_found() -> None:
     (found,) = violations(check_unique, [], stored(A))
-    assert "event a at position 1 was sent by nobody" in found
+    assert "event a at position 1 was never sent" in found
 
 
 def test_an_unknown_one_has_the_content_that_was_sent() -> None:
@@ -129,7 +129,7 @@ def test_positions_grow_with_versions() -> None:
 
 def test_the_store_is_read_in_the_order_of_positions() -> None:
     (found,) = violations(check_order, [], stored(B, A)[:2] + stored(C))
-    assert "event a at position 1 stands after position 2" in found
+    assert "event a at position 1 comes after position 2" in found
 
 
 def test_positions_grow_in_the_order_of_acks() -> None:
@@ -158,7 +158,7 @@ def test_a_repeated_append_counts_from_its_first_try() -> None:
 def test_an_append_stands_behind_the_version_it_expected() -> None:
     at_two = append(1, 0, 10, B, expected_version=2)
     (found,) = violations(check_expected, [at_two], stored(A, B))
-    assert "expected version 2, and stands at version 1" in found
+    assert "expected version 2, but is stored at version 1" in found
     assert violations(check_expected, [append(1, 0, 10, B, expected_version=0)], stored(A, B)) == []
     assert violations(check_expected, [append(1, 0, 10, A, expected_version=-4)], stored(A)) != []
 

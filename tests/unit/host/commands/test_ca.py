@@ -93,14 +93,14 @@ def test_a_rotation_says_what_to_do_before_the_next_step(place: Path) -> None:
     for step, then in (
         ("begin", "rotate switch"),
         ("switch", "rotate finish"),
-        ("finish", "trusted no more"),
+        ("finish", "no longer trusted"),
     ):
         result = run("ca", "rotate", step)
         assert result.exit_code == 0
         assert then in result.stdout
         assert len(done("show")["authorities"]) == (1 if step == "finish" else 2)
     assert done("show")["authorities"] != first["authorities"]
-    assert "the next step is 'begin'" in refused("rotate", "finish", code=2)
+    assert "is 'begin'" in refused("rotate", "finish", code=2)
 
 
 @pytest.mark.parametrize(

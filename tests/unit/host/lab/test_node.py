@@ -87,4 +87,4 @@ def test_a_disk_that_fails_ends_the_node(tmp_path) -> None:
     faults.write_text('{"fails": {"sync_data": "EIO"}}')
     node = ended(faults, "--data-dir", str(tmp_path / "n1"), "--listen", "127.0.0.1:0")
     assert node.returncode == 1
-    assert "as told to" in node.stderr
+    assert "(injected)" in node.stderr
