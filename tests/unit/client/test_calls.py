@@ -1,4 +1,4 @@
-"""Calls over HTTP: what is sent, what is tried again, and what a caller learns when nothing helps."""
+"""Calls over HTTP: the requests, the retries, and the error that a caller gets when all attempts fail."""
 
 from __future__ import annotations
 
@@ -45,22 +45,22 @@ async def clients():
 
 @pytest.fixture
 def dead_url() -> str:
-    """Where nothing listens."""
+    """A URL at which nothing listens."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return f"http://127.0.0.1:{probe.getsockname()[1]}"
 
 
-# -- what is sent ------------------------------------------------------------------------------------
+# -- requests ----------------------------------------------------------------------------------------
 
 
-async def test_an_append_carries_ids_made_by_the_client(clients):
-    async with ScriptedBoard(STORED) as board:
-        version = await clients.connect(board, token="t-1").streams.append("a/b c?%#é", 3, [EVENT, EVENT])
-        sent = json.loads(board.seen[0].body)
+async def test_an_append_carries_ids_generated_by_the_client(clients):
+    async with ScriptedBoard(STORED) as node:
+        version = await clients.connect(node, token="t-1").streams.append("a/b c?%#é", 3, [EVENT, EVENT])
+        sent = json.loads(node.seen[0].body)
     assert (version, version.position, version.duplicate) == (0, 1, False)
-    assert board.seen[0].path == "/v1/stores/main/streams/a%2Fb%20c%3F%25%23%C3%A9"
-    assert board.seen[0].headers["Authorization"] == "Bearer t-1"
+    assert node.seen[0].path == "/v1/stores/main/streams/a%2Fb%20c%3F%25%23%C3%A9"
+    assert node.seen[0].headers["Authorization"] == "Bearer t-1"
     assert sent["expected_version"] == 3
     first, second = (event.pop("event_id") for event in sent["events"])
     assert first < second
@@ -68,16 +68,16 @@ async def test_an_append_carries_ids_made_by_the_client(clients):
     assert sent["events"] == [{"event_type": "happened", "data": {"n": 1}}] * 2
 
 
-async def test_bytes_go_as_base64_and_binary_metadata_makes_the_body_cbor(clients):
-    async with ScriptedBoard(STORED) as board:
-        store = clients.connect(board)
+async def test_bytes_are_sent_as_base64_and_binary_metadata_makes_the_body_cbor(clients):
+    async with ScriptedBoard(STORED) as node:
+        store = clients.connect(node)
         await store.streams.append(
             "s", ANY_VERSION, [NewEvent("e", b"\0\xff", data_content_type="image/png")]
         )
         await store.streams.append(
             "s", ANY_VERSION, [NewEvent("e", b"\0", {"raw": b"\1"}, ["t"], "id-1"), EVENT]
         )
-        plain, binary = board.seen
+        plain, binary = node.seen
     (event,) = json.loads(plain.body)["events"]
     assert (event["data_base64"], event["data_content_type"]) == ("AP8=", "image/png")
     assert binary.headers["Content-Type"] == "application/cbor"
@@ -99,12 +99,12 @@ async def test_several_streams_and_a_condition(clients):
         {"stream_id": "b", "first_version": 5, "version": 5},
     ]
     done = answer({"position": 9, "results": parts})
-    async with ScriptedBoard(done) as board:
-        result = await clients.connect(board).streams.append_many(
+    async with ScriptedBoard(done) as node:
+        result = await clients.connect(node).streams.append_many(
             [StreamWrite("a", -1, [EVENT, EVENT]), StreamWrite("b", -2, [EVENT])],
             Condition(Query((QueryItem(("x",), ("t",)),)), 4),
         )
-        sent = json.loads(board.seen[0].body)
+        sent = json.loads(node.seen[0].body)
     assert [(part.stream_id, part.version, part.position) for part in result.results] == [
         ("a", 1, 8),
         ("b", 5, 9),
@@ -122,12 +122,12 @@ async def test_several_streams_and_a_condition(clients):
         "not an event",
     ],
 )
-async def test_what_cannot_be_stored_is_refused_before_anything_is_sent(clients, event):
-    async with ScriptedBoard(STORED) as board:
+async def test_an_invalid_event_is_refused_before_anything_is_sent(clients, event):
+    async with ScriptedBoard(STORED) as node:
         with pytest.raises(InvalidRequest) as caught:
-            await clients.connect(board).streams.append("s", -2, [EVENT, event])
+            await clients.connect(node).streams.append("s", -2, [EVENT, event])
         assert caught.value.pointer.startswith("/events/1")
-        assert board.seen == []
+        assert node.seen == []
 
 
 @pytest.mark.parametrize("stream_id", ["", ".", "..", "a\0b", "\ud800", 7])
@@ -139,42 +139,42 @@ async def test_ids_that_a_url_cannot_carry_are_refused(clients, stream_id, dead_
             await call
 
 
-async def test_a_type_with_a_comma_goes_as_a_query(clients):
-    async with ScriptedBoard(EMPTY_PAGE) as board:
-        streams = clients.connect(board).streams
+async def test_a_type_with_a_comma_is_sent_as_a_query(clients):
+    async with ScriptedBoard(EMPTY_PAGE) as node:
+        streams = clients.connect(node).streams
         await streams.read_by_event_types(["a", "b"], 5, 2)
         await streams.read_by_event_types(["a,b"], 5, 2)
         await streams.read_by_tags(["x,y", "z"], "any")
-        listed, typed, tagged = board.seen
+        listed, typed, tagged = node.seen
     assert dict(listed.query) == {"types": "a,b", "limit": "5", "after": "2", "direction": "forward"}
     assert json.loads(typed.body) == {"items": [{"types": ["a,b"], "tags": []}], "limit": 5, "after": 2}
     assert json.loads(tagged.body)["items"] == [{"types": [], "tags": ["x,y"]}, {"types": [], "tags": ["z"]}]
 
 
-# -- what is tried again -----------------------------------------------------------------------------
+# -- retries -----------------------------------------------------------------------------------------
 
 
-async def test_an_append_whose_answer_was_lost_is_sent_again_unchanged(clients):
-    async with ScriptedBoard(hang_up, DUPLICATE) as board:
-        version = await clients.connect(board).streams.append("s", -1, [EVENT])
-        first, second = board.seen
+async def test_an_append_whose_response_was_lost_is_resent_unchanged(clients):
+    async with ScriptedBoard(hang_up, DUPLICATE) as node:
+        version = await clients.connect(node).streams.append("s", -1, [EVENT])
+        first, second = node.seen
     assert version == 0
     assert version.duplicate
     assert first.body == second.body
 
 
 @pytest.mark.parametrize("code", ["too-busy", "disk-full", "no-leader", "shutting-down"])
-async def test_a_board_that_cannot_now_is_asked_again_with_growing_pauses(clients, code):
-    async with ScriptedBoard(problem(503, code), problem(503, code), STORED) as board:
-        await clients.connect(board).streams.append("s", -1, [EVENT])
-        assert len(board.seen) == 3
+async def test_transient_errors_are_retried_with_exponential_backoff(clients, code):
+    async with ScriptedBoard(problem(503, code), problem(503, code), STORED) as node:
+        await clients.connect(node).streams.append("s", -1, [EVENT])
+        assert len(node.seen) == 3
     assert clients.pauses.ms == [100, 200]
 
 
-async def test_a_busy_board_says_how_long_to_wait(clients):
+async def test_the_retry_after_header_of_a_busy_node_is_honoured(clients):
     busy = answer({"code": "too-busy", "detail": "d", "outcome": "not-applied"}, 429, Retry_After="2")
-    async with ScriptedBoard(busy, STORED) as board:
-        await clients.connect(board).streams.append("s", -1, [EVENT])
+    async with ScriptedBoard(busy, STORED) as node:
+        await clients.connect(node).streams.append("s", -1, [EVENT])
     assert clients.pauses.ms == [2_000]
 
 
@@ -187,46 +187,46 @@ async def test_a_busy_board_says_how_long_to_wait(clients):
         (problem(500, "internal-error", outcome="unknown"), InternalError),
     ],
 )
-async def test_what_another_try_cannot_mend_is_raised_at_once(clients, step: Step, error: type[ShoalError]):
-    async with ScriptedBoard(step) as board:
+async def test_a_permanent_error_is_raised_at_once(clients, step: Step, error: type[ShoalError]):
+    async with ScriptedBoard(step) as node:
         with pytest.raises(error):
-            await clients.connect(board).streams.append("s", 3, [EVENT])
-        assert len(board.seen) == 1
+            await clients.connect(node).streams.append("s", 3, [EVENT])
+        assert len(node.seen) == 1
     assert clients.pauses.ms == []
 
 
 async def test_a_conflict_comes_with_its_facts(clients):
-    async with ScriptedBoard(CONFLICT) as board:
+    async with ScriptedBoard(CONFLICT) as node:
         with pytest.raises(WrongExpectedVersion) as caught:
-            await clients.connect(board).streams.append("s", 3, [EVENT])
+            await clients.connect(node).streams.append("s", 3, [EVENT])
     assert (caught.value.stream_id, caught.value.expected, caught.value.actual) == ("s", 3, 4)
     assert caught.value.outcome == "not-applied"
 
 
-async def test_tries_end_and_the_outcome_tells_of_all_of_them(clients):
-    async with ScriptedBoard(hang_up, problem(429, "too-busy")) as board:
-        store = clients.connect(board, retry=RetryPolicy(attempts=3, base_ms=10))
+async def test_attempts_are_limited_and_the_outcome_covers_all_of_them(clients):
+    async with ScriptedBoard(hang_up, problem(429, "too-busy")) as node:
+        store = clients.connect(node, retry=RetryPolicy(attempts=3, base_ms=10))
         with pytest.raises(OutcomeUnknown, match="too-busy") as caught:
             await store.streams.append("s", -1, [EVENT])
-        assert len(board.seen) == 3
-        sent = json.loads(board.seen[0].body)["events"]
+        assert len(node.seen) == 3
+        sent = json.loads(node.seen[0].body)["events"]
     assert caught.value.facts["event_ids"] == [event["event_id"] for event in sent]
     assert isinstance(caught.value.__cause__, TooBusy)
     assert caught.value.outcome == "unknown"
 
 
-async def test_time_ends_too(clients):
-    async with ScriptedBoard(problem(503, "no-leader")) as board:
-        store = clients.connect(board, timeout_ms=1_000, retry=RetryPolicy(attempts=100, base_ms=400))
+async def test_retries_stop_at_the_timeout(clients):
+    async with ScriptedBoard(problem(503, "no-leader")) as node:
+        store = clients.connect(node, timeout_ms=1_000, retry=RetryPolicy(attempts=100, base_ms=400))
         with pytest.raises(ShoalError, match="no-leader"):
             await store.streams.append("s", -1, [EVENT])
     assert clients.pauses.ms == [400]
 
 
 @pytest.mark.parametrize("call", ["delete", "save", "delete_at"])
-async def test_a_write_without_ids_is_not_repeated_when_its_answer_is_lost(clients, call):
-    async with ScriptedBoard(hang_up) as board:
-        store = clients.connect(board)
+async def test_a_write_without_ids_is_not_repeated_when_its_response_is_lost(clients, call):
+    async with ScriptedBoard(hang_up) as node:
+        store = clients.connect(node)
         with pytest.raises(OutcomeUnknown) as caught:
             match call:
                 case "delete":
@@ -235,49 +235,49 @@ async def test_a_write_without_ids_is_not_repeated_when_its_answer_is_lost(clien
                     await store.snapshots.save("s", 1, {})
                 case _:
                     await store.snapshots.delete_at("s", 1)
-        assert len(board.seen) == 1
+        assert len(node.seen) == 1
     assert caught.value.outcome == "unknown"
 
 
 async def test_a_write_without_ids_is_repeated_when_it_was_not_applied(clients):
-    async with ScriptedBoard(problem(429, "too-busy"), answer(None, 204)) as board:
-        await clients.connect(board).streams.delete("s")
-        assert len(board.seen) == 2
+    async with ScriptedBoard(problem(429, "too-busy"), answer(None, 204)) as node:
+        await clients.connect(node).streams.delete("s")
+        assert len(node.seen) == 2
 
 
-async def test_a_tombstone_may_be_set_twice(clients):
-    async with ScriptedBoard(hang_up, answer(None, 204)) as board:
-        await clients.connect(board).streams.delete("s", hard=True)
-        assert dict(board.seen[1].query) == {"hard": "true"}
+async def test_a_hard_delete_is_retried(clients):
+    async with ScriptedBoard(hang_up, answer(None, 204)) as node:
+        await clients.connect(node).streams.delete("s", hard=True)
+        assert dict(node.seen[1].query) == {"hard": "true"}
 
 
-async def test_silence_is_an_unknown_outcome(clients):
-    async with ScriptedBoard(say_nothing) as board:
+async def test_a_missing_response_is_an_unknown_outcome(clients):
+    async with ScriptedBoard(say_nothing) as node:
         with pytest.raises(OutcomeUnknown) as caught:
-            await clients.connect(board, timeout_ms=30, retry=RetryPolicy(attempts=1)).streams.append(
+            await clients.connect(node, timeout_ms=30, retry=RetryPolicy(attempts=1)).streams.append(
                 "s", -1, [EVENT]
             )
     assert caught.value.outcome == "unknown"
     assert isinstance(caught.value, Timeout)
 
 
-async def test_where_nothing_listens_nothing_was_applied(clients, dead_url):
+async def test_a_refused_connection_means_not_applied(clients, dead_url):
     with pytest.raises(Unreachable, match="is shoald running there") as caught:
         await clients.connect(dead_url, retry=RetryPolicy(attempts=2)).streams.append("s", -1, [EVENT])
     assert caught.value.outcome == "not-applied"
     assert clients.pauses.ms == [100]
 
 
-async def test_an_answer_that_makes_no_sense_is_an_error(clients):
-    async with ScriptedBoard(answer({"hello": "world"})) as board:
+async def test_a_malformed_response_is_an_error(clients):
+    async with ScriptedBoard(answer({"hello": "world"})) as node:
         with pytest.raises(InternalError, match="not understood"):
-            await clients.connect(board).streams.append("s", -1, [EVENT])
+            await clients.connect(node).streams.append("s", -1, [EVENT])
 
 
-# -- several boards ----------------------------------------------------------------------------------
+# -- several nodes -----------------------------------------------------------------------------------
 
 
-async def test_boards_take_turns_and_a_dead_one_is_left_out(clients, dead_url):
+async def test_nodes_take_turns_and_a_dead_one_is_skipped(clients, dead_url):
     async with ScriptedBoard(EMPTY_PAGE) as one, ScriptedBoard(EMPTY_PAGE) as two:
         store = clients.connect(one, dead_url, two)
         for _ in range(6):
@@ -287,14 +287,14 @@ async def test_boards_take_turns_and_a_dead_one_is_left_out(clients, dead_url):
     assert clients.pauses.ms == []
 
 
-async def test_a_hanging_board_gets_its_share_of_the_time_only(clients):
-    async with ScriptedBoard(say_nothing) as stuck, ScriptedBoard(DUPLICATE) as sound:
-        version = await clients.connect(stuck, sound, timeout_ms=2_000).streams.append("s", -1, [EVENT])
+async def test_a_hung_node_gets_only_its_share_of_the_timeout(clients):
+    async with ScriptedBoard(say_nothing) as stuck, ScriptedBoard(DUPLICATE) as healthy:
+        version = await clients.connect(stuck, healthy, timeout_ms=2_000).streams.append("s", -1, [EVENT])
         assert version.duplicate
-        assert stuck.seen[0].body == sound.seen[0].body
+        assert stuck.seen[0].body == healthy.seen[0].body
 
 
-async def test_reads_wait_for_what_was_seen_only_where_a_board_may_lag(clients):
+async def test_reads_wait_for_the_last_seen_position_only_with_several_nodes(clients):
     async with ScriptedBoard(STORED, EMPTY_PAGE) as one, ScriptedBoard(EMPTY_PAGE) as two:
         several = clients.connect(one, two)
         await several.streams.append("s", -1, [EVENT])
@@ -306,30 +306,30 @@ async def test_reads_wait_for_what_was_seen_only_where_a_board_may_lag(clients):
         assert not any("wait_for" in seen.query for seen in one.seen)
 
 
-# -- asking for versions -----------------------------------------------------------------------------
+# -- stream versions ---------------------------------------------------------------------------------
 
 
-async def test_a_missing_store_is_not_taken_for_a_missing_stream(clients):
-    async with ScriptedBoard(problem(404, "not-found")) as board:
-        store = clients.connect(board)
+async def test_a_missing_store_is_not_mistaken_for_a_missing_stream(clients):
+    async with ScriptedBoard(problem(404, "not-found")) as node:
+        store = clients.connect(node)
         for call in (store.streams.get_version("s"), store.streams.exists("s"), store.snapshots.exists("s")):
             with pytest.raises(NotFound):
                 await call
 
 
 async def test_the_version_of_a_missing_stream_is_minus_one(clients):
-    async with ScriptedBoard(problem(404, "stream-not-found", stream_id="s")) as board:
-        assert await clients.connect(board).streams.get_version("s") == -1
-        assert not await clients.connect(board).streams.exists("s")
+    async with ScriptedBoard(problem(404, "stream-not-found", stream_id="s")) as node:
+        assert await clients.connect(node).streams.get_version("s") == -1
+        assert not await clients.connect(node).streams.exists("s")
 
 
 async def test_the_version_comes_as_etag(clients):
-    async with ScriptedBoard(answer(None, ETag='"41"')) as board:
-        assert await clients.connect(board).streams.get_version("s") == 41
-        assert [seen.method for seen in board.seen] == ["HEAD"]
+    async with ScriptedBoard(answer(None, ETag='"41"')) as node:
+        assert await clients.connect(node).streams.get_version("s") == 41
+        assert [seen.method for seen in node.seen] == ["HEAD"]
 
 
-# -- making and closing ------------------------------------------------------------------------------
+# -- connecting and closing --------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -345,7 +345,7 @@ def test_at_least_one_url_is_needed():
         connect()
 
 
-async def test_a_closed_store_says_so(clients, dead_url):
+async def test_a_closed_store_raises_shutting_down(clients, dead_url):
     store = clients.connect(dead_url)
     await store.close()
     await store.close()
@@ -354,14 +354,14 @@ async def test_a_closed_store_says_so(clients, dead_url):
     assert clients.pauses.ms == []
 
 
-async def test_closing_ends_the_calls_under_way(clients):
-    async with ScriptedBoard(say_nothing) as board:
-        store = clients.connect(board)
+async def test_closing_ends_the_calls_in_flight(clients):
+    async with ScriptedBoard(say_nothing) as node:
+        store = clients.connect(node)
         calls = [
             asyncio.create_task(store.streams.read_all()),
             asyncio.create_task(store.streams.append("s", -2, [EVENT])),
         ]
-        await until(lambda: len(board.seen) == 2)
+        await until(lambda: len(node.seen) == 2)
         await store.close()
         read, appended = await asyncio.gather(*calls, return_exceptions=True)
     assert isinstance(read, ShoalError)
@@ -369,8 +369,8 @@ async def test_closing_ends_the_calls_under_way(clients):
     assert clients.pauses.ms == []
 
 
-async def test_a_call_takes_no_longer_than_it_may(clients, monkeypatch):
-    """The library rounds five seconds and more up to whole ones, unless it is told not to."""
+async def test_the_timeout_of_a_call_is_not_rounded_up(clients, monkeypatch):
+    """By default, aiohttp rounds timeouts of five seconds or more up to whole seconds."""
     given = []
     request = aiohttp.ClientSession.request
 
@@ -379,24 +379,24 @@ async def test_a_call_takes_no_longer_than_it_may(clients, monkeypatch):
         return request(self, *arguments, **options)
 
     monkeypatch.setattr(aiohttp.ClientSession, "request", note)
-    async with ScriptedBoard(EMPTY_PAGE) as board:
-        await clients.connect(board, timeout_ms=6_500).streams.read_all()
+    async with ScriptedBoard(EMPTY_PAGE) as node:
+        await clients.connect(node, timeout_ms=6_500).streams.read_all()
     for timeout in given:
         assert timeout.ceil_threshold > timeout.total
 
 
-async def test_connections_are_used_again(clients):
+async def test_connections_are_reused(clients):
     ports = set()
 
     async def note(request):
         ports.add(request.transport.get_extra_info("peername"))
         return await EMPTY_PAGE(request)
 
-    async with ScriptedBoard(note) as board:
-        store = clients.connect(board)
+    async with ScriptedBoard(note) as node:
+        store = clients.connect(node)
         await store.streams.read_events(EventFilter())
         await store._transport.members.wait_for_refresh()
         ports.clear()
         for _ in range(5):
             await store.streams.read_events(EventFilter())
-    assert len(ports) <= 2  # the calls' own, and that of the question for members
+    assert len(ports) <= 2  # one connection for the calls and one for member discovery

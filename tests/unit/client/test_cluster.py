@@ -1,6 +1,6 @@
-"""A client of three boards: the leader changes, stands still or keeps its answer to itself, and nothing is done twice.
+"""A client of several nodes applies nothing twice when the leader changes, hangs or loses a response.
 
-Another board is asked after `attempt_ms` of real time, a fifth of a second here; all else is by hand.
+The client tries another node after `attempt_ms` of real time, 200 ms here. Everything else uses a fake clock.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ STORED, DUPLICATE = answer(DONE, 201), answer(DONE | {"duplicate": True})
 PAGE = {"events": [], "head": 0, "next": 0}
 EVENT = NewEvent("happened", {"n": 1})
 SOON_MS = 200
-"""How long a board may say nothing before another one is asked."""
+"""How long the client waits for a response before it tries another node."""
 DELIVERED = {
     "stream_id": "s",
     "version": 3,
@@ -79,7 +79,7 @@ SUBSCRIPTION = {
 
 
 def by(node_id: str, role: str, document: Any, status: int = 200) -> Step:
-    """An answer of a node, as its headers say."""
+    """Returns a response whose headers carry the given node id and role."""
     return answer(document, status, Shoal_Node=node_id, Shoal_Role=role)
 
 
@@ -97,7 +97,7 @@ async def clients():
 # -- the leader --------------------------------------------------------------------------------------
 
 
-async def test_writes_and_reads_of_the_leader_go_to_it_other_reads_take_turns(clients):
+async def test_writes_and_consistent_reads_go_to_the_leader_and_other_reads_take_turns(clients):
     follower, leader = by("A", "follower", PAGE), by("B", "leader", PAGE)
     async with ScriptedBoard(follower) as one, ScriptedBoard(leader) as two:
         streams = clients.connect(one, two).streams
@@ -130,14 +130,14 @@ async def test_writes_and_reads_of_the_leader_go_to_it_other_reads_take_turns(cl
         (lambda store, c: store.aggregate("s", consistency=c), {"version": 0, "state": {}}),
     ],
 )
-async def test_a_board_is_told_how_new_its_answer_must_be(clients, call, document, consistency):
-    async with ScriptedBoard(answer(document, ETag='"0"')) as board:
-        await call(clients.connect(board), consistency)
-        assert board.seen[0].query.get("consistency") == consistency
+async def test_the_consistency_level_is_sent_with_each_read(clients, call, document, consistency):
+    async with ScriptedBoard(answer(document, ETag='"0"')) as node:
+        await call(clients.connect(node), consistency)
+        assert node.seen[0].query.get("consistency") == consistency
 
 
 @pytest.mark.parametrize("dead_first", [False, True])
-async def test_what_a_living_board_says_is_told_rather_than_that_others_are_gone(clients, dead_first):
+async def test_the_error_of_a_live_node_is_preferred_to_a_connection_error(clients, dead_first):
     async with ScriptedBoard(no_leader()) as alive:
         async with ScriptedBoard() as gone:
             dead = gone.url
@@ -147,7 +147,7 @@ async def test_what_a_living_board_says_is_told_rather_than_that_others_are_gone
         assert caught.value.outcome == "not-applied"
 
 
-async def test_a_leader_that_changes_in_midst_of_a_call_is_followed(clients):
+async def test_a_leader_change_during_a_call_is_followed(clients):
     async with (
         ScriptedBoard(by("A", "leader", PAGE), no_leader("C")) as one,
         ScriptedBoard(by("B", "follower", PAGE)) as two,
@@ -157,12 +157,12 @@ async def test_a_leader_that_changes_in_midst_of_a_call_is_followed(clients):
         for _ in range(3):
             await streams.read_all()
         await streams.append("s", NO_STREAM, [EVENT])
-        assert [len(board.seen) for board in (one, two, three)] == [2, 1, 2]
+        assert [len(node.seen) for node in (one, two, three)] == [2, 1, 2]
         assert one.seen[1].body == three.seen[1].body
     assert clients.pauses.ms == []
 
 
-async def test_a_read_that_finds_no_leader_follows_as_well(clients):
+async def test_a_read_also_follows_the_leader_hint(clients):
     async with (
         ScriptedBoard(by("A", "leader", PAGE), no_leader("C")) as one,
         ScriptedBoard(by("B", "follower", PAGE)) as two,
@@ -171,10 +171,10 @@ async def test_a_read_that_finds_no_leader_follows_as_well(clients):
         streams = clients.connect(one, two, three).streams
         for _ in range(4):
             await streams.read_all()
-        assert [len(board.seen) for board in (one, two, three)] == [2, 1, 2]
+        assert [len(node.seen) for node in (one, two, three)] == [2, 1, 2]
 
 
-async def test_an_election_is_waited_for_with_short_pauses_until_time_is_up(clients):
+async def test_a_call_retries_with_short_pauses_during_an_election_until_its_timeout(clients):
     elections = [no_leader()] * 8
     async with ScriptedBoard(*elections, STORED) as one, ScriptedBoard(*elections, STORED) as two:
         store = clients.connect(one, two, timeout_ms=60_000, retry=RetryPolicy(attempts=2))
@@ -189,36 +189,36 @@ async def test_an_election_is_waited_for_with_short_pauses_until_time_is_up(clie
         assert 2_500 < clients.clock.monotonic_ms() - began_ms <= 3_000
 
 
-async def test_a_board_without_a_leader_may_say_how_long_to_wait(clients):
+async def test_the_retry_after_header_of_a_no_leader_error_is_honoured(clients):
     waiting = answer({"code": "no-leader", "detail": "d", "outcome": "not-applied"}, 503, Retry_After="1")
-    async with ScriptedBoard(waiting, STORED) as board:
-        await clients.connect(board).streams.append("s", NO_STREAM, [EVENT])
+    async with ScriptedBoard(waiting, STORED) as node:
+        await clients.connect(node).streams.append("s", NO_STREAM, [EVENT])
     assert clients.pauses.ms == [1_000]
 
 
-# -- boards that stand still -------------------------------------------------------------------------
+# -- hung nodes --------------------------------------------------------------------------------------
 
 
-async def test_a_paused_leader_holds_a_write_up_for_one_moment_only(clients):
-    async with ScriptedBoard(say_nothing) as paused, ScriptedBoard(DUPLICATE) as sound:
-        store = clients.connect(paused, sound, attempt_ms=SOON_MS, timeout_ms=600_000)
+async def test_a_paused_leader_delays_a_write_by_one_attempt_only(clients):
+    async with ScriptedBoard(say_nothing) as paused, ScriptedBoard(DUPLICATE) as healthy:
+        store = clients.connect(paused, healthy, attempt_ms=SOON_MS, timeout_ms=600_000)
         async with asyncio.timeout(5):
             assert (await store.streams.append("s", NO_STREAM, [EVENT])).duplicate
-            assert paused.seen[0].body == sound.seen[0].body
-            for _ in range(3):  # later calls leave it alone
+            assert paused.seen[0].body == healthy.seen[0].body
+            for _ in range(3):  # later calls avoid the paused node
                 await store.streams.append("s", ANY_VERSION, [EVENT])
-        assert (len(paused.seen), len(sound.seen)) == (1, 4)
+        assert (len(paused.seen), len(healthy.seen)) == (1, 4)
 
 
-async def test_a_paused_board_holds_a_read_up_for_one_moment_only(clients):
-    async with ScriptedBoard(say_nothing) as paused, ScriptedBoard(answer(PAGE)) as sound:
-        store = clients.connect(paused, sound, attempt_ms=SOON_MS, timeout_ms=600_000)
+async def test_a_paused_node_delays_a_read_by_one_attempt_only(clients):
+    async with ScriptedBoard(say_nothing) as paused, ScriptedBoard(answer(PAGE)) as healthy:
+        store = clients.connect(paused, healthy, attempt_ms=SOON_MS, timeout_ms=600_000)
         async with asyncio.timeout(5):
             assert await store.streams.read_all() == []
-        assert (len(paused.seen), len(sound.seen)) == (1, 1)
+        assert (len(paused.seen), len(healthy.seen)) == (1, 1)
 
 
-async def test_the_first_answer_counts_whoever_gives_it(clients):
+async def test_the_first_successful_response_is_used_even_from_an_earlier_attempt(clients):
     asked_another = asyncio.Event()
 
     async def late(request):
@@ -236,12 +236,12 @@ async def test_the_first_answer_counts_whoever_gives_it(clients):
         assert len(slow.seen) == 1
 
 
-async def test_what_must_not_run_twice_waits_for_its_board_and_for_no_other(clients):
-    async with ScriptedBoard(say_nothing) as paused, ScriptedBoard(answer(None, 204)) as sound:
-        store = clients.connect(paused, sound, attempt_ms=5, timeout_ms=60)
+async def test_a_call_that_is_not_idempotent_is_sent_to_one_node_only(clients):
+    async with ScriptedBoard(say_nothing) as paused, ScriptedBoard(answer(None, 204)) as healthy:
+        store = clients.connect(paused, healthy, attempt_ms=5, timeout_ms=60)
         with pytest.raises(OutcomeUnknown, match="did not respond within 30 ms"):
             await store.streams.delete("s")
-        assert (len(paused.seen), len(sound.seen)) == (1, 0)
+        assert (len(paused.seen), len(healthy.seen)) == (1, 0)
 
 
 async def test_a_call_that_is_cancelled_leaves_nothing_behind(clients):
@@ -263,10 +263,10 @@ async def test_a_call_that_is_cancelled_leaves_nothing_behind(clients):
         assert left == set()
 
 
-# -- what is not known -------------------------------------------------------------------------------
+# -- unknown outcomes --------------------------------------------------------------------------------
 
 
-async def test_every_try_on_every_board_carries_the_same_ids(clients):
+async def test_every_attempt_on_every_node_carries_the_same_ids(clients):
     async with (
         ScriptedBoard(hang_up) as one,
         ScriptedBoard(say_nothing) as two,
@@ -275,12 +275,12 @@ async def test_every_try_on_every_board_carries_the_same_ids(clients):
         store = clients.connect(one, two, three, attempt_ms=SOON_MS, timeout_ms=600_000)
         async with asyncio.timeout(5):
             await store.streams.append("s", NO_STREAM, [EVENT, EVENT])
-        bodies = {board.seen[0].body for board in (one, two, three)}
+        bodies = {node.seen[0].body for node in (one, two, three)}
         assert len(bodies) == 1
         assert len({event["event_id"] for event in json.loads(bodies.pop())["events"]}) == 2
 
 
-async def test_boards_that_all_keep_silent_leave_the_outcome_unknown_and_tell_the_ids(clients):
+async def test_the_outcome_is_unknown_and_lists_the_ids_if_no_node_responds(clients):
     async with ScriptedBoard(say_nothing) as one, ScriptedBoard(say_nothing) as two:
         store = clients.connect(one, two, attempt_ms=5, timeout_ms=60)
         with pytest.raises(OutcomeUnknown) as caught:
@@ -298,7 +298,7 @@ async def test_boards_that_all_keep_silent_leave_the_outcome_unknown_and_tell_th
         (problem(429, "too-busy"), OutcomeUnknown, "unknown"),
         (no_leader(), OutcomeUnknown, "unknown"),
         (problem(403, "forbidden"), ShoalError, "unknown"),
-        # -1 may be met again, when somebody deletes the stream, and the first try still be on its way.
+        # A delete could make -1 valid again while the first attempt is still in flight.
         (
             problem(409, "wrong-expected-version", stream_id="s", expected_version=-1, actual_version=4),
             WrongExpectedVersion,
@@ -312,17 +312,17 @@ async def test_boards_that_all_keep_silent_leave_the_outcome_unknown_and_tell_th
         (problem(410, "stream-tombstoned", stream_id="s"), StreamTombstoned, "not-applied"),
     ],
 )
-async def test_the_outcome_covers_what_the_first_board_may_have_done(clients, first, then, error, outcome):
+async def test_the_outcome_covers_what_the_first_node_may_have_done(clients, first, then, error, outcome):
     async with ScriptedBoard(first) as one, ScriptedBoard(then) as two:
         store = clients.connect(one, two, attempt_ms=SOON_MS, timeout_ms=500, retry=RetryPolicy(attempts=2))
         with pytest.raises(error) as caught:
             await store.streams.append("s", NO_STREAM, [EVENT])
-        assert len({seen.body for board in (one, two) for seen in board.seen}) == 1
+        assert len({seen.body for node in (one, two) for seen in node.seen}) == 1
     assert caught.value.outcome == outcome
 
 
 @pytest.mark.parametrize("first", [no_leader(), problem(429, "too-busy"), problem(503, "shutting-down")])
-async def test_what_was_certainly_not_applied_is_told_as_it_is(clients, first):
+async def test_the_outcome_is_not_applied_if_every_attempt_was_refused(clients, first):
     async with ScriptedBoard(first) as one, ScriptedBoard(problem(429, "too-busy")) as two:
         store = clients.connect(one, two, timeout_ms=500, retry=RetryPolicy(attempts=1))
         with pytest.raises(TooBusy) as caught:
@@ -330,11 +330,11 @@ async def test_what_was_certainly_not_applied_is_told_as_it_is(clients, first):
     assert caught.value.outcome == "not-applied"
 
 
-# -- what lasts --------------------------------------------------------------------------------------
+# -- consumers and tails -----------------------------------------------------------------------------
 
 
 def delivering(events: list[dict[str, Any]]) -> Step:
-    """A board that delivers what is left of `events`, one at a time."""
+    """Returns a step that delivers the remaining `events`, one per pull."""
 
     async def step(request):
         if request.path.endswith("/pull"):
@@ -346,7 +346,7 @@ def delivering(events: list[dict[str, Any]]) -> Step:
     return step
 
 
-async def test_a_consumer_goes_on_at_another_board_when_its_own_stands_still(clients, monkeypatch):
+async def test_a_consumer_continues_on_another_node_when_its_node_hangs(clients, monkeypatch):
     monkeypatch.setattr("shoal.client.subscriptions.PULL_SLICE_MS", 1)
     events = [DELIVERED | {"position": n, "lease": f"l-{n}"} for n in range(1, 7)]
     async with ScriptedBoard(delivering(events)) as one, ScriptedBoard(delivering(events)) as two:
@@ -369,15 +369,15 @@ async def test_a_consumer_goes_on_at_another_board_when_its_own_stands_still(cli
         }
 
 
-async def test_a_tail_leaves_a_board_that_stands_still_and_one_that_is_only_quiet_not(clients):
+async def test_a_tail_leaves_a_hung_node_but_stays_with_an_idle_one(clients):
     fields = {"stream_id": "s", "version": 0, "event_id": "x", "event_type": "e", "epoch_us": 1, "data": 1}
 
     def event(position: int) -> bytes:
         return b"id: %d\ndata: %b\n\n" % (position, json.dumps(fields | {"position": position}).encode())
 
     first, second = event_stream(event(1), hang=True), event_stream(event(1) + event(2), hang=True)
-    async with ScriptedBoard(first) as paused, ScriptedBoard(second) as sound:
-        store = clients.connect(paused, sound, attempt_ms=SOON_MS)
+    async with ScriptedBoard(first) as paused, ScriptedBoard(second) as healthy:
+        store = clients.connect(paused, healthy, attempt_ms=SOON_MS)
         tail = store.streams.tail(EventFilter(), 0)
         positions = []
         async with asyncio.timeout(10):
@@ -385,15 +385,15 @@ async def test_a_tail_leaves_a_board_that_stands_still_and_one_that_is_only_quie
             following = asyncio.ensure_future(anext(tail))
             await asyncio.wait([following], timeout=3 * SOON_MS / 1000)
             assert not following.done()
-            assert sound.seen == []
+            assert healthy.seen == []
             paused.alive = say_nothing
             positions.append(_position(await following))
         await tail.aclose()
         assert positions == [1, 2]
-        assert sound.seen[0].headers["Last-Event-ID"] == "1"
+        assert healthy.seen[0].headers["Last-Event-ID"] == "1"
 
 
-async def test_a_board_alone_is_not_asked_whether_it_lives(clients):
+async def test_a_single_node_gets_no_liveness_probe(clients):
     asked = asyncio.Event()
 
     async def alive(request):
@@ -401,9 +401,9 @@ async def test_a_board_alone_is_not_asked_whether_it_lives(clients):
         return await say_nothing(request)
 
     caught_up = b'event: caught-up\nid: 2\ndata: {"position":2}\n\n'
-    async with ScriptedBoard(event_stream(caught_up, hang=True)) as board:
-        board.alive = alive
-        tail = clients.connect(board, attempt_ms=5).streams.tail(EventFilter(), 0)
+    async with ScriptedBoard(event_stream(caught_up, hang=True)) as node:
+        node.alive = alive
+        tail = clients.connect(node, attempt_ms=5).streams.tail(EventFilter(), 0)
         assert await anext(tail) == CaughtUp(2)
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(asked.wait(), 0.3)
@@ -419,7 +419,7 @@ def _position(item: Any) -> int:
 
 
 def certificate(directory: Path) -> tuple[ssl.SSLContext, str]:
-    """What a board at 127.0.0.1 shows, and what it is checked by."""
+    """Returns the TLS context of a node at 127.0.0.1, and the PEM certificate that verifies the node."""
     key = ec.generate_private_key(ec.SECP256R1())
     name, now = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "board")]), datetime.now(UTC)
     made = (
@@ -437,12 +437,12 @@ def certificate(directory: Path) -> tuple[ssl.SSLContext, str]:
     return context, pem.decode()
 
 
-async def test_tls_is_checked_by_what_was_given(clients, tmp_path):
-    shown, pem = certificate(tmp_path)
-    async with ScriptedBoard(STORED, tls=shown) as board:
-        trusting = clients.connect(board, tls=ssl.create_default_context(cadata=pem))
+async def test_the_certificate_is_verified_with_the_given_tls_context(clients, tmp_path):
+    server_context, pem = certificate(tmp_path)
+    async with ScriptedBoard(STORED, tls=server_context) as node:
+        trusting = clients.connect(node, tls=ssl.create_default_context(cadata=pem))
         assert await trusting.streams.append("s", NO_STREAM, [EVENT]) == 0
-        other = clients.connect(board, retry=RetryPolicy(attempts=1))
+        other = clients.connect(node, retry=RetryPolicy(attempts=1))
         with pytest.raises(Unreachable, match="certificate"):
             await other.streams.append("s", NO_STREAM, [EVENT])
-        assert len(board.seen) == 1
+        assert len(node.seen) == 1

@@ -19,28 +19,28 @@ def environment(monkeypatch):
 
 
 @pytest_asyncio.fixture
-async def board():
+async def node():
     async with ScriptedBoard(*[answer({})] * 4) as running:
         yield running
 
 
-async def sent(board, *urls, **options) -> tuple[str, str | None]:
-    """The store and the credentials of a request."""
+async def sent(node, *urls, **options) -> tuple[str, str | None]:
+    """Sends a request, and returns its store name and its Authorization header."""
     async with await asyncio.to_thread(connect, *urls, **options) as store:
         await store.streams.delete("s")
-    return store.name, board.seen[-1].headers.get("Authorization")
+    return store.name, node.seen[-1].headers.get("Authorization")
 
 
-async def test_the_token_goes_only_to_the_address_of_the_environment(board, monkeypatch, tmp_path):
+async def test_the_token_goes_only_to_the_address_of_the_environment(node, monkeypatch, tmp_path):
     (tmp_path / "token").write_bytes(b"\xef\xbb\xbffrom-file\r\n")
-    monkeypatch.setenv("SHOAL_URL", f" {board.url}  {board.url}/ ")
+    monkeypatch.setenv("SHOAL_URL", f" {node.url}  {node.url}/ ")
     monkeypatch.setenv("SHOAL_TOKEN_FILE", str(tmp_path / "token"))
-    assert await sent(board) == ("main", "Bearer from-file")
+    assert await sent(node) == ("main", "Bearer from-file")
     monkeypatch.setenv("SHOAL_TOKEN", "from-variable")
     monkeypatch.setenv("SHOAL_STORE", "shed")
-    assert await sent(board) == ("shed", "Bearer from-variable")
-    assert await sent(board, token="given", store="main") == ("main", "Bearer given")
-    assert await sent(board, board.url) == ("main", None)
+    assert await sent(node) == ("shed", "Bearer from-variable")
+    assert await sent(node, token="given", store="main") == ("main", "Bearer given")
+    assert await sent(node, node.url) == ("main", None)
 
 
 @pytest.mark.parametrize(

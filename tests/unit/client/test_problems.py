@@ -1,4 +1,4 @@
-"""Errors travel: what a board raises is what the client's caller catches, with the same facts."""
+"""An error that a node raises reaches the client's caller with the same class and facts."""
 
 from collections.abc import Iterator
 
@@ -36,7 +36,7 @@ def tree(root: type[ShoalError]) -> Iterator[type[ShoalError]]:
 
 
 @pytest.mark.parametrize("cls", list(tree(ShoalError)), ids=lambda cls: cls.code)
-def test_every_error_comes_back_as_itself(cls: type[ShoalError]) -> None:
+def test_every_error_survives_a_round_trip(cls: type[ShoalError]) -> None:
     sent = MADE_WITH.get(cls, lambda: cls("something happened", fact=1))()
     back = error_of(problems.status_of(sent), problems.encode(sent))
     assert type(back) is cls
@@ -60,7 +60,7 @@ def test_a_code_from_a_later_release_is_an_internal_error_that_keeps_its_text() 
     assert (back.detail, back.facts) == ("look here", {"x": 1})
 
 
-def test_a_problem_without_its_facts_is_no_crash() -> None:
+def test_a_problem_without_its_facts_becomes_an_internal_error() -> None:
     back = error_of(409, b'{"code":"wrong-expected-version","detail":"d"}')
     assert type(back) is errors.InternalError
 
@@ -78,7 +78,7 @@ def test_a_problem_without_its_facts_is_no_crash() -> None:
     ],
 )
 @pytest.mark.parametrize("body", [b"", b"<html>", b"[1]", b"\xff\xfe", b'{"detail":"x"}'])
-def test_answers_of_proxies_are_understood_by_their_status(
+def test_responses_of_proxies_are_mapped_by_their_status(
     status: int, cls: type[ShoalError], outcome: str, body: bytes
 ) -> None:
     back = error_of(status, body)

@@ -1,4 +1,4 @@
-"""The client's rules for trying again: pauses, what may be repeated, which board is asked."""
+"""The client's retry rules: the backoff, which calls may be repeated, and which node is tried."""
 
 import pytest
 
@@ -18,7 +18,7 @@ from shoal.errors import (
 CONFLICT = WrongExpectedVersion("s", 1, 2)
 
 
-def test_pauses_double_up_to_the_most_and_half_of_each_is_chance() -> None:
+def test_pauses_double_up_to_the_maximum_and_half_of_each_is_jitter() -> None:
     policy = RetryPolicy(base_ms=100, max_ms=1_000)
     longest = [policy.pause_ms(failures, lambda: 1.0) for failures in range(1, 8)]
     shortest = [policy.pause_ms(failures, lambda: 0.0) for failures in range(1, 8)]
@@ -32,26 +32,24 @@ def test_many_failures_do_not_overflow_the_pause() -> None:
 
 @pytest.mark.parametrize("effect", Effect)
 @pytest.mark.parametrize("error", [CONFLICT, ConditionFailed(3), Forbidden("no")])
-def test_what_another_try_cannot_mend_is_never_repeated(error: ShoalError, effect: Effect) -> None:
+def test_a_permanent_error_is_never_retried(error: ShoalError, effect: Effect) -> None:
     assert not may_repeat(error, effect)
 
 
 @pytest.mark.parametrize("effect", Effect)
 @pytest.mark.parametrize("error", [TooBusy(), DiskFull(), Unreachable()])
-def test_what_was_certainly_not_applied_is_repeated(error: ShoalError, effect: Effect) -> None:
+def test_a_transient_error_that_applied_nothing_is_retried(error: ShoalError, effect: Effect) -> None:
     assert may_repeat(error, effect)
 
 
 @pytest.mark.parametrize(
     ("effect", "repeated"), [(Effect.NONE, True), (Effect.KEYED, True), (Effect.ONCE, False)]
 )
-def test_what_may_have_been_applied_is_repeated_only_when_that_is_harmless(
-    effect: Effect, repeated: bool
-) -> None:
+def test_an_unknown_outcome_is_retried_only_if_the_call_is_idempotent(effect: Effect, repeated: bool) -> None:
     assert may_repeat(Timeout(outcome="unknown"), effect) is repeated
 
 
-def test_what_was_applied_is_never_repeated() -> None:
+def test_an_applied_call_is_never_retried() -> None:
     assert not may_repeat(Timeout(outcome="applied"), Effect.KEYED)
 
 
@@ -73,42 +71,42 @@ def test_a_read_has_nothing_to_apply() -> None:
     assert final_error(Timeout(outcome="unknown"), Effect.NONE, unknown_before=True).outcome == "not-applied"
 
 
-def test_boards_take_turns() -> None:
-    boards = NodePool(["a", "b", "c"])
-    assert [boards.pick(0).url for _ in range(5)] == ["a", "b", "c", "a", "b"]
+def test_nodes_take_turns() -> None:
+    nodes = NodePool(["a", "b", "c"])
+    assert [nodes.pick(0).url for _ in range(5)] == ["a", "b", "c", "a", "b"]
 
 
-def test_a_failed_board_rests_longer_with_each_failure_and_comes_back() -> None:
-    boards = NodePool(["a", "b"], backoff_ms=100, max_backoff_ms=150)
-    first = boards.pick(0)
-    boards.failed(first, 0)
-    assert [boards.pick(now).url for now in (1, 50, 99)] == ["b", "b", "b"]
-    assert boards.pick(100).url == "a"
-    boards.failed(first, 100)
-    assert {boards.pick(249).url, boards.pick(249).url} == {"b"}
-    assert "a" in {boards.pick(250).url, boards.pick(250).url}
+def test_a_failed_node_is_avoided_longer_with_each_failure_and_then_used_again() -> None:
+    nodes = NodePool(["a", "b"], backoff_ms=100, max_backoff_ms=150)
+    first = nodes.pick(0)
+    nodes.failed(first, 0)
+    assert [nodes.pick(now).url for now in (1, 50, 99)] == ["b", "b", "b"]
+    assert nodes.pick(100).url == "a"
+    nodes.failed(first, 100)
+    assert {nodes.pick(249).url, nodes.pick(249).url} == {"b"}
+    assert "a" in {nodes.pick(250).url, nodes.pick(250).url}
 
 
-def test_an_answer_ends_the_rest() -> None:
-    boards = NodePool(["a", "b"])
-    first = boards.pick(0)
-    boards.failed(first, 0)
-    boards.responded(first)
-    assert {boards.pick(0).url, boards.pick(0).url} == {"a", "b"}
+def test_a_response_ends_the_backoff() -> None:
+    nodes = NodePool(["a", "b"])
+    first = nodes.pick(0)
+    nodes.failed(first, 0)
+    nodes.responded(first)
+    assert {nodes.pick(0).url, nodes.pick(0).url} == {"a", "b"}
 
 
-def test_when_all_rest_the_one_that_wakes_first_is_asked() -> None:
-    boards = NodePool(["a", "b"])
-    one, other = boards.pick(0), boards.pick(0)
-    boards.failed(one, 0)
-    boards.failed(other, 10)
-    assert boards.pick(20) is one
-    assert not boards.fresh(20, set())
+def test_the_node_whose_backoff_ends_first_is_picked_when_all_have_failed() -> None:
+    nodes = NodePool(["a", "b"])
+    one, other = nodes.pick(0), nodes.pick(0)
+    nodes.failed(one, 0)
+    nodes.failed(other, 10)
+    assert nodes.pick(20) is one
+    assert not nodes.fresh(20, set())
 
 
-def test_a_board_that_was_not_asked_in_this_call_comes_first() -> None:
-    boards = NodePool(["a", "b"])
-    tried = {boards.pick(0)}
-    assert boards.fresh(0, tried)
-    boards.pick(0)
-    assert boards.pick(0, tried).url == "b"
+def test_a_node_not_yet_tried_in_this_call_comes_first() -> None:
+    nodes = NodePool(["a", "b"])
+    tried = {nodes.pick(0)}
+    assert nodes.fresh(0, tried)
+    nodes.pick(0)
+    assert nodes.pick(0, tried).url == "b"

@@ -25,7 +25,7 @@ def test_an_id_stays_in_force() -> None:
     assert [message.last_id for message in parse(b"id: 1\ndata: a\n\ndata: b\n\n")] == ["1", "1"]
 
 
-def test_comments_unknown_fields_and_messages_without_data_are_nothing() -> None:
+def test_comments_unknown_fields_and_messages_without_data_are_ignored() -> None:
     assert parse(b": still here\n\nretry: 5\nid: 9\n\nevent: x\n\n") == []
 
 
@@ -41,7 +41,7 @@ TEXT = b": hello\r\nid: 1\r\ndata: caf\xc3\xa9\r\n\r\nevent: e\rdata: x\rdata: y
 
 
 @given(st.lists(st.integers(0, len(TEXT)), max_size=12))
-def test_where_the_bytes_are_cut_makes_no_difference(cuts: list[int]) -> None:
+def test_chunk_boundaries_make_no_difference(cuts: list[int]) -> None:
     edges = [0, *sorted(cuts), len(TEXT)]
     parser = Parser()
     found = [message for a, b in pairwise(edges) for message in parser.feed(TEXT[a:b])]
@@ -53,7 +53,7 @@ def test_where_the_bytes_are_cut_makes_no_difference(cuts: list[int]) -> None:
 
 
 @given(st.binary(max_size=200))
-def test_no_bytes_make_it_fail(junk: bytes) -> None:
+def test_arbitrary_bytes_do_not_break_the_parser(junk: bytes) -> None:
     parser = Parser()
     parser.feed(junk)
     assert parser.feed(b"\n\ndata: end\n\n")[-1].data == b"end"

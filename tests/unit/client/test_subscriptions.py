@@ -1,4 +1,4 @@
-"""Subscriptions over HTTP: what is sent, what an answer becomes, and what may be sent twice."""
+"""Subscriptions over HTTP: the requests, how responses are decoded, and which calls are retried."""
 
 from __future__ import annotations
 
@@ -73,10 +73,10 @@ NOTHING = answer({"events": []})
 
 
 class Subscribers(Clients):
-    """Clients, of which the tests use the subscriptions."""
+    """Test clients whose `connect` returns the subscriptions API."""
 
-    def connect(self, *boards: ScriptedBoard | str, **options: Any) -> Any:
-        return super().connect(*boards, **options).subscriptions
+    def connect(self, *nodes: ScriptedBoard | str, **options: Any) -> Any:
+        return super().connect(*nodes, **options).subscriptions
 
 
 @pytest.fixture
@@ -86,24 +86,24 @@ async def clients():
     await made.close()
 
 
-def sent(board: ScriptedBoard) -> list[tuple[str, str, Any]]:
-    """Method, path below the store, and body or parameters, of each request."""
+def sent(node: ScriptedBoard) -> list[tuple[str, str, Any]]:
+    """Returns the method, the path below `/subscriptions`, and the body or query of each request."""
     return [
         (
             seen.method,
             seen.path.removeprefix("/v1/stores/main/subscriptions"),
             json.loads(seen.body) if seen.body else dict(seen.query),
         )
-        for seen in board.seen
+        for seen in node.seen
     ]
 
 
-# -- what is sent, and what comes back ---------------------------------------------------------------
+# -- requests and responses --------------------------------------------------------------------------
 
 
 async def test_definitions(clients):
-    async with ScriptedBoard(FOUND) as board:
-        subscriptions = clients.connect(board)
+    async with ScriptedBoard(FOUND) as node:
+        subscriptions = clients.connect(node)
         made = await subscriptions.create(
             "tags", {"all": ["a"]}, "a/b é", start_from="end", backoff_ms=(1, 2)
         )
@@ -113,7 +113,7 @@ async def test_definitions(clients):
         assert await subscriptions.get("sub") == SUBSCRIPTION
         assert await subscriptions.get("tags", "sub") == SUBSCRIPTION
         assert await subscriptions.reset("sub", 5) == SUBSCRIPTION
-        assert sent(board) == [
+        assert sent(node) == [
             (
                 "PUT",
                 "/a%2Fb%20%C3%A9",
@@ -130,12 +130,12 @@ async def test_definitions(clients):
 async def test_listing_and_deleting(clients):
     async with ScriptedBoard(
         answer({"subscriptions": [DOCUMENT]}), answer(None, 204), FOUND, answer(None, 204)
-    ) as board:
-        subscriptions = clients.connect(board)
+    ) as node:
+        subscriptions = clients.connect(node)
         assert await subscriptions.list() == [SUBSCRIPTION]
         await subscriptions.unsubscribe("sub")
         await subscriptions.unsubscribe("tags", "sub")
-        assert sent(board) == [
+        assert sent(node) == [
             ("GET", "", {}),
             ("DELETE", "/sub", {}),
             ("GET", "/sub", {}),
@@ -143,22 +143,22 @@ async def test_listing_and_deleting(clients):
         ]
 
 
-async def test_one_of_another_type_is_not_found_and_not_deleted(clients):
-    async with ScriptedBoard(FOUND) as board:
-        subscriptions = clients.connect(board)
+async def test_a_subscription_of_another_type_is_not_found_and_not_deleted(clients):
+    async with ScriptedBoard(FOUND) as node:
+        subscriptions = clients.connect(node)
         for call in (subscriptions.get("all", "sub"), subscriptions.unsubscribe("all", "sub")):
             with pytest.raises(NotFound, match="not of type 'all'"):
                 await call
         assert not await subscriptions.exists("all", "sub")
         assert await subscriptions.exists("tags", "sub")
-        assert {seen.method for seen in board.seen} == {"GET"}
+        assert {seen.method for seen in node.seen} == {"GET"}
 
 
 async def test_delivery(clients):
     pulled = answer({"events": [EVENT | {"lease": "l-1", "attempt": 2}]})
-    async with ScriptedBoard(pulled) as board:
-        (event,) = await clients.connect(board).pull("sub", 5, 20, "me")
-        assert sent(board) == [("POST", "/sub/pull", {"count": 5, "wait_ms": 20, "consumer": "me"})]
+    async with ScriptedBoard(pulled) as node:
+        (event,) = await clients.connect(node).pull("sub", 5, 20, "me")
+        assert sent(node) == [("POST", "/sub/pull", {"count": 5, "wait_ms": 20, "consumer": "me"})]
     assert (event.lease, event.attempt) == ("l-1", 2)
     assert (event.stream_id, event.version, event.position, event.epoch_us) == ("s", 3, 9, 7)
     assert (event.event_id, event.event_type, event.data) == ("id-1", "e", {"n": 1})
@@ -166,8 +166,8 @@ async def test_delivery(clients):
 
 
 async def test_settling(clients):
-    async with ScriptedBoard(CHECKPOINT) as board:
-        subscriptions = clients.connect(board)
+    async with ScriptedBoard(CHECKPOINT) as node:
+        subscriptions = clients.connect(node)
         for call in (
             subscriptions.ack("s", "sub", 3),
             subscriptions.ack_leases("sub", ["l-1", "l-2"]),
@@ -177,7 +177,7 @@ async def test_settling(clients):
             subscriptions.nack("sub", ["l-1"], "park", 0, "why"),
         ):
             assert await call == 6
-        assert sent(board) == [
+        assert sent(node) == [
             ("POST", "/sub/ack", {"events": [{"stream_id": "s", "version": 3}]}),
             ("POST", "/sub/ack", {"leases": ["l-1", "l-2"]}),
             ("POST", "/sub/ack", {"position": 9}),
@@ -191,7 +191,7 @@ async def test_settling(clients):
         ]
 
 
-async def test_leaving_parking_and_standing(clients):
+async def test_leaving_parked_events_and_stats(clients):
     stats = SubscriptionStats("sub", 1, 9, 8, 2, 3, 4, 5, 6, ["me"], None)
     fields = {name: getattr(stats, name) for name in stats.__struct_fields__}
     parked = {"reason": "why", "attempts": 4, "replaying": True}
@@ -205,15 +205,15 @@ async def test_leaving_parking_and_standing(clients):
         answer({"replayed": 2}),
         answer({"replayed": 0}),
     ]
-    async with ScriptedBoard(*script, answer(fields)) as board:
-        subscriptions = clients.connect(board)
+    async with ScriptedBoard(*script, answer(fields)) as node:
+        subscriptions = clients.connect(node)
         await subscriptions.leave("sub", "me")
         (event,) = await subscriptions.parked("sub")
         assert (await subscriptions.parked_page("sub", 3, 1)).next == 9
         assert await subscriptions.replay_parked("sub") == 2
         assert await subscriptions.replay_parked("sub", 7) == 0
         assert await subscriptions.stats("sub") == stats
-        assert sent(board) == [
+        assert sent(node) == [
             ("POST", "/sub/leave", {"consumer": "me"}),
             ("GET", "/sub/parked", {"after": "0", "limit": "100"}),
             ("GET", "/sub/parked", {"after": "9", "limit": "99"}),
@@ -227,13 +227,13 @@ async def test_leaving_parking_and_standing(clients):
 
 async def test_a_consumer(clients):
     first = answer({"events": [EVENT | {"lease": "l-1", "attempt": 1}]})
-    async with ScriptedBoard(FOUND, first, CHECKPOINT, CHECKPOINT, answer(None, 204)) as board:
-        subscribe = clients.connect(board).subscribe
+    async with ScriptedBoard(FOUND, first, CHECKPOINT, CHECKPOINT, answer(None, 204)) as node:
+        subscribe = clients.connect(node).subscribe
         async with subscribe("tags", "a", "sub", consumer="me", start_from=3, pool_size=4) as consumer:
             event = await anext(consumer)
             await consumer.ack(event)
             await consumer.nack(event)
-        assert sent(board) == [
+        assert sent(node) == [
             ("PUT", "/sub", {"type": "tags", "selector": "a", "start_from": 3, "pool_size": 4}),
             ("POST", "/sub/pull", {"count": 10, "wait_ms": 10_000, "consumer": "me"}),
             ("POST", "/sub/ack", {"leases": ["l-1"]}),
@@ -242,22 +242,22 @@ async def test_a_consumer(clients):
         ]
 
 
-async def test_consumers_without_a_name_have_different_ones(clients):
-    async with ScriptedBoard(FOUND) as board:
+async def test_unnamed_consumers_get_different_names(clients):
+    async with ScriptedBoard(FOUND) as node:
         for _ in range(2):
-            async with clients.connect(board).subscribe("tags", "a", "sub"):
+            async with clients.connect(node).subscribe("tags", "a", "sub"):
                 pass
-        first, second = (body["consumer"] for _, path, body in sent(board) if path == "/sub/leave")
+        first, second = (body["consumer"] for _, path, body in sent(node) if path == "/sub/leave")
     assert first != second
 
 
-# -- what is refused here ----------------------------------------------------------------------------
+# -- validation in the client ------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a\0b", "\ud800", 7])
 async def test_names_that_a_url_cannot_carry_are_refused(clients, name):
-    async with ScriptedBoard(FOUND) as board:
-        subscriptions = clients.connect(board)
+    async with ScriptedBoard(FOUND) as node:
+        subscriptions = clients.connect(node)
         for call in (
             subscriptions.get(name),
             subscriptions.pull(name),
@@ -266,7 +266,7 @@ async def test_names_that_a_url_cannot_carry_are_refused(clients, name):
             with pytest.raises(InvalidRequest) as caught:
                 await call
             assert caught.value.pointer == "name"
-        assert board.seen == []
+        assert node.seen == []
 
 
 @pytest.mark.parametrize(
@@ -287,14 +287,14 @@ async def test_names_that_a_url_cannot_carry_are_refused(clients, name):
         lambda s: s.parked("sub", count="5"),
     ],
 )
-async def test_what_cannot_be_sent_is_refused(clients, call):
-    async with ScriptedBoard(FOUND) as board:
+async def test_invalid_arguments_are_refused_before_anything_is_sent(clients, call):
+    async with ScriptedBoard(FOUND) as node:
         with pytest.raises(InvalidRequest):
-            await call(clients.connect(board))
-        assert board.seen == []
+            await call(clients.connect(node))
+        assert node.seen == []
 
 
-# -- errors, and what may be sent twice --------------------------------------------------------------
+# -- errors and retries ------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -306,15 +306,15 @@ async def test_what_cannot_be_sent_is_refused(clients, call):
     ],
 )
 async def test_errors_come_back_with_their_facts(clients, step, error, facts):
-    async with ScriptedBoard(step) as board:
+    async with ScriptedBoard(step) as node:
         with pytest.raises(error) as caught:
-            await clients.connect(board).ack_leases("sub", ["l-1"])
+            await clients.connect(node).ack_leases("sub", ["l-1"])
     assert caught.value.facts.items() >= facts.items()
 
 
-async def test_a_missing_store_is_not_taken_for_a_missing_subscription(clients):
-    async with ScriptedBoard(MISSING, problem(404, "not-found")) as board:
-        subscriptions = clients.connect(board)
+async def test_a_missing_store_is_not_mistaken_for_a_missing_subscription(clients):
+    async with ScriptedBoard(MISSING, problem(404, "not-found")) as node:
+        subscriptions = clients.connect(node)
         assert not await subscriptions.exists("sub")
         with pytest.raises(NotFound):
             await subscriptions.exists("sub")
@@ -339,100 +339,100 @@ ONCE = {
 
 
 @pytest.mark.parametrize(("call", "done"), REPEATED.values(), ids=REPEATED)
-async def test_what_changes_nothing_more_is_sent_again_unchanged(clients, call, done: Step):
-    async with ScriptedBoard(hang_up, done) as board:
-        await call(clients.connect(board))
-        assert board.seen[0].body == board.seen[1].body
+async def test_an_idempotent_call_is_resent_unchanged(clients, call, done: Step):
+    async with ScriptedBoard(hang_up, done) as node:
+        await call(clients.connect(node))
+        assert node.seen[0].body == node.seen[1].body
 
 
 @pytest.mark.parametrize(("call", "done"), ONCE.values(), ids=ONCE)
-async def test_what_would_change_more_is_not_sent_again(clients, call, done: Step):
-    async with ScriptedBoard(hang_up, done) as board:
+async def test_a_call_that_is_not_idempotent_is_not_resent(clients, call, done: Step):
+    async with ScriptedBoard(hang_up, done) as node:
         with pytest.raises(OutcomeUnknown) as caught:
-            await call(clients.connect(board))
-        assert len(board.seen) == 1
+            await call(clients.connect(node))
+        assert len(node.seen) == 1
     assert caught.value.outcome == "unknown"
 
 
-async def test_what_was_deleted_by_a_try_whose_answer_was_lost_is_deleted(clients):
-    async with ScriptedBoard(hang_up, MISSING) as board:
-        await clients.connect(board).unsubscribe("sub")
-        assert len(board.seen) == 2
+async def test_a_delete_succeeds_if_its_retry_after_a_lost_response_finds_nothing(clients):
+    async with ScriptedBoard(hang_up, MISSING) as node:
+        await clients.connect(node).unsubscribe("sub")
+        assert len(node.seen) == 2
 
 
 @pytest.mark.parametrize("before", [[], [problem(429, "too-busy")]])
-async def test_what_was_not_there_to_delete_is_not_found(clients, before):
-    async with ScriptedBoard(*before, MISSING) as board:
+async def test_deleting_a_missing_subscription_raises_not_found(clients, before):
+    async with ScriptedBoard(*before, MISSING) as node:
         with pytest.raises(NotFound):
-            await clients.connect(board).unsubscribe("sub")
+            await clients.connect(node).unsubscribe("sub")
 
 
 # -- long polls --------------------------------------------------------------------------------------
 
 
-async def test_a_long_poll_lives_longer_than_a_call(clients):
-    async with ScriptedBoard(say_nothing) as board:
-        subscriptions = clients.connect(board, timeout_ms=30, retry=RetryPolicy(attempts=1))
+async def test_a_long_poll_adds_its_wait_to_the_timeout(clients):
+    async with ScriptedBoard(say_nothing) as node:
+        subscriptions = clients.connect(node, timeout_ms=30, retry=RetryPolicy(attempts=1))
         with pytest.raises(Timeout, match="did not respond within 80 ms"):
             await subscriptions.pull("sub", wait_ms=50)
         with pytest.raises(Timeout, match="did not respond within 30 ms"):
             await subscriptions.pull("sub")
 
 
-async def test_after_a_board_that_hangs_another_may_wait_as_long(clients):
+async def test_a_long_poll_gets_its_full_wait_on_the_next_node_after_one_hangs(clients):
     async def hang(request):
-        clients.clock.advance(1_000 + 2_500)  # what a real clock shows when this try is given up
+        clients.clock.advance(1_000 + 2_500)  # the real time after which this attempt is abandoned
         return await hang_up(request)
 
-    async with ScriptedBoard(hang) as stuck, ScriptedBoard(NOTHING) as sound:
-        subscriptions = clients.connect(stuck, sound, timeout_ms=5_000)
+    async with ScriptedBoard(hang) as stuck, ScriptedBoard(NOTHING) as healthy:
+        subscriptions = clients.connect(stuck, healthy, timeout_ms=5_000)
         assert await subscriptions.pull("sub", wait_ms=1_000) == []
-        assert stuck.seen[0].body == sound.seen[0].body
+        assert stuck.seen[0].body == healthy.seen[0].body
 
 
-async def test_waiting_too_long_ends_all_the_same(clients):
+async def test_a_long_poll_is_not_retried_after_its_deadline(clients):
     async def hang(request):
         clients.clock.advance(10_000 + 5_000)
         return await hang_up(request)
 
-    async with ScriptedBoard(hang) as board:
+    async with ScriptedBoard(hang) as node:
         with pytest.raises(ShoalError):
-            await clients.connect(board).pull("sub", wait_ms=10_000)
-        assert len(board.seen) == 1
+            await clients.connect(node).pull("sub", wait_ms=10_000)
+        assert len(node.seen) == 1
 
 
-async def test_a_consumer_waits_for_a_board_that_is_away_and_says_so_once(clients):
-    told: list[ShoalError | None] = []
+async def test_a_consumer_waits_for_an_unavailable_node_and_reports_it_once(clients):
+    reported: list[ShoalError | None] = []
     came = answer({"events": [EVENT | {"lease": "l-1", "attempt": 1}]})
     script = [FOUND, hang_up, hang_up, problem(503, "shutting-down"), came, CHECKPOINT, answer(None, 204)]
-    async with ScriptedBoard(*script) as board:
-        subscriptions = clients.connect(board, retry=RetryPolicy(attempts=1), on_tail=told.append)
+    async with ScriptedBoard(*script) as node:
+        subscriptions = clients.connect(node, retry=RetryPolicy(attempts=1), on_tail=reported.append)
         async with subscriptions.subscribe("all", None, "sub") as consumer:
             await consumer.ack(await anext(consumer))
-        assert [path for _, path, _ in sent(board)][1:5] == ["/sub/pull"] * 4
-    assert [type(error) for error in told] == [Unreachable, type(None)]
+        assert [path for _, path, _ in sent(node)][1:5] == ["/sub/pull"] * 4
+    assert [type(error) for error in reported] == [Unreachable, type(None)]
     assert clients.pauses.ms == [100, 200, 400]
 
 
-async def test_a_token_that_may_only_read_can_use_what_is_there(clients):
+async def test_a_read_only_token_can_use_an_existing_subscription(clients):
     refused = problem(403, "forbidden")
     came = answer({"events": [EVENT | {"lease": "l-1", "attempt": 1}]})
-    async with ScriptedBoard(refused, FOUND, came, CHECKPOINT, answer(None, 204)) as board:
-        subscriptions = clients.connect(board)
+    async with ScriptedBoard(refused, FOUND, came, CHECKPOINT, answer(None, 204)) as node:
+        subscriptions = clients.connect(node)
         async with subscriptions.subscribe("tags", {"all": ["a"]}, "sub", ordered=True) as consumer:
             await consumer.ack(await anext(consumer))
     for given, options in ((["a", "b"], {}), ({"all": ["a"]}, {"ordered": False})):
-        async with ScriptedBoard(refused, FOUND) as board:
+        async with ScriptedBoard(refused, FOUND) as node:
             with pytest.raises(AlreadyExists):
-                async with clients.connect(board).subscribe("tags", given, "sub", **options):
+                async with clients.connect(node).subscribe("tags", given, "sub", **options):
                     pass
-    async with ScriptedBoard(refused, MISSING) as board:
+    async with ScriptedBoard(refused, MISSING) as node:
         with pytest.raises(Forbidden):
-            async with clients.connect(board).subscribe("tags", {"all": ["a"]}, "sub"):
+            async with clients.connect(node).subscribe("tags", {"all": ["a"]}, "sub"):
                 pass
 
 
-def test_an_option_that_only_a_later_release_knows_is_passed_over() -> None:
-    """Boards are updated before their clients."""
+def test_an_option_from_a_later_release_is_ignored() -> None:
+    """Nodes are upgraded before their clients."""
     document = json.dumps({**DOCUMENT, "of_a_later_release": True}).encode()
     assert wire.decode(document, wire.ReadSubscription).subscription() == SUBSCRIPTION

@@ -1,4 +1,4 @@
-"""Many calls at once: whoever waits for events is in nobody's way, and what was never sent is told as that."""
+"""Tails and pulls block no other call, and a call that was never sent reports "not-applied"."""
 
 from __future__ import annotations
 
@@ -30,21 +30,21 @@ async def clients():
 
 
 @pytest.fixture
-def deaf_url() -> Iterator[str]:
-    """Where nobody takes a connection: the queue of those that wait for that is full."""
+def backlogged_url() -> Iterator[str]:
+    """A URL whose listener accepts no connection, because its backlog is full."""
     with ExitStack() as stack:
-        deaf = stack.enter_context(socket.socket())
-        deaf.bind(("127.0.0.1", 0))
-        deaf.listen(0)
+        listener = stack.enter_context(socket.socket())
+        listener.bind(("127.0.0.1", 0))
+        listener.listen(0)
         for _ in range(2):
             waiting = stack.enter_context(socket.socket())
             waiting.setblocking(False)
-            waiting.connect_ex(deaf.getsockname())
-        yield f"http://127.0.0.1:{deaf.getsockname()[1]}"
+            waiting.connect_ex(listener.getsockname())
+        yield f"http://127.0.0.1:{listener.getsockname()[1]}"
 
 
 async def serving(request):
-    """A board whose store has nothing new: tails and pulls wait, all else is answered."""
+    """Acts as a node without new events: tails and pulls wait, and other requests get a response."""
     if request.path.endswith("/pull"):
         return await say_nothing(request)
     if "text/event-stream" in request.headers.get("Accept", ""):
@@ -53,43 +53,45 @@ async def serving(request):
 
 
 @pytest.mark.parametrize("waiting", ["tails", "pulls"])
-async def test_whoever_waits_for_events_keeps_nobody_from_appending(clients, waiting):
-    async with ScriptedBoard(serving) as board:
-        store = clients.connect(board)
+async def test_waiting_tails_and_pulls_do_not_block_appends(clients, waiting):
+    async with ScriptedBoard(serving) as node:
+        store = clients.connect(node)
         if waiting == "tails":
             calls = [anext(store.streams.tail(EventFilter(), 0)) for _ in range(MANY)]
         else:
             calls = [store.subscriptions.pull("sub", wait_ms=60_000, consumer=str(n)) for n in range(MANY)]
         tasks = [asyncio.ensure_future(call) for call in calls]
-        await until(lambda: len(board.seen) == MANY)
+        await until(lambda: len(node.seen) == MANY)
         assert await store.streams.append("s", ANY_VERSION, [EVENT]) == 0
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def test_of_other_calls_only_so_many_are_sent_at_once_and_the_rest_is_certainly_not_applied(clients):
-    async with ScriptedBoard(say_nothing) as board:
-        store = clients.connect(board, timeout_ms=500, retry=RetryPolicy(attempts=1))
-        ends = await asyncio.gather(
+async def test_concurrent_calls_are_limited_and_unsent_ones_are_not_applied(clients):
+    async with ScriptedBoard(say_nothing) as node:
+        store = clients.connect(node, timeout_ms=500, retry=RetryPolicy(attempts=1))
+        results = await asyncio.gather(
             *(store.streams.append("s", ANY_VERSION, [EVENT]) for _ in range(MANY)), return_exceptions=True
         )
-        sent = len(board.seen)
-    unsent = [end for end in ends if isinstance(end, Timeout) and end.outcome == "not-applied"]
-    assert sent == sum(isinstance(end, OutcomeUnknown) for end in ends) <= CALLS_AT_ONCE
+        sent = len(node.seen)
+    unsent = [result for result in results if isinstance(result, Timeout) and result.outcome == "not-applied"]
+    assert sent == sum(isinstance(result, OutcomeUnknown) for result in results) <= CALLS_AT_ONCE
     assert len(unsent) == MANY - sent
 
 
-async def test_what_no_board_could_be_sent_is_not_applied(clients, deaf_url):
-    """Although each was given up before it had a connection, and another one asked."""
-    other_url = deaf_url.replace("127.0.0.1", "localhost")
-    store = clients.connect(deaf_url, other_url, attempt_ms=20, timeout_ms=200, retry=RetryPolicy(attempts=1))
+async def test_a_call_that_could_not_connect_to_any_node_is_not_applied(clients, backlogged_url):
+    """Each attempt times out while it is connecting, and the client then tries the other node."""
+    other_url = backlogged_url.replace("127.0.0.1", "localhost")
+    store = clients.connect(
+        backlogged_url, other_url, attempt_ms=20, timeout_ms=200, retry=RetryPolicy(attempts=1)
+    )
     with pytest.raises((Timeout, Unreachable)) as caught:
         await store.streams.append("s", ANY_VERSION, [EVENT])
     assert caught.value.outcome == "not-applied"
 
 
-async def test_a_name_that_is_looked_up_for_too_long_was_sent_nothing(clients, monkeypatch):
+async def test_a_call_that_times_out_in_the_dns_lookup_is_not_applied(clients, monkeypatch):
     async def look_up(*_: object, **__: object) -> object:
         return await asyncio.Event().wait()
 
@@ -100,22 +102,23 @@ async def test_a_name_that_is_looked_up_for_too_long_was_sent_nothing(clients, m
     assert caught.value.outcome == "not-applied"
 
 
-async def test_many_silent_tails_cost_a_board_one_question_at_a_time(clients):
-    asked = 0
+async def test_idle_tails_share_one_liveness_probe_per_node(clients):
+    probes = 0
 
     async def alive(request):
-        nonlocal asked
-        asked += 1
+        nonlocal probes
+        probes += 1
         return await answer({"status": "alive"})(request)
 
-    async with ScriptedBoard(serving) as board, ScriptedBoard(serving) as other:
-        board.alive = other.alive = alive
-        store = clients.connect(board, other, attempt_ms=50)
+    async with ScriptedBoard(serving) as node, ScriptedBoard(serving) as other:
+        node.alive = other.alive = alive
+        store = clients.connect(node, other, attempt_ms=50)
         tails = [asyncio.ensure_future(anext(store.streams.tail(EventFilter(), 0))) for _ in range(20)]
-        await until(lambda: asked)
+        await until(lambda: probes)
         began = asyncio.get_running_loop().time()
-        await until(lambda: asked >= 6)
-        assert asyncio.get_running_loop().time() - began > 0.09  # two boards, each once in 50 ms
+        await until(lambda: probes >= 6)
+        # Each of the two nodes is probed once in 50 ms.
+        assert asyncio.get_running_loop().time() - began > 0.09
         for tail in tails:
             tail.cancel()
         await asyncio.gather(*tails, return_exceptions=True)

@@ -22,7 +22,7 @@ def test_the_client_reads_every_field_but_the_one_that_it_computes(written, read
         {"data_base64": "AP/+", "data_content_type": "image/png"},
     ],
 )
-def test_an_event_that_was_read_is_written_and_printed_as_it_came(payload):
+def test_a_decoded_event_is_encoded_and_printed_unchanged(payload):
     sent = payload | {
         "stream_id": "greenhouse",
         "version": 3,

@@ -1,4 +1,4 @@
-"""Following pages: up to a count or to the end, however little a page holds."""
+"""`follow` reads up to a count or to the end, however small the pages are."""
 
 from __future__ import annotations
 

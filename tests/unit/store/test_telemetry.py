@@ -1,4 +1,4 @@
-"""What a store tells of its appends and reads: each stream's part once, with its own numbers."""
+"""Telemetry of appends and reads: each stream is reported once, with its own measurements."""
 
 from __future__ import annotations
 
@@ -22,22 +22,22 @@ async def streams(tmp_path):
 
 @pytest.fixture
 def seen(streams):
-    """What was told: event, then measurements and metadata in one, without times and the store."""
+    """The emitted events, each with its measurements and metadata merged, without times and the store id."""
     found = []
 
     def note(event, measurements, metadata, _config):
         declared = telemetry.EVENTS[event]
         assert (set(measurements), set(metadata)) == (set(declared.measurements), set(declared.metadata))
-        told = {**measurements, **metadata}
-        assert told.pop("store_id") == "main"
-        found.append((event[-1], {k: v for k, v in told.items() if k not in {"duration", "system_time"}}))
+        fields = {**measurements, **metadata}
+        assert fields.pop("store_id") == "main"
+        found.append((event[-1], {k: v for k, v in fields.items() if k not in {"duration", "system_time"}}))
 
     telemetry.attach("seen", STREAMS, note)
     yield found
     telemetry.detach("seen")
 
 
-async def test_an_append_begins_and_ends_once(streams, seen):
+async def test_an_append_emits_one_start_and_one_stop(streams, seen):
     await streams.append("s", NO_STREAM, events(2))
     assert seen == [
         ("start", {"stream_id": "s", "event_count": 2, "expected_version": NO_STREAM}),
@@ -45,7 +45,7 @@ async def test_an_append_begins_and_ends_once(streams, seen):
     ]
 
 
-async def test_each_write_of_an_append_to_several_streams_is_told_with_its_own_numbers(streams, seen):
+async def test_each_write_of_a_multi_stream_append_is_reported_separately(streams, seen):
     await streams.append_many(
         [StreamWrite("a", NO_STREAM, events(1)), StreamWrite("b", ANY_VERSION, events(3))]
     )
@@ -74,7 +74,7 @@ async def test_a_cancelled_append_ends_in_an_error(streams, seen):
     assert seen[1:] == [("error", {"stream_id": "s", "reason": "cancelled"})]
 
 
-async def test_reads_of_one_stream_are_told_and_those_over_all_streams_are_not(streams, seen):
+async def test_only_reads_of_a_single_stream_are_reported(streams, seen):
     await streams.append("s", NO_STREAM, events(2))
     del seen[:]
     await streams.read_page("s", None, 10)
@@ -88,9 +88,9 @@ async def test_reads_of_one_stream_are_told_and_those_over_all_streams_are_not(s
 
 
 @pytest.mark.parametrize("event", STREAMS)
-async def test_whoever_listens_to_one_event_alone_hears_it(streams, event):
-    heard = []
-    telemetry.attach("one", [event], lambda *told: heard.append(told[0]))
+async def test_a_handler_attached_to_a_single_event_receives_it(streams, event):
+    received = []
+    telemetry.attach("one", [event], lambda *fields: received.append(fields[0]))
     try:
         await streams.append("s", NO_STREAM, events(1))
         await streams.read("s")
@@ -98,4 +98,4 @@ async def test_whoever_listens_to_one_event_alone_hears_it(streams, event):
             await streams.append("s", NO_STREAM, events(1))
     finally:
         telemetry.detach("one")
-    assert set(heard) == {event}
+    assert set(received) == {event}

@@ -1,4 +1,4 @@
-"""Closing blocking stores: from every thread, twice, by a garbage collector, and at the end of the interpreter."""
+"""A blocking store can be closed from any thread, twice, by the garbage collector, and at exit."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from shoal import sync, telemetry
 from shoal.types import ANY_VERSION, CaughtUp, EventFilter, NewEvent
 
 EVENT = [NewEvent("happened", 1)]
-PATIENCE_S = 20
+TIMEOUT_S = 20
 
 
 def reopened(data_dir: Path) -> int:
-    """The version of the stream after opening again, which a directory that is still locked does not allow."""
+    """Reopens the store and returns the stream's version. This fails if the directory is still locked."""
     with sync.open(data_dir=data_dir) as store:
         return store.streams.get_version("s")
 
@@ -35,7 +35,7 @@ def store(tmp_path: Path) -> Iterator[sync.Store]:
 
 @pytest.fixture
 def on_its_journal_thread(store: sync.Store) -> Iterator[Callable[[Callable[[], None]], None]]:
-    """Runs something on a thread that the store needs for closing: telemetry of the journal is told there."""
+    """Runs a function on the journal thread, which closing waits for, by means of a telemetry handler."""
 
     def run(work: Callable[[], None]) -> None:
         done = threading.Event()
@@ -47,12 +47,12 @@ def on_its_journal_thread(store: sync.Store) -> Iterator[Callable[[Callable[[], 
 
         telemetry.attach("closing", [telemetry.JOURNAL_SYNCED], handle)
         store.streams.append("s", ANY_VERSION, EVENT)
-        assert done.wait(PATIENCE_S)
+        assert done.wait(TIMEOUT_S)
 
     return run
 
 
-def test_it_closes_from_its_loops_thread(store, tmp_path):
+def test_a_store_closes_from_its_event_loop_thread(store, tmp_path):
     async def close() -> str:
         store.close()
         return "closing"
@@ -62,19 +62,19 @@ def test_it_closes_from_its_loops_thread(store, tmp_path):
     assert reopened(tmp_path) == 0
 
 
-def test_it_closes_from_a_thread_that_it_needs_for_that(store, on_its_journal_thread, tmp_path):
+def test_a_store_closes_from_its_journal_thread(store, on_its_journal_thread, tmp_path):
     on_its_journal_thread(store.close)
     store.close()
     assert reopened(tmp_path) == 1
 
 
-def test_whoever_closes_it_at_the_same_time_as_others_finds_it_closed(store, tmp_path):
+def test_concurrent_closes_leave_the_store_closed(store, tmp_path):
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda _: store.close(), range(8)))
     assert reopened(tmp_path) == 0
 
 
-def test_a_generator_that_is_collected_anywhere_lets_go_of_store_and_tail(
+def test_a_generator_collected_on_the_journal_thread_releases_store_and_tail(
     store, on_its_journal_thread, tmp_path
 ):
     def following() -> Iterator[object]:
@@ -96,7 +96,7 @@ def test_a_tail_that_waits_ends_when_another_thread_closes_it(store):
         while tail._waiting is None:
             pass
         tail.close()
-        assert following.result(PATIENCE_S) == []
+        assert following.result(TIMEOUT_S) == []
     tail.close()
 
 

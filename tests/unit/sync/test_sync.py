@@ -1,4 +1,4 @@
-"""The blocking face: same names, same errors, any thread, no hanging."""
+"""The blocking API has the methods and errors of the async API, works from any thread, and never hangs."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def store(tmp_path):
         (sync.Store, api.Store),
     ],
 )
-def test_every_name_of_the_interface_is_there_with_its_parameters(blocking, protocol):
+def test_every_method_of_the_interface_exists_with_the_same_parameters(blocking, protocol):
     names = [
         name
         for name in vars(protocol)
@@ -99,7 +99,7 @@ def test_a_tail_is_an_iterator(store):
     tail.close()
 
 
-def test_a_closed_store_says_so(tmp_path):
+def test_a_closed_store_raises_shutting_down(tmp_path):
     store = sync.open(data_dir=tmp_path)
     store.close()
     store.close()
@@ -107,14 +107,14 @@ def test_a_closed_store_says_so(tmp_path):
         store.streams.read("s")
 
 
-def test_data_is_there_after_opening_again(tmp_path):
+def test_data_survives_reopening(tmp_path):
     with sync.open(data_dir=tmp_path) as store:
         store.streams.append("s", NO_STREAM, [NewEvent("e", 1)])
     with sync.open("main", tmp_path) as store:
         assert store.streams.get_version("s") == 0
 
 
-def test_what_cannot_be_opened_leaves_no_thread_behind(tmp_path):
+def test_a_failed_open_leaves_no_thread_behind(tmp_path):
     (tmp_path / "file").write_text(json.dumps("no directory"))
     before = set(threading.enumerate())
     with pytest.raises((OSError, shoal.ShoalError)):
@@ -125,7 +125,7 @@ def test_what_cannot_be_opened_leaves_no_thread_behind(tmp_path):
     assert not [name for name in left if name.startswith("shoal")]
 
 
-def test_connecting_is_the_same():
+def test_a_remote_store_raises_the_errors_of_the_async_client():
     with (
         sync.connect("http://127.0.0.1:1", retry=RetryPolicy(attempts=1)) as store,
         pytest.raises(Unreachable),
@@ -133,11 +133,11 @@ def test_connecting_is_the_same():
         store.streams.read("s")
 
 
-# -- waiting that is cut short: a store whose calls never end ------------------------------------------
+# -- interrupting calls that never return --------------------------------------------------------------
 
 
 class Endless:
-    """Streams whose calls wait for ever; `waiting` is set once one does."""
+    """Streams whose calls never return. `waiting` is set once a call has started."""
 
     def __init__(self) -> None:
         self.waiting = threading.Event()
@@ -189,7 +189,7 @@ def endless():
     [lambda store: store.streams.get_version("s"), lambda store: next(store.streams.tail(EventFilter()))],
     ids=["call", "tail"],
 )
-def test_ctrl_c_ends_the_waiting_and_cancels_the_call(endless, call):
+def test_ctrl_c_interrupts_and_cancels_a_waiting_call(endless, call):
     store, streams = endless
     main = threading.main_thread().ident
 
@@ -215,11 +215,11 @@ def test_closing_ends_calls_that_wait_in_other_threads(endless):
     assert streams.cancelled.is_set()
 
 
-# -- consumers: scripted, on the loop's thread ---------------------------------------------------------
+# -- consumers of scripted subscriptions ---------------------------------------------------------------
 
 
 class ScriptedStore(EndlessStore):
-    """Its consumers are those of scripted subscriptions."""
+    """A store with scripted subscriptions."""
 
     def __init__(self, subscriptions: ScriptedSubscriptions) -> None:
         super().__init__()
@@ -252,7 +252,7 @@ def test_a_consumer_is_an_iterator(scripted):
     assert subscriptions.asked("nack") == [[["l2"], "skip", 5, "why"]]
 
 
-def test_a_consumer_that_is_left_in_another_thread_says_so(scripted):
+def test_a_waiting_consumer_raises_when_another_thread_exits_it(scripted):
     store, subscriptions = scripted(batch(1))
     consumer = store.subscriptions.subscribe("all", None, "sub").__enter__()
     consumer.ack(next(consumer))
@@ -265,7 +265,7 @@ def test_a_consumer_that_is_left_in_another_thread_says_so(scripted):
             waiting.result(10)
 
 
-def test_a_body_that_fails_is_not_masked_by_leaving(scripted):
+def test_an_error_on_exit_does_not_mask_the_exception_of_the_body(scripted):
     store, subscriptions = scripted(batch(1))
     subscriptions.leave_answers = [TooBusy("now")]
     with (
@@ -281,14 +281,14 @@ def test_handlers_run_in_the_callers_thread_one_after_the_other(scripted):
     store, subscriptions = scripted(
         [delivered(n, f"s{n}") for n in range(8)], NotFound("enough"), pool_size=4
     )
-    handled, at_work = [], threading.Lock()
+    handled, lock = [], threading.Lock()
 
     def handle(event) -> None:
         assert threading.current_thread() is threading.main_thread()
-        with at_work:
+        with lock:
             handled.append(event.version)
         if event.version == 3:
-            next(iter(()))  # a StopIteration is as good a failure as any
+            next(iter(()))  # StopIteration must be treated like any other failure
 
     with (
         store.subscriptions.subscribe("all", None, "sub") as consumer,
@@ -306,7 +306,7 @@ def test_an_async_handler_is_refused_before_anything_is_acked(scripted):
     store, subscriptions = scripted(batch(1))
 
     async def handle(event) -> None:
-        raise AssertionError("nobody would await it")
+        raise AssertionError("an async handler must not be run")
 
     with (
         store.subscriptions.subscribe("all", None, "sub") as consumer,

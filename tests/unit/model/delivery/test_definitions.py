@@ -1,4 +1,4 @@
-"""Names, definitions and options of subscriptions: what is taken, in which form, and what is refused where."""
+"""Validation and normalisation of the names, definitions and options of subscriptions."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_a_type_is_one_of_six(wrong: Any) -> None:
     ("given", "kept"),
     [(None, "beginning"), ("beginning", "beginning"), ("end", "end"), (0, 0), (MAX_VERSION, MAX_VERSION)],
 )
-def test_a_start_is_kept_as_it_was_asked_for(given: Any, kept: Any) -> None:
+def test_a_start_position_is_stored_as_given(given: Any, kept: Any) -> None:
     assert make_definition("all", None, given, LIMITS) == Definition("all", b"null", kept)
 
 
@@ -101,7 +101,7 @@ def test_other_starts_are_refused(given: Any) -> None:
         ),
     ],
 )  # fmt: skip
-def test_a_selector_has_one_form(type: str, selector: Any, expected: str) -> None:  # noqa: A002
+def test_a_selector_is_stored_in_canonical_form(type: str, selector: Any, expected: str) -> None:  # noqa: A002
     assert encoded(type, selector) == expected
 
 
@@ -161,17 +161,17 @@ def test_a_selector_has_one_form(type: str, selector: Any, expected: str) -> Non
         ("event_payload", {"t": -(10**4299)}, "/selector"),
     ],
 )
-def test_what_a_selector_cannot_be_is_refused_at_its_place(type: str, selector: Any, pointer: str) -> None:  # noqa: A002
+def test_an_invalid_selector_is_refused_with_a_pointer(type: str, selector: Any, pointer: str) -> None:  # noqa: A002
     assert refused(type, selector).pointer == pointer
 
 
-def test_a_selector_names_the_operators_there_are() -> None:
+def test_an_unknown_operator_is_refused_with_the_list_of_operators() -> None:
     detail = refused("event_payload", {"a": {"$near": 1}}).detail
     assert "$near" in detail
     assert all(name in detail for name in ("$gt", "$gte", "$lt", "$lte", "$ne", "$in", "$exists"))
 
 
-def test_a_selector_is_as_deep_as_data_may_be_and_never_deeper_than_64() -> None:
+def test_selector_depth_is_limited_like_data_and_never_exceeds_64() -> None:
     assert encoded("event_payload", nested(3), Limits(depth=3)) == '{"a":{"a":{"a":1}}}'
     assert "deep" in refused("event_payload", nested(4), limits=Limits(depth=3)).detail
     assert encoded("event_payload", nested(MOST_DEPTH), Limits(depth=1_000))
@@ -181,14 +181,14 @@ def test_a_selector_is_as_deep_as_data_may_be_and_never_deeper_than_64() -> None
 @pytest.mark.parametrize(
     ("type", "selector"), [("event_payload", {"a": "x" * 7}), ("event_type", ["ab", "cd", "ef"])]
 )
-def test_a_selector_has_at_most_so_many_bytes(type: str, selector: Any) -> None:  # noqa: A002
+def test_selector_size_is_limited_in_bytes(type: str, selector: Any) -> None:  # noqa: A002
     size = len(encoded(type, selector))
     assert encoded(type, selector, Limits(selector_bytes=size))
     assert refused(type, selector, limits=Limits(selector_bytes=size - 1)).pointer == "/selector"
 
 
-def test_what_holds_itself_or_one_part_many_times_is_refused_at_once() -> None:
-    """Depth alone would not end it: each level holds twice what is below."""
+def test_a_cyclic_or_exponentially_large_selector_is_refused_at_once() -> None:
+    """The depth limit alone is not enough, because each level doubles the size."""
     endless: list[Any] = []
     endless += [endless, endless]
     doubled: Any = 1
@@ -219,7 +219,7 @@ def refused_option(fields: Any) -> InvalidRequest:
 
 
 @pytest.mark.parametrize(("name", "least", "most"), RANGES)
-def test_a_number_keeps_to_its_range(name: str, least: int, most: int) -> None:
+def test_a_numeric_option_must_be_within_its_range(name: str, least: int, most: int) -> None:
     for value in (least, most):
         assert getattr(make_options({name: value}), name) == value
     for wrong in (least - 1, most + 1, True, 500.0, "500", [500], 10**5000):
@@ -230,7 +230,7 @@ def test_a_number_keeps_to_its_range(name: str, least: int, most: int) -> None:
     assert str(most + 1) in refused_option({name: most + 1}).detail
 
 
-def test_every_option_can_be_given_and_the_rest_is_as_before() -> None:
+def test_every_option_can_be_set_and_the_others_keep_their_values() -> None:
     base = SubscriptionOptions(max_retries=3, ordered=True)
     given = {"strategy": "by_stream", "ack_durability": "lazy", "backoff_ms": [0, DAY_MS], "ordered": False}
     assert make_options(given, base) == SubscriptionOptions(
@@ -264,20 +264,20 @@ def test_every_option_can_be_given_and_the_rest_is_as_before() -> None:
         (None, ""),
     ],
 )
-def test_what_an_option_cannot_be_is_refused_at_its_place(fields: Any, pointer: str) -> None:
+def test_an_invalid_option_is_refused_with_a_pointer(fields: Any, pointer: str) -> None:
     assert refused_option(fields).pointer == pointer
 
 
-def test_32_pauses_may_be_given() -> None:
+def test_backoff_accepts_32_delays() -> None:
     assert make_options({"backoff_ms": [1] * 32}).backoff_ms == (1,) * 32
 
 
-def test_a_refusal_says_what_can_be_chosen_and_what_was_given() -> None:
+def test_a_refusal_lists_the_choices_and_the_given_value() -> None:
     detail = refused_option({"strategy": "random"}).detail
     assert all(word in detail for word in ("strategy", "single", "round_robin", "by_stream", "'random'"))
 
 
-def test_a_refusal_does_not_repeat_all_that_was_given() -> None:
+def test_a_refusal_truncates_a_long_value() -> None:
     assert len(refused_option({"strategy": "x" * 10_000}).detail) < 200
     assert len(refused("x" * 10_000, None).detail) < 200
     assert len(refused("event_payload", {"a": {"$" + "x" * 10_000: 1}}).detail) < 200

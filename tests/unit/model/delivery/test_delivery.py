@@ -1,4 +1,4 @@
-"""Delivery: leasing, settling, failing, step by step."""
+"""The delivery state machine: leases, acks, retries and consumers."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ def test_events_come_in_position_order_across_streams() -> None:
     assert bench.lease() == []
 
 
-def test_one_at_a_time_gets_one_each_time() -> None:
+def test_a_count_of_one_leases_one_event_each_time() -> None:
     bench = Bench("aaa")
     assert [bench.lease(count=1) for _ in range(4)] == [[1], [2], [3], []]
     assert bench.delivery.ready("c") == 0
 
 
-def test_what_comes_again_comes_first_and_in_position_order() -> None:
+def test_redeliveries_come_first_and_in_position_order() -> None:
     bench = Bench("aaaaa")
     bench.lease(count=3)
     bench.nack(3, delay_ms=0)
@@ -43,7 +43,7 @@ def test_no_more_than_max_in_flight_are_leased() -> None:
     assert bench.delivery.in_flight == 2
 
 
-def test_the_checkpoint_follows_what_is_settled_without_a_hole() -> None:
+def test_the_checkpoint_advances_only_over_contiguous_settled_events() -> None:
     bench = Bench("aaaa")
     bench.lease()
     bench.ack(2, 3)
@@ -56,19 +56,19 @@ def test_the_checkpoint_follows_what_is_settled_without_a_hole() -> None:
     assert bench.delivery.checkpoint == 3
 
 
-def test_positions_that_match_nothing_are_passed() -> None:
+def test_the_checkpoint_skips_positions_that_do_not_match() -> None:
     bench = Bench("a")
     bench.delivery.advance(7)
     bench.lease()
     assert bench.delivery.reached == 0
     bench.ack(1)
-    assert bench.delivery.reached == 0  # not for good yet
+    assert bench.delivery.reached == 0  # the ack is not replicated yet
     bench.replica.position = 7
     assert bench.settle().checkpoint == 7
     assert bench.delivery.reached == 7
 
 
-def test_nothing_counts_before_it_is_decided() -> None:
+def test_the_checkpoint_moves_only_when_the_settlement_is_confirmed() -> None:
     bench = Bench("aa")
     bench.lease()
     bench.ack(1)
@@ -85,7 +85,7 @@ def test_nothing_counts_before_it_is_decided() -> None:
 # -- leases ------------------------------------------------------------------------------------------
 
 
-def test_an_ack_of_what_another_has_settles_nothing_of_its_call() -> None:
+def test_an_ack_that_includes_a_reassigned_lease_settles_nothing() -> None:
     bench = Bench("aa", "c", "other", ack_timeout_ms=100, strategy="round_robin")
     bench.more("c", 1), bench.more("c", 1)
     late = bench.tokens(1, 2)
@@ -95,10 +95,10 @@ def test_an_ack_of_what_another_has_settles_nothing_of_its_call() -> None:
         bench.delivery.ack(late, bench.now_ms, HEAD)
     assert caught.value.facts["leases"] == [late[0].token]
     assert bench.delivery.in_flight == 1
-    assert bench.delivery.unreplicated == 1  # the failure of the first
+    assert bench.delivery.unreplicated == 1  # the failed attempt of the first event
 
 
-def test_a_lease_lasts_until_its_time_is_over() -> None:
+def test_a_lease_lasts_until_its_deadline() -> None:
     bench = Bench("a", ack_timeout_ms=100)
     bench.lease()
     assert bench.delivery.next_deadline_ms() == 100
@@ -107,7 +107,7 @@ def test_a_lease_lasts_until_its_time_is_over() -> None:
     assert bench.settle().checkpoint == 1
 
 
-def test_acking_again_what_is_settled_succeeds() -> None:
+def test_repeating_an_ack_succeeds() -> None:
     bench = Bench("aa")
     bench.lease()
     again = bench.tokens(2)
@@ -118,21 +118,21 @@ def test_acking_again_what_is_settled_succeeds() -> None:
     assert bench.delivery.unreplicated == 0
 
 
-def test_what_was_never_given_is_refused() -> None:
+def test_a_lease_that_was_never_issued_is_refused() -> None:
     bench = Bench("a")
     with pytest.raises(InvalidRequest):
         bench.delivery.ack([Lease(1, 1, HEAD + 1, 1)], bench.now_ms, HEAD)
 
 
-def test_a_lease_of_a_later_leader_is_not_for_this_one_to_judge() -> None:
-    """Found by `shoal lab`: a leader that is cut off, and still believes that it leads, was asked."""
+def test_a_lease_from_a_later_term_raises_no_leader() -> None:
+    """A partitioned leader that has not stepped down yet may receive an ack for a lease of its successor."""
     bench = Bench("a")
     for position in (1, HEAD + 1):
         with pytest.raises(NoLeader):
             bench.delivery.ack([Lease(2, 1, position, 1)], bench.now_ms, HEAD)
 
 
-def test_another_lifes_lease_settles_nothing() -> None:
+def test_a_lease_of_another_generation_settles_nothing() -> None:
     bench = Bench("a")
     bench.lease()
     for life in (0, 2):
@@ -140,7 +140,7 @@ def test_another_lifes_lease_settles_nothing() -> None:
             bench.delivery.ack([bench.tokens(1)[0]._replace(life=life)], bench.now_ms, HEAD)
 
 
-def test_a_lease_is_not_given_twice_after_it_was_given_back() -> None:
+def test_a_lease_token_is_not_reused_after_it_was_returned() -> None:
     bench = Bench("a")
     bench.lease()
     (first,) = bench.tokens(1)
@@ -162,10 +162,10 @@ def test_only_leases_that_are_held_are_returned() -> None:
     assert bench.delivery._window.get(2).failures == 0
 
 
-# -- failing -----------------------------------------------------------------------------------------
+# -- failures ----------------------------------------------------------------------------------------
 
 
-def test_a_retry_waits_by_how_often_it_has_failed() -> None:
+def test_the_retry_delay_depends_on_the_number_of_failures() -> None:
     bench = Bench("aa", backoff_ms=(10, 50))
     waits = []
     for _ in range(3):
@@ -177,7 +177,7 @@ def test_a_retry_waits_by_how_often_it_has_failed() -> None:
     assert waits == [10, 50, 50]
 
 
-def test_without_pauses_a_retry_comes_at_once() -> None:
+def test_a_retry_is_immediate_without_backoff() -> None:
     bench = Bench("a", backoff_ms=())
     bench.lease()
     bench.nack(1)
@@ -195,14 +195,14 @@ def test_an_event_is_parked_when_its_retries_are_used_up() -> None:
     assert bench.lease() == [2]
     bench.later(99)
     bench.ack(2)
-    bench.later(1)  # its consumer has called again, and does not work on it any more
+    bench.later(1)  # the consumer has pulled again, so it no longer works on event 1
     assert bench.lease() == []
     settlement = bench.settle()
     assert bench.replica.parked == {1: ("a", 3, False, "not acked in 100 ms")}
     assert (settlement.checkpoint, settlement.attempts) == (2, [])
 
 
-def test_failures_of_what_is_settled_since_are_not_replicated() -> None:
+def test_failures_of_an_event_that_is_settled_later_are_not_replicated() -> None:
     bench = Bench("aa")
     bench.lease()
     bench.nack(2, delay_ms=0)
@@ -233,7 +233,7 @@ def test_nack_parks_and_skips() -> None:
     assert bench.replica.parked == {2: ("a", 1, False, "parked by its consumer")}
 
 
-def test_the_first_lease_of_a_lost_consumer_has_failed() -> None:
+def test_only_the_first_lease_of_a_lost_consumer_counts_as_failed() -> None:
     bench = Bench("aaa", max_retries=0)
     bench.lease(count=2)
     bench.delivery.leave("c", bench.now_ms, lost=True)
@@ -243,7 +243,7 @@ def test_the_first_lease_of_a_lost_consumer_has_failed() -> None:
     assert bench.replica.parked == {1: ("a", 1, False, "its consumer was lost")}
 
 
-def test_a_consumer_that_leaves_gives_back_what_has_not_failed() -> None:
+def test_a_consumer_that_leaves_returns_its_leases_without_a_failure() -> None:
     bench = Bench("aa", max_retries=0)
     bench.lease()
     bench.delivery.leave("c", bench.now_ms, lost=False)
@@ -256,7 +256,7 @@ def test_a_consumer_that_leaves_gives_back_what_has_not_failed() -> None:
 # -- consumers ---------------------------------------------------------------------------------------
 
 
-def test_single_serves_the_first_and_the_next_stands_by() -> None:
+def test_single_serves_the_first_consumer_and_the_next_stands_by() -> None:
     bench = Bench("aaa", "one", "two")
     assert bench.lease("two") == []
     assert bench.lease("one", 1) == [1]
@@ -265,20 +265,20 @@ def test_single_serves_the_first_and_the_next_stands_by() -> None:
 
 
 @pytest.mark.parametrize("strategy", ["single", "round_robin", "by_stream"])
-def test_who_has_not_entered_or_has_left_gets_nothing(strategy: str) -> None:
+def test_a_consumer_that_has_left_gets_nothing(strategy: str) -> None:
     bench = Bench("a", strategy=strategy)
     bench.delivery.leave("c", bench.now_ms, lost=False)
     assert bench.lease("c") == []
 
 
-def test_competing_consumers_share_what_is_ready() -> None:
+def test_competing_consumers_share_the_ready_events() -> None:
     bench = Bench("aaaa", "one", "two", strategy="round_robin")
     assert bench.lease("one") == [1, 2]
     assert bench.lease("two") == [3]
     assert bench.lease("one") == [4]
 
 
-def test_a_silent_consumer_is_gone_and_keeps_its_leases() -> None:
+def test_a_silent_consumer_times_out_but_keeps_its_leases() -> None:
     bench = Bench("aa", "one", consumer_timeout_ms=100, ack_timeout_ms=1_000)
     bench.lease("one", 1)
     bench.later(99)
@@ -294,7 +294,7 @@ def test_a_silent_consumer_is_gone_and_keeps_its_leases() -> None:
     assert bench.settle().checkpoint == 1
 
 
-def test_settling_keeps_a_consumer() -> None:
+def test_acks_and_nacks_keep_a_consumer_alive() -> None:
     bench = Bench("aa", consumer_timeout_ms=100)
     bench.lease()
     bench.delivery.consumers.end_call("c", 0)
@@ -306,7 +306,7 @@ def test_settling_keeps_a_consumer() -> None:
     assert bench.delivery.consumers.names == ["c"]
 
 
-def test_consumers_have_names_of_their_own_and_are_not_endless() -> None:
+def test_consumer_names_are_unique_and_their_number_is_limited() -> None:
     consumers = Consumers()
     consumers.begin_call("a", 0)
     with pytest.raises(AlreadyExists):
@@ -324,7 +324,7 @@ def test_consumers_have_names_of_their_own_and_are_not_endless() -> None:
 # -- acks by position and by event -------------------------------------------------------------------
 
 
-def test_ack_through_settles_what_was_delivered_up_to_there() -> None:
+def test_ack_through_settles_delivered_events_up_to_the_position() -> None:
     bench = Bench("aaaa")
     bench.lease(count=3)
     bench.nack(1, delay_ms=1_000)
@@ -337,7 +337,7 @@ def test_ack_through_settles_what_was_delivered_up_to_there() -> None:
     assert bench.delivery.unreplicated == 0
 
 
-def test_ack_through_leaves_what_was_not_delivered() -> None:
+def test_ack_through_does_not_settle_undelivered_events() -> None:
     bench = Bench("aab", "one", "two", strategy="by_stream")
     bench.lease("one", 1)
     assert bench.lease("two", 1) == [3]
@@ -346,7 +346,7 @@ def test_ack_through_leaves_what_was_not_delivered() -> None:
     assert bench.lease("one") == [2]
 
 
-def test_a_replay_is_not_what_was_delivered_up_to() -> None:
+def test_a_replay_does_not_raise_the_limit_of_ack_through() -> None:
     bench = Bench("aa")
     bench.lease()
     bench.nack(2, action="park")
@@ -362,7 +362,7 @@ def test_a_replay_is_not_what_was_delivered_up_to() -> None:
     assert bench.settle().checkpoint == 2
 
 
-def test_what_never_left_does_not_count() -> None:
+def test_events_that_were_never_sent_do_not_count_as_delivered() -> None:
     bench = Bench("aa")
     delivery = bench.delivery
     items = delivery.lease("c", 2, 0)
@@ -373,7 +373,7 @@ def test_what_never_left_does_not_count() -> None:
     assert (delivery.delivered, delivery.redeliveries) == (3, 1)
 
 
-def test_redeliveries_count_what_an_earlier_leader_delivered() -> None:
+def test_redeliveries_include_events_that_an_earlier_leader_delivered() -> None:
     bench = Bench("a")
     bench.lease()
     bench.nack(1, delay_ms=0)
@@ -396,7 +396,7 @@ def test_events_are_found_and_settled_by_stream_and_version() -> None:
     assert bench.delivery.unreplicated == 0
 
 
-def test_items_of_an_earlier_life_settle_nothing() -> None:
+def test_items_of_an_earlier_generation_settle_nothing() -> None:
     bench = Bench("a")
     bench.lease()
     found = bench.delivery.find([("a", 1)])
@@ -408,7 +408,7 @@ def test_items_of_an_earlier_life_settle_nothing() -> None:
 # -- bounds ------------------------------------------------------------------------------------------
 
 
-def test_room_counts_all_that_is_known() -> None:
+def test_capacity_counts_every_event_beyond_the_checkpoint() -> None:
     bench = Bench("aaaa", max_in_flight=3)
     most = 3 + AHEAD_ITEMS
     assert bench.delivery.capacity() == most - 4
@@ -423,7 +423,7 @@ def test_room_counts_all_that_is_known() -> None:
     assert bench.delivery.capacity() == 0
 
 
-def test_dates_of_settled_events_do_not_pile_up() -> None:
+def test_deadlines_of_settled_events_do_not_accumulate() -> None:
     bench = Bench("a", ack_timeout_ms=1_000_000)
     bench.lease()
     for _ in range(50):
@@ -434,7 +434,7 @@ def test_dates_of_settled_events_do_not_pile_up() -> None:
     assert bench.delivery.next_deadline_ms() == 1_000_000
 
 
-def test_counts_are_what_they_say() -> None:
+def test_the_counters_follow_leases_and_settlements() -> None:
     bench = Bench("aaaa")
     bench.lease(count=3)
     bench.ack(1)
@@ -447,7 +447,7 @@ def test_counts_are_what_they_say() -> None:
     assert (delivery.in_flight, delivery.waiting, delivery.delivered) == (1, 2, 3)
 
 
-def test_rows_are_kept_only_for_what_was_taken() -> None:
+def test_rows_are_kept_only_for_leased_events() -> None:
     bench = Bench("aa")
     (item,) = bench.delivery.lease("c", 1, 0)
     bench.delivery.forget_rows()
@@ -455,7 +455,7 @@ def test_rows_are_kept_only_for_what_was_taken() -> None:
     assert bench.delivery.find([("a", 2)])["a", 2].row is None
 
 
-def test_it_is_quiet_only_if_forgetting_it_changes_nothing() -> None:
+def test_a_delivery_is_idle_only_if_discarding_it_loses_nothing() -> None:
     bench = Bench("a", backoff_ms=())
     assert not bench.delivery.is_idle
     bench.delivery.consumers.leave("c")

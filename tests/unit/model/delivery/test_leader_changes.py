@@ -1,4 +1,4 @@
-"""Delivery over restarts and changes of leader, and settlements whose fate is bad or unknown."""
+"""Delivery across restarts and leader changes, and after settlements with a failed or unknown outcome."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ HEAD = 1_000
 # -- leases of an earlier leader ---------------------------------------------------------------------
 
 
-def test_an_earlier_leaders_lease_settles_what_was_not_leased_again() -> None:
+def test_an_earlier_leaders_lease_settles_an_event_that_was_not_leased_again() -> None:
     bench = Bench("aa")
     bench.lease()
     first, second = bench.tokens(1, 2)
@@ -29,7 +29,7 @@ def test_an_earlier_leaders_lease_settles_what_was_not_leased_again() -> None:
 
 
 def early() -> tuple[Bench, Lease, list[object]]:
-    """A new leader that has read nothing yet, and an earlier one's lease of position 2."""
+    """Returns a new leader that has read nothing yet, its predecessor's lease of position 2, and the rows."""
     bench = Bench("aaa")
     bench.lease()
     (token,) = bench.tokens(2)
@@ -40,7 +40,7 @@ def early() -> tuple[Bench, Lease, list[object]]:
     return bench, token, rows
 
 
-def test_an_earlier_leaders_lease_settles_what_is_not_read_yet() -> None:
+def test_an_earlier_leaders_lease_settles_an_event_that_is_not_read_yet() -> None:
     bench, token, rows = early()
     for _ in range(2):
         bench.delivery.ack([token], bench.now_ms, HEAD)
@@ -51,7 +51,7 @@ def test_an_earlier_leaders_lease_settles_what_is_not_read_yet() -> None:
     assert bench.lease() == [1, 3]
 
 
-def test_what_is_settled_early_is_not_delivered_when_it_is_read() -> None:
+def test_an_event_acked_before_it_is_read_is_not_delivered() -> None:
     bench, token, rows = early()
     bench.delivery.ack([token], bench.now_ms, HEAD)
     bench.delivery.offer(rows, 3)
@@ -59,7 +59,7 @@ def test_what_is_settled_early_is_not_delivered_when_it_is_read() -> None:
     assert bench.settle().settled == [2]
 
 
-def test_what_is_settled_early_and_matches_nothing_is_forgotten() -> None:
+def test_an_early_ack_of_a_position_that_does_not_match_is_dropped() -> None:
     bench, token, _ = early()
     bench.delivery.ack([token], bench.now_ms, HEAD)
     bench.delivery.advance(3)
@@ -82,7 +82,7 @@ def test_a_nack_of_an_earlier_leaders_lease_counts_once() -> None:
     bench.lease()
     tokens = bench.tokens(1)
     bench.restart()
-    for _ in range(2):  # the answer to the first call was lost
+    for _ in range(2):  # the response to the first call was lost
         bench.delivery.nack(tokens, "retry", bench.now_ms, HEAD, delay_ms=50)
     assert bench.settle().attempts == [(1, 1)]
     assert bench.lease() == [2]
@@ -99,7 +99,7 @@ def test_a_nack_of_an_earlier_leaders_lease_parks() -> None:
     assert bench.replica.parked == {1: ("a", 1, False, "bad")}
 
 
-def test_settled_events_do_not_come_again() -> None:
+def test_settled_events_are_not_redelivered() -> None:
     bench = Bench("aaaa")
     bench.lease()
     bench.ack(1, 3)
@@ -108,10 +108,10 @@ def test_settled_events_do_not_come_again() -> None:
     assert bench.lease() == [2, 4]
 
 
-# -- suspects ----------------------------------------------------------------------------------------
+# -- suspects: events that were in flight when the node stopped, and may have crashed it -------------
 
 
-def test_suspects_are_recorded_before_they_go_out_and_others_are_not() -> None:
+def test_only_suspects_have_their_attempt_recorded_before_delivery() -> None:
     bench = Bench("a", ordered=False)
     assert not bench.delivery.must_record(bench.delivery.lease("c", 1, 0))
     bench.restart()
@@ -122,7 +122,7 @@ def test_suspects_are_recorded_before_they_go_out_and_others_are_not() -> None:
     assert bench.settle().attempts == [(1, 1)]
 
 
-def test_a_suspect_that_has_failed_travels_alone() -> None:
+def test_a_suspect_that_has_failed_is_delivered_alone() -> None:
     bench = Bench("aaa")
     bench.lease()
     bench.restart()
@@ -138,7 +138,7 @@ def test_a_suspect_that_has_failed_travels_alone() -> None:
     assert bench.lease() == [3]
 
 
-def test_nothing_follows_a_suspect_that_travels_alone() -> None:
+def test_nothing_else_is_delivered_while_an_isolated_suspect_is_in_flight() -> None:
     bench = Bench("aa")
     bench.lease(count=1)
     bench.restart()
@@ -152,7 +152,7 @@ def test_nothing_follows_a_suspect_that_travels_alone() -> None:
     assert bench.lease() == [2, 3]
 
 
-def test_a_suspect_that_has_failed_waits_for_those_on_their_way() -> None:
+def test_a_suspect_that_has_failed_waits_for_the_events_in_flight() -> None:
     bench = Bench("aa")
     bench.lease()
     bench.nack(2, delay_ms=0)
@@ -164,7 +164,7 @@ def test_a_suspect_that_has_failed_waits_for_those_on_their_way() -> None:
     assert bench.lease() == [2]
 
 
-def test_what_ends_the_node_each_time_is_parked_and_its_neighbours_are_not() -> None:
+def test_a_poison_event_is_parked_and_its_neighbours_are_not() -> None:
     bench = Bench("aaa", max_retries=2)
     bench.lease()
     for _ in range(10):
@@ -174,12 +174,12 @@ def test_what_ends_the_node_each_time_is_parked_and_its_neighbours_are_not() -> 
                 break
             bench.settle()
             bench.ack(*taken)
-        bench.settle()  # and then it ends
+        bench.settle()  # the node crashes here
     assert bench.replica.parked == {2: ("a", 3, False, ENDED_THE_NODE)}
     assert bench.replica.state.checkpoint == 3
 
 
-def test_without_retries_suspects_travel_alone_from_the_first_time() -> None:
+def test_without_retries_suspects_are_delivered_alone_from_the_start() -> None:
     bench = Bench("aa", max_retries=0)
     bench.lease()
     bench.restart()
@@ -191,7 +191,7 @@ def test_without_retries_suspects_travel_alone_from_the_first_time() -> None:
     assert bench.parked() == [1]
 
 
-def test_what_a_consumer_gives_back_did_not_end_the_node() -> None:
+def test_a_returned_suspect_has_its_recorded_attempt_cleared() -> None:
     bench = Bench("a", max_retries=0)
     bench.lease()
     bench.restart()
@@ -202,7 +202,7 @@ def test_what_a_consumer_gives_back_did_not_end_the_node() -> None:
     assert bench.replica.state.attempts == ()
 
 
-def test_a_replay_that_ends_the_node_stays_parked() -> None:
+def test_a_replayed_event_that_crashes_the_node_stays_parked() -> None:
     bench = Bench("aa")
     bench.lease()
     bench.nack(1, 2, action="park")
@@ -222,7 +222,7 @@ def test_a_replay_that_ends_the_node_stays_parked() -> None:
     assert bench.replica.parked[2][1:3] == (1, True)
 
 
-def test_a_replay_asked_for_since_is_no_suspect() -> None:
+def test_a_replay_requested_after_the_restart_is_not_a_suspect() -> None:
     bench = Bench("a")
     bench.lease()
     bench.nack(1, action="park")
@@ -232,17 +232,17 @@ def test_a_replay_asked_for_since_is_no_suspect() -> None:
     assert not bench.delivery.must_record(bench.delivery.lease("c", 1, 0))
 
 
-def test_events_that_came_later_are_no_suspects() -> None:
+def test_events_appended_after_the_restart_are_not_suspects() -> None:
     bench = Bench("")
     bench.restart()
     bench.append("a")
     assert not bench.delivery.must_record(bench.delivery.lease("c", 1, 0))
 
 
-# -- what is not decided -----------------------------------------------------------------------------
+# -- reverted settlements ----------------------------------------------------------------------------
 
 
-def test_leases_go_on_when_their_settling_was_not_decided() -> None:
+def test_leases_continue_when_their_settlement_is_reverted() -> None:
     bench = Bench("aaa", ack_timeout_ms=100)
     bench.lease()
     (first,) = bench.tokens(1)
@@ -257,16 +257,16 @@ def test_leases_go_on_when_their_settling_was_not_decided() -> None:
     assert bench.lease() == [2, 3]
 
 
-def test_what_ran_out_meanwhile_comes_again() -> None:
+def test_a_lease_that_expired_before_the_revert_is_redelivered() -> None:
     bench = Bench("aa", ack_timeout_ms=100, ordered=True)
     bench.lease()
     bench.ack(1)
     bench.delivery.take_settlement()
     bench.delivery.revert(100)
-    assert bench.lease() == [1, 2]  # in order, so that the second was taken back
+    assert bench.lease() == [1, 2]  # the stream is ordered, so the second lease was revoked too
 
 
-def test_what_a_consumer_settled_that_has_left_comes_again() -> None:
+def test_a_reverted_ack_of_a_consumer_that_has_left_causes_a_redelivery() -> None:
     bench = Bench("aa", "one", "two", strategy="by_stream")
     bench.lease("one", 1)
     bench.ack(1)
@@ -277,7 +277,7 @@ def test_what_a_consumer_settled_that_has_left_comes_again() -> None:
     assert bench.lease("two") == [1, 2]
 
 
-def test_failures_that_were_not_decided_are_kept() -> None:
+def test_failures_survive_a_reverted_settlement() -> None:
     bench = Bench("ab", max_retries=3)
     bench.lease()
     bench.nack(1, 2, delay_ms=0)
@@ -288,7 +288,7 @@ def test_failures_that_were_not_decided_are_kept() -> None:
     assert bench.settle().attempts == [(1, 1)]
 
 
-def test_a_replays_failure_that_was_not_decided_is_kept() -> None:
+def test_the_failure_of_a_replay_survives_a_reverted_settlement() -> None:
     bench = Bench("a", max_retries=5)
     bench.lease()
     bench.nack(1, action="park")
@@ -303,7 +303,7 @@ def test_a_replays_failure_that_was_not_decided_is_kept() -> None:
 
 
 @pytest.mark.parametrize("decided", [True, False])
-def test_an_event_whose_parking_is_unknown_comes_again_and_is_unparked(decided: bool) -> None:
+def test_an_event_whose_parking_is_unknown_is_redelivered_and_unparked(decided: bool) -> None:
     bench = Bench("aa", ordered=True)
     bench.lease()
     bench.nack(1, action="park")
@@ -319,7 +319,7 @@ def test_an_event_whose_parking_is_unknown_comes_again_and_is_unparked(decided: 
     assert bench.replica.state.checkpoint == 3
 
 
-def test_a_replay_of_an_event_whose_parking_is_unknown_is_its_coming_again() -> None:
+def test_replaying_an_event_whose_parking_is_unknown_delivers_it_once() -> None:
     bench = Bench("a")
     bench.lease()
     bench.nack(1, action="park")
@@ -334,7 +334,7 @@ def test_a_replay_of_an_event_whose_parking_is_unknown_is_its_coming_again() -> 
     assert bench.parked() == []
 
 
-def test_streams_block_as_before_when_a_replays_settling_was_not_decided() -> None:
+def test_a_stream_stays_blocked_when_the_ack_of_a_replay_is_reverted() -> None:
     bench = Bench("a", ordered=True)
     bench.lease()
     bench.nack(1, action="park")
@@ -352,8 +352,8 @@ def test_streams_block_as_before_when_a_replays_settling_was_not_decided() -> No
     assert bench.replica.parked[2][2]
 
 
-def test_in_order_a_late_nack_of_a_later_event_does_not_hold_up_its_stream() -> None:
-    """The nack is of a lease before the restart: the event comes again, and not before those in front of it."""
+def test_a_late_nack_of_a_later_event_does_not_block_an_ordered_stream() -> None:
+    """The lease is from before the restart. The event is redelivered, but only after the earlier events."""
     bench = Bench("aaa", ordered=True)
     bench.lease()
     (late,) = bench.tokens(2)
@@ -368,10 +368,10 @@ def test_in_order_a_late_nack_of_a_later_event_does_not_hold_up_its_stream() -> 
     assert bench.lease() == [3]
 
 
-# -- another life ------------------------------------------------------------------------------------
+# -- a new generation --------------------------------------------------------------------------------
 
 
-def test_another_life_begins_with_the_same_consumers_and_no_leases() -> None:
+def test_a_new_generation_begins_with_the_same_consumers_and_no_leases() -> None:
     bench = Bench("aa", "one", "two")
     old = bench.delivery
     items = old.lease("one", 1, 0)
@@ -389,8 +389,8 @@ def test_another_life_begins_with_the_same_consumers_and_no_leases() -> None:
     assert (new.in_flight, new.waiting) == (2, 0)
 
 
-def test_of_a_batch_that_runs_out_only_the_first_has_failed() -> None:
-    """A consumer died of one event: its neighbours, which it never looked at, are not to be parked for it."""
+def test_only_the_first_event_of_an_expired_batch_counts_as_failed() -> None:
+    """One event crashed the consumer. The later events, which it never processed, must not be parked."""
     bench = Bench("aaa", max_retries=1)
     for _ in range(2):
         assert bench.lease() == [1, 2, 3]

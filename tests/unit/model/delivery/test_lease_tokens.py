@@ -1,4 +1,4 @@
-"""Lease tokens: there and back, and nothing else."""
+"""Lease tokens survive a round trip, and malformed tokens are refused."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ MOST = 2**53 - 1
 
 
 @pytest.mark.parametrize("lease", [Lease(0, 0, 0, 0), Lease(1, 2, 3, 4), Lease(MOST, MOST, MOST, MOST)])
-def test_a_token_comes_back(lease: Lease) -> None:
+def test_a_token_survives_a_round_trip(lease: Lease) -> None:
     assert read_lease(lease.token) == lease
 
 

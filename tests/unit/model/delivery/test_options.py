@@ -8,7 +8,7 @@ from tests.support.fixtures.delivery import Bench
 HEAD = 1_000
 
 
-def test_options_change_what_is_next() -> None:
+def test_changed_options_apply_to_the_next_lease() -> None:
     bench = Bench("abab", "one", "two", strategy="round_robin", max_in_flight=2)
     bench.lease("one", 1)
     bench.lease("two", 1)
@@ -17,7 +17,7 @@ def test_options_change_what_is_next() -> None:
     assert bench.lease("one") == [3]
 
 
-def test_a_stream_that_two_hold_after_a_change_goes_to_neither() -> None:
+def test_a_stream_leased_to_two_consumers_is_blocked_after_a_change_to_by_stream() -> None:
     bench = Bench("aaa", "one", "two", strategy="round_robin")
     bench.lease("one", 1)
     bench.lease("two", 1)
@@ -29,7 +29,7 @@ def test_a_stream_that_two_hold_after_a_change_goes_to_neither() -> None:
     assert bench.lease("two") == [3]
 
 
-def test_order_can_be_asked_for_later() -> None:
+def test_ordering_can_be_switched_on_and_off() -> None:
     bench = Bench("aaab")
     bench.lease(count=1)
     bench.nack(1, delay_ms=100)

@@ -1,4 +1,4 @@
-"""What each type of selector selects, which index serves it, and where a live row is looked up."""
+"""Selectors: the events that each type matches, the index that it uses, and its wakeup routes."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def selects(wanted: Any, data: Any) -> bool:
     return selector("event_payload", wanted).matches(row(data=msgspec.json.encode(data)))
 
 
-def test_a_stream_is_one_id_and_may_be_the_stores_own() -> None:
+def test_a_stream_selector_matches_one_id_which_may_be_a_system_stream() -> None:
     found = selector("stream", "$link:*")
     assert found.matches(row("$link:*"))
     assert not found.matches(row("$link:x"))
@@ -47,7 +47,7 @@ def test_a_stream_is_one_id_and_may_be_the_stores_own() -> None:
     assert found.routes == (("stream", "$link:*"),)
 
 
-def test_all_is_everything_but_the_stores_own() -> None:
+def test_all_matches_everything_except_system_streams() -> None:
     found = selector("all", None)
     assert found.matches(row())
     assert not found.matches(row("$link:x"))
@@ -78,7 +78,7 @@ def test_event_types_are_alternatives() -> None:
         ("$*", "order-1", False, ("prefix", "$")),
     ],
 )
-def test_a_pattern_finds_the_stores_own_only_if_it_begins_so(
+def test_a_pattern_matches_system_streams_only_if_it_begins_with_a_dollar(
     pattern: str, stream_id: str, selected: bool, route: tuple[str, str]
 ) -> None:
     found = selector("event_pattern", pattern)
@@ -106,7 +106,7 @@ def test_tags_all_are_looked_up_under_one_of_them() -> None:
     assert found.routes == (("tag", "customer:7"),)
 
 
-def test_a_payload_is_what_no_index_decides() -> None:
+def test_a_payload_selector_uses_no_index() -> None:
     found = selector("event_payload", {"a": 1})
     assert found.matches(row(data=b'{"a":1}'))
     assert not found.matches(row("$link:x", data=b'{"a":1}'))
@@ -180,7 +180,7 @@ def test_operators(operators: Any, taken: list[Any], left: list[Any]) -> None:
     assert not selects({"a": operators}, {"b": 1})
 
 
-def test_only_exists_false_takes_a_key_that_is_not_there() -> None:
+def test_only_exists_false_matches_a_missing_key() -> None:
     assert selects({"a": {"$exists": False}}, {"b": 1})
     assert not selects({"a": {"$exists": False}}, {"a": None})
     assert selects({"a": {"b": {"$exists": False}}}, {"a": {}})
@@ -196,7 +196,7 @@ def test_only_exists_false_takes_a_key_that_is_not_there() -> None:
         (b"", None),
         (b"", CBOR),
         (b"\xff", CBOR),
-        (b"\xc1\x1b" + b"\xff" * 8, CBOR),  # a time beyond all times
+        (b"\xc1\x1b" + b"\xff" * 8, CBOR),  # a timestamp that is out of range
         (b"\x81" * 1_000 + b"\x01", CBOR),
         (cbor2.dumps({"a": float("nan")}), CBOR),
         (cbor2.dumps({"a": HUGE, "b": b"x"}), CBOR),
@@ -216,7 +216,7 @@ def test_only_exists_false_takes_a_key_that_is_not_there() -> None:
         {"a": {"b": 1}},
     ],
 )
-def test_data_that_is_no_such_object_does_not_match(data: bytes, content_type: str, wanted: Any) -> None:
+def test_malformed_or_mismatched_data_does_not_match(data: bytes, content_type: str, wanted: Any) -> None:
     assert not selector("event_payload", wanted).matches(row(data=data, content_type=content_type))
 
 
@@ -225,7 +225,7 @@ def test_cbor_is_data_like_json() -> None:
     assert found.matches(row(data=cbor2.dumps({"a": 1.5, "b": b"x"}), content_type=CBOR))
 
 
-def test_an_event_is_not_passed_over_because_memory_was_short(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_memory_error_is_raised_instead_of_skipping_the_event(monkeypatch: pytest.MonkeyPatch) -> None:
     def short(_raw: bytes, _content_type: str | None) -> Any:
         raise MemoryError
 
@@ -252,7 +252,7 @@ LONG, OTHER = Decimal("0.1234567890123456789"), Decimal("0.1234567890123456788")
     ],
     ids=str,
 )
-def test_digits_that_a_double_does_not_hold_count_where_the_selector_has_some(
+def test_digits_beyond_double_precision_count_if_the_selector_has_them(
     wanted: Any, taken: list[Any], left: list[Any]
 ) -> None:
     found = selector("event_payload", {"a": wanted})

@@ -1,4 +1,4 @@
-"""Delivery where streams matter: by_stream, `ordered`, and parked events that are delivered again."""
+"""Delivery per stream: the `by_stream` strategy, the `ordered` option, and replays of parked events."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ def by_stream(streams: str, **options: object) -> Bench:
 # -- by_stream ---------------------------------------------------------------------------------------
 
 
-def test_a_stream_stays_with_who_has_a_lease_of_it() -> None:
+def test_a_stream_stays_with_the_consumer_that_holds_one_of_its_leases() -> None:
     bench = by_stream("aabb")
     assert bench.lease("one", 1) == [1]
     assert [bench.lease("two") for _ in range(3)] == [[3], [4], []]
     assert bench.lease("one") == [2]
 
 
-def test_a_stream_passes_on_when_what_was_settled_is_decided() -> None:
+def test_a_stream_can_move_to_another_consumer_once_its_settlement_is_decided() -> None:
     bench = by_stream("aa")
     bench.lease("one", 1)
     bench.ack(1)
@@ -35,7 +35,7 @@ def test_a_stream_passes_on_when_what_was_settled_is_decided() -> None:
     assert bench.lease("two") == [2]
 
 
-def test_a_stream_passes_on_when_its_consumer_leaves() -> None:
+def test_a_stream_moves_to_another_consumer_when_its_consumer_leaves() -> None:
     bench = by_stream("aa")
     bench.lease("one", 2)
     bench.delivery.leave("one", bench.now_ms, lost=False)
@@ -43,7 +43,7 @@ def test_a_stream_passes_on_when_its_consumer_leaves() -> None:
 
 
 @pytest.mark.parametrize("strategy", ["by_stream", "round_robin"])
-def test_what_comes_again_comes_before_other_streams_earlier_events(strategy: Any) -> None:
+def test_a_redelivery_precedes_earlier_events_of_other_streams(strategy: Any) -> None:
     bench = by_stream("aab")
     bench.lease("one", 1)
     assert bench.lease("two") == [3]
@@ -55,7 +55,7 @@ def test_what_comes_again_comes_before_other_streams_earlier_events(strategy: An
     assert bench.lease("two", 1) == [2]
 
 
-def test_a_silent_consumers_stream_stays_until_its_leases_run_out() -> None:
+def test_a_silent_consumer_keeps_its_stream_until_its_leases_expire() -> None:
     bench = by_stream("aa", consumer_timeout_ms=100, ack_timeout_ms=1_000)
     bench.lease("one", 1)
     bench.delivery.consumers.end_call("one", 0)
@@ -65,7 +65,7 @@ def test_a_silent_consumers_stream_stays_until_its_leases_run_out() -> None:
     assert bench.lease("two") == [1, 2]
 
 
-def test_what_is_ready_is_counted_for_each_consumer() -> None:
+def test_ready_events_are_counted_per_consumer() -> None:
     bench = by_stream("aaab")
     bench.lease("one", 1)
     assert (bench.delivery.ready("one"), bench.delivery.ready("two")) == (3, 1)
@@ -74,7 +74,7 @@ def test_what_is_ready_is_counted_for_each_consumer() -> None:
     assert (bench.delivery.ready("one"), bench.delivery.ready("two")) == (3, 3)
 
 
-def test_places_of_consumers_that_left_are_forgotten() -> None:
+def test_queues_of_consumers_that_left_are_removed() -> None:
     bench = by_stream("")
     for number in range(100):
         bench.append("a")
@@ -88,7 +88,7 @@ def test_places_of_consumers_that_left_are_forgotten() -> None:
     assert (turns._lanes, turns._queues, turns._ready) == ({}, {}, {})
 
 
-def test_places_that_do_not_count_any_more_do_not_pile_up() -> None:
+def test_stale_queue_entries_do_not_accumulate() -> None:
     bench = by_stream("a")
     bench.append("b")
     for _ in range(500):
@@ -97,8 +97,8 @@ def test_places_that_do_not_count_any_more_do_not_pile_up() -> None:
     assert len(bench.delivery._ready_queues._queues[""]) < 200
 
 
-def test_taking_past_a_long_stream_costs_what_is_taken() -> None:
-    """Not what lies before it: that would be half a minute."""
+def test_the_cost_of_a_lease_does_not_depend_on_the_backlog_of_another_stream() -> None:
+    """Scanning the backlog for each lease would take half a minute."""
     bench = by_stream("a" * 8_000)
     bench.lease("one", 1)
     begun = time.process_time()
@@ -113,7 +113,7 @@ def test_taking_past_a_long_stream_costs_what_is_taken() -> None:
 # -- ordered -----------------------------------------------------------------------------------------
 
 
-def test_an_ordered_stream_waits_for_the_one_that_failed() -> None:
+def test_an_ordered_stream_waits_for_its_failed_event() -> None:
     bench = Bench("aaba", ordered=True)
     bench.lease()
     bench.nack(1, delay_ms=100)
@@ -123,8 +123,8 @@ def test_an_ordered_stream_waits_for_the_one_that_failed() -> None:
     assert bench.lease() == [1, 2, 4]
 
 
-def test_an_ordered_stream_goes_on_only_when_its_last_batch_is_settled() -> None:
-    """Whether a batch has arrived nobody knows: what comes after it must not overtake it."""
+def test_an_ordered_stream_continues_only_when_its_last_batch_is_settled() -> None:
+    """The node cannot know whether a batch has arrived, and later events must not overtake it."""
     bench = Bench("aaba", ordered=True)
     assert bench.lease(count=2) == [1, 2]
     assert bench.lease() == [3]
@@ -134,7 +134,7 @@ def test_an_ordered_stream_goes_on_only_when_its_last_batch_is_settled() -> None
     assert bench.lease() == [4]
 
 
-def test_an_ordered_stream_waits_for_one_that_was_passed_over_by_its_acks() -> None:
+def test_an_ordered_stream_waits_for_an_event_that_the_acks_skipped() -> None:
     bench = Bench("aaaa", ordered=True)
     assert bench.lease(count=3) == [1, 2, 3]
     bench.ack(3)
@@ -147,7 +147,7 @@ def test_an_ordered_stream_waits_for_one_that_was_passed_over_by_its_acks() -> N
     assert bench.lease() == [4]
 
 
-def test_what_was_taken_back_has_not_failed() -> None:
+def test_a_revoked_lease_does_not_count_as_a_failure() -> None:
     bench = Bench("aa", ordered=True, max_retries=0)
     bench.lease()
     (late,) = bench.tokens(2)
@@ -167,7 +167,7 @@ def test_a_nack_of_several_fails_only_the_first_of_a_stream() -> None:
     assert [bench.delivery._window.get(at).failures for at in (1, 2, 3)] == [1, 0, 0]
 
 
-def test_an_ordered_stream_is_with_one_consumer() -> None:
+def test_an_ordered_stream_is_leased_to_one_consumer_at_a_time() -> None:
     bench = Bench("aab", "one", "two", strategy="round_robin", ordered=True)
     bench.lease("one", 1)
     assert bench.lease("two") == [3]
@@ -227,7 +227,7 @@ def test_a_deleted_stream_is_not_blocked() -> None:
 
 
 @pytest.mark.parametrize("call", ["nack", "expire"])
-def test_a_long_ordered_stream_fails_in_one_go(call: str) -> None:
+def test_failing_a_long_ordered_stream_is_fast(call: str) -> None:
     bench = Bench("a" * 8_000, ordered=True, max_in_flight=8_000)
     taken = bench.lease(count=8_000)
     begun = time.process_time()
@@ -273,7 +273,7 @@ def test_a_replay_that_fails_is_parked_again() -> None:
     assert bench.lease() == []
 
 
-def test_a_replay_that_is_tried_again_stays_a_replay() -> None:
+def test_a_retried_replay_stays_a_replay() -> None:
     bench = parked("a", 1, max_retries=5)
     bench.replay()
     bench.lease()
@@ -288,7 +288,7 @@ def test_a_replay_that_is_tried_again_stays_a_replay() -> None:
     assert bench.parked() == []
 
 
-def test_a_replay_comes_once_however_often_it_is_asked_for() -> None:
+def test_a_replay_is_delivered_once_however_often_it_is_requested() -> None:
     bench = parked("a", 1)
     bench.replay()
     bench.replay()
@@ -297,7 +297,7 @@ def test_a_replay_comes_once_however_often_it_is_asked_for() -> None:
     assert bench.lease() == []
 
 
-def test_a_replay_asked_for_while_it_is_being_parked_again_is_not_missed() -> None:
+def test_a_replay_requested_while_the_event_is_being_parked_again_is_not_missed() -> None:
     bench = parked("a", 1, max_retries=0)
     bench.replay()
     bench.lease()
@@ -328,7 +328,7 @@ def test_replays_of_an_ordered_stream_stop_where_one_is_parked_again() -> None:
     assert bench.lease() == [1, 2, 3]
 
 
-def test_replays_of_other_events_go_on_where_order_does_not_matter() -> None:
+def test_replays_of_other_events_continue_in_an_unordered_subscription() -> None:
     bench = parked("aaa", 1, 2, max_retries=0)
     bench.replica.replay()
     bench.delivery.offer_parked(bench.replica.replaying()[:1])
@@ -338,7 +338,7 @@ def test_replays_of_other_events_go_on_where_order_does_not_matter() -> None:
     assert bench.lease() == [2]
 
 
-def test_what_comes_while_a_whole_stream_is_replayed_joins_it() -> None:
+def test_new_events_join_the_replay_of_a_whole_stream() -> None:
     bench = parked("a", 1, ordered=True)
     bench.replay()
     bench.append("a")
@@ -359,7 +359,7 @@ def test_what_comes_while_a_whole_stream_is_replayed_joins_it() -> None:
     assert bench.lease() == [4]
 
 
-def test_what_did_not_join_a_replay_after_all_can_be_replayed_itself() -> None:
+def test_an_event_whose_joining_of_a_replay_was_reverted_can_be_replayed_later() -> None:
     bench = parked("a", 1, ordered=True)
     bench.replay()
     bench.append("a")
@@ -375,7 +375,7 @@ def test_what_did_not_join_a_replay_after_all_can_be_replayed_itself() -> None:
     assert bench.replica.parked[3][2]
 
 
-def test_replays_go_on_when_it_was_not_decided_that_they_stop() -> None:
+def test_replays_continue_when_the_settlement_that_stops_them_is_reverted() -> None:
     bench = parked("aa", 1, ordered=True, max_retries=0)
     bench.replica.replay()
     bench.delivery.offer_parked(bench.replica.replaying()[:1])
@@ -387,14 +387,14 @@ def test_replays_go_on_when_it_was_not_decided_that_they_stop() -> None:
     assert bench.lease() == [1, 2]
 
 
-def test_a_stream_deleted_with_what_it_had_parked_is_not_blocked() -> None:
+def test_a_stream_deleted_with_its_parked_events_is_not_blocked() -> None:
     bench = parked("a", 1, ordered=True)
     bench.delivery.unblock("a")
     bench.append("a")
     assert bench.lease() == [2]
 
 
-def test_what_comes_while_a_part_of_a_stream_is_replayed_is_parked() -> None:
+def test_new_events_are_parked_while_part_of_a_stream_is_replayed() -> None:
     bench = parked("aa", 1, ordered=True)
     bench.delivery.replay()
     bench.delivery.offer_parked([(1, "a", 1)])
@@ -406,7 +406,7 @@ def test_what_comes_while_a_part_of_a_stream_is_replayed_is_parked() -> None:
     assert not bench.replica.parked[3][2]
 
 
-def test_a_stream_goes_on_when_all_that_was_parked_is_settled() -> None:
+def test_a_stream_continues_when_all_its_parked_events_are_settled() -> None:
     bench = parked("aa", 1, ordered=True)
     bench.replay()
     bench.ack(*bench.lease())
@@ -414,13 +414,13 @@ def test_a_stream_goes_on_when_all_that_was_parked_is_settled() -> None:
     assert bench.lease() == [3]
 
 
-def test_room_counts_replays() -> None:
+def test_capacity_counts_replays() -> None:
     bench = parked("a", 1, max_in_flight=1)
     bench.replay()
     assert bench.delivery.capacity() == AHEAD_ITEMS
 
 
-def test_a_replay_behind_the_checkpoint_to_be_does_not_hold_it() -> None:
+def test_a_replay_in_flight_does_not_hold_back_the_checkpoint() -> None:
     bench = parked("aaa", 2)
     bench.replay()
     bench.lease()
@@ -428,7 +428,7 @@ def test_a_replay_behind_the_checkpoint_to_be_does_not_hold_it() -> None:
     assert bench.settle().checkpoint == 3
 
 
-def test_replays_keep_the_order_of_their_stream_however_they_are_taken_in() -> None:
+def test_replays_keep_their_stream_order_in_whatever_order_they_are_loaded() -> None:
     bench = parked("aa", 1, ordered=True)
     bench.delivery.offer_parked([(2, "a", 0)])
     bench.delivery.offer_parked([(1, "a", 1)])
@@ -437,7 +437,7 @@ def test_replays_keep_the_order_of_their_stream_however_they_are_taken_in() -> N
     assert bench.lease() == []
 
 
-def test_a_pause_outlasts_the_lease_it_follows() -> None:
+def test_a_retry_delay_may_outlast_the_ack_timeout() -> None:
     bench = Bench("a", ack_timeout_ms=100)
     bench.lease()
     bench.nack(1, delay_ms=1_000)
@@ -447,7 +447,7 @@ def test_a_pause_outlasts_the_lease_it_follows() -> None:
     assert bench.lease() == [1]
 
 
-def test_what_is_delivered_again_gets_a_lease_that_was_never_given() -> None:
+def test_a_redelivery_gets_a_new_lease_token() -> None:
     bench = Bench("a")
     given = []
     for _ in range(3):

@@ -1,4 +1,4 @@
-"""How long an event stays with its consumer: slow ones keep theirs, dead ones do not."""
+"""Lease timeouts: a slow consumer keeps its events, and a dead consumer loses them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ HEAD = 1_000
 
 
 def pushed(streams: str, **options: Any) -> Bench:
-    """`me` is connected, and was sent everything; the timeouts are 100 ms."""
+    """Returns a bench that has pushed all events to the consumer `me`. Both timeouts are 100 ms."""
     bench = Bench("", "first", **{"ack_timeout_ms": 100, "consumer_timeout_ms": 100, **options})
     bench.delivery.leave("first", 0, lost=False)
     bench.delivery.consumers.begin_call("me", 0, pushed=True)
@@ -26,10 +26,10 @@ def failures(bench: Bench, *positions: int) -> list[int]:
     return [bench.delivery._window.get(position).failures for position in positions]
 
 
-# -- slow is not stuck -------------------------------------------------------------------------------
+# -- slow consumers ----------------------------------------------------------------------------------
 
 
-def test_the_timeout_runs_for_the_event_that_its_consumer_is_at() -> None:
+def test_the_timeout_applies_to_the_event_that_the_consumer_is_processing() -> None:
     bench = pushed("a" * 10)
     for position in range(1, 11):
         bench.later(99)
@@ -41,9 +41,7 @@ def test_the_timeout_runs_for_the_event_that_its_consumer_is_at() -> None:
 
 @pytest.mark.parametrize("strategy", ["single", "round_robin", "by_stream"])
 @pytest.mark.parametrize("ordered", [False, True])
-def test_who_needs_longer_than_the_timeout_for_each_event_gets_each_once(
-    strategy: str, ordered: bool
-) -> None:
+def test_a_consumer_slower_than_the_timeout_gets_each_event_once(strategy: str, ordered: bool) -> None:
     bench = pushed("abcabc", strategy=strategy, ordered=ordered, max_retries=0)
     for position in range(1, 7):
         bench.later(150)
@@ -53,7 +51,7 @@ def test_who_needs_longer_than_the_timeout_for_each_event_gets_each_once(
     assert bench.parked() == []
 
 
-def test_what_nobody_else_took_is_its_consumers_again_when_it_is_heard_of() -> None:
+def test_a_consumer_that_calls_again_regains_expired_leases_that_were_not_reassigned() -> None:
     bench = pushed("aaaa", strategy="round_robin", consumer_timeout_ms=1_000)
     bench.enter("other")
     bench.later(100)
@@ -65,7 +63,7 @@ def test_what_nobody_else_took_is_its_consumers_again_when_it_is_heard_of() -> N
     assert bench.settle().checkpoint == 4
 
 
-def test_who_may_still_work_on_an_event_keeps_it_rather_than_have_it_parked() -> None:
+def test_an_overdue_event_is_not_parked_while_its_consumer_may_be_processing_it() -> None:
     bench = pushed("aa", strategy="round_robin", max_retries=0, consumer_timeout_ms=250)
     bench.enter("other")
     bench.later(100)
@@ -76,7 +74,7 @@ def test_who_may_still_work_on_an_event_keeps_it_rather_than_have_it_parked() ->
     assert bench.parked() == []
 
 
-def test_what_would_be_parked_is_so_when_its_consumer_is_gone() -> None:
+def test_an_overdue_event_is_parked_once_its_consumer_has_timed_out() -> None:
     bench = pushed("a", strategy="round_robin", max_retries=0, consumer_timeout_ms=250)
     for _ in range(5):
         bench.later(100)
@@ -87,7 +85,7 @@ def test_what_would_be_parked_is_so_when_its_consumer_is_gone() -> None:
     assert bench.parked() == [1]
 
 
-def test_what_another_took_is_the_others() -> None:
+def test_a_reassigned_lease_cannot_be_acked_or_extended_by_its_old_consumer() -> None:
     bench = pushed("aa", strategy="round_robin")
     late = bench.tokens(1, 2)
     bench.enter("other")
@@ -100,7 +98,7 @@ def test_what_another_took_is_the_others() -> None:
     assert failures(bench, 1, 2) == [1, 0]
 
 
-def test_an_event_that_was_passed_by_comes_again_and_the_rest_stays() -> None:
+def test_a_skipped_event_is_redelivered_and_the_other_leases_stay() -> None:
     bench = pushed("aaaa", consumer_timeout_ms=1_000)
     first = bench.tokens(1)
     bench.later(60)
@@ -108,11 +106,11 @@ def test_an_event_that_was_passed_by_comes_again_and_the_rest_stays() -> None:
     bench.later(40)
     assert bench.more("me") == [1]
     assert bench.delivery.in_flight == 3
-    bench.delivery.ack(first, bench.now_ms, HEAD)  # it is the same connection: whichever of the two it acks
+    bench.delivery.ack(first, bench.now_ms, HEAD)  # on the same connection, either lease is valid
     assert bench.delivery.is_settled(1)
 
 
-def test_a_lost_pull_comes_again_while_its_consumer_works_on_the_next() -> None:
+def test_a_lost_pull_is_redelivered_while_its_consumer_works_on_the_next() -> None:
     bench = Bench("a" * 6, ack_timeout_ms=100)
     assert bench.lease(count=3) == [1, 2, 3]
     bench.later(50)
@@ -123,7 +121,7 @@ def test_a_lost_pull_comes_again_while_its_consumer_works_on_the_next() -> None:
     assert failures(bench, 1, 2, 3, 5) == [1, 0, 0, 0]
 
 
-def test_two_pulls_of_one_name_do_not_end_each_others_time() -> None:
+def test_two_pulls_by_one_consumer_have_independent_deadlines() -> None:
     bench = Bench("aa", ack_timeout_ms=100)
     bench.lease(count=1)
     bench.later(90)
@@ -134,7 +132,7 @@ def test_two_pulls_of_one_name_do_not_end_each_others_time() -> None:
     assert bench.lease() == [2]
 
 
-def test_who_asks_for_more_while_it_works_gets_each_event_once() -> None:
+def test_a_consumer_that_prefetches_gets_each_event_once() -> None:
     bench = Bench("a" * 9, ack_timeout_ms=100, max_retries=0)
     assert (bench.lease(count=3), bench.lease(count=3)) == ([1, 2, 3], [4, 5, 6])
     for position in range(1, 10):
@@ -157,10 +155,10 @@ def test_a_late_ack_counts_also_when_its_consumer_was_given_the_event_again() ->
     assert bench.settle().checkpoint == 2
 
 
-# -- work that takes longer --------------------------------------------------------------------------
+# -- lease extensions --------------------------------------------------------------------------------
 
 
-def test_what_is_extended_runs_anew() -> None:
+def test_extending_a_lease_restarts_its_timeout() -> None:
     bench = pushed("aaa")
     for _ in range(5):
         bench.later(90)
@@ -170,8 +168,8 @@ def test_what_is_extended_runs_anew() -> None:
     assert bench.settle().checkpoint == 3
 
 
-def test_who_extends_one_event_keeps_what_waits_behind_it() -> None:
-    """A pool works on the first two, and has not come to the third."""
+def test_extending_one_lease_keeps_the_leases_queued_behind_it() -> None:
+    """A worker pool is processing the first two events and has not reached the third."""
     bench = pushed("aaa", strategy="round_robin")
     bench.enter("other")
     bench.ack(2)
@@ -181,7 +179,7 @@ def test_who_extends_one_event_keeps_what_waits_behind_it() -> None:
         assert bench.lease("other") == []
 
 
-def test_extending_what_is_settled_is_fine_and_what_was_nacked_is_not() -> None:
+def test_a_settled_lease_can_be_extended_and_a_nacked_one_cannot() -> None:
     bench = pushed("aa")
     tokens = bench.tokens(1, 2)
     bench.ack(1)
@@ -193,7 +191,7 @@ def test_extending_what_is_settled_is_fine_and_what_was_nacked_is_not() -> None:
 
 
 @pytest.mark.parametrize("read", [True, False])
-def test_a_new_leader_honours_what_is_extended_before_it_delivers_it(read: bool) -> None:
+def test_a_new_leader_honours_an_extension_that_arrives_before_redelivery(read: bool) -> None:
     bench = Bench("aaa", ack_timeout_ms=100)
     bench.lease()
     tokens, rows = bench.tokens(2), bench.rows
@@ -211,7 +209,7 @@ def test_a_new_leader_honours_what_is_extended_before_it_delivers_it(read: bool)
     assert bench.settle().checkpoint == 3
 
 
-def test_what_is_extended_at_a_new_leader_and_given_up_comes_again() -> None:
+def test_a_lease_extended_at_a_new_leader_and_then_abandoned_is_redelivered() -> None:
     bench = Bench("aa", ack_timeout_ms=100)
     bench.lease()
     tokens = bench.tokens(1)
@@ -224,7 +222,7 @@ def test_what_is_extended_at_a_new_leader_and_given_up_comes_again() -> None:
 
 
 @pytest.mark.parametrize("set_aside", [False, True])
-def test_a_new_leader_keeps_for_a_while_what_the_last_one_had_extended(set_aside: bool) -> None:
+def test_a_new_leader_temporarily_keeps_the_leases_that_its_predecessor_extended(set_aside: bool) -> None:
     bench = Bench("aab", ack_timeout_ms=100)
     bench.lease()
     tokens = bench.tokens(1, 2)
@@ -244,10 +242,10 @@ def test_a_new_leader_keeps_for_a_while_what_the_last_one_had_extended(set_aside
     assert bench.parked() == []
 
 
-# -- dead is not slow --------------------------------------------------------------------------------
+# -- dead consumers ----------------------------------------------------------------------------------
 
 
-def test_an_open_connection_speaks_for_its_consumer_until_an_event_is_overdue() -> None:
+def test_an_open_connection_keeps_its_consumer_alive_until_an_event_is_overdue() -> None:
     bench = pushed("a")
     bench.ack(1)
     bench.later(10_000)
@@ -264,7 +262,7 @@ def test_an_open_connection_speaks_for_its_consumer_until_an_event_is_overdue() 
     assert failures(bench, 2, 3) == [1, 0]
 
 
-def test_a_consumer_that_is_heard_of_in_time_stays() -> None:
+def test_a_consumer_that_acks_in_time_stays() -> None:
     bench = pushed("aaa")
     bench.enter("standby")
     for position in (1, 2, 3):
@@ -273,7 +271,7 @@ def test_a_consumer_that_is_heard_of_in_time_stays() -> None:
     assert bench.delivery.consumers.names == ["me", "standby"]
 
 
-def test_nothing_more_is_sent_to_who_has_not_done_with_what_it_has() -> None:
+def test_nothing_more_is_pushed_to_a_consumer_with_overdue_events() -> None:
     bench = pushed("aa", strategy="round_robin", consumer_timeout_ms=1_000)
     bench.later(100)
     bench.append("a")
@@ -282,7 +280,7 @@ def test_nothing_more_is_sent_to_who_has_not_done_with_what_it_has() -> None:
     assert bench.more("me") == [3]
 
 
-def test_a_nack_repeated_because_its_answer_was_lost_counts_once() -> None:
+def test_a_nack_repeated_after_a_lost_response_counts_once() -> None:
     bench = Bench("a")
     bench.lease()
     for _ in range(3):
@@ -291,7 +289,7 @@ def test_a_nack_repeated_because_its_answer_was_lost_counts_once() -> None:
     assert bench.settle().attempts == [(1, 1)]
 
 
-# -- one that waits does not stop the others ---------------------------------------------------------
+# -- head-of-line blocking ---------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("strategy", ["single", "round_robin", "by_stream"])
@@ -319,7 +317,7 @@ def test_one_event_that_waits_does_not_stop_the_others(strategy: str, ordered: b
     assert bench.replica.state.checkpoint == 25_002
 
 
-def test_one_event_that_is_worked_on_for_long_does_not_stop_the_others() -> None:
+def test_a_long_running_event_does_not_stop_the_others() -> None:
     bench = Bench("a", "slow", "quick", strategy="round_robin")
     assert bench.lease("slow") == [1]
     for _ in range(15):
@@ -338,13 +336,13 @@ def test_one_event_that_is_worked_on_for_long_does_not_stop_the_others() -> None
 
 @pytest.mark.parametrize("ordered", [False, True])
 def test_a_stream_that_waits_does_not_stop_the_others(ordered: bool) -> None:
-    """Its events are more than fit memory: they are read again when their turn comes."""
+    """The stream's events do not fit in memory, so they are read again when they can be delivered."""
     bench = Bench("a", "slow", "quick", strategy="by_stream", ordered=ordered)
     assert bench.lease("slow", 1) == [1]
     quick, slow = 0, [1]
     for _ in range(15):
-        room = min(1_000, bench.delivery.capacity())
-        bench.append("a" * (room - 1) + "b")
+        capacity = min(1_000, bench.delivery.capacity())
+        bench.append("a" * (capacity - 1) + "b")
         taken = bench.lease("quick", 1_000)
         quick += len(taken)
         bench.ack(*taken)

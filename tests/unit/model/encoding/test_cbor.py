@@ -1,4 +1,4 @@
-"""CBOR from others: the subset that maps to JSON, plus byte strings. Vectors from RFC 8949, appendix A."""
+"""Untrusted CBOR is limited to JSON values and byte strings. The vectors are from RFC 8949, appendix A."""
 
 from __future__ import annotations
 
@@ -140,12 +140,12 @@ def test_the_longest_integer_of_json_is_read_and_no_longer_one(longest: int, sig
         decode_cbor(cbor2.dumps(longest + sign), LIMITS)
 
 
-def test_a_depth_beyond_what_python_nests_is_refused() -> None:
+def test_a_depth_beyond_the_recursion_limit_is_refused() -> None:
     with pytest.raises(InvalidRequest, match="deep"):
         decode_cbor(b"\x81" * 100_000, Limits(depth=1_000_000))
 
 
-def test_more_containers_than_memory_is_meant_for_are_refused() -> None:
+def test_too_many_containers_are_refused() -> None:
     size = MAX_CONTAINERS + 1
     with pytest.raises(InvalidRequest, match="more than"):
         decode_cbor(b"\x9a" + struct.pack(">I", size) + b"\xa0" * size, LIMITS)

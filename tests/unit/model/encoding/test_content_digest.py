@@ -1,4 +1,4 @@
-"""Digests of contents: equal for equal contents however they were sent, different for different ones."""
+"""Content digests are equal for equal contents in any encoding, and differ for different contents."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_a_digest_is_blake2b_of_the_canonical_form_and_never_changes(exact: bool
         (b'{"x":{"b":[{"d":1,"c":2.0}],"a":0}}', b'{"x":{"a":0,"b":[{"c":2,"d":1.0}]}}'),
     ],
 )
-def test_the_same_value_written_otherwise_is_equal(left: bytes, right: bytes) -> None:
+def test_different_spellings_of_a_value_have_the_same_digest(left: bytes, right: bytes) -> None:
     assert digest(left) == digest(right, JSON)
     assert digest(metadata=left) == digest(metadata=right)
 
@@ -103,7 +103,7 @@ def test_different_contents_differ() -> None:
     assert len(set(contents)) == len(contents)
 
 
-def test_no_metadata_and_no_tags_are_as_empty_ones() -> None:
+def test_missing_metadata_and_tags_equal_empty_ones() -> None:
     assert digest() == digest(metadata=b"{ }", tags=[]) == digest(metadata=b"\xa0", metadata_type=CBOR)
 
 
@@ -122,7 +122,7 @@ def test_no_metadata_and_no_tags_are_as_empty_ones() -> None:
     ],
     ids=lambda raw: repr(raw)[:20],
 )
-def test_whatever_is_stored_has_a_digest_of_its_own(raw: bytes, content_type: str | None) -> None:
+def test_any_stored_bytes_have_a_stable_digest(raw: bytes, content_type: str | None) -> None:
     assert len(digest(raw, content_type)) == 16
     assert digest(raw, content_type) == digest(raw, content_type)
     assert digest(raw, content_type) != digest(raw, BINARY)
@@ -133,7 +133,7 @@ def test_bytes_inside_a_value_are_not_their_base64() -> None:
     assert digest(raw, content_type) != digest(b'{"a":"AQ=="}')
 
 
-def test_what_cannot_be_read_is_equal_only_to_the_same_bytes_of_the_same_type() -> None:
+def test_undecodable_content_equals_only_the_same_bytes_of_the_same_type() -> None:
     digests = [digest(b"{"), digest(b"{", CBOR), digest(b"{", BINARY), digest(b"\x41{", CBOR), digest(b"{{")]
     assert len(set(digests)) == len(digests)
 
@@ -148,9 +148,7 @@ def test_what_cannot_be_read_is_equal_only_to_the_same_bytes_of_the_same_type() 
         (b"12345678901234567890123e1", b"12345678901234567890124e1"),
     ],
 )
-def test_numbers_that_one_double_stands_for_are_told_apart_only_where_digits_count(
-    left: bytes, right: bytes
-) -> None:
+def test_numbers_that_round_to_one_double_differ_only_in_exact_mode(left: bytes, right: bytes) -> None:
     assert digest(left) != digest(right)
     assert digest(metadata=left) != digest(metadata=right)
     assert digest(left, exact=False) == digest(right, exact=False)
@@ -173,6 +171,6 @@ def test_a_number_with_many_digits_is_equal_however_it_was_written(left: bytes, 
 @pytest.mark.parametrize(
     "text", ["0.1234567890123456789", "0.5", "1E+2", "123456789012345678901234567890", "0E+1000000000"]
 )
-def test_a_decimal_in_cbor_is_the_number_that_json_has(text: str) -> None:
+def test_a_cbor_decimal_equals_the_same_number_in_json(text: str) -> None:
     as_json = text if "1000000000" not in text else "0"
     assert digest(cbor2.dumps(Decimal(text)), CBOR) == digest(as_json.encode())

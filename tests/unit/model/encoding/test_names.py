@@ -68,7 +68,7 @@ def test_event_types_and_ids_have_limits_of_their_own() -> None:
         check_event_id("i" * 129, LIMITS)
 
 
-def test_tags_may_be_64_of_128_bytes_and_come_twice() -> None:
+def test_up_to_64_tags_of_128_bytes_are_allowed_including_duplicates() -> None:
     check_tags([], LIMITS)
     check_tags(("a", "a"), LIMITS)
     check_tags(["t" * 128] * 64, LIMITS)
@@ -87,14 +87,14 @@ def test_tags_may_be_64_of_128_bytes_and_come_twice() -> None:
         (["\udc00"], "tags/0"),
     ],
 )
-def test_bad_tags_are_refused_where_they_are(tags: Any, pointer: str) -> None:
+def test_bad_tags_are_refused_with_a_pointer(tags: Any, pointer: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
         check_tags(tags, LIMITS)
     assert caught.value.pointer == pointer
 
 
-def test_a_limit_is_named_to_whom_it_matters() -> None:
-    """Nothing is below every limit, also below those of who asks without knowing the board's."""
+def test_an_error_names_the_limit_only_if_the_limit_was_exceeded() -> None:
+    """An empty name is invalid under any limit, and a client may not know the node's limits."""
     with pytest.raises(InvalidRequest, match=r"^stream_id must not be empty$"):
         check_stream_id("", LIMITS)
     with pytest.raises(InvalidRequest, match=r"^stream_id has 513 bytes, 512 are allowed$"):

@@ -1,4 +1,4 @@
-"""JSON from others: what is read, what is refused, and that refusing is never slow."""
+"""Decoding untrusted JSON: valid documents are read, and invalid ones are refused quickly."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_json_is_read(raw: bytes, value: object) -> None:
     ],
     ids=lambda raw: repr(raw)[:20],
 )
-def test_what_is_not_strict_json_is_refused_with_the_pointer(raw: bytes) -> None:
+def test_invalid_json_is_refused_with_a_pointer(raw: bytes) -> None:
     with pytest.raises(InvalidRequest, match="JSON") as caught:
         check_json(raw, LIMITS, "/events/3/data")
     assert caught.value.pointer == "/events/3/data"
@@ -108,7 +108,7 @@ def test_a_key_twice_in_one_object_is_refused(raw: bytes) -> None:
     "raw",
     [b'{"a":"\\":","b":":"}', b'[":", "\\":", " :"]', b'":"', b'{"a" : "b :c", "b":1}', b'{"\\":":1,":":2}'],
 )
-def test_colons_inside_texts_are_no_keys(raw: bytes) -> None:
+def test_colons_inside_strings_are_not_counted_as_keys(raw: bytes) -> None:
     check_json(raw, LIMITS)
 
 
@@ -131,6 +131,6 @@ def test_a_bomb_is_refused_at_once(raw: bytes) -> None:
         check_json(raw, LIMITS)
 
 
-def test_a_large_honest_document_is_read() -> None:
+def test_a_large_valid_document_is_read() -> None:
     raw = b"[" + b'{"a":[1,2]},' * 100_000 + b"0]"
     assert len(check_json(raw, LIMITS)) == 100_001

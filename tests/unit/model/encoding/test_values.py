@@ -1,4 +1,4 @@
-"""Values that Python takes and a reader would not: refused before they are stored."""
+"""Python values that could not be read back are refused before they are stored."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ def test_an_int_that_cannot_be_read_again_is_refused(make: Callable[[int], int])
     assert lines is None
 
 
-def test_digits_in_a_text_are_no_number() -> None:
+def test_digits_in_a_string_are_not_a_number() -> None:
     value = {"note": "-" + "1" * 5_000}
     assert decode_payload(*encode_value(value, Limits())) == value
 
 
-def test_what_holds_itself_is_refused_at_once() -> None:
+def test_a_cyclic_value_is_refused_at_once() -> None:
     lists: list[object] = []
     lists += [lists, lists]
     tuples: list[object] = []

@@ -1,4 +1,4 @@
-"""Which retention policies can remove events that others would keep."""
+"""A retention policy overrules another if it can remove events that the other would keep."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Payloads: Python values to stored bytes, events to proposals, and how payloads are shown."""
+"""Payloads: how Python values become stored bytes, and how events become proposals."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def ids() -> EventIds:
     ],
     ids=lambda value: repr(value)[:30] if not isinstance(value, int) else "int",
 )
-def test_a_json_value_comes_back_as_it_was(value: Any) -> None:
+def test_a_json_value_survives_a_round_trip(value: Any) -> None:
     raw, content_type = encode_value(value, LIMITS)
     assert content_type is None
     assert decode_payload(raw, content_type) == value
@@ -95,7 +95,7 @@ def test_a_json_value_comes_back_as_it_was(value: Any) -> None:
         ({"n": Sum(2), "v": Overwrite([1])}, {"n": {"$sum": 2}, "v": {"$overwrite": [1]}}),
     ],
 )
-def test_values_with_an_obvious_json_form_are_taken(value: Any, plain: Any) -> None:
+def test_values_with_an_obvious_json_form_are_accepted(value: Any, plain: Any) -> None:
     raw, content_type = encode_value(value, LIMITS)
     assert (json.loads(raw), content_type) == (plain, None)
 
@@ -131,13 +131,13 @@ def test_values_with_an_obvious_json_form_are_taken(value: Any, plain: Any) -> N
     ],
     ids=lambda value: str(type(value)),
 )
-def test_what_json_cannot_say_is_refused_with_a_pointer(value: Any, pointer: str | None) -> None:
+def test_a_value_without_a_json_form_is_refused_with_a_pointer(value: Any, pointer: str | None) -> None:
     with pytest.raises(InvalidRequest) as caught:
         encode_value(value, LIMITS)
     assert pointer is None or caught.value.pointer == pointer
 
 
-def test_a_value_that_holds_itself_is_refused() -> None:
+def test_a_cyclic_value_is_refused() -> None:
     value: list[Any] = []
     value.append(value)
     with pytest.raises(InvalidRequest, match="nested too deeply"):
@@ -210,7 +210,7 @@ def test_empty_metadata_and_tags_are_none() -> None:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_a_bad_event_is_refused_where_it_is_bad(event: Any, pointer: str) -> None:
+def test_a_bad_event_is_refused_with_a_pointer(event: Any, pointer: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
         prepare_all([NewEvent("t", 1), event], LIMITS, ids())
     assert caught.value.pointer == f"/events/1{pointer}"
@@ -249,12 +249,12 @@ def test_media_types_are_stored_by_their_plain_names(declared: str, stored: str 
         b"a/b",
     ],
 )
-def test_other_texts_are_no_media_types(declared: Any) -> None:
+def test_malformed_media_types_are_refused(declared: Any) -> None:
     with pytest.raises(InvalidRequest):
         check_media_type(declared)
 
 
-def test_bytes_that_are_said_to_be_json_or_cbor_become_values() -> None:
+def test_bytes_declared_as_json_or_cbor_become_values() -> None:
     as_json = prepare(NewEvent("t", b'{"a": 1}', data_content_type="application/json"), LIMITS, NEW_ID)
     assert (as_json.data, as_json.content_type) == (b'{"a": 1}', None)
     as_cbor = prepare(NewEvent("t", b"\xa1\x61a\x01", data_content_type="application/cbor"), LIMITS, NEW_ID)

@@ -1,4 +1,4 @@
-"""Sizes of events: all that belongs to one counts."""
+"""The size of an event includes all of its fields."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_the_size_of_an_entry_is_exact_where_characters_take_several_bytes() -> 
 
 
 @pytest.mark.parametrize("place", [0, 3, 4, 6, 8, 10])
-def test_a_page_ends_with_the_event_that_fills_it_whatever_is_large(place: int) -> None:
+def test_a_page_ends_with_the_event_that_fills_it_whichever_field_is_large(place: int) -> None:
     large = [b"x" * 1_000 if at == place else field for at, field in enumerate(ROW)]
     assert take([large] * 9, 2_500) == ([large] * 3, True)
     assert take([large] * 2, 2_500) == ([large] * 2, False)

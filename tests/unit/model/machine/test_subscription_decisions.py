@@ -1,4 +1,4 @@
-"""What a command on a subscription decides."""
+"""How the state machine decides subscription commands."""
 
 from __future__ import annotations
 
@@ -58,33 +58,33 @@ def settle(life: int = 1, checkpoint: int = 0, *rest: Any) -> Settle:
 
 
 @pytest.mark.parametrize(("start_from", "checkpoint"), [("beginning", 0), ("end", 100), (7, 7), (100, 100)])
-def test_a_subscription_begins_where_it_was_asked_to(start_from: Any, checkpoint: int) -> None:
-    change, answer = Store().decide(create(start_from, max_retries=3))
-    assert answer.created
-    assert change.state == answer.state
-    made = answer.state
+def test_a_subscription_begins_at_the_requested_position(start_from: Any, checkpoint: int) -> None:
+    change, result = Store().decide(create(start_from, max_retries=3))
+    assert result.created
+    assert change.state == result.state
+    made = result.state
     assert (made.checkpoint, made.settled, made.attempts, made.options.max_retries) == (checkpoint, (), (), 3)
     assert made.definition.start_from == start_from
 
 
-def test_it_cannot_begin_beyond_the_head() -> None:
+def test_a_subscription_cannot_begin_beyond_the_head() -> None:
     with pytest.raises(InvalidRequest) as caught:
         Store().decide(create(101))
     assert caught.value.facts["pointer"] == "/start_from"
 
 
-def test_lives_have_numbers_of_their_own_and_time_goes_on() -> None:
+def test_generations_are_unique_and_advance_the_store_time() -> None:
     store = Store(epoch_us=9_000)
-    lives = [store.decide(create(), clock_us=1)[1].state.life for _ in range(3)]
-    assert lives == [9_001, 9_002, 9_003]
+    generations = [store.decide(create(), clock_us=1)[1].state.life for _ in range(3)]
+    assert generations == [9_001, 9_002, 9_003]
     assert store.decide(create(), clock_us=20_000)[1].state.life == store.epoch_us == 20_000
 
 
-def test_the_same_again_is_what_is_there() -> None:
+def test_repeating_a_create_returns_the_existing_subscription() -> None:
     known = state_of(7, max_retries=3)
     for command in (create(), create("beginning", ("start_from",)), create(7, (), max_retries=9)):
-        change, answer = Store(known).decide(command)
-        assert (change, answer.state, answer.created) == (None, known, False)
+        change, result = Store(known).decide(command)
+        assert (change, result.state, result.created) == (None, known, False)
     change, _ = Store(known).decide(create("beginning", ("max_retries",), max_retries=3))
     assert change is None
 
@@ -101,7 +101,9 @@ def test_the_same_again_is_what_is_there() -> None:
         ),
     ],
 )  # fmt: skip
-def test_another_of_the_name_is_refused(command: CreateSubscription, differs: list[str]) -> None:
+def test_a_different_subscription_with_the_same_name_is_refused(
+    command: CreateSubscription, differs: list[str]
+) -> None:
     with pytest.raises(AlreadyExists) as caught:
         Store(state_of(max_retries=3)).decide(command)
     assert caught.value.facts["differs"] == differs
@@ -111,13 +113,13 @@ def test_another_of_the_name_is_refused(command: CreateSubscription, differs: li
 
 
 def test_options_change_and_nothing_else_does() -> None:
-    """Not those either that were not given: somebody else may have changed them since they were looked at."""
+    """Options that were not given stay as they are, because another client may have changed them."""
     known = state_of(7)
     sent = SubscriptionOptions(ordered=True, max_retries=99, ack_timeout_ms=1)
-    change, answer = Store(known).decide(ChangeSubscription("store", NAME, sent, ["ordered"]))
+    change, result = Store(known).decide(ChangeSubscription("store", NAME, sent, ["ordered"]))
     assert (
         change.state
-        == answer.state
+        == result.state
         == msgspec.structs.replace(known, options=SubscriptionOptions(ordered=True))
     )
 
@@ -143,7 +145,7 @@ def test_a_subscription_is_deleted_with_its_type_or_without(of_type: Any) -> Non
         settle(life=0),
     ],
 )
-def test_what_is_not_there_is_not_found(command: Any) -> None:
+def test_a_command_for_another_name_type_or_generation_raises_not_found(command: Any) -> None:
     with pytest.raises(NotFound):
         Store(state_of()).decide(command)
 
@@ -152,9 +154,9 @@ def test_what_is_not_there_is_not_found(command: Any) -> None:
 
 
 def settled(known: SubscriptionState, *command: Any) -> SubscriptionState:
-    change, answer = Store(known).decide(settle(1, *command))
-    assert change.state == answer.state
-    return answer.state  # type: ignore[no-any-return]
+    change, result = Store(known).decide(settle(1, *command))
+    assert change.state == result.state
+    return result.state  # type: ignore[no-any-return]
 
 
 def test_the_checkpoint_never_moves_back_nor_beyond_the_head() -> None:
@@ -162,7 +164,7 @@ def test_the_checkpoint_never_moves_back_nor_beyond_the_head() -> None:
     assert [settled(known, at).checkpoint for at in (3, 7, 8, 100, 101)] == [7, 7, 8, 100, 100]
 
 
-def test_what_is_settled_beyond_the_checkpoint_is_remembered_until_it_gets_there() -> None:
+def test_positions_settled_beyond_the_checkpoint_are_kept_until_it_reaches_them() -> None:
     known = settled(state_of(1), 1, [9, 3])
     assert known.settled == (3, 9)
     known = settled(known, 1, [5, 3, 101])
@@ -177,7 +179,7 @@ def test_failures_are_kept_while_their_events_are_not_settled() -> None:
     assert known.attempts == ((3, 2),)
 
 
-def test_what_is_parked_and_unparked_is_passed_on() -> None:
+def test_parked_and_unparked_events_are_included_in_the_change() -> None:
     parked = [Parked(3, "s", "bad", 2)]
     change, _ = Store(state_of()).decide(settle(1, 0, [3], parked, [2]))
     assert (change.park, change.unpark, change.replay, change.forget_after) == (parked, [2], [], None)
@@ -187,24 +189,24 @@ def test_what_is_parked_and_unparked_is_passed_on() -> None:
     ("command", "moves"),
     [((8,), True), ((7, [9]), True), ((7,), False), ((3,), False), ((7, [], [], [], [(9, 1)]), False)],
 )
-def test_only_what_moves_it_counts_as_progress(command: tuple[Any, ...], moves: bool) -> None:
+def test_only_newly_settled_positions_count_as_progress(command: tuple[Any, ...], moves: bool) -> None:
     assert settled(state_of(7), *command).advanced_us == (50 if moves else 1)
 
 
 # -- replaying and resetting -------------------------------------------------------------------------
 
 
-def test_a_replay_changes_nothing_but_what_is_parked() -> None:
+def test_a_replay_changes_only_the_parked_events() -> None:
     known = settled(state_of(7), 7, [9])
-    change, answer = Store(known).decide(ReplayParked("store", NAME, 1, [3, 4]))
-    assert (change.state, answer.state, change.replay) == (known, known, [3, 4])
+    change, result = Store(known).decide(ReplayParked("store", NAME, 1, [3, 4]))
+    assert (change.state, result.state, change.replay) == (known, known, [3, 4])
 
 
 @pytest.mark.parametrize(("to", "checkpoint"), [("beginning", 0), ("end", 100), (3, 3)])
-def test_a_reset_begins_another_life(to: Any, checkpoint: int) -> None:
+def test_a_reset_begins_a_new_generation(to: Any, checkpoint: int) -> None:
     known = settled(state_of(7), 7, [9], [], [], [(8, 1)])
-    change, answer = Store(known).decide(ResetSubscription("store", NAME, to))
-    state = answer.state
+    change, result = Store(known).decide(ResetSubscription("store", NAME, to))
+    state = result.state
     assert change.forget_after == state.checkpoint == checkpoint
     assert (state.life, state.advanced_us, state.created_us) == (CLOCK, CLOCK, 1)
     assert (state.settled, state.attempts) == ((), ())
@@ -216,15 +218,15 @@ def test_a_reset_does_not_go_beyond_the_head() -> None:
     assert caught.value.facts["pointer"] == "/to"
 
 
-# -- holding back what would be scavenged ------------------------------------------------------------
+# -- retention holds ---------------------------------------------------------------------------------
 
 
-def test_one_that_has_not_moved_for_too_long_holds_only_what_is_young() -> None:
+def test_a_stalled_subscription_stops_holding_back_retention() -> None:
     slow = state_of(3, retention_hold_max_ms=2)
     assert holds(slow, 2_001)
     assert not holds(slow, 2_002)
 
 
-def test_nothing_is_held_for_ever() -> None:
+def test_a_hold_expires_by_default() -> None:
     assert holds(state_of(3), HOLD_MS * 1_000)
     assert not holds(state_of(3), HOLD_MS * 1_000 + 2)

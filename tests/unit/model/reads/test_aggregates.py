@@ -1,4 +1,4 @@
-"""The aggregator: the reference's table, with tags kept while folding as its README promises."""
+"""The aggregator's folding rules. `Sum` and `Overwrite` tags are kept until the state is finalized."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_foldl(events: list[Any], initial: dict[str, Any] | None, state: dict[st
     assert foldl(events, initial) == state
 
 
-def test_foldl_takes_events_and_passes_over_their_bytes() -> None:
+def test_foldl_accepts_events_and_skips_binary_data() -> None:
     events = [
         recorded(b'{"a":{"$sum":1},"v":{"$overwrite":"x"}}'),
         recorded(b"\x00", "application/octet-stream"),
@@ -79,7 +79,7 @@ def test_foldr_begins_with_the_last_event() -> None:
         ({"a": {"$sum": 3, "more": 1}}, {"a": {"$sum": 3, "more": 1}}),
     ],
 )
-def test_finalize_takes_off_the_tags_of_the_fields_only(state: dict[str, Any], final: dict[str, Any]) -> None:
+def test_finalize_removes_only_top_level_tags(state: dict[str, Any], final: dict[str, Any]) -> None:
     assert finalize(state) == final
 
 
@@ -89,7 +89,7 @@ def test_aggregate_folds_and_finalizes() -> None:
     assert aggregate([{"a": Sum(1)}], initial_state={"a": 5}) == {"a": 6}
 
 
-def test_aggregate_goes_on_from_a_snapshot_and_then_ignores_the_initial_state() -> None:
+def test_aggregate_continues_from_a_snapshot_and_then_ignores_the_initial_state() -> None:
     events = [{"a": Sum(1)}]
     assert aggregate(events, snapshot(b"\x00", "application/octet-stream"), initial_state={"a": 5}) == {
         "a": 1
@@ -100,7 +100,7 @@ def test_aggregate_goes_on_from_a_snapshot_and_then_ignores_the_initial_state() 
     assert aggregate(events, {"a": 2}) == {"a": 3}
 
 
-def test_folding_on_from_what_travelled_as_json_is_folding_at_once() -> None:
+def test_folding_in_two_parts_through_json_equals_folding_at_once() -> None:
     first, second = [{"a": Sum(1), "b": Overwrite(1)}], [{"a": Sum(2)}, {"c": 1}]
     raw, _ = encode_value(foldl(first), Limits())
     assert raw == b'{"a":{"$sum":1},"b":{"$overwrite":1}}'
@@ -114,11 +114,11 @@ def test_a_sum_stays_a_number_where_doubles_overflow() -> None:
     assert foldl([{"a": Sum(1)}, {"a": Sum(float("nan"))}])["a"].value != 1
 
 
-def test_the_public_names_are_the_references() -> None:
+def test_the_aggregator_exports_its_public_names() -> None:
     assert set(aggregator.__all__) == {"foldl", "foldr", "finalize", "aggregate", "Sum", "Overwrite"}
 
 
-def test_options_may_come_as_a_mapping_as_the_reference_has_them() -> None:
+def test_options_may_be_given_as_a_mapping() -> None:
     events = [{"n": Sum(1)}]
     assert aggregate(events, None, {}) == {"n": 1}
     assert aggregate(events, None, {"initial_state": {"n": 4}, "finalize": False}) == {"n": Sum(5)}

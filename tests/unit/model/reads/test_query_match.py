@@ -42,7 +42,7 @@ def test_every_part_of_a_filter_must_hold(selection: EventFilter, selected: bool
     assert compile_filter(selection)(*EVENT) is selected
 
 
-def test_the_stores_own_streams_are_selected_only_on_demand() -> None:
+def test_system_streams_are_selected_only_on_request() -> None:
     assert not compile_filter(EventFilter())(*SYSTEM)
     assert not compile_filter(EventFilter(stream_pattern="*"))(*SYSTEM)
     assert compile_filter(EventFilter(system=True))(*SYSTEM)
@@ -62,7 +62,9 @@ def test_the_stores_own_streams_are_selected_only_on_demand() -> None:
         ((), False),
     ],
 )
-def test_types_are_or_tags_and_items_or(items: tuple[QueryItem, ...], selected: bool) -> None:
+def test_a_query_needs_any_item_and_an_item_needs_any_type_and_all_tags(
+    items: tuple[QueryItem, ...], selected: bool
+) -> None:
     assert compile_query(Query(items))(*EVENT) is selected
 
 
@@ -76,7 +78,7 @@ def test_types_are_or_tags_and_items_or(items: tuple[QueryItem, ...], selected: 
         (Query((QueryItem(types=("t",) * 65),)), "query/items/0/types"),
     ],
 )
-def test_a_query_that_cannot_be_meant_is_refused(query: Query, pointer: str) -> None:
+def test_an_invalid_query_is_refused(query: Query, pointer: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
         check_query(query, LIMITS)
     assert caught.value.pointer == pointer
@@ -87,7 +89,7 @@ def test_a_query_that_cannot_be_meant_is_refused(query: Query, pointer: str) -> 
 @pytest.mark.parametrize(
     "bad", [{"types": ("",)}, {"tags": ("\ud800",)}, {"stream_pattern": ""}, {"stream_pattern": "*" * 513}]
 )
-def test_a_filter_that_cannot_be_meant_is_refused(bad: dict[str, Any]) -> None:
+def test_an_invalid_filter_is_refused(bad: dict[str, Any]) -> None:
     with pytest.raises(InvalidRequest):
         check_filter(EventFilter(**bad), LIMITS)
 
@@ -98,13 +100,13 @@ def test_a_good_filter_and_query_pass() -> None:
     check_filter(EventFilter(("t",), ("a",), "all", "order-*", query), LIMITS)
 
 
-def test_what_is_no_filter_is_refused() -> None:
+def test_a_value_that_is_not_a_filter_is_refused() -> None:
     with pytest.raises(InvalidRequest, match="selection must be an EventFilter, not str") as caught:
         check_filter("z", LIMITS)  # type: ignore[arg-type]
     assert caught.value.pointer == "selection"
 
 
-def test_lists_become_tuples_and_what_repeats_an_item_goes() -> None:
+def test_lists_become_tuples_and_duplicate_items_are_removed() -> None:
     query = check_query(Query([QueryItem(["t"], ["a"]), QueryItem(("t",), ("a",)), QueryItem()]), LIMITS)
     assert query == Query((QueryItem(("t",), ("a",)), QueryItem()))
     assert hash(check_condition(Condition(Query([QueryItem(["t"])]), 3), LIMITS))
@@ -117,14 +119,16 @@ ITEMS = st.lists(st.builds(QueryItem, TEXTS.map(tuple), TEXTS.map(tuple)), min_s
 
 
 @given(ITEMS, st.sampled_from("abcd"), TEXTS)
-def test_any_item_that_matches_will_do(items: list[QueryItem], event_type: str, tags: list[str]) -> None:
+def test_a_query_matches_if_any_item_matches(
+    items: list[QueryItem], event_type: str, tags: list[str]
+) -> None:
     expected = any(
         (not item.types or event_type in item.types) and set(item.tags) <= set(tags) for item in items
     )
     assert compile_query(Query(tuple(items)))("s", event_type, tags) is expected
 
 
-def test_items_about_other_events_are_not_looked_at() -> None:
+def test_items_that_cannot_match_are_not_evaluated() -> None:
     calls = 0
 
     def count(_frame: object, what: str, _argument: object) -> None:

@@ -25,7 +25,7 @@ def test_booleans_and_numbers_in_strings_count(value: object, number: float) -> 
     ],
     ids=lambda value: ascii(value)[:10],
 )
-def test_unclear_values_are_no_numbers(value: object) -> None:
+def test_ambiguous_values_are_not_numbers(value: object) -> None:
     assert number_in(value) is None
 
 

@@ -1,4 +1,4 @@
-"""A time that is later than an event's arrival by a trusted clock counts as its arrival."""
+"""An event time that is later than the event's arrival, by a trusted clock, is capped at the arrival time."""
 
 from __future__ import annotations
 

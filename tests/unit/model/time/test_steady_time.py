@@ -45,7 +45,7 @@ def test_a_clock_that_gains_weeks_at_each_restart_is_not_followed_within_a_day()
         assert state.steady_us == START_US + (100 + restart) * HOUR_US
 
 
-def test_what_is_saved_stays_small_however_often_a_board_restarts() -> None:
+def test_the_saved_state_stays_small_however_often_a_board_restarts() -> None:
     observed = None
     for restart in range(3_000):
         observed, state = boot(observed, restart / 30, 1 / 60)

@@ -1,4 +1,4 @@
-"""A consumer: what it fetches, when its acks go, what it says of errors, and how it ends."""
+"""A consumer: how it fetches events, when it sends acks, how it reports errors, and how it exits."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ async def take(consumer, count: int) -> list:
         return [await anext(consumer) for _ in range(count)]
 
 
-async def settled() -> None:
-    """Let every task go as far as it can."""
+async def run_ready_tasks() -> None:
+    """Lets every task run until it blocks."""
     for _ in range(10):
         await asyncio.sleep(0)
 
@@ -26,14 +26,14 @@ async def settled() -> None:
 # -- iterating ---------------------------------------------------------------------------------------
 
 
-async def test_entering_makes_the_subscription_and_iterating_gives_what_is_pulled():
+async def test_entering_creates_the_subscription_and_iterating_yields_the_pulled_events():
     subscriptions = ScriptedSubscriptions(batch(1, 2), [], batch(3))
     async with subscriptions.consumer() as consumer:
         assert [event.version for event in await take(consumer, 3)] == [1, 2, 3]
     assert [call[0] for call in subscriptions.calls] == ["create", "pull", "pull", "pull", "leave"]
 
 
-async def test_a_consumer_is_for_one_entering_and_one_task():
+async def test_a_consumer_is_entered_once_and_used_by_one_task():
     subscriptions = ScriptedSubscriptions(batch(1))
     consumer = subscriptions.consumer()
     with pytest.raises(RuntimeError, match="enter the consumer first"):
@@ -43,12 +43,12 @@ async def test_a_consumer_is_for_one_entering_and_one_task():
         with pytest.raises(RuntimeError, match="entered once"):
             await consumer.__aenter__()
         other = asyncio.create_task(anext(consumer))
-        await settled()
-        for call in (anext(consumer), consumer.run(lambda _: settled())):
+        await run_ready_tasks()
+        for call in (anext(consumer), consumer.run(lambda _: run_ready_tasks())):
             with pytest.raises(RuntimeError, match="another task"):
                 await call
         other.cancel()
-    for call in (anext(consumer), consumer.run(lambda _: settled())):
+    for call in (anext(consumer), consumer.run(lambda _: run_ready_tasks())):
         with pytest.raises(RuntimeError, match="was left"):
             await call
     for call in (consumer.ack(event), consumer.nack(event)):
@@ -69,7 +69,7 @@ async def test_a_cancelled_wait_loses_nothing_and_pulls_once():
         assert len(subscriptions.asked("pull")) == 1
 
 
-async def test_an_error_of_a_pull_is_raised_and_iterating_goes_on():
+async def test_a_pull_error_is_raised_and_iteration_continues():
     subscriptions = ScriptedSubscriptions(Timeout("slow"), batch(1))
     async with subscriptions.consumer() as consumer:
         with pytest.raises(Timeout):
@@ -77,7 +77,7 @@ async def test_an_error_of_a_pull_is_raised_and_iterating_goes_on():
         assert [event.version for event in await take(consumer, 1)] == [1]
 
 
-async def test_what_others_may_have_is_asked_for_and_what_they_have_is_not_handed_out():
+async def test_overdue_leases_are_extended_and_lost_ones_are_not_yielded():
     subscriptions = ScriptedSubscriptions(batch(1, 2, 3, 4), batch(5), ack_timeout_ms=1_000)
     subscriptions.extend_answers = [LeaseExpired("one is gone", leases=["l3"])]
     async with subscriptions.consumer() as consumer:
@@ -90,7 +90,7 @@ async def test_what_others_may_have_is_asked_for_and_what_they_have_is_not_hande
     assert subscriptions.asked("extend") == [["l3", "l4"], ["l4"]]
 
 
-async def test_who_is_heard_of_keeps_what_it_has():
+async def test_a_consumer_that_acks_in_time_does_not_extend_its_leases():
     subscriptions = ScriptedSubscriptions(batch(1, 2, 3), ack_timeout_ms=1_000)
     async with subscriptions.consumer() as consumer:
         for _ in range(3):
@@ -100,7 +100,7 @@ async def test_who_is_heard_of_keeps_what_it_has():
     assert subscriptions.asked("extend") == []
 
 
-async def test_an_event_is_extended_or_it_is_told_that_others_have_it():
+async def test_extend_renews_the_lease_or_raises_lease_expired():
     subscriptions = ScriptedSubscriptions(batch(1))
     subscriptions.extend_answers = [None, LeaseExpired("gone", leases=["l1"])]
     async with subscriptions.consumer() as consumer:
@@ -110,7 +110,7 @@ async def test_an_event_is_extended_or_it_is_told_that_others_have_it():
             await consumer.extend(event)
 
 
-async def test_a_board_that_cannot_extend_delivers_again():
+async def test_events_are_pulled_again_if_the_node_cannot_extend_leases():
     subscriptions = ScriptedSubscriptions(batch(1, 2), batch(2), ack_timeout_ms=1_000)
     subscriptions.extend_answers = [NotFound("no such route")]
     async with subscriptions.consumer() as consumer:
@@ -120,11 +120,11 @@ async def test_a_board_that_cannot_extend_delivers_again():
         assert len(subscriptions.asked("pull")) == 2
 
 
-async def test_names_of_consumers_are_their_own():
+async def test_generated_consumer_names_are_unique():
     assert own_name() != own_name()
 
 
-# -- how many ----------------------------------------------------------------------------------------
+# -- batch size --------------------------------------------------------------------------------------
 
 
 def pace(**options: int) -> Pace:
@@ -134,34 +134,34 @@ def pace(**options: int) -> Pace:
 @pytest.mark.parametrize(
     ("got", "took_ms", "count"),
     [
-        (32, 100, 64),  # within a tenth
+        (32, 100, 64),  # at most a tenth of the ack timeout
         (32, 101, 32),
         (32, 250, 32),
-        (32, 251, 16),  # longer than a quarter
-        (31, 0, 32),  # there was no more
+        (32, 251, 16),  # more than a quarter of the ack timeout
+        (31, 0, 32),  # no more events were available
         (1, 7, 32),
-        (1, 8, 16),  # 32 of this kind would have taken longer than a quarter
+        (1, 8, 16),  # a full batch at this rate would take more than a quarter of the ack timeout
         (0, 9_999, 32),
     ],
 )
-def test_a_quick_consumer_gets_more_and_a_slow_one_less(got, took_ms, count):
+def test_the_batch_grows_for_a_fast_consumer_and_shrinks_for_a_slow_one(got, took_ms, count):
     measured = pace()
     measured.fetched(got, 5_000)
     measured.consumed(5_000 + took_ms)
     assert measured.count == count
-    measured.consumed(99_000)  # with nothing fetched since
+    measured.consumed(99_000)  # nothing was fetched in between
     assert measured.count == count
 
 
-def test_who_counts_as_gone_soon_gets_less_too():
+def test_a_short_consumer_timeout_also_shrinks_the_batch():
     measured = pace(consumer_timeout_ms=400)
     measured.fetched(32, 0)
     measured.consumed(101)
     assert measured.count == 16
-    assert not measured.run_out(401)  # the leases are not given up by that, if acks went meanwhile
+    assert not measured.run_out(401)  # the consumer timeout alone does not expire the leases
 
 
-def test_batches_stay_between_one_and_what_is_allowed():
+def test_the_batch_size_stays_within_its_limits():
     quick, few, slow, pool = pace(), pace(max_in_flight=40), pace(), pace()
     wide = pace(max_in_flight=2)
     pool.least = wide.least = 4
@@ -173,7 +173,7 @@ def test_batches_stay_between_one_and_what_is_allowed():
     assert (wide.count, pace(max_in_flight=5).count) == (2, 5)
 
 
-async def test_the_pace_is_that_of_the_consumer():
+async def test_the_size_of_a_pull_follows_the_speed_of_the_consumer():
     subscriptions = ScriptedSubscriptions(
         batch(*range(32)), batch(*range(64)), batch(1), ack_timeout_ms=1_000
     )
@@ -184,10 +184,10 @@ async def test_the_pace_is_that_of_the_consumer():
     assert subscriptions.asked("pull") == [32, 64, 32]
 
 
-# -- when acks go ------------------------------------------------------------------------------------
+# -- when acks are sent ------------------------------------------------------------------------------
 
 
-async def test_acks_travel_with_that_of_the_last_event():
+async def test_acks_are_sent_together_when_the_last_event_of_a_batch_is_acked():
     subscriptions = ScriptedSubscriptions(batch(1, 2, 3))
     async with subscriptions.consumer() as consumer:
         events = await take(consumer, 3)
@@ -198,7 +198,7 @@ async def test_acks_travel_with_that_of_the_last_event():
         assert subscriptions.asked("ack") == [["l1", "l2", "l3"]]
 
 
-async def test_many_acks_go():
+async def test_acks_are_sent_when_256_are_buffered():
     subscriptions = ScriptedSubscriptions(batch(*range(300)))
     async with subscriptions.consumer() as consumer:
         for event in await take(consumer, 299):
@@ -206,7 +206,7 @@ async def test_many_acks_go():
         assert [len(leases) for leases in subscriptions.asked("ack")] == [256]
 
 
-async def test_the_ack_of_an_event_that_took_its_time_goes_at_once():
+async def test_the_ack_of_a_slow_event_is_sent_at_once():
     subscriptions = ScriptedSubscriptions(batch(1, 2, 3, 4))
     async with subscriptions.consumer() as consumer:
         first, second, third = await take(consumer, 3)
@@ -223,36 +223,36 @@ async def test_the_ack_of_an_event_that_took_its_time_goes_at_once():
         assert subscriptions.asked("ack") == [["l1", "l2"], ["l3"]]
 
 
-async def test_time_spent_waiting_for_events_does_not_make_an_ack_go():
+async def test_time_spent_waiting_for_events_does_not_flush_acks():
     subscriptions = ScriptedSubscriptions()
     async with subscriptions.consumer() as consumer:
         waiting = asyncio.create_task(anext(consumer))
-        await settled()
+        await run_ready_tasks()
         subscriptions.now_ms += 5_000
         subscriptions.give(batch(1, 2))
         await consumer.ack(await waiting)
         assert subscriptions.asked("ack") == []
 
 
-async def test_the_ack_of_a_redelivered_event_goes_at_once():
+async def test_the_ack_of_a_redelivered_event_is_sent_at_once():
     subscriptions = ScriptedSubscriptions(batch(1, 2, attempt=2))
     async with subscriptions.consumer() as consumer:
         await consumer.ack(await anext(consumer))
         assert subscriptions.asked("ack") == [["l1"]]
 
 
-async def test_while_a_pull_waits_acks_go_at_once():
+async def test_acks_are_sent_at_once_while_a_pull_is_waiting():
     subscriptions = ScriptedSubscriptions(batch(1, 2))
     async with subscriptions.consumer() as consumer:
         first, _second = await take(consumer, 2)
         waiting = asyncio.create_task(anext(consumer))
-        await settled()
+        await run_ready_tasks()
         await consumer.ack(first)
         assert subscriptions.asked("ack") == [["l1"]]
         waiting.cancel()
 
 
-async def test_acks_go_before_the_next_pull_a_nack_and_the_end():
+async def test_acks_are_flushed_before_a_pull_before_a_nack_and_on_exit():
     subscriptions = ScriptedSubscriptions(batch(1, 2), batch(3, 4), batch(5, 6))
     async with subscriptions.consumer() as consumer:
         first, _second = await take(consumer, 2)
@@ -275,7 +275,7 @@ async def test_acks_go_before_the_next_pull_a_nack_and_the_end():
     assert subscriptions.asked("nack") == [[["l4"], "park", 7, "why"]]
 
 
-async def test_flush_sends_what_waits_once():
+async def test_flush_sends_buffered_acks_once():
     subscriptions = ScriptedSubscriptions(batch(1, 2, 3))
     async with subscriptions.consumer() as consumer:
         first, second = await take(consumer, 2)
@@ -285,10 +285,10 @@ async def test_flush_sends_what_waits_once():
     assert subscriptions.asked("ack") == [["l1", "l2"]]
 
 
-# -- errors of acks ----------------------------------------------------------------------------------
+# -- ack errors --------------------------------------------------------------------------------------
 
 
-async def test_the_dead_are_named_and_the_others_settled():
+async def test_expired_leases_are_reported_and_the_others_are_settled():
     subscriptions = ScriptedSubscriptions(batch(1, 2, 3))
     subscriptions.ack_answers = [LeaseExpired(leases=["l2"]), LeaseExpired(leases=["l3"])]
     async with subscriptions.consumer() as consumer:
@@ -303,7 +303,7 @@ async def test_the_dead_are_named_and_the_others_settled():
 
 
 @pytest.mark.parametrize("facts", [{}, {"leases": ["of somebody else"]}])
-async def test_where_the_dead_are_not_named_all_are_given_up(facts):
+async def test_all_leases_count_as_expired_if_the_error_names_none_of_them(facts):
     subscriptions = ScriptedSubscriptions(batch(1))
     subscriptions.ack_answers = [LeaseExpired(**facts)]
     async with subscriptions.consumer() as consumer:
@@ -312,7 +312,7 @@ async def test_where_the_dead_are_not_named_all_are_given_up(facts):
         assert caught.value.facts["leases"] == ["l1"]
 
 
-async def test_acks_that_failed_are_sent_again_and_the_dead_are_still_named():
+async def test_failed_acks_are_resent_and_expired_leases_are_still_reported():
     subscriptions = ScriptedSubscriptions(batch(1, 2, 3))
     subscriptions.ack_answers = [LeaseExpired(leases=["l1"]), Timeout(outcome="unknown"), None]
     async with subscriptions.consumer() as consumer:
@@ -327,7 +327,7 @@ async def test_acks_that_failed_are_sent_again_and_the_dead_are_still_named():
     assert subscriptions.asked("ack") == [["l1", "l2", "l3"], ["l2", "l3"], ["l2", "l3"]]
 
 
-async def test_a_nack_goes_out_though_earlier_acks_have_expired():
+async def test_a_nack_is_sent_even_if_earlier_acks_have_expired():
     subscriptions = ScriptedSubscriptions(batch(1, 2, 3))
     subscriptions.ack_answers = [LeaseExpired(leases=["l1"])]
     async with subscriptions.consumer() as consumer:
@@ -338,11 +338,11 @@ async def test_a_nack_goes_out_though_earlier_acks_have_expired():
     assert subscriptions.asked("nack") == [[["l2"], "retry", None, ""]]
 
 
-# -- the end -----------------------------------------------------------------------------------------
+# -- exiting -----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("gone", [NotFound("deleted"), ShuttingDown("closing")])
-async def test_at_the_end_a_subscription_or_store_that_is_gone_is_no_error(gone):
+async def test_exit_ignores_a_deleted_subscription_or_a_closed_store(gone):
     subscriptions = ScriptedSubscriptions(batch(1, 2))
     async with subscriptions.consumer() as consumer:
         await consumer.ack(await anext(consumer))
@@ -351,7 +351,7 @@ async def test_at_the_end_a_subscription_or_store_that_is_gone_is_no_error(gone)
     assert subscriptions.asked("leave") == ["me"]
 
 
-async def test_at_the_end_other_errors_are_raised_and_the_consumer_leaves_all_the_same():
+async def test_exit_raises_other_errors_and_still_leaves_the_subscription():
     subscriptions = ScriptedSubscriptions(batch(1, 2))
     with pytest.raises(LeaseExpired):
         async with subscriptions.consumer() as consumer:
@@ -360,7 +360,7 @@ async def test_at_the_end_other_errors_are_raised_and_the_consumer_leaves_all_th
     assert subscriptions.asked("leave") == ["me"]
 
 
-async def test_what_ended_the_body_is_not_masked():
+async def test_errors_on_exit_do_not_mask_the_exception_of_the_body():
     subscriptions = ScriptedSubscriptions(batch(1, 2))
     subscriptions.ack_answers, subscriptions.leave_answers = [TooBusy("now")], [TooBusy("still")]
     with pytest.raises(ValueError, match="mine"):
@@ -370,7 +370,7 @@ async def test_what_ended_the_body_is_not_masked():
     assert [call[0] for call in subscriptions.calls[-2:]] == ["ack", "leave"]
 
 
-async def test_leaving_ends_the_pull_that_waits():
+async def test_leaving_cancels_a_waiting_pull():
     subscriptions = ScriptedSubscriptions()
     async with subscriptions.consumer() as consumer:
         with pytest.raises(TimeoutError):
@@ -388,10 +388,10 @@ async def test_an_event_that_was_not_acked_is_not_acked_by_leaving():
     assert subscriptions.asked("ack") == []
 
 
-# -- a store that may be away ------------------------------------------------------------------------
+# -- an unavailable store ----------------------------------------------------------------------------
 
 
-async def test_errors_that_may_pass_are_waited_out_and_told_of():
+async def test_transient_errors_are_retried_and_reported():
     away, busy, full = Unreachable("gone"), TooBusy("now"), ShuttingDown("restarting")
     subscriptions = ScriptedSubscriptions(away, full, batch(1, 2))
     subscriptions.ack_answers = [busy, Timeout("lost", outcome="unknown"), None]
@@ -413,7 +413,7 @@ async def test_errors_that_may_pass_are_waited_out_and_told_of():
     ]
 
 
-async def test_other_errors_and_the_end_are_not_waited_out():
+async def test_permanent_errors_and_errors_on_exit_are_not_retried():
     subscriptions = ScriptedSubscriptions(NotFound("deleted"), batch(1))
     subscriptions.ack_answers = [Unreachable("gone"), None]
     consumer = subscriptions.consumer(enduring=True)
@@ -421,11 +421,11 @@ async def test_other_errors_and_the_end_are_not_waited_out():
         async with consumer:
             with pytest.raises(NotFound):
                 await anext(consumer)
-            consumer._acks.add("l1")  # whoever leaves is not kept until the board is there again
+            consumer._acks.add("l1")  # exiting must not wait for the node to come back
     assert subscriptions.asked("leave") == ["me"]
 
 
-async def test_what_the_body_raised_on_has_failed_and_the_rest_has_not():
+async def test_an_exception_in_the_body_nacks_only_the_current_event():
     subscriptions = ScriptedSubscriptions(batch(1, 2, 3))
     with pytest.raises(ZeroDivisionError):
         async with subscriptions.consumer() as consumer:
@@ -437,7 +437,7 @@ async def test_what_the_body_raised_on_has_failed_and_the_rest_has_not():
     assert "ZeroDivisionError" in subscriptions.asked("nack")[0][3]
 
 
-async def test_who_is_cancelled_or_has_settled_all_fails_nothing():
+async def test_nothing_is_nacked_on_cancellation_or_when_all_events_are_settled():
     for end in (asyncio.CancelledError, KeyboardInterrupt):
         subscriptions = ScriptedSubscriptions(batch(1, 2))
         with pytest.raises(end):

@@ -1,4 +1,4 @@
-"""A consumer's pool of workers: who handles what, what becomes of failures, how it ends."""
+"""A consumer's worker pool: how it assigns events to workers, handles failures and stops."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ FIRST = next(f"s{n}" for n in range(100) if partition_hash(f"s{n}".encode(), 2) 
 SECOND = next(f"s{n}" for n in range(100) if partition_hash(f"s{n}".encode(), 2) == 1)
 
 
-class Handled:
-    """A handler: writes down what it gets; the events of `failing` fail, those of `gates` wait."""
+class RecordingHandler:
+    """A handler that records versions. It raises for those in `failing` and blocks on those in `gates`."""
 
     def __init__(self, failing=(), error: BaseException | None = None) -> None:
         self.versions: list[int] = []
@@ -39,17 +39,17 @@ class Handled:
             raise self.error
 
 
-async def settled() -> None:
+async def run_ready_tasks() -> None:
     for _ in range(100):
         await asyncio.sleep(0)
 
 
 @asynccontextmanager
 async def running(subscriptions, handler):
-    """The run as a task, at work until it waits."""
+    """Starts `consumer.run` as a task, and yields the task once it blocks."""
     async with asyncio.timeout(5), subscriptions.consumer() as consumer:
         task = asyncio.create_task(consumer.run(handler))
-        await settled()
+        await run_ready_tasks()
         try:
             yield task
         finally:
@@ -58,21 +58,21 @@ async def running(subscriptions, handler):
 
 
 async def test_each_event_is_handled_and_acked():
-    subscriptions, handler = ScriptedSubscriptions(batch(1, 2), batch(3)), Handled()
+    subscriptions, handler = ScriptedSubscriptions(batch(1, 2), batch(3)), RecordingHandler()
     async with running(subscriptions, handler):
         assert handler.versions == [1, 2, 3]
         assert subscriptions.asked("ack") == [["l1", "l2"], ["l3"]]
     assert subscriptions.asked("leave") == ["me"]
 
 
-async def test_a_stream_stays_with_one_worker_and_others_go_on_beside_it():
+async def test_a_stream_stays_with_one_worker_and_other_streams_run_concurrently():
     events = [delivered(1, FIRST), delivered(2, FIRST), delivered(3, SECOND), delivered(4, SECOND)]
-    subscriptions, handler = ScriptedSubscriptions(events, pool_size=2), Handled()
+    subscriptions, handler = ScriptedSubscriptions(events, pool_size=2), RecordingHandler()
     handler.gates = {1: asyncio.Event()}
     async with running(subscriptions, handler):
         assert handler.versions == [1, 3, 4]
         handler.gates[1].set()
-        await settled()
+        await run_ready_tasks()
         assert handler.versions == [1, 3, 4, 2]
         assert sorted(lease for leases in subscriptions.asked("ack") for lease in leases) == [
             "l1",
@@ -82,18 +82,18 @@ async def test_a_stream_stays_with_one_worker_and_others_go_on_beside_it():
         ]
 
 
-async def test_the_next_batch_is_fetched_when_one_is_done():
-    subscriptions, handler = ScriptedSubscriptions(batch(1, 2), batch(3)), Handled()
+async def test_the_next_batch_is_fetched_when_the_current_one_is_done():
+    subscriptions, handler = ScriptedSubscriptions(batch(1, 2), batch(3)), RecordingHandler()
     handler.gates = {2: asyncio.Event()}
     async with running(subscriptions, handler):
         assert len(subscriptions.asked("pull")) == 1
         handler.gates[2].set()
-        await settled()
+        await run_ready_tasks()
         assert handler.versions == [1, 2, 3]
 
 
 async def test_a_batch_is_not_smaller_than_the_pool():
-    subscriptions, handler = ScriptedSubscriptions(*[batch(1)] * 6, pool_size=4), Handled()
+    subscriptions, handler = ScriptedSubscriptions(*[batch(1)] * 6, pool_size=4), RecordingHandler()
 
     async def slow(event) -> None:
         subscriptions.now_ms += 20_000
@@ -104,27 +104,27 @@ async def test_a_batch_is_not_smaller_than_the_pool():
 
 
 async def test_an_event_that_fails_is_retried_with_its_error_as_reason():
-    subscriptions, handler = ScriptedSubscriptions(batch(1, 2, 3)), Handled({2})
+    subscriptions, handler = ScriptedSubscriptions(batch(1, 2, 3)), RecordingHandler({2})
     async with running(subscriptions, handler):
         assert handler.versions == [1, 2, 3]
         assert subscriptions.asked("nack") == [[["l2"], "retry", None, "ValueError('no good')"]]
         assert subscriptions.asked("ack") == [["l1"], ["l3"]]
 
 
-async def test_reasons_can_be_sent_and_are_cut_between_characters():
+async def test_a_nack_reason_is_escaped_and_truncated_at_a_character_boundary():
     class OddError(Exception):
         def __repr__(self) -> str:
             return "\udc00\0x" + "é" * 2_000
 
     subscriptions = ScriptedSubscriptions(batch(1))
-    async with running(subscriptions, Handled({1}, OddError())):
+    async with running(subscriptions, RecordingHandler({1}, OddError())):
         ((_, _, _, reason),) = subscriptions.asked("nack")
     assert reason == "\\udc00\\0x" + "é" * 495
 
 
-async def test_in_order_the_rest_of_a_failed_stream_is_left_to_come_again_behind_it():
+async def test_an_ordered_subscription_skips_the_rest_of_a_stream_after_a_failure():
     events = [delivered(1, "a"), delivered(2, "b"), delivered(3, "a"), delivered(4, "b")]
-    subscriptions, handler = ScriptedSubscriptions(events, ordered=True), Handled({1})
+    subscriptions, handler = ScriptedSubscriptions(events, ordered=True), RecordingHandler({1})
     async with running(subscriptions, handler):
         assert handler.versions == [1, 2, 4]
         assert [(leases, action) for leases, action, *_ in subscriptions.asked("nack")] == [(["l1"], "retry")]
@@ -134,9 +134,9 @@ async def test_in_order_the_rest_of_a_failed_stream_is_left_to_come_again_behind
 @pytest.mark.parametrize(
     "error", [LeaseExpired("gone", leases=["l2"]), NotFound("an old board"), TooBusy("later")]
 )
-async def test_what_others_may_have_before_its_turn_is_not_handled(error):
-    """The handler blocks the event loop, so that nothing is extended meanwhile, and others get its event."""
-    subscriptions, handler = ScriptedSubscriptions(batch(1, 2), ack_timeout_ms=1_000), Handled()
+async def test_an_event_whose_lease_cannot_be_extended_is_not_handled(error):
+    """The handler blocks the event loop, so no lease is extended and other consumers may get the events."""
+    subscriptions, handler = ScriptedSubscriptions(batch(1, 2), ack_timeout_ms=1_000), RecordingHandler()
     subscriptions.ack_answers = [LeaseExpired("gone", leases=["l1"])]
     subscriptions.extend_answers = [error]
 
@@ -149,9 +149,12 @@ async def test_what_others_may_have_before_its_turn_is_not_handled(error):
         assert subscriptions.asked("extend") == [["l2"]]
 
 
-async def test_while_handlers_work_all_that_the_pool_has_is_extended():
+async def test_all_leases_of_the_pool_are_extended_while_handlers_run():
     events = [delivered(1, FIRST), delivered(2, FIRST), delivered(3, SECOND), delivered(4, SECOND)]
-    subscriptions, handler = ScriptedSubscriptions(events, pool_size=2, ack_timeout_ms=100), Handled()
+    subscriptions, handler = (
+        ScriptedSubscriptions(events, pool_size=2, ack_timeout_ms=100),
+        RecordingHandler(),
+    )
     handler.gates = {1: asyncio.Event(), 4: asyncio.Event()}
     subscriptions.extend_answers = [None, LeaseExpired("gone", leases=["l2"])]
     async with running(subscriptions, handler):
@@ -159,13 +162,16 @@ async def test_while_handlers_work_all_that_the_pool_has_is_extended():
             await asyncio.sleep(0)
         assert subscriptions.asked("extend")[:3] == [["l1", "l2", "l4"], ["l1", "l2", "l4"], ["l1", "l4"]]
         handler.gates[1].set()
-        await settled()
-        assert handler.versions == [1, 3, 4], "what another has is left to it"
+        await run_ready_tasks()
+        assert handler.versions == [1, 3, 4], "an event with a lost lease must not be handled"
 
 
-async def test_a_handler_that_hangs_is_not_kept_alive():
+async def test_the_leases_of_a_hung_handler_are_not_extended():
     events = [delivered(1, FIRST), delivered(2, FIRST), delivered(3, SECOND)]
-    subscriptions, handler = ScriptedSubscriptions(events, pool_size=2, ack_timeout_ms=100), Handled()
+    subscriptions, handler = (
+        ScriptedSubscriptions(events, pool_size=2, ack_timeout_ms=100),
+        RecordingHandler(),
+    )
     handler.gates = {1: asyncio.Event(), 3: asyncio.Event()}
     async with running(subscriptions, handler):
         subscriptions.now_ms += 600_000
@@ -175,8 +181,8 @@ async def test_a_handler_that_hangs_is_not_kept_alive():
         assert subscriptions.asked("extend") == []
 
 
-async def test_leases_that_ran_out_do_not_end_it():
-    subscriptions, handler = ScriptedSubscriptions(batch(1), batch(2, 3), batch(4)), Handled({2})
+async def test_expired_leases_do_not_end_the_run():
+    subscriptions, handler = ScriptedSubscriptions(batch(1), batch(2, 3), batch(4)), RecordingHandler({2})
     subscriptions.ack_answers = [LeaseExpired(leases=["l1"])]
     subscriptions.nack_answers = [LeaseExpired(leases=["l2"])]
     async with running(subscriptions, handler) as task:
@@ -184,43 +190,43 @@ async def test_leases_that_ran_out_do_not_end_it():
         assert not task.done()
 
 
-async def test_acks_that_expire_before_the_next_pull_do_not_end_it():
+async def test_acks_that_expire_before_the_next_pull_do_not_end_the_run():
     events = [delivered(1, FIRST), delivered(2, SECOND)]
-    subscriptions, handler = ScriptedSubscriptions(events, batch(3), pool_size=2), Handled()
+    subscriptions, handler = ScriptedSubscriptions(events, batch(3), pool_size=2), RecordingHandler()
     handler.gates = {1: asyncio.Event()}
     async with running(subscriptions, handler) as task:
         subscriptions.ack_answers = [LeaseExpired(leases=["l1"])]
         handler.gates[1].set()
-        await settled()
+        await run_ready_tasks()
         assert subscriptions.asked("ack")[:2] == [["l2"], ["l1"]]
         assert handler.versions == [1, 2, 3]
         assert not task.done()
 
 
-async def test_an_error_of_the_store_ends_it_when_the_other_workers_have_finished():
+async def test_a_store_error_ends_the_run_after_the_other_workers_have_finished():
     events = [delivered(1, FIRST), delivered(2, SECOND), delivered(3, SECOND)]
-    subscriptions, handler = ScriptedSubscriptions(events, pool_size=2), Handled({1})
+    subscriptions, handler = ScriptedSubscriptions(events, pool_size=2), RecordingHandler({1})
     handler.gates = {2: asyncio.Event()}
     subscriptions.nack_answers = [TooBusy("now")]
     async with running(subscriptions, handler) as task:
         assert not task.done()
         handler.gates[2].set()
-        await settled()
+        await run_ready_tasks()
         assert handler.versions == [1, 2, 3]
         with pytest.raises(TooBusy):
             await task
 
 
-async def test_a_deleted_subscription_ends_it():
-    subscriptions, handler = ScriptedSubscriptions(batch(1), NotFound("deleted")), Handled()
+async def test_a_deleted_subscription_ends_the_run():
+    subscriptions, handler = ScriptedSubscriptions(batch(1), NotFound("deleted")), RecordingHandler()
     async with running(subscriptions, handler) as task:
         with pytest.raises(NotFound):
             await task
 
 
-async def test_cancelling_it_leaves_no_error_that_nobody_took(caplog):
-    """A program that ends by Ctrl-C would show a traceback."""
-    subscriptions, handler = ScriptedSubscriptions(batch(1)), Handled()
+async def test_cancelling_the_run_leaves_no_unretrieved_exception(caplog):
+    """Otherwise a program would print a traceback after Ctrl-C."""
+    subscriptions, handler = ScriptedSubscriptions(batch(1)), RecordingHandler()
     handler.gates = {1: asyncio.Event()}
     async with running(subscriptions, handler):
         assert handler.versions == [1]
@@ -228,9 +234,9 @@ async def test_cancelling_it_leaves_no_error_that_nobody_took(caplog):
     assert [record.getMessage() for record in caplog.records if record.name == "asyncio"] == []
 
 
-async def test_cancelling_it_cancels_the_workers_and_settles_nothing_they_held():
+async def test_cancelling_the_run_cancels_the_workers_and_settles_none_of_their_events():
     events = [delivered(1, FIRST), delivered(2, SECOND)]
-    subscriptions, handler = ScriptedSubscriptions(events, pool_size=2), Handled()
+    subscriptions, handler = ScriptedSubscriptions(events, pool_size=2), RecordingHandler()
     handler.gates = {1: asyncio.Event(), 2: asyncio.Event()}
     async with running(subscriptions, handler) as task:
         task.cancel()
@@ -240,48 +246,48 @@ async def test_cancelling_it_cancels_the_workers_and_settles_nothing_they_held()
     assert [call[0] for call in subscriptions.calls] == ["create", "pull", "leave"]
 
 
-async def test_what_was_fetched_before_it_is_handled_by_it():
-    subscriptions, handler = ScriptedSubscriptions(batch(1, 2)), Handled()
+async def test_events_fetched_before_the_run_are_handled_by_the_run():
+    subscriptions, handler = ScriptedSubscriptions(batch(1, 2)), RecordingHandler()
     async with asyncio.timeout(5), subscriptions.consumer() as consumer:
         await consumer.ack(await anext(consumer))
         task = asyncio.create_task(consumer.run(handler))
-        await settled()
+        await run_ready_tasks()
         assert handler.versions == [2]
         task.cancel()
         await asyncio.wait([task])
 
 
-async def test_it_tells_of_its_pool_once_and_of_each_event():
-    told = []
+async def test_telemetry_reports_the_pool_once_and_each_event():
+    reported = []
     names = [telemetry.EMITTER_POOL_CREATED, telemetry.EMITTER_BROADCAST]
-    telemetry.attach("told", names, lambda *given: told.append(given[:3]))
+    telemetry.attach("told", names, lambda *given: reported.append(given[:3]))
     try:
         subscriptions = ScriptedSubscriptions(batch(1, 2), batch(3), pool_size=3)
-        async with running(subscriptions, Handled({2})):
+        async with running(subscriptions, RecordingHandler({2})):
             pass
     finally:
         telemetry.detach("told")
-    assert [name[1:] for name, *_ in told] == [
+    assert [name[1:] for name, *_ in reported] == [
         ("emitter", "pool", "created"),
         *[("emitter", "broadcast")] * 3,
     ]
-    for name, measurements, metadata in told:
+    for name, measurements, metadata in reported:
         declared = telemetry.EVENTS[name]
         assert (set(measurements), set(metadata)) == (set(declared.measurements), set(declared.metadata))
         assert (metadata["store_id"], metadata["subscription_id"]) == ("main", "sub")
-    assert told[0][2]["pool_size"] == 3
+    assert reported[0][2]["pool_size"] == 3
 
 
-async def test_what_a_handler_raises_is_told(caplog):
+async def test_an_exception_in_a_handler_is_logged(caplog):
     subscriptions = ScriptedSubscriptions(batch(1, 2))
-    async with running(subscriptions, Handled({1})):
+    async with running(subscriptions, RecordingHandler({1})):
         pass
-    (told,) = [record for record in caplog.records if record.name == "shoal.store.consumer.worker_pool"]
-    assert "s@1, which is retried" in told.getMessage()
-    assert told.exc_info is not None
+    (reported,) = [record for record in caplog.records if record.name == "shoal.store.consumer.worker_pool"]
+    assert "s@1, which is retried" in reported.getMessage()
+    assert reported.exc_info is not None
 
 
-async def test_a_handler_that_is_not_async_is_a_mistake_that_ends_the_run():
+async def test_a_handler_that_is_not_async_ends_the_run_with_a_type_error():
     subscriptions = ScriptedSubscriptions(batch(1, 2))
     async with subscriptions.consumer() as consumer:
         with pytest.raises(TypeError, match="async def"):

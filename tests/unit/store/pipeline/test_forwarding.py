@@ -1,4 +1,4 @@
-"""What a follower passes on is applied once, and answered where it was asked: over losses, repeats and new leaders."""
+"""A forwarded command is applied once and returns a result, despite losses, duplicates and elections."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.fakes.sequencer_harness import Board
 
 
 class Pair:
-    """A follower and its leader; what the follower sends waits in `wire`."""
+    """A follower and its leader. Messages from the follower wait in `wire`."""
 
     def __init__(self) -> None:
         self.wire: list[Forward] = []
@@ -45,15 +45,15 @@ class Pair:
         self.leader.serves = serves
         self.follower.role, self.follower.serves, self.follower.leader = "follower", False, "leader"
 
-    async def carry(self) -> None:
-        """What was sent arrives."""
+    async def deliver(self) -> None:
+        """Delivers the waiting messages to the leader."""
         sent, self.wire = self.wire, []
         for forward in sent:
             self.leader.sequencer.followers.take("follower", forward)
         await self.leader.turn()
 
     async def commit(self) -> None:
-        """The entry that the leader has proposed is committed, and applied on both."""
+        """Commits the entry that the leader has proposed, and applies it on both nodes."""
         payload = self.leader.payload
         while self.leader.fetches:
             self.leader.answer_fetch()
@@ -61,7 +61,7 @@ class Pair:
         await self.apply(payload)
 
     async def apply(self, payload: bytes, kind: Kind = Kind.NORMAL) -> None:
-        """The follower applies an entry."""
+        """Applies an entry on the follower."""
         self.follower.index += 1
         self.follower.sequencer.take([Entry(self.follower.index, self.follower.term, int(kind), payload)])
         await self.follower.turn()
@@ -70,7 +70,7 @@ class Pair:
             await self.follower.turn()
 
     async def wait(self, ms: int) -> None:
-        """Time passes on the follower, and it looks."""
+        """Advances the follower's clock and runs its timeout check."""
         self.follower.clock.advance(ms)
         self.follower.sequencer._sweep()
         await self.follower.turn()
@@ -81,10 +81,10 @@ async def pair():
     return Pair()
 
 
-async def test_it_is_answered_where_it_was_asked_once_it_is_applied_there(pair):
+async def test_the_follower_responds_once_it_has_applied_the_command(pair):
     future = pair.follower.append(expected=NO_STREAM)
     await pair.follower.turn()
-    await pair.carry()
+    await pair.deliver()
     assert not future.done()
     await pair.commit()
     assert (await future).results[0].version == 0
@@ -92,26 +92,26 @@ async def test_it_is_answered_where_it_was_asked_once_it_is_applied_there(pair):
     assert pair.leader.memory.head("s") == pair.follower.memory.head("s")
 
 
-async def test_a_conflict_comes_back_as_one(pair):
+async def test_a_conflict_is_raised_on_the_follower(pair):
     first, second = pair.follower.append(expected=NO_STREAM), pair.follower.append(expected=NO_STREAM)
     await pair.follower.turn()
-    await pair.carry()
+    await pair.deliver()
     await pair.commit()
     assert (await first).results[0].version == 0
     with pytest.raises(WrongExpectedVersion):
         await second
 
 
-async def test_what_comes_twice_is_taken_once(pair):
+async def test_a_command_received_twice_is_proposed_once(pair):
     pair.follower.append()
     await pair.follower.turn()
     pair.wire *= 2
-    await pair.carry()
+    await pair.deliver()
     assert [len(proposal.commands) for proposal, _ in pair.leader.proposed] == [1]
     assert pair.leader.sequencer.waiting == 0
 
 
-async def test_what_was_lost_is_sent_again_and_no_earlier(pair):
+async def test_a_lost_command_is_resent_after_the_resend_interval(pair):
     future = pair.follower.append()
     await pair.follower.turn()
     lost, pair.wire = pair.wire, []
@@ -119,25 +119,25 @@ async def test_what_was_lost_is_sent_again_and_no_earlier(pair):
     assert pair.wire == []
     await pair.wait(1)
     assert len(lost) == len(pair.wire) == 1
-    await pair.carry()
+    await pair.deliver()
     await pair.commit()
     assert (await future).results[0].version == 0
 
 
-async def test_what_a_broken_connection_may_have_lost_goes_before_what_comes_later(pair):
-    """Else a caller that does not wait for one append before the next would see them change places."""
+async def test_commands_lost_with_a_connection_are_resent_before_newer_ones(pair):
+    """Otherwise the appends of a caller that pipelines them would be reordered."""
     first = pair.follower.append()
     await pair.follower.turn()
     pair.wire.clear()
     pair.follower.sequencer.connection_broke()
     second = pair.follower.append()
     await pair.follower.turn()
-    await pair.carry()
+    await pair.deliver()
     await pair.commit()
     assert [(await future).results[0].version for future in (first, second)] == [0, 1]
 
 
-async def test_what_was_passed_on_in_an_earlier_term_goes_before_what_comes_in_the_next(pair):
+async def test_commands_forwarded_in_an_earlier_term_precede_newer_ones(pair):
     first = pair.follower.append()
     await pair.follower.turn()
     pair.wire.clear()
@@ -146,12 +146,12 @@ async def test_what_was_passed_on_in_an_earlier_term_goes_before_what_comes_in_t
     await pair.follower.turn()
     assert pair.wire == []
     await pair.apply(b"", Kind.NO_OP)
-    await pair.carry()
+    await pair.deliver()
     await pair.commit()
     assert [(await future).results[0].version for future in (first, second)] == [0, 1]
 
 
-async def test_what_is_in_the_way_and_expires_lets_the_others_go(pair):
+async def test_an_expired_command_no_longer_blocks_later_ones(pair):
     lost = pair.follower.append(timeout_ms=100)
     await pair.follower.turn()
     pair.wire.clear()
@@ -160,16 +160,16 @@ async def test_what_is_in_the_way_and_expires_lets_the_others_go(pair):
     await pair.wait(100)
     with pytest.raises(Timeout):
         await lost
-    await pair.carry()
+    await pair.deliver()
     await pair.commit()
     assert (await kept).results[0].version == 0
 
 
-async def test_what_a_leader_that_closes_refuses_one_by_one_keeps_its_order(pair):
+async def test_commands_refused_by_a_closing_leader_keep_their_order(pair):
     futures = [pair.follower.append() for _ in range(3)]
     await pair.follower.turn()
     pair.leader.sequencer._closing = True
-    await pair.carry()
+    await pair.deliver()
     assert len(pair.refusals) == 3
     for refused in pair.refusals:
         pair.follower.sequencer.receive_refusal(refused)
@@ -177,13 +177,13 @@ async def test_what_a_leader_that_closes_refuses_one_by_one_keeps_its_order(pair
     pair.lead(term=2)
     pair.follower.sequencer.resume()
     await pair.follower.turn()
-    await pair.carry()
+    await pair.deliver()
     await pair.commit()
     assert [(await future).results[0].version for future in futures] == [0, 1, 2]
 
 
-async def test_a_condition_is_passed_on_as_it_came(pair):
-    """The leader looks it up: by then the follower's store may be another of the name."""
+async def test_a_condition_is_forwarded_unchanged(pair):
+    """The leader does the search, because the follower's store may have been recreated by then."""
     pair.follower.memory.state.position = pair.follower.memory.base = 10
     condition = Condition(Query((QueryItem(types=("e",)),)), after=3)
     pair.follower.append(condition=condition)
@@ -194,7 +194,7 @@ async def test_a_condition_is_passed_on_as_it_came(pair):
     assert pair.follower.searches == []
 
 
-async def test_what_could_not_leave_leaves_later(pair):
+async def test_a_command_that_could_not_be_sent_is_sent_later(pair):
     pair.connected = False
     future = pair.follower.append()
     await pair.follower.turn()
@@ -202,17 +202,17 @@ async def test_what_could_not_leave_leaves_later(pair):
     pair.connected = True
     pair.follower.sequencer.resume()
     await pair.follower.turn()
-    await pair.carry()
+    await pair.deliver()
     await pair.commit()
     assert (await future).results[0].version == 0
 
 
-async def test_a_leader_that_does_not_serve_yet_keeps_what_comes(pair):
-    """Its own first entry is not committed: it takes what comes for the time after, also what it was given itself."""
+async def test_a_leader_that_does_not_serve_yet_queues_commands(pair):
+    """The leader queues forwarded and local commands until the first entry of its term is committed."""
     pair.lead(term=2, serves=False)
     theirs, own = pair.follower.append(), pair.leader.append("own")
     await pair.follower.turn()
-    await pair.carry()
+    await pair.deliver()
     assert pair.leader.proposed == []
     pair.leader.serves = True
     pair.leader.sequencer.resume()
@@ -222,34 +222,34 @@ async def test_a_leader_that_does_not_serve_yet_keeps_what_comes(pair):
     assert (await own).results[0].version == 0
 
 
-async def test_what_a_leader_of_another_term_gets_it_leaves(pair):
+async def test_a_leader_ignores_commands_forwarded_in_another_term(pair):
     pair.follower.append()
     await pair.follower.turn()
     pair.leader.term = 2
-    await pair.carry()
+    await pair.deliver()
     assert pair.leader.proposed == []
     assert pair.leader.sequencer.waiting == 0
 
 
-async def test_after_an_entry_of_a_later_term_it_goes_to_the_next_leader(pair):
-    """Nothing that was proposed in an earlier term and is not before that entry will ever be applied."""
+async def test_a_command_is_resent_to_the_new_leader_after_an_entry_of_a_later_term(pair):
+    """A proposal of an earlier term can be applied only before that entry, never after it."""
     future = pair.follower.append()
     await pair.follower.turn()
     pair.wire.clear()
     pair.lead(term=2)
     await pair.wait(forwarding.RESEND_MS)
-    assert pair.wire == []  # it may still come: sent again now it could be applied twice
+    assert pair.wire == []  # the command may still commit, so resending could apply it twice
     await pair.apply(b"", Kind.NO_OP)
     assert [forward.term for forward in pair.wire] == [2]
-    await pair.carry()
+    await pair.deliver()
     await pair.commit()
     assert (await future).results[0].version == 0
 
 
-async def test_what_an_earlier_leader_had_committed_is_not_sent_again(pair):
+async def test_a_command_committed_by_an_earlier_leader_is_not_resent(pair):
     future = pair.follower.append()
     await pair.follower.turn()
-    await pair.carry()
+    await pair.deliver()
     payload = pair.leader.payload
     pair.follower.index += 1
     late = Entry(pair.follower.index, 1, int(Kind.NORMAL), payload)
@@ -264,7 +264,7 @@ async def test_what_an_earlier_leader_had_committed_is_not_sent_again(pair):
     assert pair.wire == []
 
 
-async def test_without_an_answer_in_time_the_outcome_is_unknown(pair):
+async def test_the_outcome_is_unknown_after_a_timeout(pair):
     future = pair.follower.append(timeout_ms=100)
     await pair.follower.turn()
     await pair.wait(100)
@@ -273,7 +273,7 @@ async def test_without_an_answer_in_time_the_outcome_is_unknown(pair):
     assert caught.value.outcome == "unknown"
 
 
-async def test_without_a_leader_it_was_not_applied(pair):
+async def test_the_outcome_is_not_applied_without_a_leader(pair):
     pair.follower.leader = None
     future = pair.follower.append(timeout_ms=100)
     await pair.follower.turn()
@@ -284,11 +284,11 @@ async def test_without_a_leader_it_was_not_applied(pair):
 
 
 @pytest.mark.parametrize("outcome", ["late", "failed"])
-async def test_who_waits_for_an_entry_that_cannot_be_decided_here_is_told(pair, outcome):
-    """It left what was passed on when the entry came, and is in no batch of this node."""
+async def test_the_outcome_is_unknown_if_the_follower_cannot_decide_the_entry(pair, outcome):
+    """Once its entry has arrived, the command is neither among the forwarded ones nor in a local batch."""
     future = pair.follower.append(expected=NO_STREAM, timeout_ms=100)
     await pair.follower.turn()
-    await pair.carry()
+    await pair.deliver()
     pair.follower.index += 1
     pair.follower.sequencer.take([Entry(pair.follower.index, 1, int(Kind.NORMAL), pair.leader.payload)])
     await pair.follower.turn()
@@ -301,39 +301,37 @@ async def test_who_waits_for_an_entry_that_cannot_be_decided_here_is_told(pair, 
     assert caught.value.outcome == "unknown"
 
 
-async def test_what_is_sent_again_goes_in_parts_that_fit_a_frame(pair):
+async def test_resent_commands_are_split_to_fit_a_frame(pair):
     futures = [pair.follower.append(f"s{n}", size=700 * 1024) for n in range(5)]
     await pair.follower.turn()
-    assert len(pair.wire) == 5, "one does not wait for the other's answer"
+    assert len(pair.wire) == 5, "a message must not wait for the response to the previous one"
     pair.wire.clear()
     await pair.wait(forwarding.RESEND_MS)
     assert len(pair.wire) == 5
-    await pair.carry()
+    await pair.deliver()
     while pair.leader.done is not None:
         await pair.commit()
         await pair.leader.turn()
     assert [future.done() for future in futures] == [True] * 5
 
 
-async def test_what_waits_for_the_leader_is_bounded_in_bytes_and_what_comes_then_waits_here(
-    pair, monkeypatch
-):
+async def test_forwarded_bytes_are_limited_and_further_commands_wait_on_the_follower(pair, monkeypatch):
     monkeypatch.setattr(forwarding, "WAITING_BYTES", 1_000)
     first, second = pair.follower.append(size=1_000), None
     await pair.follower.turn()
     second = pair.follower.append("t", size=10)
     await pair.follower.turn()
     assert len(pair.wire) == 1
-    await pair.carry()
+    await pair.deliver()
     await pair.commit()
     assert (await first).results[0].version == 0
     await pair.follower.turn()
-    await pair.carry()
+    await pair.deliver()
     await pair.commit()
     assert (await second).results[0].version == 0
 
 
-async def test_a_condition_about_a_store_that_the_leader_lacks_is_decided_and_its_neighbours_too(pair):
+async def test_a_condition_on_a_store_unknown_to_the_leader_is_proposed_with_the_other_commands(pair):
     pair.follower.sequencer.decider.stores["gone"] = StoreMemory(StoreState())
     write = Write("s", ANY_VERSION, [])
     condition = Condition(Query((QueryItem(types=("e",)),)), after=0)
@@ -341,14 +339,14 @@ async def test_a_condition_about_a_store_that_the_leader_lacks_is_decided_and_it
     lost = pair.follower.sequencer.submit(command, 10)
     kept = pair.follower.append()
     await pair.follower.turn()
-    await pair.carry()
+    await pair.deliver()
     proposed = [command.store for proposal, _ in pair.leader.proposed for command in proposal.commands]
     assert sorted(proposed) == ["gone", "main"]
     lost.cancel()
     kept.cancel()
 
 
-async def test_a_refusal_of_the_leader_reaches_who_asked(pair, monkeypatch):
+async def test_a_refusal_by_the_leader_reaches_the_caller(pair, monkeypatch):
     future = pair.follower.append()
     await pair.follower.turn()
 
@@ -356,16 +354,16 @@ async def test_a_refusal_of_the_leader_reaches_who_asked(pair, monkeypatch):
         raise TooBusy("too many wait")
 
     monkeypatch.setattr(pair.leader.sequencer._queue.lanes, "put", full)
-    await pair.carry()
+    await pair.deliver()
     (refused,) = pair.refusals
     pair.follower.sequencer.receive_refusal(msgspec.structs.replace(refused, term=9))
-    assert not future.done()  # of another term: it says nothing about this one
+    assert not future.done()  # a refusal from another term is ignored
     pair.follower.sequencer.receive_refusal(refused)
     with pytest.raises(TooBusy, match="too many wait"):
         await future
 
 
-async def test_what_a_deposed_leader_had_proposed_itself_goes_to_the_next(pair):
+async def test_a_deposed_leader_keeps_its_own_commands_for_the_next_leader(pair):
     own = pair.leader.append("own")
     await pair.leader.turn()
     pair.leader.role, pair.leader.serves, pair.leader.leader = "follower", False, None
@@ -376,11 +374,11 @@ async def test_what_a_deposed_leader_had_proposed_itself_goes_to_the_next(pair):
     assert pair.leader.sequencer.waiting == 1
 
 
-async def test_what_was_passed_on_to_a_deposed_leader_is_left_to_who_passed_it_on(pair):
-    """Else it would be sent twice, by both."""
+async def test_a_deposed_leader_drops_commands_that_were_forwarded_to_it(pair):
+    """Otherwise both the follower and the deposed leader would resend them."""
     pair.follower.append()
     await pair.follower.turn()
-    await pair.carry()
+    await pair.deliver()
     pair.leader.role, pair.leader.serves, pair.leader.leader = "follower", False, "follower"
     pair.leader.answer_fetch()
     pair.leader.sync(Superseded(2))
@@ -389,10 +387,10 @@ async def test_what_was_passed_on_to_a_deposed_leader_is_left_to_who_passed_it_o
     assert pair.leader.proposed[1:] == []
 
 
-async def test_who_leads_again_in_a_later_term_leaves_what_was_passed_on_in_the_earlier(pair):
+async def test_a_reelected_leader_drops_commands_forwarded_in_its_earlier_term(pair):
     pair.follower.append()
     await pair.follower.turn()
-    await pair.carry()
+    await pair.deliver()
     pair.leader.term = 3
     pair.leader.answer_fetch()
     pair.leader.sync(Superseded(2))
@@ -400,26 +398,26 @@ async def test_who_leads_again_in_a_later_term_leaves_what_was_passed_on_in_the_
     assert pair.leader.proposed[1:] == []
 
 
-def test_what_is_remembered_is_bounded_and_what_is_forgotten_is_not_taken_again(monkeypatch):
+def test_deduplication_state_is_bounded_and_evicted_commands_are_not_accepted_again(monkeypatch):
     monkeypatch.setattr(forwarding, "TAKEN_MAX", 3)
     taken = Taken()
 
-    def fresh(*numbers, life=0):
+    def fresh(*numbers, instance=0):
         items = [(n, ("append", "main", []), 0, 1, 100) for n in numbers]
         monkeypatch.setattr(
             forwarding, "_items", _Items([forwarding.ForwardedCommand(*item) for item in items])
         )
-        return [item.number for item in taken.fresh("a", Forward(1, life, b""))]
+        return [item.number for item in taken.fresh("a", Forward(1, instance, b""))]
 
     assert fresh(1, 2, 3, 4, 5) == [1, 2, 3, 4, 5]
     assert fresh(1, 2, 3, 4, 5) == []
     assert fresh(6) == [6]
-    assert fresh(1, life=7) == [1]  # a process that began anew, with numbers of its own
-    assert fresh(1, life=7) == []
+    assert fresh(1, instance=7) == [1]  # a restarted process has its own command numbers
+    assert fresh(1, instance=7) == []
     monkeypatch.setattr(forwarding, "INSTANCES_MAX", 3)
-    for life in range(100, 110):  # of one that is started again and again
-        assert fresh(1, life=life) == [1]
-        assert fresh(1, life=7) == []
+    for instance in range(100, 110):  # a node that restarts repeatedly
+        assert fresh(1, instance=instance) == [1]
+        assert fresh(1, instance=7) == []
 
 
 class _Items:
@@ -431,7 +429,7 @@ class _Items:
 
 
 @given(st.binary(max_size=200))
-def test_what_is_no_command_is_refused(raw):
+def test_forwarded_data_that_is_not_a_command_is_refused(raw):
     try:
         items = Taken().fresh("a", Forward(1, 0, raw))
     except ValueError as error:
@@ -440,13 +438,13 @@ def test_what_is_no_command_is_refused(raw):
         assert all(isinstance(item, forwarding.ForwardedCommand) for item in items)
 
 
-async def test_closing_waits_for_what_was_passed_on(pair):
+async def test_closing_waits_for_forwarded_commands(pair):
     future = pair.follower.append()
     await pair.follower.turn()
     closing = asyncio.create_task(pair.follower.sequencer.close())
     await pair.follower.turn()
     assert not closing.done()
-    await pair.carry()
+    await pair.deliver()
     await pair.commit()
     await closing
     assert (await future).results[0].version == 0

@@ -1,4 +1,4 @@
-"""Commands passed on to the leader, and its refusals: shoal.store.pipeline.forwarding."""
+"""How a follower handles the leader's refusal of a forwarded command."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from shoal.store.pipeline.lanes import Pending
 TERM = 7
 
 
-class Board:
-    """A follower, and what it sent."""
+class Follower:
+    """A follower that records the messages it sends."""
 
     def __init__(self, *, sends: bool = True) -> None:
         self.sent: list[tuple[str, Forward]] = []
@@ -53,58 +53,58 @@ REFUSALS = [
 
 
 @pytest.mark.parametrize("error", REFUSALS, ids=lambda error: error.code)
-async def test_a_refusal_of_the_leader_is_the_same_error_here(error: ShoalError) -> None:
-    board = Board()
-    pending = board.forward()
-    assert board.forwarding.refused(refusal(TERM, 100, error)) is None
-    told = pending.future.exception()
-    assert type(told) is type(error)
-    assert (str(told), told.facts, told.__dict__) == (str(error), error.facts, error.__dict__)
-    assert board.forwarding.waiting == 0
+async def test_a_refusal_by_the_leader_becomes_the_same_error_on_the_follower(error: ShoalError) -> None:
+    follower = Follower()
+    pending = follower.forward()
+    assert follower.forwarding.refused(refusal(TERM, 100, error)) is None
+    raised = pending.future.exception()
+    assert type(raised) is type(error)
+    assert (str(raised), raised.facts, raised.__dict__) == (str(error), error.facts, error.__dict__)
+    assert follower.forwarding.waiting == 0
 
 
-async def test_a_refusal_that_cannot_be_read_is_answered_all_the_same() -> None:
-    board = Board()
-    pending = board.forward()
-    board.forwarding.refused(Refused(TERM, 100, "wrong-expected-version", "it is not", {}))
+async def test_an_unreadable_refusal_becomes_an_internal_error() -> None:
+    follower = Follower()
+    pending = follower.forward()
+    follower.forwarding.refused(Refused(TERM, 100, "wrong-expected-version", "it is not", {}))
     assert isinstance(pending.future.exception(), InternalError)
 
 
 @pytest.mark.parametrize("error", [NoLeader("none"), ShuttingDown("closing")], ids=lambda error: error.code)
-async def test_what_says_nothing_of_the_command_gives_it_back(error: ShoalError) -> None:
-    board = Board()
-    pending = board.forward()
-    assert board.forwarding.refused(refusal(TERM, 100, error)) is pending
+async def test_a_refusal_unrelated_to_the_command_returns_it_for_a_retry(error: ShoalError) -> None:
+    follower = Follower()
+    pending = follower.forward()
+    assert follower.forwarding.refused(refusal(TERM, 100, error)) is pending
     assert not pending.future.done()
 
 
-async def test_a_refusal_of_another_term_is_not_heard() -> None:
-    board = Board()
-    pending = board.forward()
-    assert board.forwarding.refused(refusal(TERM - 1, 100, DiskFull("full"))) is None
+async def test_a_refusal_from_another_term_is_ignored() -> None:
+    follower = Follower()
+    pending = follower.forward()
+    assert follower.forwarding.refused(refusal(TERM - 1, 100, DiskFull("full"))) is None
     assert not pending.future.done()
-    assert board.forwarding.waiting == 1
+    assert follower.forwarding.waiting == 1
 
 
-async def test_only_an_entry_of_a_later_term_gives_commands_back() -> None:
-    board = Board()
-    pending = board.forward()
-    assert board.forwarding.take_unapplied(TERM) == []
-    assert board.forwarding.take_unapplied(TERM + 1) == [pending]
-    assert board.forwarding.take_applied([Origin(0, "n2", 100)]) == {}
+async def test_only_an_entry_of_a_later_term_returns_commands_for_a_retry() -> None:
+    follower = Follower()
+    pending = follower.forward()
+    assert follower.forwarding.take_unapplied(TERM) == []
+    assert follower.forwarding.take_unapplied(TERM + 1) == [pending]
+    assert follower.forwarding.take_applied([Origin(0, "n2", 100)]) == {}
 
 
-async def test_what_did_not_leave_does_not_wait() -> None:
-    board = Board(sends=False)
-    board.forward()
-    assert not board.left
-    assert board.forwarding.waiting == 0
+async def test_a_command_that_was_not_sent_is_not_in_flight() -> None:
+    follower = Follower(sends=False)
+    follower.forward()
+    assert not follower.left
+    assert follower.forwarding.waiting == 0
 
 
-async def test_what_is_sent_twice_is_taken_once_in_a_term() -> None:
-    board, taken = Board(), Taken()
-    board.forward()
-    board.forwarding.resend("n1", TERM, 1_000 + RESEND_MS)
-    (_, first), (_, second) = board.sent
+async def test_a_command_sent_twice_in_a_term_is_accepted_once() -> None:
+    follower, taken = Follower(), Taken()
+    follower.forward()
+    follower.forwarding.resend("n1", TERM, 1_000 + RESEND_MS)
+    (_, first), (_, second) = follower.sent
     assert [item.number for item in taken.fresh("n2", first)] == [100]
     assert taken.fresh("n2", second) == []

@@ -1,4 +1,4 @@
-"""What a follower has passed on: what the leader refuses, what it decides, and how a node ends meanwhile."""
+"""Which errors of forwarded commands become refusals, and how a node closes with commands in flight."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.fakes.sequencer_harness import Board
 
 
 class Leader:
-    """Consensus of one that leads in term 3, and keeps what it is given."""
+    """A fake leader in term 3 that records queued commands and refusals."""
 
     def __init__(self) -> None:
         self.term = 3
@@ -26,7 +26,7 @@ class Leader:
         self.followers.refuse = lambda _node_id, refused: self.refused.append(refused)
 
 
-def passed_on() -> tuple[Forwarding, list[Forward]]:
+def recording_forwarder() -> tuple[Forwarding, list[Forward]]:
     sent: list[Forward] = []
     forwarding = Forwarding("n1", 7, lambda _leader, forward: sent.append(forward) or True)
     return forwarding, sent
@@ -42,10 +42,10 @@ async def turns() -> None:
         await asyncio.sleep(0)
 
 
-def test_what_an_entry_decides_is_no_refusal() -> None:
+def test_an_error_decided_by_an_entry_is_not_sent_as_a_refusal() -> None:
     async def main() -> None:
         leader = Leader()
-        forwarding, sent = passed_on()
+        forwarding, sent = recording_forwarder()
         assert forwarding.forward([an_append(), an_append()], "n2", 3, 0)
         leader.followers.take("n1", sent[0])
         decided, refused = leader.queued
@@ -57,9 +57,9 @@ def test_what_an_entry_decides_is_no_refusal() -> None:
     asyncio.run(main())
 
 
-def test_a_refusal_of_any_code_answers() -> None:
+def test_a_refusal_with_any_code_completes_the_call() -> None:
     async def main() -> None:
-        forwarding, _ = passed_on()
+        forwarding, _ = recording_forwarder()
         pending = an_append()
         forwarding.forward([pending], "n2", 3, 0)
         forwarding.refused(refusal(3, 7, WrongExpectedVersion("s", 1, 2)))
@@ -69,37 +69,37 @@ def test_a_refusal_of_any_code_answers() -> None:
     asyncio.run(main())
 
 
-async def test_who_closes_waits_for_what_it_has_passed_on_and_does_not_spin() -> None:
-    board = Board()
-    board.role, board.serves, board.leader = "follower", False, "n2"
-    board.sequencer._forwarding._send = lambda _leader, _forward: True
+async def test_closing_waits_for_forwarded_commands_without_spinning() -> None:
+    node = Board()
+    node.role, node.serves, node.leader = "follower", False, "n2"
+    node.sequencer._forwarding._send = lambda _leader, _forward: True
     taken = 0
-    turn = board.sequencer._turn
+    turn = node.sequencer._turn
 
     def counted() -> None:
         nonlocal taken
         taken += 1
         turn()
 
-    board.sequencer._turn = counted
-    future = board.append(timeout_ms=100)
-    closing = asyncio.ensure_future(board.sequencer.close())
+    node.sequencer._turn = counted
+    future = node.append(timeout_ms=100)
+    closing = asyncio.ensure_future(node.sequencer.close())
     for _ in range(100):
         await asyncio.sleep(0)
     assert not closing.done()
     assert taken < 10
-    board.clock.advance(100)
+    node.clock.advance(100)
     await asyncio.wait_for(closing, 5)
     assert isinstance(future.exception(), Timeout)
 
 
-async def test_who_closes_does_not_wait_for_an_entry_whose_callers_are_answered() -> None:
-    board = Board()
-    future = board.append(timeout_ms=100)
-    await board.turn()
-    closing = asyncio.ensure_future(board.sequencer.close())
-    await board.turn()
+async def test_closing_does_not_wait_for_an_entry_whose_callers_have_timed_out() -> None:
+    node = Board()
+    future = node.append(timeout_ms=100)
+    await node.turn()
+    closing = asyncio.ensure_future(node.sequencer.close())
+    await node.turn()
     assert not closing.done()
-    board.clock.advance(100)
+    node.clock.advance(100)
     await asyncio.wait_for(closing, 5)
     assert future.exception().outcome == "unknown"

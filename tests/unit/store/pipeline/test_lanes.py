@@ -1,4 +1,4 @@
-"""Lanes: a busy one starves no other, what waits is bounded, and everything that leaves is accounted for."""
+"""Lanes: a busy lane starves no other, the queues are bounded, and every removed command is accounted for."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def test_every_lane_gets_its_turn(lanes, monkeypatch):
     assert lanes.waiting == 91
 
 
-async def test_an_entry_is_bounded_in_bytes_and_a_larger_command_is_one_of_its_own(lanes):
+async def test_an_entry_is_bounded_in_bytes_and_an_oversized_command_still_fits(lanes):
     for _ in range(3):
         put(lanes, size=module.ENTRY_BYTES // 2)
     large = put(lanes, size=module.ENTRY_BYTES * 9)
@@ -72,9 +72,9 @@ async def test_a_full_lane_is_too_busy_and_others_are_not(lanes):
     put(lanes, limit=3)
 
 
-async def test_what_waits_is_bounded_in_bytes(lanes, monkeypatch):
+async def test_queued_commands_are_bounded_in_bytes(lanes, monkeypatch):
     monkeypatch.setattr(module, "QUEUED_BYTES", 1_000)
-    put(lanes, size=5_000)  # alone it may be larger
+    put(lanes, size=5_000)  # a single command may exceed the limit
     with pytest.raises(TooBusy):
         put(lanes, size=1)
     take(lanes)
@@ -89,7 +89,7 @@ async def test_what_waits_is_bounded_in_bytes(lanes, monkeypatch):
     put(lanes, size=1_000)
 
 
-async def test_what_waited_too_long_was_not_applied(lanes):
+async def test_a_command_that_expires_in_the_queue_is_not_applied(lanes):
     early, late = put(lanes, deadline_ms=5), put(lanes, deadline_ms=6)
     lanes.expire(5, Timeout)
     error = early.future.exception()
@@ -108,10 +108,10 @@ async def test_a_condition_waits_behind_a_delete_of_its_store_only(lanes):
     assert take(lanes) == [waits, behind]
 
 
-@pytest.mark.parametrize("remade", [CreateStore("main"), DropStore("main")])
-async def test_what_follows_the_making_or_dropping_of_its_store_is_in_another_entry(lanes, remade):
-    """What is fetched for an entry is of the store that was there before it."""
-    before, change = put(lanes), put(lanes, remade)
+@pytest.mark.parametrize("store_command", [CreateStore("main"), DropStore("main")])
+async def test_commands_after_the_creation_or_drop_of_their_store_go_into_another_entry(lanes, store_command):
+    """The read set of an entry is fetched from the store as it was before the entry."""
+    before, change = put(lanes), put(lanes, store_command)
     after, elsewhere = put(lanes), put(lanes, Append("other", []))
     other_lane = put(lanes, lane=1)
     first = take(lanes)
@@ -120,7 +120,7 @@ async def test_what_follows_the_making_or_dropping_of_its_store_is_in_another_en
     assert {id(pending) for pending in take(lanes) + first} >= {id(after), id(other_lane)}
 
 
-async def test_a_dropped_store_takes_its_commands_along_but_not_those_that_make_it_again(lanes):
+async def test_dropping_a_store_fails_its_queued_commands_except_create_and_drop(lanes):
     appended, made, dropped = put(lanes), put(lanes, CreateStore("main")), put(lanes, DropStore("main"))
     other = put(lanes, Append("other", []))
     lanes.drop_store("main")
@@ -129,7 +129,7 @@ async def test_a_dropped_store_takes_its_commands_along_but_not_those_that_make_
     assert take(lanes) == [dropped]
 
 
-async def test_failing_answers_everything_once(lanes):
+async def test_fail_all_completes_every_command_once(lanes):
     first, gone = put(lanes), put(lanes, lane=1)
     gone.future.cancel()
     lanes.fail_all(ShuttingDown("closing"))
@@ -137,10 +137,10 @@ async def test_failing_answers_everything_once(lanes):
     assert lanes.waiting == 0
 
 
-# --------------------------------------------------------------------------------- what is held
+# --------------------------------------------------------------------------------- held commands
 
 
-async def test_what_is_held_is_passed_by_others_until_it_is_released(lanes):
+async def test_a_held_command_is_overtaken_until_it_is_released(lanes):
     held, other = hold(lanes), put(lanes)
     assert take(lanes) == [other]
     assert lanes.waiting == 1
@@ -151,7 +151,7 @@ async def test_what_is_held_is_passed_by_others_until_it_is_released(lanes):
     assert (take(lanes), lanes.waiting) == ([], 0)
 
 
-async def test_what_may_not_go_is_held_again(lanes):
+async def test_a_command_that_is_not_ready_is_held_again(lanes):
     checked = Checked(None, 0, 0, 0)
     stays, goes, unconditional = (
         put(lanes, checked=each) for each in (checked, Checked(None, 1, 0, 0), None)
@@ -162,12 +162,12 @@ async def test_what_may_not_go_is_held_again(lanes):
     assert take(lanes) == [stays]
 
 
-async def test_what_is_held_counts_for_the_bounds_of_its_lane(lanes, monkeypatch):
+async def test_held_commands_count_towards_the_limits_of_their_lane(lanes, monkeypatch):
     first, _ = hold(lanes, limit=3), hold(lanes, limit=3)
     put(lanes, limit=3)
-    for way in (put, hold):
+    for enqueue in (put, hold):
         with pytest.raises(TooBusy):
-            way(lanes, limit=3)
+            enqueue(lanes, limit=3)
     lanes.drop(first)
     hold(lanes, limit=3)
     lanes.fail_all(ShuttingDown("closing"))
@@ -188,7 +188,7 @@ async def test_what_is_held_counts_for_the_bounds_of_its_lane(lanes, monkeypatch
         take(lanes)
 
 
-async def test_what_is_held_is_answered_as_what_is_queued(lanes):
+async def test_held_commands_fail_in_the_same_way_as_queued_ones(lanes):
     late, dropped, closing = hold(lanes, deadline_ms=5), hold(lanes, lane=1), None
     lanes.expire(5, Timeout)
     assert isinstance(late.future.exception(), Timeout)
@@ -200,7 +200,7 @@ async def test_what_is_held_is_answered_as_what_is_queued(lanes):
     assert isinstance(closing.future.exception(), ShuttingDown)
 
 
-async def test_what_was_held_is_in_time_also_behind_what_came_later(lanes):
+async def test_a_released_command_expires_on_time_behind_a_later_one(lanes):
     early = hold(lanes, deadline_ms=5)
     late = put(lanes, deadline_ms=6)
     lanes.release(early)
@@ -209,7 +209,7 @@ async def test_what_was_held_is_in_time_also_behind_what_came_later(lanes):
     assert take(lanes) == [late]
 
 
-async def test_what_comes_back_in_parts_has_its_place_again(lanes):
+async def test_commands_put_back_in_parts_regain_their_order(lanes):
     first, second, third = (put(lanes) for _ in range(3))
     assert take(lanes) == [first, second, third]
     last = put(lanes)

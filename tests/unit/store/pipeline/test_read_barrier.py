@@ -1,4 +1,4 @@
-"""Reads that must see what the leader knows: made while it is asked, and counted only if they were late enough."""
+"""A consistent read runs concurrently with its read index request, and is repeated if it may be stale."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from shoal.store.pipeline.context import StoreContext
 
 
 class Follower:
-    """A store's means, where the leader and what is applied are what a test says. `did` is the order of things."""
+    """Fake dependencies of a store. Tests set the read and applied indexes. `steps` records the calls."""
 
     def __init__(self, applied_index: int) -> None:
         self.applied_index = applied_index
         self.has_decided_all = False
         self.has_others = True
         self.leaderless: NoLeader | None = None
-        self.did: list[str] = []
-        self.asked: list[asyncio.Future[int]] = []
+        self.steps: list[str] = []
+        self.requests: list[asyncio.Future[int]] = []
         self.confirmed: list[bool] = []
         self.waited: list[int] = []
         self.finds: list[Any] = []
@@ -55,18 +55,18 @@ class Follower:
             raise self.leaderless
 
     async def read_index(self, *, confirmed: bool) -> int:
-        self.did.append("ask")
+        self.steps.append("ask")
         self.confirmed.append(confirmed)
-        self.asked.append(asyncio.get_running_loop().create_future())
-        return await self.asked[-1]
+        self.requests.append(asyncio.get_running_loop().create_future())
+        return await self.requests[-1]
 
     async def wait_applied(self, index: int, timeout_ms: int) -> None:
-        self.did.append("wait")
+        self.steps.append("wait")
         self.waited.append(index)
         self.applied_index = max(self.applied_index, index)
 
     async def find(self) -> str:
-        self.did.append("read")
+        self.steps.append("read")
         found = self.finds.pop(0)
         if isinstance(found, Exception):
             raise found
@@ -80,15 +80,15 @@ class Follower:
             self.context.read_consistently(consistency, self.find, in_memory=in_memory)
         )
 
-    async def answer(self, index: int) -> None:
-        """The leader answers the last question."""
+    async def respond(self, index: int) -> None:
+        """Responds to the latest read index request."""
         await turns()
-        self.asked[-1].set_result(index)
+        self.requests[-1].set_result(index)
         await turns()
 
 
 async def turns() -> None:
-    """Whatever can go on goes on."""
+    """Lets every task run until it blocks."""
     for _ in range(6):
         await asyncio.sleep(0)
 
@@ -100,113 +100,115 @@ async def turns() -> None:
         ("leader", True, []),
         ("leader", False, [False]),
     ]
-    + [(asked, decided, [True]) for asked in ("linearizable", None) for decided in (False, True)],
+    + [(level, decided, [True]) for level in ("linearizable", None) for decided in (False, True)],
 )
-async def test_only_who_must_know_more_asks(consistency: Any, decided: bool, asks: list[bool]) -> None:
+async def test_a_read_index_is_requested_only_when_the_consistency_needs_it(
+    consistency: Any, decided: bool, asks: list[bool]
+) -> None:
     follower = Follower(5)
     follower.has_decided_all = decided
     read = follower.read("found", consistency=consistency)
     await turns()
     assert follower.confirmed == asks
     if asks:
-        await follower.answer(5)
+        await follower.respond(5)
     assert await read == "found"
 
 
 @pytest.mark.parametrize("consistency", [None, "linearizable"])
-async def test_a_board_alone_asks_nobody(consistency: Any) -> None:
+async def test_a_single_node_requests_no_read_index(consistency: Any) -> None:
     alone = Follower(5)
     alone.has_others, alone.has_decided_all = False, True
     assert await alone.read("found", consistency=consistency) == "found"
-    assert alone.did == ["read"]
+    assert alone.steps == ["read"]
 
 
-async def test_what_was_read_meanwhile_counts_if_nothing_more_had_to_be_applied() -> None:
+async def test_an_early_result_is_used_if_the_read_index_was_already_applied() -> None:
     follower = Follower(5)
     read = follower.read("early")
-    await follower.answer(5)
+    await follower.respond(5)
     assert await read == "early"
-    assert sorted(follower.did) == ["ask", "read"]
+    assert sorted(follower.steps) == ["ask", "read"]
 
 
-async def test_nothing_is_answered_before_the_leader_has_answered() -> None:
+async def test_a_read_does_not_return_before_the_leader_responds() -> None:
     follower = Follower(5)
     read = follower.read("early")
     await turns()
-    assert "read" in follower.did
+    assert "read" in follower.steps
     assert not read.done()
-    await follower.answer(4)
+    await follower.respond(4)
     assert await read == "early"
 
 
-async def test_what_was_read_too_early_is_read_again_once_that_much_is_applied() -> None:
+async def test_a_stale_read_is_repeated_once_the_read_index_is_applied() -> None:
     follower = Follower(5)
     read = follower.read("early", "late")
-    await follower.answer(6)
+    await follower.respond(6)
     assert await read == "late"
-    assert (follower.did[-2:], follower.waited) == (["wait", "read"], [6])
+    assert (follower.steps[-2:], follower.waited) == (["wait", "read"], [6])
 
 
-async def test_what_is_applied_while_the_read_is_under_way_counts_for_nothing() -> None:
-    """Nobody knows which part of it the read saw."""
+async def test_a_read_is_repeated_if_the_read_index_was_applied_while_it_ran() -> None:
+    """It is unknown which of the new entries the read saw."""
     follower = Follower(5)
     read = follower.read("early", "late")
     await turns()
     follower.applied_index = 6
-    await follower.answer(6)
+    await follower.respond(6)
     assert await read == "late"
 
 
-async def test_an_error_counts_as_what_was_found_does() -> None:
+async def test_an_early_error_is_treated_like_an_early_result() -> None:
     follower = Follower(5)
     read = follower.read(StreamNotFound("s"))
     await turns()
     assert not read.done()
-    await follower.answer(5)
+    await follower.respond(5)
     with pytest.raises(StreamNotFound):
         await read
     read = follower.read(StreamNotFound("s"), "made since")
-    await follower.answer(6)
+    await follower.respond(6)
     assert await read == "made since"
 
 
-async def test_who_lagged_reads_once_and_afterwards_until_it_keeps_up() -> None:
+async def test_a_lagging_follower_does_not_read_early_until_it_has_caught_up() -> None:
     follower = Follower(5)
     read = follower.read("early", "late")
-    await follower.answer(6)
+    await follower.respond(6)
     await read
-    follower.did.clear()
+    follower.steps.clear()
     read = follower.read("only")
-    await follower.answer(6)
+    await follower.respond(6)
     assert await read == "only"
-    assert follower.did == ["ask", "wait", "read"]
-    follower.did.clear()
+    assert follower.steps == ["ask", "wait", "read"]
+    follower.steps.clear()
     read = follower.read("meanwhile")
-    await follower.answer(6)
+    await follower.respond(6)
     assert await read == "meanwhile"
-    assert "wait" not in follower.did
+    assert "wait" not in follower.steps
 
 
-async def test_what_is_in_memory_is_read_once_all_that_it_must_see_is_there() -> None:
+async def test_an_in_memory_read_runs_once_after_the_read_index_is_applied() -> None:
     follower = Follower(5)
     read = follower.read("only", in_memory=True)
     await turns()
-    assert follower.did == ["ask"]
-    await follower.answer(6)
+    assert follower.steps == ["ask"]
+    await follower.respond(6)
     assert await read == "only"
-    assert follower.did == ["ask", "wait", "read"]
-    follower.did.clear()
+    assert follower.steps == ["ask", "wait", "read"]
+    follower.steps.clear()
     assert await follower.read("at once", consistency="local", in_memory=True) == "at once"
-    assert follower.did == ["read"]
+    assert follower.steps == ["read"]
 
 
-async def test_without_a_leader_what_was_read_counts_for_nothing(caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_early_result_is_discarded_without_a_leader(caplog: pytest.LogCaptureFixture) -> None:
     follower = Follower(5)
     with caplog.at_level(logging.ERROR, "asyncio"):
         read = follower.read("early")
         await turns()
         follower.context.close()
-        follower.asked[-1].set_exception(NoLeader("nobody leads"))
+        follower.requests[-1].set_exception(NoLeader("nobody leads"))
         with pytest.raises(NoLeader):
             await read
         gc.collect()
@@ -214,7 +216,7 @@ async def test_without_a_leader_what_was_read_counts_for_nothing(caplog: pytest.
 
 
 @pytest.mark.parametrize("consistency", ["local", "leader", "linearizable"])
-async def test_of_a_closed_store_nobody_is_asked(consistency: Any) -> None:
+async def test_a_closed_store_requests_no_read_index(consistency: Any) -> None:
     follower = Follower(5)
     follower.stores = {"main": None}
     follower.context.close()
@@ -222,36 +224,36 @@ async def test_of_a_closed_store_nobody_is_asked(consistency: Any) -> None:
         await follower.read("never", consistency=consistency)
     with pytest.raises(ShuttingDown):
         await follower.context.read_barrier(consistency)
-    assert follower.did == []
+    assert follower.steps == []
 
 
-async def test_who_has_had_no_leader_for_long_is_told_so_at_once() -> None:
+async def test_a_read_fails_at_once_after_a_long_time_without_a_leader() -> None:
     follower = Follower(5)
     follower.leaderless = NoLeader("nobody leads")
     with pytest.raises(NoLeader):
         await follower.read("early")
-    assert follower.asked == []
+    assert follower.requests == []
     assert await follower.read("here", consistency="local") == "here"
 
 
-async def test_a_read_that_is_given_up_leaves_no_question_behind() -> None:
+async def test_cancelling_a_read_cancels_its_read_index_request() -> None:
     follower = Follower(5)
     slow: asyncio.Future[str] = asyncio.get_running_loop().create_future()
     read = asyncio.ensure_future(follower.context.read_consistently("linearizable", lambda: slow))
     await turns()
     read.cancel()
     await turns()
-    assert (read.cancelled(), slow.cancelled(), follower.asked[-1].cancelled()) == (True, True, True)
+    assert (read.cancelled(), slow.cancelled(), follower.requests[-1].cancelled()) == (True, True, True)
 
 
-async def test_of_a_read_that_is_given_up_no_error_is_left(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_cancelled_read_leaves_no_unretrieved_exception(caplog: pytest.LogCaptureFixture) -> None:
     follower = Follower(5)
     slow: asyncio.Future[str] = asyncio.get_running_loop().create_future()
     with caplog.at_level(logging.ERROR, "asyncio"):
         read = asyncio.ensure_future(follower.context.read_consistently("linearizable", lambda: slow))
         await turns()
         follower.context.close()
-        follower.asked[-1].set_exception(NoLeader("nobody leads"))
+        follower.requests[-1].set_exception(NoLeader("nobody leads"))
         await turns()
         read.cancel()
         await turns()
@@ -260,7 +262,7 @@ async def test_of_a_read_that_is_given_up_no_error_is_left(caplog: pytest.LogCap
     assert caplog.text == ""
 
 
-async def test_what_is_not_applied_in_time_is_told() -> None:
+async def test_a_read_times_out_if_the_read_index_is_not_applied_in_time() -> None:
     follower = Follower(5)
 
     async def too_slow(index: int, timeout_ms: int) -> None:
@@ -268,7 +270,7 @@ async def test_what_is_not_applied_in_time_is_told() -> None:
 
     follower.wait_applied = too_slow  # type: ignore[method-assign]
     read = follower.read("early")
-    await follower.answer(9)
+    await follower.respond(9)
     with pytest.raises(Timeout):
         await read
 
@@ -277,37 +279,37 @@ async def test_an_unknown_consistency_is_refused_before_anything_is_read() -> No
     follower = Follower(5)
     with pytest.raises(InvalidRequest):
         await follower.read("early", consistency="strong")
-    assert follower.did == []
+    assert follower.steps == []
 
 
 def store_at(position: int) -> dict[str, Any]:
     return {"main": SimpleNamespace(state=SimpleNamespace(position=position))}
 
 
-async def test_a_position_that_another_board_has_told_is_waited_for() -> None:
+async def test_a_follower_waits_for_a_position_reported_by_another_node() -> None:
     follower = Follower(5)
     follower.stores = store_at(1190)
     await follower.context.require_reached(1190, "after")
-    assert follower.did == []
+    assert follower.steps == []
     required = asyncio.ensure_future(follower.context.require_reached(1200, "after"))
     await turns()
     follower.stores = store_at(1200)
-    await follower.answer(9)
+    await follower.respond(9)
     await required
     assert (follower.confirmed, follower.waited) == ([True], [9])
 
 
-async def test_a_position_that_nobody_can_have_been_told_is_refused() -> None:
+async def test_a_position_beyond_the_leaders_head_is_refused() -> None:
     follower = Follower(5)
     follower.stores = store_at(1190)
     required = asyncio.ensure_future(follower.context.require_reached(1200, "after"))
-    await follower.answer(5)
+    await follower.respond(5)
     with pytest.raises(InvalidRequest) as refused:
         await required
     assert refused.value.facts == {"pointer": "after", "head": 1190}
 
 
-async def test_without_a_leader_nobody_can_say_that_a_position_is_wrong() -> None:
+async def test_a_position_cannot_be_declared_invalid_without_a_leader() -> None:
     follower = Follower(5)
     follower.stores = store_at(1190)
     follower.leaderless = NoLeader("nobody leads")
@@ -315,16 +317,16 @@ async def test_without_a_leader_nobody_can_say_that_a_position_is_wrong() -> Non
         await follower.context.require_reached(1200, "after")
 
 
-async def test_positions_of_the_store_s_own_history_are_taken_without_asking() -> None:
+async def test_the_current_history_is_accepted_without_a_read_index() -> None:
     follower = Follower(5)
     await follower.context.require_history("before")
-    assert follower.did == []
+    assert follower.steps == []
 
 
-async def test_a_history_that_began_at_other_boards_is_waited_for() -> None:
+async def test_a_follower_waits_for_a_history_that_began_on_other_nodes() -> None:
     follower = Follower(5)
     required = asyncio.ensure_future(follower.context.require_history("after"))
-    await follower.answer(9)
+    await follower.respond(9)
     await required
     assert follower.confirmed == [True]
 
@@ -332,7 +334,7 @@ async def test_a_history_that_began_at_other_boards_is_waited_for() -> None:
 async def test_positions_of_another_history_are_refused_with_both_ids() -> None:
     follower = Follower(5)
     required = asyncio.ensure_future(follower.context.require_history("before that"))
-    await follower.answer(9)
+    await follower.respond(9)
     with pytest.raises(OtherHistory) as refused:
         await required
     assert refused.value.facts == {"expected_history": "before that", "actual_history": "after"}

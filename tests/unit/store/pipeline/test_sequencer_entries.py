@@ -1,4 +1,4 @@
-"""The sequencer's entries: together to the writer while more come, and one bad command spoils no others."""
+"""The sequencer batches entries for the writer under load, and one bad command does not fail the others."""
 
 from __future__ import annotations
 
@@ -16,106 +16,106 @@ from tests.support.fakes.sequencer_harness import Board
 
 
 @pytest.fixture
-async def board():
+async def node():
     return Board()
 
 
-async def busily(board, entries):
-    """Have entries decided one after the other, always with a next one waiting."""
-    board.append()
-    await board.through()
-    board.hand_overs.clear()
-    board.append()
+async def decide_under_load(node, entries):
+    """Decides entries one after another, always with the next command already waiting."""
+    node.append()
+    await node.through()
+    node.hand_overs.clear()
+    node.append()
     for _ in range(entries):
-        await board.turn()
-        board.append()
-        board.sync()
+        await node.turn()
+        node.append()
+        node.sync()
 
 
-async def test_small_entries_go_to_the_writer_together_while_more_come(board, monkeypatch):
+async def test_small_entries_are_flushed_to_the_writer_in_batches_under_load(node, monkeypatch):
     monkeypatch.setattr(decider, "HELD_COMMANDS", 3)
-    await busily(board, 7)
-    assert board.hand_overs == [3, 3]
-    board.sequencer.decider.flush()
-    assert board.hand_overs == [3, 3, 1]
-    assert [entry.index for entry in board.applied] == list(range(1, 9))
+    await decide_under_load(node, 7)
+    assert node.hand_overs == [3, 3]
+    node.sequencer.decider.flush()
+    assert node.hand_overs == [3, 3, 1]
+    assert [entry.index for entry in node.applied] == list(range(1, 9))
 
 
-async def test_large_entries_go_to_the_writer_at_once(board, monkeypatch):
+async def test_large_entries_go_to_the_writer_at_once(node, monkeypatch):
     monkeypatch.setattr(decider, "HELD_BYTES", 1)
-    await busily(board, 4)
-    assert board.hand_overs == [1, 1, 1]
+    await decide_under_load(node, 4)
+    assert node.hand_overs == [1, 1, 1]
 
 
-async def test_a_command_that_cannot_be_encoded_is_told_so_and_the_others_go_on(board, caplog):
-    good = board.append("good")
-    bad = board.sequencer.submit(SaveSnapshot("main", "s", 0, object()), 1)
-    await board.through()
+async def test_a_command_that_cannot_be_encoded_fails_alone(node, caplog):
+    good = node.append("good")
+    bad = node.sequencer.submit(SaveSnapshot("main", "s", 0, object()), 1)
+    await node.through()
     assert isinstance(bad.exception(), InternalError)
     assert bad.exception().outcome == "not-applied"
     assert good.result().position == 1
-    bad = board.sequencer.submit(SaveSnapshot("main", "s", 0, object()), 1)  # and when it comes alone
-    await board.through()
+    bad = node.sequencer.submit(SaveSnapshot("main", "s", 0, object()), 1)  # the only command in its entry
+    await node.through()
     assert isinstance(bad.exception(), InternalError)
-    assert board.append().done() is False
-    await board.through()
-    assert board.failures == []
+    assert node.append().done() is False
+    await node.through()
+    assert node.failures == []
     assert "cannot be stored" in caplog.text
 
 
-async def test_a_command_whose_read_set_cannot_be_named_is_told_so_and_the_others_go_on(board):
-    good = board.append("good")
-    bad = board.sequencer.submit(Append("main", [Write(["s"], ANY_VERSION, [])]), 1)
-    await board.through()
+async def test_a_command_with_an_invalid_read_set_fails_alone(node):
+    good = node.append("good")
+    bad = node.sequencer.submit(Append("main", [Write(["s"], ANY_VERSION, [])]), 1)
+    await node.through()
     assert isinstance(bad.exception(), InternalError)
     assert bad.exception().outcome == "not-applied"
     assert good.result().position == 1
-    assert board.failures == []
+    assert node.failures == []
 
 
-async def test_an_entry_that_cannot_be_encoded_though_its_commands_can_ends_the_node(board, monkeypatch):
+async def test_an_unencodable_entry_of_encodable_commands_stops_the_node(node, monkeypatch):
     def encode(proposal):
         if proposal.clock_us:
             raise OverflowError
         return b""
 
     monkeypatch.setattr(sequencer, "encode", encode)
-    future = board.append()
-    await board.turn()
+    future = node.append()
+    await node.turn()
     assert isinstance(future.exception(), Timeout)
-    assert len(board.failures) == 1
+    assert len(node.failures) == 1
 
 
-async def test_what_has_no_commands_and_was_proposed_beside_is_decided_in_its_place(board):
-    done = board.append()
-    await board.turn()
-    board.sequencer.take([Entry(1, 1, int(Kind.CONFIGURATION), msgspec.msgpack.encode(Configuration()))])
-    board.index = 1
-    await board.through()
+async def test_a_concurrent_configuration_entry_is_decided_in_log_order(node):
+    done = node.append()
+    await node.turn()
+    node.sequencer.take([Entry(1, 1, int(Kind.CONFIGURATION), msgspec.msgpack.encode(Configuration()))])
+    node.index = 1
+    await node.through()
     assert done.result().position == 1
-    board.sequencer.decider.flush()
-    assert [entry.index for entry in board.applied] == [1, 2]
-    assert board.sequencer.decider.applied_index == 2
+    node.sequencer.decider.flush()
+    assert [entry.index for entry in node.applied] == [1, 2]
+    assert node.sequencer.decider.applied_index == 2
 
 
-async def test_what_an_entry_was_not_fetched_for_stays_in_memory_until_it_is_decided(board, monkeypatch):
-    """A change of members that comes committed before it is no moment to forget heads that it needs."""
+async def test_cached_heads_that_an_entry_needs_stay_in_memory_until_it_is_decided(node, monkeypatch):
+    """A membership change that commits before the entry must not evict the heads that the entry needs."""
     monkeypatch.setattr(memory, "HEADS_CACHED", 10)
     for number in range(12):
-        board.append(f"s{number}")
-    await board.through()
-    board.sequencer.decider.flush()
-    board.sequencer.committed(board.index, {"main": board.memory.state.position})
-    future = board.append("s1")
-    await board.turn()
-    assert not board.fetches
-    board.index += 1
+        node.append(f"s{number}")
+    await node.through()
+    node.sequencer.decider.flush()
+    node.sequencer.committed(node.index, {"main": node.memory.state.position})
+    future = node.append("s1")
+    await node.turn()
+    assert not node.fetches
+    node.index += 1
     members = msgspec.msgpack.encode(Configuration())
-    board.sequencer.take([Entry(board.index, 1, int(Kind.CONFIGURATION), members)])
-    board.sync()
-    await board.turn()
+    node.sequencer.take([Entry(node.index, 1, int(Kind.CONFIGURATION), members)])
+    node.sync()
+    await node.turn()
     assert (await future).results[0].version == 1
-    assert board.failures == []
+    assert node.failures == []
 
 
 async def test_entries_that_wait_to_be_decided_are_limited_in_bytes(monkeypatch):

@@ -1,4 +1,4 @@
-"""Members compare what they have made of the log: a leader's entries carry the digest of its state now and then."""
+"""The leader periodically adds a digest of its state to an entry, so that members can detect divergence."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ from tests.support.fakes.sequencer_harness import Board
 
 
 @pytest.fixture
-async def board(monkeypatch: pytest.MonkeyPatch) -> Board:
+async def node(monkeypatch: pytest.MonkeyPatch) -> Board:
     monkeypatch.setattr(proposing, "DIGEST_ENTRIES", 5)
     return Board()
 
 
-async def digests(board: Board, entries: int) -> list[StateDigest | None]:
+async def digests(node: Board, entries: int) -> list[StateDigest | None]:
     for _ in range(entries):
-        board.append()
-        await board.through()
-    return [proposal.digest for proposal, _ in board.proposed]
+        node.append()
+        await node.through()
+    return [proposal.digest for proposal, _ in node.proposed]
 
 
-async def follower(board: Board, **state: int) -> Board:
-    """Another member, which gets what `board` has proposed, from a state of its own."""
+async def follower(node: Board, **state: int) -> Board:
+    """Returns a follower that starts from the given state and applies the entries of `node`."""
     other = Board("other")
     other.serves, other.role = False, "follower"
     other.sequencer.decider.stores["main"].state = StoreState(**state)
-    for index, (proposal, _) in enumerate(board.proposed, 1):
+    for index, (proposal, _) in enumerate(node.proposed, 1):
         other.sequencer.take([Entry(index, 1, NORMAL, encode(proposal))])
         for _ in range(3):
             await other.turn()
@@ -44,49 +44,51 @@ async def follower(board: Board, **state: int) -> Board:
     return other
 
 
-async def test_every_so_many_entries_one_carries_the_digest_of_the_state_before(board: Board) -> None:
-    found = await digests(board, 14)
+async def test_entries_periodically_carry_the_digest_of_the_preceding_state(node: Board) -> None:
+    found = await digests(node, 14)
     assert [index for index, digest in enumerate(found, 1) if digest is not None] == [5, 10]
     assert [digest.index for digest in found if digest is not None] == [4, 9]
 
 
-async def test_a_member_with_the_same_state_goes_on(board: Board) -> None:
-    await digests(board, 12)
-    other = await follower(board)
+async def test_a_member_with_the_same_state_continues(node: Board) -> None:
+    await digests(node, 12)
+    other = await follower(node)
     assert other.failures == []
     assert other.sequencer.decider.applied_index == 12
 
 
-async def test_a_member_that_differs_ends_before_it_answers_with_it(board: Board) -> None:
-    await digests(board, 6)
-    other = await follower(board, position=7)
+async def test_a_diverged_member_stops_before_it_applies_the_entry(node: Board) -> None:
+    await digests(node, 6)
+    other = await follower(node, position=7)
     assert [type(error) for error in other.failures] == [StateDiverged]
     assert other.sequencer.decider.applied_index == 4
-    said = str(other.failures[0])
-    assert "after entry 4" in said
-    assert "main at position 11" in said
-    assert "copied again" in said
+    message = str(other.failures[0])
+    assert "after entry 4" in message
+    assert "main at position 11" in message
+    assert "copied again" in message
 
 
-async def test_a_digest_of_another_entry_says_nothing(board: Board) -> None:
-    """A change of members came between: nobody compares, and the next entry carries one."""
-    await digests(board, 4)
-    board.append()
-    await board.turn()
-    while board.fetches:
-        board.answer_fetch()
-    board.sequencer.take([Entry(5, 1, CONFIGURATION, msgspec.msgpack.encode(Configuration()))])
-    board.index = 5
-    board.sync()
-    await board.turn()
-    assert board.sequencer.decider.applied_index == 6
-    assert [entry.index for entry in board.applied] == [1, 2, 3, 4, 5, 6], "each in its place"
-    found = await digests(board, 1)
+async def test_a_digest_for_another_index_is_ignored(node: Board) -> None:
+    """A membership change shifts the index, so the digest is skipped and the next entry has a new one."""
+    await digests(node, 4)
+    node.append()
+    await node.turn()
+    while node.fetches:
+        node.answer_fetch()
+    node.sequencer.take([Entry(5, 1, CONFIGURATION, msgspec.msgpack.encode(Configuration()))])
+    node.index = 5
+    node.sync()
+    await node.turn()
+    assert node.sequencer.decider.applied_index == 6
+    assert [entry.index for entry in node.applied] == [1, 2, 3, 4, 5, 6], (
+        "entries must be applied in log order"
+    )
+    found = await digests(node, 1)
     assert [digest and digest.index for digest in found] == [None] * 4 + [4, 6]
-    assert board.failures == []
+    assert node.failures == []
 
 
-async def test_what_is_the_same_has_the_same_digest_and_what_is_not_has_not() -> None:
+async def test_digests_are_equal_only_for_equal_states() -> None:
     one = {"a": StoreMemory(StoreState(1, 2)), "b": StoreMemory(StoreState())}
     again = {"b": StoreMemory(StoreState()), "a": StoreMemory(StoreState(1, 2))}
     assert digest_of(one) == digest_of(again)
@@ -99,23 +101,21 @@ async def test_what_is_the_same_has_the_same_digest_and_what_is_not_has_not() ->
     assert len({digest_of(one), *map(digest_of, others)}) == 5
 
 
-def test_an_entry_of_an_older_release_has_none() -> None:
+def test_an_entry_of_an_older_release_has_no_digest() -> None:
     old = b"\x01" + msgspec.msgpack.encode([1, 2, [], []])
     assert decode(old) == Proposal(1, 2, [])
 
 
-async def test_who_proposes_a_digest_does_not_work_it_out_again(
-    board: Board, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    worked = []
+async def test_the_proposer_computes_each_digest_once(node: Board, monkeypatch: pytest.MonkeyPatch) -> None:
+    computed = []
     for module in (proposing, state_digest):
-        monkeypatch.setattr(module, "digest_of", lambda stores: worked.append(1) or digest_of(stores))
-    found = await digests(board, 14)
-    assert len(worked) == sum(digest is not None for digest in found) == 2
+        monkeypatch.setattr(module, "digest_of", lambda stores: computed.append(1) or digest_of(stores))
+    found = await digests(node, 14)
+    assert len(computed) == sum(digest is not None for digest in found) == 2
 
 
-async def test_digests_of_another_form_are_not_compared(board: Board) -> None:
-    """A release that digests something else runs beside this one while boards are updated."""
-    check(StateDigest(0, 1, form=99), board.sequencer.decider.stores)
+async def test_digests_of_another_form_are_not_compared(node: Board) -> None:
+    """During a rolling upgrade, other nodes may run a release that computes its digest differently."""
+    check(StateDigest(0, 1, form=99), node.sequencer.decider.stores)
     with pytest.raises(StateDiverged):
-        check(StateDigest(0, 1), board.sequencer.decider.stores)
+        check(StateDigest(0, 1), node.sequencer.decider.stores)

@@ -1,4 +1,4 @@
-"""The tail: what is not committed yet, its heads and deletes, and what is forgotten when SQLite has it."""
+"""A store's memory holds uncommitted rows, heads and deletes until SQLite has committed them."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def appended(*rows):
 
 @pytest.fixture
 def memory():
-    """Positions 1 to 6: a0 b0 a1 a2 b1 a3, each of an entry of its own."""
+    """Positions 1 to 6 hold a0 b0 a1 a2 b1 a3 (stream and version), each in its own entry."""
     made = StoreMemory(StoreState())
     for index, (stream, version) in enumerate(
         [("a", 0), ("b", 0), ("a", 1), ("a", 2), ("b", 1), ("a", 3)], start=1
@@ -76,7 +76,7 @@ def test_any_range_of_a_stream_after_any_commit(committed, low, high, count, bac
     assert versions(ranged) == expected
 
 
-def test_what_sqlite_has_is_forgotten_and_base_moves(memory):
+def test_committed_rows_are_dropped_and_the_base_advances(memory):
     memory.forget(3, 3)
     assert memory.base == 3
     assert (memory.tail.first_version("a"), memory.tail.first_version("b")) == (2, 1)
@@ -84,7 +84,7 @@ def test_what_sqlite_has_is_forgotten_and_base_moves(memory):
     assert memory.tail.first_version("a") is None
     assert "a" not in memory.tail
     memory.forget(2, 2)
-    assert memory.base == 6  # it never goes back
+    assert memory.base == 6  # the base never moves back
 
 
 def test_ids_are_found_in_the_tail_alone(memory):
@@ -123,7 +123,7 @@ def test_a_stream_deleted_twice_stays_hidden_until_the_second_is_committed(memor
     assert not memory.hidden()
 
 
-def test_matching_selects_counts_and_turns_round():
+def test_matching_applies_filter_count_and_direction():
     memory = StoreMemory(StoreState(4))
     memory.base = 0
     first = row("a", 0, 1, kind="x", tags=b'["t"]')
@@ -139,11 +139,11 @@ def test_matching_selects_counts_and_turns_round():
     assert memory.first_match(Query((QueryItem(("x",)),)), 4) is None
 
 
-def test_heads_that_must_stay_stay(memory, monkeypatch):
+def test_trimming_keeps_the_heads_of_uncommitted_streams(memory, monkeypatch):
     monkeypatch.setattr(module, "HEADS_CACHED", 1)
     memory.learn("cold", Head(9))
     memory.learn("a", Head(0))
-    assert memory.head("a") == Head(3)  # what is known is newer than what was fetched
+    assert memory.head("a") == Head(3)  # the cached head is newer than the fetched one
     memory.apply(7, StreamDeleted("deleted", Head(-1, 0, tombstoned=True)))
     memory.forget(4, 4)
     memory.trim()
@@ -153,7 +153,7 @@ def test_heads_that_must_stay_stay(memory, monkeypatch):
     assert not any(memory.knows(name) for name in ("a", "b", "deleted"))
 
 
-def test_a_head_that_a_read_fetched_is_kept_only_where_nothing_was_forgotten_since(memory, monkeypatch):
+def test_a_head_fetched_by_a_read_is_cached_only_if_nothing_was_evicted_since(memory, monkeypatch):
     before = memory.times_trimmed
     memory.learn_from_read("read", Head(3), before)
     memory.learn_from_read("missing", None, before)
@@ -162,7 +162,7 @@ def test_a_head_that_a_read_fetched_is_kept_only_where_nothing_was_forgotten_sin
     monkeypatch.setattr(module, "HEADS_CACHED", 3)
     memory.learn_from_read("no room", Head(1), before)
     memory.forget(7, 6)
-    memory.trim()  # "read" may have grown and been forgotten while a read was under way
+    memory.trim()  # the stream "read" may have grown and been evicted while a read was in flight
     assert memory.times_trimmed > before
     memory.learn_from_read("read", Head(3), before)
     assert not any(memory.knows(name) for name in ("no room", "read"))
@@ -170,7 +170,7 @@ def test_a_head_that_a_read_fetched_is_kept_only_where_nothing_was_forgotten_sin
     assert memory.head("read") == Head(4)
 
 
-def test_what_is_hidden_is_told_with_the_first_version_that_is_not(memory):
+def test_hidden_maps_each_deleted_stream_to_its_first_visible_version(memory):
     assert memory.hidden() == {}
     memory.apply(7, StreamDeleted("a", Head(3, 4)))
     assert memory.hidden() == {"a": 4}
@@ -178,18 +178,18 @@ def test_what_is_hidden_is_told_with_the_first_version_that_is_not(memory):
     assert memory.hidden()["a"] > 2**53
 
 
-def test_an_event_is_shown_until_a_delete_may_have_hidden_it(memory):
+def test_an_event_is_readable_until_a_delete_may_have_hidden_it(memory):
     assert memory.is_readable("a", 3, 0)
     assert memory.is_readable("elsewhere", 3, 0)
     memory.apply(7, StreamDeleted("a", Head(3, 4)))
     assert memory.deletes == 1
     assert not memory.is_readable("a", 3, 0)
     assert memory.is_readable("b", 1, 0)  # another stream, whose head is known
-    assert not memory.is_readable("elsewhere", 3, 0)  # nobody knows
+    assert not memory.is_readable("elsewhere", 3, 0)  # the head of this stream is unknown
     assert memory.is_readable("elsewhere", 3, 1)
 
 
-def test_what_deletes_hide_costs_no_copy_for_each_who_reads_and_is_kept_for_those_who_began_before(memory):
+def test_hidden_is_shared_without_copying_and_stays_valid_for_earlier_readers(memory):
     before = memory.hidden()
     memory.apply(7, StreamDeleted("a", Head(3, 4)))
     assert memory.hidden() is before

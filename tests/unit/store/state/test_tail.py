@@ -1,4 +1,4 @@
-"""The tail's indexes give what looking at every row would give, and lead to no more rows than that."""
+"""The tail's indexes return the same result as a full scan, and visit only candidate rows."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ steps = st.lists(st.lists(appended, max_size=9) | st.integers(0, 40), max_size=8
 
 
 @given(steps, filters, st.integers(0, 40), st.integers(0, 40), st.integers(1, 9), st.booleans())
-def test_what_is_selected_is_what_the_filter_says_whenever_it_is_asked_and_whatever_is_committed(
+def test_the_selected_rows_match_the_filter_after_any_appends_and_commits(
     history: list[list[tuple[str, str, str]] | int],
     selection: EventFilter,
     low: int,
@@ -83,7 +83,7 @@ def test_what_is_selected_is_what_the_filter_says_whenever_it_is_asked_and_whate
 
 
 @pytest.mark.parametrize(
-    ("selection", "looked_at"),
+    ("selection", "examined"),
     [
         (EventFilter(tags=("order-700",)), [700]),
         (EventFilter(tags=("all", "order-700"), tags_match="all"), [700]),
@@ -96,23 +96,23 @@ def test_what_is_selected_is_what_the_filter_says_whenever_it_is_asked_and_whate
         (EventFilter(tags=("nowhere",)), []),
     ],
 )
-def test_only_rows_that_an_index_leads_to_are_looked_at(selection: EventFilter, looked_at: list[int]) -> None:
-    """So that neither a condition nor a read costs more with every event that SQLite has not committed."""
+def test_only_rows_found_in_an_index_are_examined(selection: EventFilter, examined: list[int]) -> None:
+    """The cost of a condition or a read must not grow with the number of uncommitted events."""
     tail = MemoryTail()
     for n in range(1, 1_001):
         kind = "common" if n % 500 else "rare"
         tail.extend(
             [("s", n, n, f"id-{n}", kind, 1, b"1", None, None, None, f'["all","order-{n}"]'.encode())]
         )
-    assert positions(tail.candidates(selection, 1, 1_000, backward=False)) == looked_at
-    assert positions(tail.candidates(selection, 1, 1_000, backward=True)) == looked_at[::-1]
+    assert positions(tail.candidates(selection, 1, 1_000, backward=False)) == examined
+    assert positions(tail.candidates(selection, 1, 1_000, backward=True)) == examined[::-1]
     assert positions(tail.candidates(selection, 8, 700, backward=False)) == [
-        n for n in looked_at if 8 <= n <= 700
+        n for n in examined if 8 <= n <= 700
     ]
 
 
-def test_of_two_events_with_one_id_the_later_one_is_found_also_when_the_other_is_committed() -> None:
-    """A deleted event may have been stored anew."""
+def test_the_later_of_two_events_with_one_id_is_found_after_the_earlier_is_committed() -> None:
+    """A deleted event may have been stored again."""
     tail = MemoryTail()
     first, second = ((*row(n, n)[:3], "again", *row(n, n)[4:]) for n in (1, 2))
     tail.extend([first])

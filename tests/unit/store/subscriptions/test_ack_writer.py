@@ -1,4 +1,4 @@
-"""What consumers settle, on its way into the log: whoever waits gets the outcome, and nobody has to wait."""
+"""Writing acks to the log: a waiting caller gets the outcome, and an error without a waiter is not logged."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from shoal.types import SubscriptionOptions
 
 
 class Leaderless:
-    """A store's means where nobody leads."""
+    """Fake dependencies of a store in a cluster without a leader."""
 
     name = "main"
     memory = SimpleNamespace(deletes=0)
@@ -41,16 +41,16 @@ def dispatcher() -> Dispatcher:
     return Dispatcher(context, WakeupIndex(), state, selector, resumed=False, blocked={}, extended={})
 
 
-async def test_who_waits_is_told_why_it_is_not_settled() -> None:
+async def test_a_waiting_caller_gets_the_replication_error() -> None:
     with pytest.raises(NoLeader, match="nobody leads"):
         await dispatcher()._replicate_soon()
 
 
 @pytest.mark.parametrize("stopped", [True, False])
-def test_an_error_that_nobody_waits_for_is_not_complained_of_where_a_node_ends_in_that_turn(
+def test_an_error_without_a_waiter_is_not_logged_when_the_node_stops_in_the_same_iteration(
     stopped: bool,
 ) -> None:
-    loop, life = SimLoop(random.Random(0)), Life("board")
+    loop, process = SimLoop(random.Random(0)), Life("board")
 
     async def fail() -> None:
         made = dispatcher()
@@ -59,9 +59,9 @@ def test_an_error_that_nobody_waits_for_is_not_complained_of_where_a_node_ends_i
             made.end(NoLeader("nobody leads"))
         else:
             made._submit(made.delivery, made._writer)
-        loop.kill(life)
+        loop.kill(process)
 
-    loop.spawn(life, fail())
+    loop.spawn(process, fail())
     loop.run_until_complete(asyncio.sleep(1))
     gc.collect()
     assert loop.errors == []

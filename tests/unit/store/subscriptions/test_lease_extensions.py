@@ -1,4 +1,4 @@
-"""What consumers have extended is remembered for whoever leads next, and not for ever."""
+"""Nodes remember lease extensions for a limited time, so that the next leader can honour them."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from shoal.types import SubscriptionOptions
 from tests.support.fixtures.subscription_changes import subscription
 
 
-class Heard:
-    """What a board hears, at times set by hand; events are kept for 100 ms."""
+class Receiver:
+    """The extensions that a node receives, with a fake clock and an ack timeout of 100 ms."""
 
     def __init__(self) -> None:
         self.now_ms = 0
@@ -26,34 +26,34 @@ class Heard:
 
 
 @pytest.fixture
-def heard() -> Heard:
-    return Heard()
+def receiver() -> Receiver:
+    return Receiver()
 
 
-def test_it_is_kept_from_when_another_board_leads(heard: Heard) -> None:
-    heard.extend(1, 2)
-    heard.now_ms = 150
-    heard.extend(2)
-    assert heard.extensions.kept(heard.state()) == {1: 250, 2: 250}
-    heard.now_ms = 200
-    assert heard.extensions.kept(heard.state()) == {2: 300}
+def test_a_recently_extended_lease_gets_a_full_timeout_from_the_leader_change(receiver: Receiver) -> None:
+    receiver.extend(1, 2)
+    receiver.now_ms = 150
+    receiver.extend(2)
+    assert receiver.extensions.kept(receiver.state()) == {1: 250, 2: 250}
+    receiver.now_ms = 200
+    assert receiver.extensions.kept(receiver.state()) == {2: 300}
 
 
-def test_what_is_over_is_forgotten(heard: Heard, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_and_excess_extensions_are_dropped(receiver: Receiver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lease_extensions, "MAX_EXTENDED", 5)
     for position in range(100):
-        heard.now_ms += 10
-        heard.extend(position)
-    assert [*heard.extensions.kept(heard.state())] == [95, 96, 97, 98, 99]
-    heard.now_ms += 200
-    heard.extend(5)
-    assert heard.extensions._extended["sub"][1] == {5: heard.now_ms}
+        receiver.now_ms += 10
+        receiver.extend(position)
+    assert [*receiver.extensions.kept(receiver.state())] == [95, 96, 97, 98, 99]
+    receiver.now_ms += 200
+    receiver.extend(5)
+    assert receiver.extensions._extended["sub"][1] == {5: receiver.now_ms}
 
 
-def test_it_is_of_one_life_of_the_subscription(heard: Heard) -> None:
-    heard.extend(1)
-    heard.extend(2, life=8)
-    assert heard.extensions.kept(heard.state(7)) == {}
-    assert heard.extensions.kept(heard.state(8)) == {2: 100}
-    heard.extensions.forget("sub")
-    assert heard.extensions.kept(heard.state(8)) == {}
+def test_extensions_belong_to_one_generation_of_the_subscription(receiver: Receiver) -> None:
+    receiver.extend(1)
+    receiver.extend(2, life=8)
+    assert receiver.extensions.kept(receiver.state(7)) == {}
+    assert receiver.extensions.kept(receiver.state(8)) == {2: 100}
+    receiver.extensions.forget("sub")
+    assert receiver.extensions.kept(receiver.state(8)) == {}

@@ -1,4 +1,4 @@
-"""Whom a new row concerns: by stream, type, tag, beginning of the stream's id, or everybody."""
+"""The wakeup index routes new rows by stream, type, tag, prefix or pattern, or to all listeners."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from shoal.store.subscriptions import wakeup_index as patterns_module
 from shoal.store.subscriptions.wakeup_index import WakeupIndex
 
 
-class Ear:
-    """A listener that writes down what it hears."""
+class Listener:
+    """A listener that records the positions it receives."""
 
     def __init__(self):
-        self.heard = []
+        self.received = []
 
     def receive(self, row):
-        self.heard.append(row[2])
+        self.received.append(row[2])
 
 
 def row(position, stream="s", kind="t", tags=None):
@@ -31,7 +31,7 @@ ROWS = [
 
 
 @pytest.mark.parametrize(
-    ("routes", "heard"),
+    ("routes", "received"),
     [
         ([("stream", "a-1")], [1]),
         ([("stream", "a")], []),
@@ -47,76 +47,76 @@ ROWS = [
         ([("any", "")], [1, 2, 3]),
     ],
 )
-def test_a_row_reaches_who_waits_for_it_and_nobody_else(routes, heard):
-    exchange, ear, other = WakeupIndex(), Ear(), Ear()
-    exchange.join(routes, ear)
-    exchange.join([("stream", "elsewhere")], other)
-    exchange.appended(ROWS)
-    assert ear.heard == heard
-    assert other.heard == []
+def test_a_row_reaches_only_matching_listeners(routes, received):
+    index, listener, other = WakeupIndex(), Listener(), Listener()
+    index.join(routes, listener)
+    index.join([("stream", "elsewhere")], other)
+    index.appended(ROWS)
+    assert listener.received == received
+    assert other.received == []
 
 
-def test_who_has_left_hears_nothing_and_nothing_is_kept_of_it():
-    exchange, ears = WakeupIndex(), [Ear() for _ in range(3)]
+def test_a_listener_that_has_left_receives_nothing_and_leaves_no_state():
+    index, all_listeners = WakeupIndex(), [Listener() for _ in range(3)]
     routes = [
         [("prefix", "a-"), ("type", "t")],
         [("prefix", "b-"), ("tag", "x")],
         [("any", ""), ("pattern", "*-3"), ("stream", "s")],
     ]
-    for each, ear in zip(routes, ears, strict=True):
-        exchange.join(each, ear)
-    exchange.leave(routes[0], ears[0])
-    exchange.appended([row(1, "a-1"), row(2, "b-1")])
-    assert [ear.heard for ear in ears] == [[], [2], [1, 2]]
-    for each, ear in zip(routes[1:], ears[1:], strict=True):
-        exchange.leave(each, ear)
-    assert not any(listeners for listeners in exchange._listeners.values())
-    assert not exchange._lengths
-    assert not exchange._count
+    for each, listener in zip(routes, all_listeners, strict=True):
+        index.join(each, listener)
+    index.leave(routes[0], all_listeners[0])
+    index.appended([row(1, "a-1"), row(2, "b-1")])
+    assert [listener.received for listener in all_listeners] == [[], [2], [1, 2]]
+    for each, listener in zip(routes[1:], all_listeners[1:], strict=True):
+        index.leave(each, listener)
+    assert not any(listeners for listeners in index._listeners.values())
+    assert not index._lengths
+    assert not index._count
 
 
-def test_patterns_are_looked_at_once_for_each_stream_whoever_comes_and_goes(monkeypatch):
-    looked = []
+def test_a_pattern_is_evaluated_once_per_stream_while_listeners_join_and_leave(monkeypatch):
+    evaluated = []
 
     def compiled(pattern):
         matches = compile_wildcard(pattern)
-        return lambda stream_id: looked.append((pattern, stream_id)) or matches(stream_id)
+        return lambda stream_id: evaluated.append((pattern, stream_id)) or matches(stream_id)
 
     monkeypatch.setattr(patterns_module, "compile_wildcard", compiled)
-    exchange, one, two = WakeupIndex(), Ear(), Ear()
-    exchange.join([("pattern", "*-1")], one)
+    index, one, two = WakeupIndex(), Listener(), Listener()
+    index.join([("pattern", "*-1")], one)
     for position in range(1, 4):
-        exchange.appended([row(position, "a-1"), row(position + 10, "a-2")])
-        exchange.leave([("pattern", "*-1")], one)
-        exchange.join([("pattern", "*-1")], one)
-    assert looked == [("*-1", "a-1"), ("*-1", "a-2")]
-    exchange.join([("pattern", "*-2")], two)
-    exchange.leave([("pattern", "*-1")], one)
-    exchange.appended([row(4, "a-1"), row(5, "a-2")])
-    assert (one.heard, two.heard) == ([1, 2, 3], [5])
+        index.appended([row(position, "a-1"), row(position + 10, "a-2")])
+        index.leave([("pattern", "*-1")], one)
+        index.join([("pattern", "*-1")], one)
+    assert evaluated == [("*-1", "a-1"), ("*-1", "a-2")]
+    index.join([("pattern", "*-2")], two)
+    index.leave([("pattern", "*-1")], one)
+    index.appended([row(4, "a-1"), row(5, "a-2")])
+    assert (one.received, two.received) == ([1, 2, 3], [5])
 
 
-def test_what_is_remembered_of_patterns_is_bounded(monkeypatch):
+def test_the_pattern_cache_is_bounded(monkeypatch):
     monkeypatch.setattr(patterns_module, "REMEMBERED", 20)
-    exchange = WakeupIndex()
-    always = Ear()
-    exchange.join([("pattern", "?-*")], always)
+    index = WakeupIndex()
+    always = Listener()
+    index.join([("pattern", "?-*")], always)
     for number in range(500):
-        ear, routes = Ear(), [("pattern", f"*-{number}")]
-        exchange.join(routes, ear)
-        exchange.appended([row(position, f"s-{number + position}") for position in range(30)])
-        exchange.leave(routes, ear)
-        assert ear.heard == [0]
-        patterns = exchange._patterns
+        listener, routes = Listener(), [("pattern", f"*-{number}")]
+        index.join(routes, listener)
+        index.appended([row(position, f"s-{number + position}") for position in range(30)])
+        index.leave(routes, listener)
+        assert listener.received == [0]
+        patterns = index._patterns
         assert sum(1 + len(found) for found in patterns._found.values()) <= 20 + 3
         assert len(patterns._known) <= 2 * 2 + patterns_module.SPARE
-    assert len(always.heard) == 500 * 30
+    assert len(always.received) == 500 * 30
 
 
-def test_two_prefixes_of_one_length_are_told_apart():
-    exchange, left, right = WakeupIndex(), Ear(), Ear()
-    exchange.join([("prefix", "a-")], left)
-    exchange.join([("prefix", "b-")], right)
-    exchange.leave([("prefix", "a-")], left)
-    exchange.appended(ROWS)
-    assert (left.heard, right.heard) == ([], [3])
+def test_two_prefixes_of_the_same_length_are_independent():
+    index, left, right = WakeupIndex(), Listener(), Listener()
+    index.join([("prefix", "a-")], left)
+    index.join([("prefix", "b-")], right)
+    index.leave([("prefix", "a-")], left)
+    index.appended(ROWS)
+    assert (left.received, right.received) == ([], [3])
