@@ -1,4 +1,4 @@
-"""Tokens for some streams: what lies within their patterns is theirs, and nothing else is there."""
+"""A token that is limited to some streams can use the streams that match its patterns, and cannot see others."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ CONFINED = {
     "/series",
     "/related",
 }
-"""Routes without a stream in their path that a token for some streams may take, since each confines its answer."""
-OF_THE_BOARD = {
+"""Routes without a stream in their path that a limited token may use, because they filter their responses."""
+NODE_ROUTES = {
     "/metrics",
     "/v1/info",
     "/v1/health",
@@ -50,7 +50,7 @@ OF_THE_BOARD = {
 
 
 class Guarded:
-    """A board with a few streams, and its tokens by name."""
+    """A node with a few streams, and its tokens by name."""
 
     def __init__(self, board: Board, texts: dict[str, str]) -> None:
         self.board = board
@@ -67,7 +67,7 @@ class Guarded:
         return [each["stream_id"] for each in reply.json["streams"]]
 
     async def seen(self, token: str, method: str, path: str, body: Any = None) -> set[str]:
-        """The streams of the events in an answer."""
+        """The streams of the events in a response."""
         reply = await self.call(token, method, path, body)
         assert reply.status == 200, reply
         return {event["stream_id"] for event in reply.json["events"]}
@@ -86,8 +86,8 @@ async def guarded(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Gua
         "two": await make_token(data_dir, "admin", ["pub-*", "log"]),
         "nested": await make_token(data_dir, "read", ["pub-1*", "pub-*"]),
     }
-    async with running_board(data_dir) as board:
-        guarded = Guarded(board, texts)
+    async with running_board(data_dir) as node:
+        guarded = Guarded(node, texts)
         for stream in STREAMS:
             events = [EVENT | {"event_id": "everywhere"}, EVENT | {"event_id": f"id-{stream}"}]
             assert (await guarded.call("all", "POST", f"/v1/streams/{stream}", events)).status == 201
@@ -110,7 +110,7 @@ async def guarded(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Gua
         ("GET", "/v1/log"),
     ],
 )
-async def test_what_is_about_all_streams_is_not_for_a_token_for_some(
+async def test_routes_about_all_streams_are_forbidden_to_a_limited_token(
     guarded: Guarded, method: str, path: str
 ) -> None:
     reply = await guarded.call("pub", method, path)
@@ -119,20 +119,20 @@ async def test_what_is_about_all_streams_is_not_for_a_token_for_some(
     assert (await guarded.call("pub", "GET", "/v1/info")).json["stores"] == []
 
 
-async def test_no_route_forgets_that_a_token_may_be_for_some_streams() -> None:
-    """Each names its stream in the path, is for all streams, or is known to confine its answer.
+async def test_every_route_handles_limited_tokens() -> None:
+    """Each route has a stream in its path, requires access to all streams, or is known to filter its response.
 
-    Subscriptions have tests of their own, `test_http_subscriptions_confined.py`.
+    Subscriptions are tested in `test_subscriptions.py`.
     """
     unclear = {
         route.path
         for route in ROUTES
         if route.role is not None and "{stream_id}" not in route.path and not route.all_streams
     }
-    assert unclear == CONFINED | OF_THE_BOARD | {route.path for route in subscriptions.ROUTES}
+    assert unclear == CONFINED | NODE_ROUTES | {route.path for route in subscriptions.ROUTES}
 
 
-async def test_series_and_related_events_are_of_the_streams_of_the_token(guarded: Guarded) -> None:
+async def test_series_and_related_events_include_only_the_streams_of_the_token(guarded: Guarded) -> None:
     own = (await guarded.call("two", "GET", "/v1/events")).json["events"]
     assert (await guarded.call("two", "GET", "/v1/related?correlation_id=x")).json["events"] == own
     series = await guarded.call("two", "GET", "/v1/series?type=t&field=n&points=1")
@@ -157,15 +157,17 @@ async def test_events_are_removed_only_within_the_patterns_of_the_token(guarded:
 
 
 @pytest.mark.parametrize("event_id", ["foreign", "id-secret", "nowhere"])
-async def test_a_foreign_event_is_as_if_it_were_not_there(guarded: Guarded, event_id: str) -> None:
-    """The answers differ in the id that was asked for, and in nothing else."""
+async def test_an_event_of_a_forbidden_stream_looks_like_a_missing_event(
+    guarded: Guarded, event_id: str
+) -> None:
+    """The responses differ only in the requested id."""
     reply = await guarded.call("pub", "GET", f"/v1/events/{event_id}")
     missing = await guarded.call("pub", "GET", "/v1/events/missing")
     assert (reply.status, reply.code) == (404, "not-found")
     assert reply.body.replace(event_id.encode(), b"missing") == missing.body
 
 
-async def test_of_events_with_one_id_only_ones_own_are_candidates(guarded: Guarded) -> None:
+async def test_only_permitted_events_are_candidates_for_an_ambiguous_id(guarded: Guarded) -> None:
     reply = await guarded.call("pub", "GET", "/v1/events/everywhere")
     assert reply.code == "ambiguous"
     assert {each["stream_id"] for each in reply.json["candidates"]} == {"pub-1", "pub-10", "pub-2"}
@@ -217,7 +219,7 @@ async def test_a_token_for_several_patterns_reads_all_of_them_or_within_one(guar
         ("*?", "*", False),
     ],
 )
-async def test_a_pattern_is_let_through_only_where_it_surely_lies_within(
+async def test_a_pattern_is_allowed_only_if_the_tokens_pattern_certainly_covers_it(
     own: str, pattern: str, inside: bool
 ) -> None:
     access = Access((own,))
@@ -229,17 +231,17 @@ async def test_a_pattern_is_let_through_only_where_it_surely_lies_within(
 
 
 async def test_a_token_for_two_patterns_reads_and_follows_both(tmp_path: Path) -> None:
-    """Through the client, which asks for the head before it follows."""
+    """The test uses the client, which requests the head position before it follows."""
     admin, two = (
         await make_token(tmp_path, "admin", ()),
         await make_token(tmp_path, "read", ("a-*", "b", "$own")),
     )
     streams = ["c", "a-1", "b", "ab", "a-2"]
-    async with running_board(tmp_path) as board:
-        async with connect(board.url, token=admin) as store:
+    async with running_board(tmp_path) as node:
+        async with connect(node.url, token=admin) as store:
             for stream in streams:
                 await store.streams.append(stream, NO_STREAM, [NewEvent("t", 1)])
-        async with connect(board.url, token=two) as store:
+        async with connect(node.url, token=two) as store:
             assert await store.streams.list_streams() == ["a-1", "a-2", "b"]
             read, found = (
                 await store.streams.read_all(),

@@ -35,12 +35,12 @@ pytestmark = pytest.mark.asyncio
 OWN = ("garden-1", "garden-2", "kitchen-1", "kitchen-2")
 SEVERAL = ("kitchen-*", "garden-?", "*n-1")
 OTHERS = (("attic", "garden-10", "hall", "kitchen", "secret"), ("garden-", "gate", "kitchens", "oven", "zoo"))
-"""The other streams of each node. They sort before, between and after those of the token."""
+"""The other streams of each node. They sort before, between and after the token's streams."""
 CROWD = 101
-"""How many other streams have an event with one id: more than an error lists as candidates."""
+"""How many other streams have an event with the same id. This is more than an error lists as candidates."""
 EVENTS = 90
 SECONDS = 1_700_000_000
-"""A time in the wrong unit, which is refused unless there are events of 1970. Only another stream has one."""
+"""A time in the wrong unit, which is refused unless there are events from 1970. Only a forbidden stream has one."""
 LIVE = "text/event-stream"
 CUT = {"keep_versions": 1, "require_snapshot": False}
 
@@ -62,7 +62,7 @@ def bodies(*sent: Any) -> list[Request]:
 
 
 def paged(*selections: str) -> list[Request]:
-    """Small pages in both directions, from places in the database and in memory."""
+    """Small pages in both directions, from positions in the database and in memory."""
     places = ("", "&after=110", "&after=150", "&after=175")
     pages = ("limit=1", "limit=2&direction=backward", "limit=50")
     return each(*(f"{one}&{page}{place}" for one in selections for page in pages for place in places))
@@ -134,11 +134,11 @@ IDS = {
     "name": ("own", "other", "none"),
     "version": ("1",),
 }
-OF_THE_PROCESS = re.compile(
+VOLATILE = re.compile(
     r'"(uptime_s|time_us|time|data_dir)":("[^"]*"|[\d.]+)|127\.0\.0\.1:\d+|^(process_|shoal_\w+_seconds).*\n',
     re.MULTILINE,
 )
-"""What differs between any two runs."""
+"""Matches the values that differ between any two runs."""
 
 
 def event(random: Random, event_id: str, words: str, padding: int = 0) -> NewEvent:
@@ -182,7 +182,7 @@ class Client:
         self._leases: list[str] = []
 
     async def send(self, method: str, path: str, request: Request) -> Reply:
-        """The response. Of a live one, what arrives until it has caught up or delivered an event with a lease."""
+        """Returns the response. A live response is read until it has caught up or delivered a leased event."""
         headers = {"Authorization": f"Bearer {self._token}", "Accept": request.accept}
         if request.accept == LIVE:
             url = self._board.url + path + request.query
@@ -205,12 +205,12 @@ class Client:
 
 @asynccontextmanager
 async def node(directory: Path, patterns: tuple[str, ...], seed: int, side: int) -> AsyncIterator[Client]:
-    """A node whose last events are still in memory, and the others in its database."""
+    """A node whose latest events are still in memory, while the earlier ones are in its database."""
     await asyncio.to_thread(directory.mkdir)
     token = await asyncio.to_thread(TokenFile(directory).add, "admin", streams=patterns)
     clock = FakeClock()
-    means = Dependencies(clock=clock, entropy=Random(seed).randbytes)
-    async with Shoald(configured(directory), means) as shoald, aiohttp.ClientSession() as session:
+    dependencies = Dependencies(clock=clock, entropy=Random(seed).randbytes)
+    async with Shoald(configured(directory), dependencies) as shoald, aiohttp.ClientSession() as session:
         store, events = shoald._node.store("main"), [*history(seed, side)]
         for part in (events[:-30], events[-30:]):
             await commit(shoald._node)
@@ -231,8 +231,8 @@ def paths(template: str) -> list[str]:
     return [path for one in IDS.get(found[1], ("main",)) for path in paths(template.replace(found[0], one))]
 
 
-def turn(route: Route[Any]) -> int:
-    """Reads of events come first, while some are in memory. What removes or holds something comes last."""
+def route_order(route: Route[Any]) -> int:
+    """Sorts event reads first, while some events are in memory, and routes that remove or lease something last."""
     if route.path in ("/streams", "/events", "/query", "/series", "/related"):
         return 0
     if route.method == "DELETE":
@@ -243,14 +243,14 @@ def turn(route: Route[Any]) -> int:
 async def responses(client: Client, below_store: bool) -> list[tuple[str, Any]]:
     """Everything that the token is shown on all routes that take tokens."""
     seen: list[tuple[str, Any]] = []
-    for route in sorted((route for route in ROUTES if route.role is not None), key=turn):
+    for route in sorted((route for route in ROUTES if route.role is not None), key=route_order):
         name, statuses = f"{route.method} {route.path}", set()
         for path in paths(route.paths()[-1 if below_store else 0]):
             for request in REQUESTS.get(name, [Request(accept="*/*")]):
                 reply = await client.send(route.method, path, request)
                 statuses.add(reply.status)
                 headers = {k: v for k, v in reply.headers.items() if k not in ("Date", "Content-Length")}
-                body = OF_THE_PROCESS.sub("", reply.body.decode())
+                body = VOLATILE.sub("", reply.body.decode())
                 if route.path == "/v1/health":  # the memory, disk and load of the machine
                     body = re.sub(r"[-\d.]+|ok|warning|critical", "", body)
                 seen.append(
@@ -265,7 +265,7 @@ async def responses(client: Client, below_store: bool) -> list[tuple[str, Any]]:
 
 @pytest.fixture
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Limits of work that a few events reach, since a page that ends at one could reveal what was counted."""
+    """Lowers the scan limits, because a page that ends at a limit could reveal which events were counted."""
     monkeypatch.setattr(queries, "SCAN_ROWS", 40)
     monkeypatch.setattr(queries, "SCOPED_POSITIONS", 60)
     monkeypatch.setattr(related, "SCAN_POSITIONS", 64)
@@ -290,7 +290,7 @@ async def test_every_listed_request_is_for_a_route() -> None:
 
 
 @pytest.mark.usefixtures("small_limits")
-async def test_the_token_still_gets_all_of_its_own(tmp_path: Path) -> None:
+async def test_the_token_still_gets_all_events_of_its_own_streams(tmp_path: Path) -> None:
     own = [(name, one) for name, one in history(FIRST_SEED, 0) if name in OWN]
     async with node(tmp_path / "node", SEVERAL, FIRST_SEED, 0) as client:
         first = await client.get("/v1/streams?limit=3")
@@ -306,7 +306,7 @@ async def test_the_token_still_gets_all_of_its_own(tmp_path: Path) -> None:
             ],
         }.items():
             pages = [await client.get(f"/v1/{selection}&limit=7")]
-            assert pages[0]["next"] <= 64, "the first page ends at the limit of work"
+            assert pages[0]["next"] <= 64, "the first page ends at the scan limit"
             while pages[-1]["next"] < pages[-1]["head"]:
                 pages.append(await client.get(f"/v1/{selection}&limit=7&after={pages[-1]['next']}"))
             found = [(one["stream_id"], one["event_id"]) for page in pages for one in page["events"]]

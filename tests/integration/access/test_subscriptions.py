@@ -1,4 +1,4 @@
-"""Who may use which subscription: roles, and tokens for some streams, on every route."""
+"""Access to subscriptions on every route, by role and for tokens that are limited to some streams."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ USES: list[tuple[str, str, Any, str]] = [
     ("POST", "/reset", {"to": "end"}, "append"),
     ("GET", "/stats", None, "read"),
 ]
-"""Every route of one subscription that is there, and the role it needs."""
+"""Every route of an existing subscription, and the role that it requires."""
 RANK = {"read": 1, "append": 2, "admin": 3}
 FOREIGN = [
     stored("foreign", "stream", "secret"),
@@ -45,7 +45,7 @@ FOREIGN = [
 
 
 class Guarded:
-    """A board with subscriptions `own` and `foreign`, and tokens by name."""
+    """A node with the subscriptions `own` and `foreign`, and its tokens by name."""
 
     def __init__(self, served: Served, texts: dict[str, str]) -> None:
         self.subscriptions = served.subscriptions
@@ -55,7 +55,7 @@ class Guarded:
     async def call(
         self, token: str, method: str, below: str, body: Any = None, path: str = "/v1/subscriptions"
     ) -> Reply:
-        """The events of a push end at once, since the subscription is gone."""
+        """Sends a request. A push ends immediately, because the fake reports that the subscription was deleted."""
         self.subscriptions.batches.put_nowait(NotFound("deleted"))
         return await self._board.call(method, f"{path}{below}", body, headers=bearer(self._texts[token]))
 
@@ -69,20 +69,20 @@ async def guarded(tmp_path: Path) -> AsyncIterator[Guarded]:
         yield Guarded(served, texts)
 
 
-async def test_where_all_stand_is_told_of_those_that_the_token_may_use(guarded: Guarded) -> None:
+async def test_statistics_list_only_the_subscriptions_that_the_token_may_use(guarded: Guarded) -> None:
     guarded.subscriptions.stored["foreign"] = FOREIGN[0]
     for token, names in (("read", ["s", "own", "foreign"]), ("pub", ["own"])):
         reply = await guarded.call(token, "GET", "", path="/v1/subscription-stats")
         assert [each["name"] for each in reply.json["subscriptions"]] == names
 
 
-def test_no_route_is_forgotten_here() -> None:
+def test_these_tests_cover_every_route() -> None:
     used = {(method, "/subscriptions/{name}" + below) for method, below, _, _ in USES}
     others = {("GET", "/subscriptions"), ("GET", "/subscription-stats"), ("PUT", "/subscriptions/{name}")}
     assert {(route.method, route.path) for route in ROUTES} == used | others
 
 
-async def test_each_role_may_what_it_says(guarded: Guarded) -> None:
+async def test_each_route_requires_its_role(guarded: Guarded) -> None:
     everything = [
         ("GET", "", None, "read"),
         ("PUT", "/own", {"type": "all"}, "append"),
@@ -96,8 +96,8 @@ async def test_each_role_may_what_it_says(guarded: Guarded) -> None:
 
 
 @pytest.mark.parametrize("foreign", FOREIGN, ids=lambda each: each.type)
-async def test_a_token_for_some_streams_uses_no_other_subscription(guarded: Guarded, foreign: Any) -> None:
-    """Nothing is asked of the store on its behalf."""
+async def test_a_limited_token_cannot_use_other_subscriptions(guarded: Guarded, foreign: Any) -> None:
+    """The request never reaches the store."""
     guarded.subscriptions.stored["foreign"] = foreign
     for method, below, body, _ in USES:
         reply = await guarded.call("pub", method, f"/foreign{below}", body)
@@ -106,11 +106,11 @@ async def test_a_token_for_some_streams_uses_no_other_subscription(guarded: Guar
     assert guarded.subscriptions.calls == []
 
 
-async def test_a_token_for_some_streams_uses_subscriptions_to_these(guarded: Guarded) -> None:
+async def test_a_limited_token_can_use_subscriptions_to_its_streams(guarded: Guarded) -> None:
     for method, below, body, _ in USES:
         reply = await guarded.call("pub", method, f"/own{below}", body)
         assert reply.status < 300 or (below, reply.status) == ("/events", 404), (below, reply)
-    assert len(guarded.subscriptions.calls) == len(USES) - 1  # one is only looked at
+    assert len(guarded.subscriptions.calls) == len(USES) - 1  # one route only reads the definition
     for method, below, body, _ in USES:
         assert (await guarded.call("pub", method, f"/none{below}", body)).code == "not-found"
 
@@ -130,7 +130,7 @@ async def test_a_token_for_some_streams_uses_subscriptions_to_these(guarded: Gua
         ({"type": "tags", "selector": ["log"]}, False),
     ],
 )
-async def test_a_token_for_some_streams_makes_subscriptions_to_these_only(
+async def test_a_limited_token_can_create_subscriptions_only_to_its_streams(
     guarded: Guarded, body: dict[str, Any], own: bool
 ) -> None:
     reply = await guarded.call("pub", "PUT", "/new", body)

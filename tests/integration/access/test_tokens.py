@@ -1,4 +1,4 @@
-"""Tokens over HTTP: who gets in, to what, and how fast a revoked one is out."""
+"""Tokens over HTTP: who is admitted, what each role may do, and how soon a revocation takes effect."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ RANK = {None: 0, "read": 1, "append": 2, "admin": 3}
 
 
 async def replace_all(data_dir: Path) -> None:
-    """Revoke the only token and make another, so that the door stays guarded."""
+    """Revokes the only token and creates another, so that the node still requires a token."""
 
     def change() -> None:
         file = TokenFile(data_dir)
@@ -65,41 +65,41 @@ async def replace_all(data_dir: Path) -> None:
     await asyncio.to_thread(change)
 
 
-async def test_each_role_may_what_it_says_and_no_more(tmp_path: Path) -> None:
+async def test_each_route_requires_its_role(tmp_path: Path) -> None:
     texts = {role: await add(tmp_path, role) for role in ROLES}
-    async with running_board(tmp_path) as board:
-        await board.append("a", 1, headers=bearer(texts["append"]))
+    async with running_board(tmp_path) as node:
+        await node.append("a", 1, headers=bearer(texts["append"]))
         for role, text in texts.items():
             for method, path, body, needed in CALLS:
-                reply = await board.call(method, path, body, headers=bearer(text))
+                reply = await node.call(method, path, body, headers=bearer(text))
                 assert (reply.status == 403) is (RANK[role] < RANK[needed]), (role, method, path, reply)
 
 
 @pytest.mark.parametrize(
     "value", [None, "", "Bearer", "Bearer ", "Bearer nope", "Basic YTpi", "nope", "Bearer a b"]
 )
-async def test_without_a_good_token_nobody_gets_in(tmp_path: Path, value: str | None) -> None:
+async def test_a_request_without_a_valid_token_is_unauthorized(tmp_path: Path, value: str | None) -> None:
     await add(tmp_path, "admin")
     headers = {} if value is None else {"Authorization": value}
-    async with running_board(tmp_path) as board:
+    async with running_board(tmp_path) as node:
         for method, path, body, needed in CALLS[::4] + CALLS[-3:]:
-            reply = await board.call(method, path, body, headers=headers)
+            reply = await node.call(method, path, body, headers=headers)
             assert (reply.status == 401) is (needed is not None), path
             if needed is not None and method != "HEAD":
                 assert reply.code == "unauthorized"
                 assert reply.headers["WWW-Authenticate"].startswith("Bearer")
 
 
-async def test_a_token_for_some_streams_reaches_no_others(tmp_path: Path) -> None:
+async def test_a_limited_token_cannot_access_other_streams(tmp_path: Path) -> None:
     admin, mine = await add(tmp_path, "admin"), await add(tmp_path, "append", ["mine-*"])
     two = await add(tmp_path, "read", ["mine-*", "yours"])
-    async with running_board(tmp_path) as board:
+    async with running_board(tmp_path) as node:
 
         async def call(text: str, method: str, path: str, body: object = None) -> Reply:
-            return await board.call(method, path, body, headers=bearer(text))
+            return await node.call(method, path, body, headers=bearer(text))
 
         for stream in ("mine-1", "yours", "theirs"):
-            await board.append(stream, EVENT | {"event_id": stream}, headers=bearer(admin))
+            await node.append(stream, EVENT | {"event_id": stream}, headers=bearer(admin))
         assert (await call(mine, "POST", "/v1/streams/mine-1", [EVENT])).status == 201
         assert (await call(mine, "POST", "/v1/streams/yours", [EVENT])).code == "forbidden"
         assert (await call(mine, "GET", "/v1/streams/yours")).code == "forbidden"
@@ -119,60 +119,64 @@ async def test_a_token_for_some_streams_reaches_no_others(tmp_path: Path) -> Non
         assert (await call(two, "GET", "/v1/events?stream_pattern=yours")).status == 200
 
 
-async def revoked_at(board: Board, text: str) -> float:
+async def revoked_at(node: Board, text: str) -> float:
     """Seconds until the token is refused."""
     began = time.monotonic()
-    while (await board.call("GET", "/v1/info", headers=bearer(text))).status == 200:
+    while (await node.call("GET", "/v1/info", headers=bearer(text))).status == 200:
         assert time.monotonic() - began < 5
     return time.monotonic() - began
 
 
-async def test_the_first_token_closes_the_door_and_a_revoked_one_is_out_soon(tmp_path: Path) -> None:
-    """While the server runs, without a restart; a live tail ends too."""
-    async with running_board(tmp_path, {"http.heartbeat_ms": 20}) as board:
-        assert (await board.call("GET", "/v1/info")).status == 200
+async def test_the_first_token_enables_authentication_and_a_revocation_takes_effect_soon(
+    tmp_path: Path,
+) -> None:
+    """Neither change needs a restart. The revocation also ends a live tail."""
+    async with running_board(tmp_path, {"http.heartbeat_ms": 20}) as node:
+        assert (await node.call("GET", "/v1/info")).status == 200
         text = await add(tmp_path, "read")
-        assert await revoked_at(board, "none") < 2
-        assert (await board.call("GET", "/v1/info", headers=bearer(text))).status == 200
+        assert await revoked_at(node, "none") < 2
+        assert (await node.call("GET", "/v1/info", headers=bearer(text))).status == 200
         headers = bearer(text) | {"Accept": "text/event-stream"}
-        async with board.session.get(f"{board.url}/v1/events", headers=headers) as live:
+        async with node.session.get(f"{node.url}/v1/events", headers=headers) as live:
             await replace_all(tmp_path)
-            assert await revoked_at(board, text) < 2
+            assert await revoked_at(node, text) < 2
             await asyncio.wait_for(live.content.read(), 5)
 
 
 @pytest.mark.parametrize("flowing", [False, True])
-async def test_a_tail_ends_soon_after_its_token_is_gone(tmp_path: Path, flowing: bool) -> None:
-    """Long before its next comment, while events flow as well as while none do."""
+async def test_a_tail_ends_soon_after_its_token_is_revoked(tmp_path: Path, flowing: bool) -> None:
+    """The tail ends long before its next heartbeat, whether or not events are flowing."""
     admin, text = await add(tmp_path, "admin"), await add(tmp_path, "read")
-    async with running_board(tmp_path, {"http.heartbeat_ms": 600_000}) as board:
+    async with running_board(tmp_path, {"http.heartbeat_ms": 600_000}) as node:
         headers = bearer(text) | {"Accept": "text/event-stream"}
-        async with board.session.get(f"{board.url}/v1/events", headers=headers) as live:
+        async with node.session.get(f"{node.url}/v1/events", headers=headers) as live:
             await live.content.readuntil(b"caught-up")
             began = time.monotonic()
             await revoke(tmp_path, text)
             ended = asyncio.create_task(live.content.read())
             while flowing and not ended.done():
-                await board.append("a", 1, headers=bearer(admin))
+                await node.append("a", 1, headers=bearer(admin))
                 assert time.monotonic() - began < 5
             await asyncio.wait_for(ended, 5)
             assert time.monotonic() - began < 2 * auth.WATCH_S + auth.FRESH_S
 
 
-async def test_a_token_file_that_goes_bad_closes_the_door(tmp_path: Path) -> None:
+async def test_a_damaged_token_file_denies_access(tmp_path: Path) -> None:
     text = await add(tmp_path, "read")
-    async with running_board(tmp_path) as board:
+    async with running_board(tmp_path) as node:
         (tmp_path / "tokens.json").write_text("{")
-        assert await revoked_at(board, text) < 2
-        assert (await board.call("GET", "/v1/info")).code == "config-error"
-        assert (await board.call("GET", "/livez")).status == 200
+        assert await revoked_at(node, text) < 2
+        assert (await node.call("GET", "/v1/info")).code == "config-error"
+        assert (await node.call("GET", "/livez")).status == 200
 
 
 @pytest.mark.parametrize(
     ("listen", "open_without"), [("127.0.0.1:1", True), ("[::1]:1", True), ("192.0.2.1:1", False)]
 )
-async def test_revoking_the_last_token_opens_no_door(tmp_path: Path, listen: str, open_without: bool) -> None:
-    """Only who removes the file opens a board on loopback again; one that others reach stays shut even then."""
+async def test_revoking_the_last_token_does_not_disable_authentication(
+    tmp_path: Path, listen: str, open_without: bool
+) -> None:
+    """Only deleting the token file disables authentication, and only for a node that listens on loopback."""
     config = configured(tmp_path, {"listen": listen})
     tokens = TokenFile(tmp_path)
     text = await asyncio.to_thread(tokens.add, "admin")
@@ -194,22 +198,22 @@ async def test_revoking_the_last_token_opens_no_door(tmp_path: Path, listen: str
 
 
 class OneToken:
-    """A token that is slow to come: it blocks until `gate` opens, as a file on a bad card would."""
+    """A source with one token, which counts how often it is read."""
 
     def __init__(self, role: Role) -> None:
         self.text, self.token = make_token(role)
-        self.looks = 0
+        self.reads = 0
 
     def tokens(self) -> Sequence[Token]:
-        self.looks += 1
+        self.reads += 1
         return (self.token,)
 
     def guards(self) -> bool:
         return True
 
 
-async def test_a_door_is_shut_until_it_has_looked_and_looks_no_more_than_needed() -> None:
-    """Time is an argument: a look counts for `FRESH_S`."""
+async def test_the_authenticator_is_stale_until_it_reads_the_tokens_and_caches_them() -> None:
+    """A read of the tokens is valid for `FRESH_S` on the fake clock."""
     now = 0.0
     source = OneToken("read")
     authenticator = Authenticator(source, lambda: now)
@@ -220,46 +224,46 @@ async def test_a_door_is_shut_until_it_has_looked_and_looks_no_more_than_needed(
     now = auth.FRESH_S + 0.01
     assert authenticator.stale
     assert not await authenticator.still_valid(EVERYTHING)
-    assert (source.looks, authenticator.stale) == (2, False)
+    assert (source.reads, authenticator.stale) == (2, False)
 
 
 class SlowTokens:
-    """Tokens that come when a test lets them; `looks` counts."""
+    """A source whose reads block until the test releases them. `reads` counts them."""
 
     def __init__(self, *tokens: Token) -> None:
         self.found: tuple[Token, ...] = tokens
-        self.looks = 0
-        self.may_come = threading.Event()
-        self.may_come.set()
+        self.reads = 0
+        self.released = threading.Event()
+        self.released.set()
 
     def tokens(self) -> Sequence[Token]:
-        self.looks += 1
+        self.reads += 1
         found = self.found
-        assert self.may_come.wait(10)
+        assert self.released.wait(10)
         return found
 
     def guards(self) -> bool:
         return True
 
 
-async def test_nobody_is_judged_by_an_older_list_while_the_next_one_is_read() -> None:
+async def test_requests_wait_for_a_refresh_instead_of_using_stale_tokens() -> None:
     now = 0.0
     (_, old), (text, new) = make_token("read"), make_token("read")
     source = SlowTokens(old)
     authenticator = Authenticator(source, lambda: now)
     await authenticator.refresh()
     source.found, now = (old, new), auth.FRESH_S + 0.01
-    source.may_come.clear()
+    source.released.clear()
     both = [asyncio.ensure_future(authenticator.authorize("read", f"Bearer {text}")) for _ in range(2)]
     for _ in range(9):
         await asyncio.sleep(0)
     assert not any(each.done() for each in both)
-    source.may_come.set()
+    source.released.set()
     assert {(await each).token for each in both} == {new}
-    assert source.looks == 2
+    assert source.reads == 2
 
 
-async def test_a_token_that_was_made_a_moment_ago_is_known() -> None:
+async def test_a_token_that_was_just_created_is_accepted() -> None:
     now = 0.0
     (_, old), (text, new) = make_token("read"), make_token("read")
     source = SlowTokens(old)
@@ -268,11 +272,9 @@ async def test_a_token_that_was_made_a_moment_ago_is_known() -> None:
     source.found = (old, new)
     with pytest.raises(Unauthorized):
         await authenticator.authorize("read", f"Bearer {text}")
-    assert source.looks == 1, (
-        "who sends what nobody knows has the file looked at fifty times a second at most"
-    )
+    assert source.reads == 1, "unknown tokens cause at most fifty reads of the file per second"
     now = auth.NEW_S + 0.001
     with pytest.raises(Unauthorized):
         await authenticator.authorize("read", None)
-    assert source.looks == 1
+    assert source.reads == 1
     assert (await authenticator.authorize("read", f"Bearer {text}")).token == new

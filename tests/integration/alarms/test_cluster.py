@@ -1,4 +1,4 @@
-"""Alarms in a cluster: the leader alone notifies, and the next one continues where it stopped."""
+"""Alarms in a cluster: only the leader notifies, and a new leader continues where the previous one stopped."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ async def test_a_new_leader_neither_loses_nor_repeats_notifications(tmp_path, mo
     hurry(monkeypatch)
     async with webhook() as hook, webhook() as late, reef(tmp_path, monkeypatch) as cluster:
         await cluster.grow(3)
-        board = cluster.up["n3"].board
-        await set_alarm(board, "full", {"kind": "disk", "above": 0})
-        assert [each["subject"] for each in await shown(board, "full", "firing")] == ["n1", "n2", "n3"]
+        node = cluster.up["n3"].board
+        await set_alarm(node, "full", {"kind": "disk", "above": 0})
+        assert [each["subject"] for each in await shown(node, "full", "firing")] == ["n1", "n2", "n3"]
         hook.status = late.status = 503
-        await set_alarm(board, "hot", HOT, hook.url)
-        await set_alarm(board, "late", HOT, late.url)
-        await set_alarm(board, "down", {"kind": "away"}, hook.url)
-        await measure(board, "oven", 31)
-        await accept_from_now_on(board, "hot", hook)
+        await set_alarm(node, "hot", HOT, hook.url)
+        await set_alarm(node, "late", HOT, late.url)
+        await set_alarm(node, "down", {"kind": "away"}, hook.url)
+        await measure(node, "oven", 31)
+        await accept_from_now_on(node, "hot", hook)
         assert await hook.next() == "[firing] hot: celsius in oven is 31, above 30"
-        await shown(board, "late", "delivery_error")
+        await shown(node, "late", "delivery_error")
 
         await cluster.restore_leader("n2")
-        await measure(board, "oven", 20)
+        await measure(node, "oven", 20)
         assert await hook.next() == "[over] hot: celsius in oven is 20"
         await cluster.stop("n1")
         assert await hook.next() == "[firing] down: n1 does not respond"
@@ -46,14 +46,14 @@ async def test_a_new_leader_continues_a_wait(tmp_path, monkeypatch):
     hurry(monkeypatch)
     async with reef(tmp_path, monkeypatch) as cluster:
         await cluster.grow(4)
-        board = cluster.up["n3"].board
-        await set_alarm(board, "down", {"kind": "away"}, for_ms=5_000)
-        await set_alarm(board, "sooner", {"kind": "away"}, for_ms=4_000)
+        node = cluster.up["n3"].board
+        await set_alarm(node, "down", {"kind": "away"}, for_ms=5_000)
+        await set_alarm(node, "sooner", {"kind": "away"}, for_ms=4_000)
         await cluster.stop("n4")
-        await shown(board, "sooner", "firing")
+        await shown(node, "sooner", "firing")
         await cluster.restore_leader("n2")
         async with asyncio.timeout(4):
-            assert [each["subject"] for each in await shown(board, "down", "firing")] == ["n4"]
+            assert [each["subject"] for each in await shown(node, "down", "firing")] == ["n4"]
 
 
 @pytest.mark.soak
@@ -70,7 +70,7 @@ async def test_a_late_save_of_a_former_leader_replaces_nothing(tmp_path, monkeyp
         await present.save(b'"new"', b"{}")
         with pytest.raises(NoLeader):
             await former.save(b'"old"', b"{}")
-        # What it would have passed on, had the save been in its queue already.
+        # The former leader would have forwarded this command if the save had already been in its queue.
         await first.snapshots.save_encoded(SaveSnapshot("main", former._id, former._version, b'"old"'))
         await second.read_barrier(None)
         assert await second.private_document("test").load() == (b'"new"', b"{}")

@@ -1,4 +1,4 @@
-"""Alarms in fake time: late events, restarts, wrong clocks, values that are no numbers, and crowds of streams."""
+"""Alarms on a fake clock: late events, restarts, wrong clocks, non-numeric values and large numbers of streams."""
 
 from __future__ import annotations
 
@@ -225,7 +225,7 @@ async def test_booleans_numbers_in_strings_and_texts_are_compared(node, comparis
     assert (bool(shown.firing), shown.warning) == (fires, None)
 
 
-async def test_an_alarm_that_sees_nothing_says_why(node):
+async def test_an_alarm_without_input_warns_with_the_reason(node):
     assert (await node.set(HOT)).warning == "has seen no value: no event matches yet"
     await node.add("oven", "ON")
     assert "field Celsius; check its spelling" in (await node.set(HOT | {"field": "Celsius"})).warning
@@ -243,7 +243,7 @@ async def test_an_alarm_that_sees_nothing_says_why(node):
         await node.set(HOT | {"equals": "ON"})
 
 
-async def test_a_crowd_of_streams_hides_no_other(tmp_path, monkeypatch):
+async def test_many_firing_streams_do_not_hide_another_one(tmp_path, monkeypatch):
     monkeypatch.setattr(evaluation, "MAX_FIRING", 2)
     clock = FakeClock()
     async with stepped(tmp_path, clock) as node:
@@ -288,7 +288,7 @@ async def test_a_rare_type_is_found_behind_many_other_events(node, monkeypatch):
     assert await node.after(1) == ["firing: oven has had no read event for 1 hour"]
 
 
-async def test_a_sensor_whose_clock_was_reset_is_not_ignored_in_silence(node):
+async def test_a_sensor_whose_clock_was_reset_causes_a_warning(node):
     await node.add("oven", 20)
     await node.set(HOT)
     warnings = []

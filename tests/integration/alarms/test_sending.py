@@ -43,7 +43,7 @@ MOSQUITTO = shutil.which("mosquitto") or shutil.which("/usr/sbin/mosquitto")
 
 @pytest.fixture
 def tls(tmp_path):
-    """The context of a server at 127.0.0.1. Its files are in `tmp_path`."""
+    """The TLS context of a server at 127.0.0.1. Its files are in `tmp_path`."""
     authority, key = make_ca("test"), make_key()
     (tmp_path / "ca.pem").write_bytes(authority.certificate)
     (tmp_path / "server.pem").write_bytes(
@@ -164,10 +164,10 @@ async def test_a_mail_password_is_sent_unencrypted_only_to_loopback():
 
 
 async def test_the_name_of_a_stream_adds_no_mail_header(tmp_path):
-    async with mail_server() as inbox, running_board(tmp_path) as board:
+    async with mail_server() as inbox, running_board(tmp_path) as node:
         for stream in ("a\r\nBcc: eve@x.test", "=?utf-8?q?a=0D=0ABcc:_eve@x.test?="):
-            await measure(board, quote(stream), 31)
-        await set_alarm(board, "hot", HOT, URLS[2].format(inbox.port))
+            await measure(node, quote(stream), 31)
+        await set_alarm(node, "hot", HOT, URLS[2].format(inbox.port))
         await until(lambda: len(inbox.mails) == 2)
     for _, mail in inbox.mails:
         assert "Bcc" not in mail
@@ -179,7 +179,7 @@ async def test_a_subscriber_of_a_broker_gets_the_notification(broker, trust):
     got, subscribed = [], []
     client = Client(CallbackAPIVersion.VERSION2, "subscriber")
     client.on_message = lambda _client, _data, message: got.append((message.qos, json.loads(message.payload)))
-    client.on_subscribe = lambda *answer: subscribed.append(answer)
+    client.on_subscribe = lambda *respond: subscribed.append(respond)
     client.username_pw_set("ada", SECRET)
     client.connect("127.0.0.1", plain)
     client.subscribe("shop/alarms", qos=1)
@@ -220,14 +220,14 @@ async def test_a_server_that_is_down_or_silent_is_reported(url, monkeypatch):
         (URLS[2], b"", "the server's response is too long"),
     ],
 )
-async def test_an_answer_without_end_is_not_collected(url, start, result):
-    async def answer(reader, writer):
+async def test_an_endless_response_is_not_buffered(url, start, result):
+    async def respond(reader, writer):
         if start:  # only in SMTP does the server speak first
             await reader.read(1)
         writer.write(start + b"220-and so on\r\n" * 10_000)
         await reader.read()
 
-    async with tcp_server(answer) as port:
+    async with tcp_server(respond) as port:
         assert await send(url.format(port), NOTE) == result
 
 
@@ -253,7 +253,7 @@ async def test_a_mail_server_on_the_board_needs_no_trusted_certificate(tls, monk
     assert inbox.greetings == ["[127.0.0.1]"]
 
 
-async def test_a_login_at_a_server_without_logins_says_so():
+async def test_a_login_at_a_server_without_authentication_is_explained():
     async with mail_server(login=False) as inbox:
         assert "offers no login" in await send(f"smtp://ada:x@127.0.0.1:{inbox.port}{ADDRESSES}", NOTE)
 
@@ -337,7 +337,7 @@ async def test_a_broker_without_mqtt_5_gets_the_message_with_3_1_1(refusal, monk
         (b"", "failed", "may publish to the topic"),
     ],
 )
-async def test_the_reason_code_of_a_broker_decides(response, status, error):
+async def test_the_reason_code_of_a_broker_determines_the_outcome(response, status, error):
     async def serve(reader, writer):
         await mqtt_packet(reader)
         writer.write(b"\x20\x03\0\0\0")
@@ -366,7 +366,9 @@ async def test_the_reason_code_of_a_broker_decides(response, status, error):
         (SECRET, "failed", "not valid HTTP", 0),
     ],
 )
-async def test_the_response_of_a_plain_webhook_decides(head, status, error, pause_s, monkeypatch):
+async def test_the_response_of_a_plain_webhook_determines_the_outcome(
+    head, status, error, pause_s, monkeypatch
+):
     monkeypatch.delattr(ssl.SSLContext, "load_default_certs")
     monkeypatch.setenv("SSL_CERT_FILE", __file__)  # so that no context of an earlier test is reused
 
@@ -396,7 +398,7 @@ def test_retry_after_is_read_as_seconds_or_as_a_date(headers, pause_s):
     assert retry_after_s(headers, now_s=100) == pause_s
 
 
-def test_no_retry_after_gives_an_unusable_pause():
+def test_any_retry_after_header_gives_a_valid_pause():
     chance = random.Random(1)
     words = [
         "Fri,",

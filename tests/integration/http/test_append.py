@@ -1,4 +1,4 @@
-"""Appending over HTTP: versions, conditions, duplicates, bad events; nothing is stored unless all is."""
+"""Appends over HTTP: versions, conditions, duplicates and invalid events. A batch is stored whole or not at all."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ CBOR = {"Content-Type": "application/cbor", "Accept": "application/cbor"}
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
-async def test_append_answers_where_the_events_are(board: Board) -> None:
-    """201 with versions, position, ETag and the place of the first event."""
+async def test_an_append_returns_the_location_of_its_events(board: Board) -> None:
+    """The response is a 201 with the versions, the position, an ETag and the location of the first event."""
     reply = await board.append("s", 1, 2)
     assert reply.status == 201
     assert reply.json == {
@@ -49,7 +49,7 @@ async def test_append_answers_where_the_events_are(board: Board) -> None:
         ({"headers": {"If-None-Match": "*"}}, 412),
     ],
 )
-async def test_expected_version_is_checked_wherever_it_is_said(
+async def test_the_expected_version_is_checked_in_the_query_and_in_headers(
     board: Board, given: dict[str, Any], status: int
 ) -> None:
     await board.append("s", 0)
@@ -84,7 +84,7 @@ async def test_expected_version_is_checked_wherever_it_is_said(
         ("unknown=1", {}, [EVENT]),
     ],
 )
-async def test_an_expected_version_that_cannot_be_meant_is_refused(
+async def test_an_invalid_expected_version_is_refused(
     board: Board, query: str, headers: dict[str, str], body: Any
 ) -> None:
     reply = await board.call("POST", f"/v1/streams/s?{query}", body, headers=headers)
@@ -141,14 +141,14 @@ async def test_one_bad_event_refuses_the_batch_and_is_named(board: Board, bad: A
         b'[{"event_type":"t","data":1}] x',
     ],
 )
-async def test_a_body_that_is_not_sound_json_is_refused(board: Board, body: bytes) -> None:
+async def test_a_body_that_is_not_valid_json_is_refused(board: Board, body: bytes) -> None:
     reply = await board.call("POST", "/v1/streams/s", body)
     assert (reply.status, reply.code) == (400, "invalid-request")
     assert (await board.call("GET", "/v1/streams/s")).status == 404
 
 
-async def test_payloads_may_be_as_deep_as_the_limit_says(board: Board) -> None:
-    """64 levels of the payload itself; what surrounds it in the body does not count."""
+async def test_payloads_may_be_nested_up_to_the_limit(board: Board) -> None:
+    """The payload itself may have 64 levels. The levels around it in the body do not count."""
     body = b'[{"event_type":"t","data":' + b"[" * 64 + b"]" * 64 + b"}]"
     assert (await board.call("POST", "/v1/streams/s", body)).status == 201
     body = b'{"events":[{"event_type":"t","data":' + b"[" * 64 + b"]" * 64 + b"}]}"
@@ -156,7 +156,7 @@ async def test_payloads_may_be_as_deep_as_the_limit_says(board: Board) -> None:
 
 
 async def test_the_same_events_again_are_a_duplicate(board: Board) -> None:
-    """200 with the first answer; other content under the same id is a conflict."""
+    """A repeated append gets 200 and the original result. Different content with the same id is a conflict."""
     event = {"event_type": "t", "data": {"a": 1, "b": 2}, "event_id": "e-1"}
     first = await board.append("s", event)
     await board.append("s", 2)
@@ -170,7 +170,9 @@ async def test_the_same_events_again_are_a_duplicate(board: Board) -> None:
 
 
 @pytest.mark.parametrize("where", ["query", "body", "several"])
-async def test_deleted_events_are_stored_anew_for_who_names_the_deletion(board: Board, where: str) -> None:
+async def test_deleted_events_are_stored_again_if_the_request_names_the_deletion(
+    board: Board, where: str
+) -> None:
     events = [EVENT | {"event_id": "once"}]
     await board.call("POST", "/v1/streams/s", json=events)
     await board.call("DELETE", "/v1/streams/s")
@@ -190,13 +192,13 @@ async def test_deleted_events_are_stored_anew_for_who_names_the_deletion(board: 
 
 
 @pytest.mark.parametrize("body", [{"events": [], "reuse_ids": 1}, {"events": [], "reuse_ids": True}])
-async def test_a_deletion_is_named_once_and_by_its_number(board: Board, body: Any) -> None:
+async def test_reuse_ids_must_be_a_number_and_given_only_once(board: Board, body: Any) -> None:
     reply = await board.call("POST", "/v1/streams/s?reuse_ids=1", json=body)
     assert reply.status == 400
     assert "reuse_ids" in reply.json["pointer"]
 
 
-async def test_an_empty_batch_answers_the_current_version(board: Board) -> None:
+async def test_an_empty_batch_returns_the_current_version(board: Board) -> None:
     assert (await board.append("s")).json["version"] == -1
     await board.append("s", 1)
     reply = await board.append("s")
@@ -205,7 +207,7 @@ async def test_an_empty_batch_answers_the_current_version(board: Board) -> None:
 
 
 async def test_payload_bytes_come_back_as_they_were_sent(board: Board) -> None:
-    """Big numbers, spaces and key order are the client's; line breaks between tokens become spaces."""
+    """Large numbers, spaces and key order are preserved. Line breaks between tokens become spaces."""
     body = (
         b'[{"event_type":"t","data":{ "z": 1.50, "a": 123456789012345678901234567890 },"tags":["b","a","b"]}]'
     )
@@ -223,7 +225,7 @@ async def test_binary_data_travels_as_base64(board: Board) -> None:
     assert "data" not in read
 
 
-async def test_cbor_goes_in_and_comes_out(board: Board) -> None:
+async def test_events_can_be_written_and_read_as_cbor(board: Board) -> None:
     """Byte strings anywhere in data or metadata survive."""
     event = {"event_type": "t", "data": {"raw": b"\x00\xff", "n": 1}, "metadata": {"k": b"v"}, "tags": ["a"]}
     reply = await board.call("POST", "/v1/streams/s", cbor2.dumps({"events": [event]}), headers=CBOR)
@@ -242,7 +244,7 @@ async def test_cbor_goes_in_and_comes_out(board: Board) -> None:
     "body",
     [b"", b"\xff", cbor2.dumps([EVENT])[:-1], cbor2.dumps([EVENT | {"data": float("nan")}]), cbor2.dumps(7)],
 )
-async def test_a_body_that_is_not_sound_cbor_is_refused(board: Board, body: bytes) -> None:
+async def test_a_body_that_is_not_valid_cbor_is_refused(board: Board, body: bytes) -> None:
     reply = await board.call("POST", "/v1/streams/s", body, headers={"Content-Type": "application/cbor"})
     assert (reply.status, reply.code) == (400, "invalid-request")
 
@@ -262,17 +264,17 @@ async def test_a_compressed_body_is_refused(board: Board) -> None:
     assert (reply.status, reply.code) == (415, "unsupported-media-type")
 
 
-async def test_answers_that_nobody_can_read_are_refused_before_anything_is_stored(board: Board) -> None:
+async def test_an_unsupported_accept_header_is_refused_before_anything_is_stored(board: Board) -> None:
     reply = await board.append("s", 1, headers={"Accept": "image/png"})
     assert (reply.status, reply.code) == (406, "not-acceptable")
     assert (await board.call("GET", "/v1/streams/s")).status == 404
 
 
-async def test_only_the_store_writes_to_its_own_streams(board: Board) -> None:
+async def test_clients_cannot_write_to_system_streams(board: Board) -> None:
     assert (await board.append("%24sys", 1)).code == "invalid-request"
 
 
-async def test_several_streams_are_one_append(board: Board) -> None:
+async def test_an_append_to_several_streams_is_atomic(board: Board) -> None:
     writes = [
         {"stream_id": "a", "expected_version": -1, "events": [EVENT, EVENT]},
         {"stream_id": "b/c", "events": [EVENT | {"tags": ["x"]}]},
@@ -290,8 +292,8 @@ async def test_several_streams_are_one_append(board: Board) -> None:
     assert (await board.call("HEAD", "/v1/streams/b%2Fc")).headers["ETag"] == '"0"'
 
 
-async def test_a_condition_holds_an_append_back(board: Board) -> None:
-    """It fails when an event after `after` matches, and names the first one."""
+async def test_a_failed_condition_prevents_the_append(board: Board) -> None:
+    """The condition fails if an event after `after` matches. The error names the first such event."""
     await board.append("a", EVENT | {"tags": ["room:1"]})
     query = {"items": [{"types": ["reading"], "tags": ["room:1"]}]}
     body: dict[str, Any] = {
@@ -341,7 +343,7 @@ BODY = b'[{"event_type":"t","data":1}]'
 
 
 @pytest.mark.parametrize(
-    ("head", "answers", "kept"),
+    ("head", "status_line", "kept"),
     [
         (HEAD, b"HTTP/1.1 201 Created", True),
         (HEAD + b"Connection: close\r\n", b"HTTP/1.1 201 Created", False),
@@ -349,10 +351,10 @@ BODY = b'[{"event_type":"t","data":1}]'
         (HEAD.replace(b"1.1", b"1.0") + b"Connection: keep-alive\r\n", b"HTTP/1.0 201 Created", True),
     ],
 )
-async def test_an_append_is_answered_over_any_kind_of_connection(
-    shared_board: Board, head: bytes, answers: bytes, kept: bool
+async def test_an_append_works_with_and_without_keep_alive(
+    shared_board: Board, head: bytes, status_line: bytes, kept: bool
 ) -> None:
-    """One that is kept takes the next request, also one that was sent without waiting."""
+    """A persistent connection accepts further requests, including pipelined ones."""
     request = head + b"\r\n" + BODY
     reader, writer = await asyncio.open_connection(*shared_board.address)
     writer.write(request * 3 if kept else request)
@@ -360,7 +362,7 @@ async def test_an_append_is_answered_over_any_kind_of_connection(
         lines = (await reader.readuntil(b"\r\n\r\n")).split(b"\r\n")
         headers = dict(line.lower().split(b": ", 1) for line in lines[1:-2])
         body = await reader.readexactly(int(headers[b"content-length"]))
-        assert lines[0] == answers
+        assert lines[0] == status_line
         assert headers[b"content-type"] == b"application/json"
         assert headers[b"etag"] == b'"%d"' % json.loads(body)["version"]
         assert parsedate_to_datetime(headers[b"date"].decode()).tzinfo is not None
@@ -370,7 +372,7 @@ async def test_an_append_is_answered_over_any_kind_of_connection(
 
 
 async def test_an_idempotency_key_is_refused_rather_than_ignored(board: Board) -> None:
-    """Whoever sends the header counts on being safe to repeat, which this release gives by event ids only."""
+    """A client that sends the header expects retries to be safe, but only event ids make them safe."""
     reply = await board.append("keyed", 1, headers={"Idempotency-Key": "session/1"})
     assert (reply.status, reply.code, reply.json["pointer"]) == (400, "invalid-request", "Idempotency-Key")
     assert (await board.call("GET", "/v1/streams/keyed")).status == 404

@@ -1,4 +1,4 @@
-"""`GET /v1/backup`: who gets one, what it holds, and what it costs the board while somebody reads it."""
+"""`GET /v1/backup`: who may download a backup, what it contains, and what a download costs the node."""
 
 from __future__ import annotations
 
@@ -26,25 +26,25 @@ from tests.support.fixtures.nodes import FailingFiles, events, everything, opene
 from tests.support.fixtures.tokens import add, bearer
 
 
-async def saved(board: Board, path: Path, query: str = "") -> BackupFile:
-    """What the board answers, as a file."""
-    reply = await board.call("GET", f"/v1/backup{query}")
+async def saved(node: Board, path: Path, query: str = "") -> BackupFile:
+    """Downloads a backup into a file."""
+    reply = await node.call("GET", f"/v1/backup{query}")
     assert reply.status == 200, reply.body
     assert reply.headers["Content-Type"] == "application/octet-stream"
     path.write_bytes(reply.body)
     return await asyncio.to_thread(BackupFile, path)
 
 
-async def test_the_answer_is_a_backup_file_and_needs_an_admin_for_all_streams(tmp_path: Path) -> None:
+async def test_the_response_is_a_backup_file_and_needs_an_admin_for_all_streams(tmp_path: Path) -> None:
     data_dir = tmp_path / "data"
     admin, confined = await add(data_dir, "admin"), await add(data_dir, "admin", streams=["a"])
     append = await add(data_dir, "append")
-    async with running_board(data_dir) as board:
-        assert (await board.append("a", 1, headers=bearer(admin))).status == 201
+    async with running_board(data_dir) as server:
+        assert (await server.append("a", 1, headers=bearer(admin))).status == 201
         for text, status in ((append, 403), (confined, 403), ("nobody", 401)):
-            assert (await board.call("GET", "/v1/backup", headers=bearer(text))).status == status
-        reply = await board.call("GET", "/v1/backup", headers=bearer(admin))
-        info = (await board.call("GET", "/v1/info", headers=bearer(admin))).json["node"]
+            assert (await server.call("GET", "/v1/backup", headers=bearer(text))).status == status
+        reply = await server.call("GET", "/v1/backup", headers=bearer(admin))
+        info = (await server.call("GET", "/v1/info", headers=bearer(admin))).json["node"]
     (tmp_path / "saved").write_bytes(reply.body)
     config = await restored([await asyncio.to_thread(BackupFile, tmp_path / "saved")], tmp_path / "new")
     async with opened(config) as node:
@@ -58,38 +58,38 @@ async def test_the_answer_is_a_backup_file_and_needs_an_admin_for_all_streams(tm
     assert not (tmp_path / "new" / "tokens.json").exists()
 
 
-async def test_a_reader_that_leaves_makes_room_for_the_next_one(tmp_path: Path) -> None:
-    async with running_board(tmp_path / "data") as board:
+async def test_a_client_that_disconnects_lets_the_next_backup_start(tmp_path: Path) -> None:
+    async with running_board(tmp_path / "data") as node:
         for number in range(8):
-            assert (await board.append("s", "x" * 1_000_000 + str(number))).status == 201
+            assert (await node.append("s", "x" * 1_000_000 + str(number))).status == 201
         for _ in range(3):
-            async with board.session.get(f"{board.url}/v1/backup") as answer:
-                assert answer.status == 200
-                await answer.content.readexactly(300_000)
-                second = await board.call("GET", "/v1/backup")
+            async with node.session.get(f"{node.url}/v1/backup") as response:
+                assert response.status == 200
+                await response.content.readexactly(300_000)
+                second = await node.call("GET", "/v1/backup")
                 assert (second.status, second.code) == (429, "too-busy")
                 assert "another backup of this node is being made" in second.json["detail"]
-                answer.close()
+                response.close()
             async with asyncio.timeout(20):
-                while (await board.call("GET", "/v1/backup")).status == 429:  # noqa: ASYNC110 - the board tells nobody
+                while (await node.call("GET", "/v1/backup")).status == 429:  # noqa: ASYNC110 - the node has no event to wait on
                     await asyncio.sleep(0.01)
 
 
 async def test_a_node_that_closes_ends_the_backup_at_once(tmp_path: Path) -> None:
     async with aiohttp.ClientSession() as session:
-        async with running_board(tmp_path / "data") as board:
+        async with running_board(tmp_path / "data") as node:
             for number in range(8):
-                assert (await board.append("s", "x" * 1_000_000 + str(number))).status == 201
-            answer = await session.get(f"{board.url}/v1/backup")
-            await answer.content.readexactly(100)
+                assert (await node.append("s", "x" * 1_000_000 + str(number))).status == 201
+            response = await session.get(f"{node.url}/v1/backup")
+            await response.content.readexactly(100)
             began = asyncio.get_running_loop().time()
         assert asyncio.get_running_loop().time() - began < DRAIN_S / 2
         with pytest.raises(aiohttp.ClientError):
-            await answer.read()
+            await response.read()
 
 
 def wal_bytes(node: Node) -> int:
-    """What is left of the logs of SQLite when all that is committed is moved into the files."""
+    """The size of SQLite's write-ahead logs after a commit and a checkpoint."""
     node._engine.commit()
     databases = [node._engine.catalog, *(store.db for store in node._engine.stores.values())]
     for database in databases:
@@ -99,12 +99,12 @@ def wal_bytes(node: Node) -> int:
 
 
 @pytest.mark.parametrize("free", [None, 0])
-async def test_a_slow_reader_holds_no_log_of_sqlite_unless_the_disk_is_full(
+async def test_a_slow_reader_does_not_block_sqlite_checkpoints_unless_the_disk_is_full(
     tmp_path: Path, free: int | None
 ) -> None:
-    """What must be of one entry is set aside; the same bytes come where there is no room for that."""
+    """Data that must be consistent is copied to a temporary file. Without free space, the backup is still correct."""
     files = FailingFiles()
-    async with opened(small(tmp_path / "data"), Dependencies(clock=FakeClock(), files=files)) as node:  # type: ignore[arg-type] # answers what the real ones do
+    async with opened(small(tmp_path / "data"), Dependencies(clock=FakeClock(), files=files)) as node:  # type: ignore[arg-type] # it has the same methods
         await fill(node)
         store = node.store("main")
         for number in range(4):
@@ -130,18 +130,18 @@ async def test_a_slow_reader_holds_no_log_of_sqlite_unless_the_disk_is_full(
 
 
 class TestSince:
-    async def test_over_http_it_makes_an_increment(self, tmp_path: Path) -> None:
-        async with running_board(tmp_path / "data") as board:
-            await board.append("s", 1)
-            whole = await saved(board, tmp_path / "whole")
-            await board.append("s", 2)
-            increment = await saved(board, tmp_path / "increment", f"?since={encode_since(whole.since)}")
+    async def test_since_requests_an_incremental_backup_over_http(self, tmp_path: Path) -> None:
+        async with running_board(tmp_path / "data") as server:
+            await server.append("s", 1)
+            whole = await saved(server, tmp_path / "whole")
+            await server.append("s", 2)
+            increment = await saved(server, tmp_path / "increment", f"?since={encode_since(whole.since)}")
             assert increment.head.base == whole.digest
-            assert (await board.call("GET", "/v1/backup?since=monday.shoal")).code == "invalid-request"
+            assert (await server.call("GET", "/v1/backup?since=monday.shoal")).code == "invalid-request"
         async with opened(await restored([whole, increment], tmp_path / "new")) as node:
             assert [event.data for event in await node.store("main").streams.read("s")] == [1, 2]
 
-    async def test_a_backup_of_another_board_is_refused(self, tmp_path: Path) -> None:
+    async def test_a_backup_of_another_node_is_refused(self, tmp_path: Path) -> None:
         async with opened(small(tmp_path / "a")) as node:
             await fill(node)
             whole = await back_up(node, tmp_path / "whole")
@@ -152,8 +152,8 @@ class TestSince:
                 ):
                     await back_up(node, tmp_path / "increment", whole)
 
-    async def test_a_data_directory_that_was_put_back_by_hand_is_found_out(self, tmp_path: Path) -> None:
-        """Nothing tells its history from the other one but the events themselves."""
+    async def test_a_manually_restored_data_directory_is_detected(self, tmp_path: Path) -> None:
+        """Only the events themselves distinguish the history of the copy from that of the original."""
         async with opened(small(tmp_path / "data")) as node:
             await node.store("main").streams.append("s", ANY_VERSION, events(3))
         copy = tmp_path / "copy"

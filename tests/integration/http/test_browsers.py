@@ -1,4 +1,4 @@
-"""What web pages can do with a board, by the headers that browsers send with a page's requests."""
+"""What web pages can do with a node, depending on the headers that browsers send with their requests."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ CHROME = {
 IMAGE = {"Accept": "image/avif,image/webp,*/*;q=0.8", "Sec-Fetch-Mode": "no-cors", "Sec-Fetch-Dest": "image"}
 SCRIPT = {"Accept": "*/*", "Sec-Fetch-Mode": "cors", "Sec-Fetch-Dest": "empty"}
 
-LET_IN = {
+ADMITTED = {
     "a program": {},
     "an address that was typed": CHROME | {"Sec-Fetch-Site": "none", "Sec-Fetch-Mode": "navigate"},
     "the board's own page": CHROME | SCRIPT | {"Sec-Fetch-Site": "same-origin"},
@@ -73,19 +73,19 @@ def _called(route: Route[object]) -> str:
     return path
 
 
-@pytest.mark.parametrize("who", LET_IN)
-async def test_programs_and_the_boards_own_pages_are_let_in(shared_board: Board, who: str) -> None:
-    board = await shared_board.fresh()
-    assert (await board.append("s", 1, headers=LET_IN[who])).status == 201
-    assert (await board.call("GET", "/v1/events", headers=LET_IN[who])).json["head"] == 1
+@pytest.mark.parametrize("who", ADMITTED)
+async def test_programs_and_the_nodes_own_pages_are_admitted(shared_board: Board, who: str) -> None:
+    node = await shared_board.fresh()
+    assert (await node.append("s", 1, headers=ADMITTED[who])).status == 201
+    assert (await node.call("GET", "/v1/events", headers=ADMITTED[who])).json["head"] == 1
 
 
 @pytest.mark.parametrize("who", REFUSED)
 async def test_pages_of_other_sites_neither_read_nor_write(shared_board: Board, who: str) -> None:
-    board = await shared_board.fresh()
-    assert (await board.append("s", 1, headers=REFUSED[who])).code == "forbidden"
-    assert (await board.call("GET", "/v1/events", headers=REFUSED[who])).code == "forbidden"
-    assert (await board.call("GET", "/v1/events")).json["head"] == 0
+    node = await shared_board.fresh()
+    assert (await node.append("s", 1, headers=REFUSED[who])).code == "forbidden"
+    assert (await node.call("GET", "/v1/events", headers=REFUSED[who])).code == "forbidden"
+    assert (await node.call("GET", "/v1/events")).json["head"] == 0
 
 
 async def test_no_route_is_open_to_a_page_of_another_site(shared_board: Board) -> None:
@@ -97,11 +97,13 @@ async def test_no_route_is_open_to_a_page_of_another_site(shared_board: Board) -
 
 async def test_a_second_host_header_hides_no_foreign_one(shared_board: Board) -> None:
     for hosts in (b"Host: localhost\r\nHost: news.example", b"Host: news.example\r\nHost: localhost"):
-        answer = await shared_board.raw(b"GET /livez HTTP/1.1\r\n" + hosts + b"\r\nConnection: close\r\n\r\n")
-        assert answer.split()[1] in {b"400", b"403"}
+        response = await shared_board.raw(
+            b"GET /livez HTTP/1.1\r\n" + hosts + b"\r\nConnection: close\r\n\r\n"
+        )
+        assert response.split()[1] in {b"400", b"403"}
 
 
-async def test_a_refusal_says_which_setting_allows_it(shared_board: Board) -> None:
+async def test_a_refusal_names_the_setting_that_allows_the_request(shared_board: Board) -> None:
     by_name = await shared_board.call("GET", "/v1/info", headers={"Host": "board.lan"})
     assert "'board.lan'" in by_name.json["detail"]
     assert "http.allowed_hosts" in by_name.json["detail"]
@@ -110,60 +112,60 @@ async def test_a_refusal_says_which_setting_allows_it(shared_board: Board) -> No
     assert "http.allowed_origins" in by_page.json["detail"]
 
 
-async def test_with_tokens_proxies_may_call_the_board_as_they_like(tmp_path: Path) -> None:
+async def test_with_tokens_any_host_and_origin_is_accepted(tmp_path: Path) -> None:
     token = bearer(await add(tmp_path, "append"))
-    async with running_board(tmp_path) as board:
-        for number, headers in enumerate((LET_IN | REFUSED).values()):
-            reply = await board.append(f"s{number}", 1, headers=headers | token)
+    async with running_board(tmp_path) as node:
+        for number, headers in enumerate((ADMITTED | REFUSED).values()):
+            reply = await node.append(f"s{number}", 1, headers=headers | token)
             assert reply.status == 201
-            assert (await board.call("GET", "/v1/events", headers=headers)).status == 401
+            assert (await node.call("GET", "/v1/events", headers=headers)).status == 401
 
 
-async def test_named_hosts_are_answered(tmp_path: Path) -> None:
-    async with running_board(tmp_path, {"http.allowed_hosts": ["board.lan"]}) as board:
-        assert (await board.call("GET", "/v1/info", headers={"Host": "Board.LAN:80"})).status == 200
-        assert (await board.call("GET", "/v1/info", headers={"Host": "other.lan"})).status == 403
+async def test_allowed_hosts_are_served(tmp_path: Path) -> None:
+    async with running_board(tmp_path, {"http.allowed_hosts": ["board.lan"]}) as node:
+        assert (await node.call("GET", "/v1/info", headers={"Host": "Board.LAN:80"})).status == 200
+        assert (await node.call("GET", "/v1/info", headers={"Host": "other.lan"})).status == 403
 
 
-async def test_a_named_page_uses_every_route_and_reads_every_answer(tmp_path: Path) -> None:
+async def test_an_allowed_origin_can_use_every_route_and_read_every_response(tmp_path: Path) -> None:
     page = CHROME | SCRIPT | {"Sec-Fetch-Site": "cross-site", "Origin": NAMED}
-    async with running_board(tmp_path, {"http.allowed_origins": [f"{NAMED}:443"]}) as board:
-        appended = await board.append("t", *["x" * 50_000] * 3, headers=page)
+    async with running_board(tmp_path, {"http.allowed_origins": [f"{NAMED}:443"]}) as node:
+        appended = await node.append("t", *["x" * 50_000] * 3, headers=page)
         assert (appended.status, appended.headers["Access-Control-Allow-Origin"]) == (201, NAMED)
         for media in ("application/json", "application/x-ndjson"):
-            reply = await board.call("GET", "/v1/streams/t", headers=page | {"Accept": media})
+            reply = await node.call("GET", "/v1/streams/t", headers=page | {"Accept": media})
             assert (reply.status, reply.headers["Access-Control-Allow-Origin"]) == (200, NAMED)
             assert "ETag" in reply.headers["Access-Control-Expose-Headers"]
         live = page | {"Accept": "text/event-stream"}
-        async with board.session.get(f"{board.url}/v1/events", headers=live) as tail:
+        async with node.session.get(f"{node.url}/v1/events", headers=live) as tail:
             assert (tail.status, tail.headers["Access-Control-Allow-Origin"]) == (200, NAMED)
         for foreign in (FOREIGN, "null", f"{NAMED}:8443", f"{NAMED}.news.example"):
-            reply = await board.call("GET", "/v1/events", headers=page | {"Origin": foreign})
+            reply = await node.call("GET", "/v1/events", headers=page | {"Origin": foreign})
             assert reply.status == 403
             assert "Access-Control-Allow-Origin" not in reply.headers
         for route in ROUTES:
-            reply = await board.call(route.method, _called(route), headers=page)
+            reply = await node.call(route.method, _called(route), headers=page)
             assert reply.status != 403
             assert reply.headers["Access-Control-Allow-Origin"] == NAMED, (route.method, route.path)
             assert "Origin" in reply.headers.getall("Vary"), (route.method, route.path)  # type: ignore[attr-defined]
 
 
-async def test_a_named_page_is_told_in_advance_what_it_may_send(tmp_path: Path) -> None:
-    """A preflight has no token, and the page's request has one."""
+async def test_a_preflight_from_an_allowed_origin_succeeds(tmp_path: Path) -> None:
+    """A preflight request has no token, although the actual request has one."""
     token = bearer(await add(tmp_path, "append"))
     asks = {
         "Origin": NAMED,
         "Access-Control-Request-Method": "POST",
         "Access-Control-Request-Headers": "authorization,content-type",
     }
-    async with running_board(tmp_path, {"http.allowed_origins": NAMED}) as board:
-        allowed = await board.call("OPTIONS", "/v1/streams/s", headers=asks)
+    async with running_board(tmp_path, {"http.allowed_origins": NAMED}) as node:
+        allowed = await node.call("OPTIONS", "/v1/streams/s", headers=asks)
         assert allowed.status == 204
         assert allowed.headers["Access-Control-Allow-Origin"] == NAMED
         assert allowed.headers["Access-Control-Allow-Methods"] == "POST"
         assert allowed.headers["Access-Control-Allow-Headers"] == "authorization,content-type"
-        assert (await board.append("s", 1, headers=token | {"Origin": NAMED})).status == 201
-        refused = await board.call("OPTIONS", "/v1/streams/s", headers=asks | {"Origin": FOREIGN})
+        assert (await node.append("s", 1, headers=token | {"Origin": NAMED})).status == 201
+        refused = await node.call("OPTIONS", "/v1/streams/s", headers=asks | {"Origin": FOREIGN})
         assert refused.status == 405
         assert "Access-Control-Allow-Origin" not in refused.headers
 

@@ -1,4 +1,4 @@
-"""`consistency` and `wait_for` of reads: the store settles once, before anything is read, then reads what is there."""
+"""`consistency` and `wait_for`: a read passes one read barrier first, and then reads only local state."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ READS = sorted(
         for route in ROUTES
         if issubclass(route.query, ReadQuery)
         and not {"subscriptions", "subscription-stats", "retention"} & {*route.path.split("/")}
-        and route.path not in {"/series", "/related"}  # they need SQLite: see test_http_scans.py
+        and route.path not in {"/series", "/related"}  # they need SQLite: see test_series_and_related.py
     }
 )
-"""Subscriptions and retention policies are read from the state that is settled: the store has no choice there."""
+"""The read routes, except for subscriptions and retention policies, which have no choice of consistency."""
 BODIES = {"/query": {"items": [{"types": ["t"]}]}}
 QUERIES = {"/streams/{stream_id}/version_at": "&at=2200-01-01T00:00:00Z"}
-TAKES_NOTHING_FROM_HERE = {"append_proposed", "save_encoded", "tail"}
+UNRECORDED = {"append_proposed", "save_encoded", "tail"}
 
 
-class Noting:
-    """Passes calls on, and writes down the name of each with the consistency that it asks for."""
+class Recorder:
+    """Forwards calls, and records the name and the requested consistency of each."""
 
     def __init__(self, part: Any, seen: list[tuple[str, str | None]]) -> None:
         self._part = part
@@ -44,15 +44,15 @@ class Noting:
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         def call(*args: Any, **given: Any) -> Any:
-            if name not in TAKES_NOTHING_FROM_HERE:
+            if name not in UNRECORDED:
                 self._seen.append((name, given.get("consistency")))
             return getattr(self._part, name)(*args, **given)
 
         return call
 
 
-class Noted(NamedTuple):
-    """A board, and what its store was asked for."""
+class Recorded(NamedTuple):
+    """A node, and the calls that its store received."""
 
     board: Board
     node: Any
@@ -61,7 +61,7 @@ class Noted(NamedTuple):
 
 
 @asynccontextmanager
-async def noted_board(data_dir: Path) -> AsyncIterator[Noted]:
+async def recorded_node(data_dir: Path) -> AsyncIterator[Recorded]:
     node = MemoryNode(FakeClock())
     store: Any = node.store("main")
     seen: list[tuple[str, str | None]] = []
@@ -73,11 +73,11 @@ async def noted_board(data_dir: Path) -> AsyncIterator[Noted]:
 
     async def fold(*args: Any, **given: Any) -> Any:
         result = await aggregate(*args, **given)
-        seen[1:] = [("aggregate", given.get("consistency"))]  # how it reads is the store's affair
+        seen[1:] = [("aggregate", given.get("consistency"))]  # ignore the reads inside the store
         return result
 
     store.read_barrier, store.aggregate = read_barrier, fold
-    store.streams, store.snapshots = Noting(store.streams, seen), Noting(store.snapshots, seen)
+    store.streams, store.snapshots = Recorder(store.streams, seen), Recorder(store.snapshots, seen)
     service = Service(node, configured(data_dir), TokenFile(data_dir), now_ms=lambda: 0)
     connections = Connections(service.handle, limit=9, header_timeout_s=9)
     server = await asyncio.get_running_loop().create_server(connections, "127.0.0.1", 0)
@@ -87,85 +87,85 @@ async def noted_board(data_dir: Path) -> AsyncIterator[Noted]:
             assert (await board.append("s", {"event_type": "t", "data": 1, "event_id": "e"})).status == 201
             assert (await board.call("PUT", "/v1/streams/s/snapshots/0", {"data": {}})).status == 204
             seen.clear()
-            yield Noted(board, node, store, seen)
+            yield Recorded(board, node, store, seen)
         await connections.shutdown()
 
 
-async def read(board: Board, method: str, path: str, query: str, **settings: Any) -> Any:
+async def read(node: Board, method: str, path: str, query: str, **settings: Any) -> Any:
     ids = {"stream_id": "s", "version": "0", "event_id": "e"}
     query += QUERIES.get(path, "")
-    return await board.call(method, f"/v1{path.format(**ids)}?{query}", BODIES.get(path), **settings)
+    return await node.call(method, f"/v1{path.format(**ids)}?{query}", BODIES.get(path), **settings)
 
 
 @pytest.mark.parametrize(("method", "path"), READS)
 @pytest.mark.parametrize("consistency", ["local", "leader", "linearizable"])
-async def test_every_read_settles_first_and_once(
+async def test_every_read_starts_with_exactly_one_barrier(
     tmp_path: Path, method: str, path: str, consistency: str
 ) -> None:
-    async with noted_board(tmp_path) as noted:
-        reply = await read(noted.board, method, path, f"consistency={consistency}")
+    async with recorded_node(tmp_path) as recorded:
+        reply = await read(recorded.board, method, path, f"consistency={consistency}")
         assert reply.status == 200
-        first, *others = noted.seen
+        first, *others = recorded.seen
         assert first == ("barrier", consistency)
         assert others
-        assert {asked for name, asked in others if name != "sizes"} == {"local"}  # which are always local
+        assert {asked for name, asked in others if name != "sizes"} == {"local"}  # sizes are always local
 
 
-async def test_without_a_word_all_that_was_acknowledged_is_there(tmp_path: Path) -> None:
-    async with noted_board(tmp_path) as noted:
-        await read(noted.board, "GET", "/streams/{stream_id}", "limit=1")
-        assert noted.seen[0] == ("barrier", "linearizable")
+async def test_reads_are_linearizable_by_default(tmp_path: Path) -> None:
+    async with recorded_node(tmp_path) as recorded:
+        await read(recorded.board, "GET", "/streams/{stream_id}", "limit=1")
+        assert recorded.seen[0] == ("barrier", "linearizable")
 
 
-async def test_lines_are_read_from_what_is_settled(tmp_path: Path) -> None:
-    async with noted_board(tmp_path) as noted:
+async def test_an_ndjson_read_starts_with_the_barrier(tmp_path: Path) -> None:
+    async with recorded_node(tmp_path) as recorded:
         headers = {"Accept": "application/x-ndjson"}
         path = "/streams/{stream_id}"
-        reply = await read(noted.board, "GET", path, "consistency=linearizable", headers=headers)
+        reply = await read(recorded.board, "GET", path, "consistency=linearizable", headers=headers)
         assert reply.body.count(b"\n") == 2
-        assert noted.seen == [("barrier", "linearizable"), ("read_page", "local")]
+        assert recorded.seen == [("barrier", "linearizable"), ("read_page", "local")]
 
 
 @pytest.mark.parametrize(("method", "path"), READS)
-async def test_no_read_answers_what_cannot_be_settled(tmp_path: Path, method: str, path: str) -> None:
-    async with noted_board(tmp_path) as noted:
+async def test_every_read_fails_if_the_barrier_fails(tmp_path: Path, method: str, path: str) -> None:
+    async with recorded_node(tmp_path) as recorded:
 
         async def nobody_leads(_consistency: str | None) -> None:
             raise NoLeader("nobody leads", leader=None)
 
-        noted.store.read_barrier = nobody_leads
-        reply = await read(noted.board, method, path, "consistency=leader")
+        recorded.store.read_barrier = nobody_leads
+        reply = await read(recorded.board, method, path, "consistency=leader")
         assert reply.status == 503
         assert method == "HEAD" or reply.code == "no-leader"
         assert "Retry-After" in reply.headers
-        assert noted.seen == []
+        assert recorded.seen == []
 
 
 async def test_a_position_is_waited_for_before_the_leader_is_asked(tmp_path: Path) -> None:
-    async with noted_board(tmp_path) as noted:
-        reply = await read(noted.board, "GET", "/events", "wait_for=2&wait_ms=1&consistency=leader")
+    async with recorded_node(tmp_path) as recorded:
+        reply = await read(recorded.board, "GET", "/events", "wait_for=2&wait_ms=1&consistency=leader")
         assert (reply.status, reply.code) == (503, "timeout")
-        assert noted.seen == []
-        waiting = asyncio.create_task(read(noted.board, "GET", "/events", "wait_for=2&consistency=leader"))
-        await noted.board.append("s", 2)
+        assert recorded.seen == []
+        waiting = asyncio.create_task(read(recorded.board, "GET", "/events", "wait_for=2&consistency=leader"))
+        await recorded.board.append("s", 2)
         assert len((await waiting).json["events"]) == 2
 
 
-async def test_a_live_answer_begins_with_what_is_settled(tmp_path: Path) -> None:
-    async with noted_board(tmp_path) as noted:
+async def test_a_live_response_starts_with_the_barrier(tmp_path: Path) -> None:
+    async with recorded_node(tmp_path) as recorded:
         for more in ("", "&from=1"):
-            noted.seen.clear()
-            url = f"{noted.board.url}/v1/streams/s?consistency=linearizable{more}"
-            async with noted.board.session.get(url, headers={"Accept": "text/event-stream"}) as answer:
-                assert answer.status == 200
-            assert noted.seen[0] == ("barrier", "linearizable")
-            assert {asked for _, asked in noted.seen[1:]} == {"local"}
+            recorded.seen.clear()
+            url = f"{recorded.board.url}/v1/streams/s?consistency=linearizable{more}"
+            async with recorded.board.session.get(url, headers={"Accept": "text/event-stream"}) as response:
+                assert response.status == 200
+            assert recorded.seen[0] == ("barrier", "linearizable")
+            assert {asked for _, asked in recorded.seen[1:]} == {"local"}
 
 
-async def test_why_a_stream_has_no_version_is_read_from_what_is_settled(tmp_path: Path) -> None:
-    async with noted_board(tmp_path) as noted:
-        assert (await noted.board.call("HEAD", "/v1/streams/missing?consistency=leader")).status == 404
-        assert noted.seen == [("barrier", "leader"), ("get_version", "local"), ("read_page", "local")]
+async def test_a_missing_stream_is_looked_up_after_a_single_barrier(tmp_path: Path) -> None:
+    async with recorded_node(tmp_path) as recorded:
+        assert (await recorded.board.call("HEAD", "/v1/streams/missing?consistency=leader")).status == 404
+        assert recorded.seen == [("barrier", "leader"), ("get_version", "local"), ("read_page", "local")]
 
 
 STORE_ROUTES = [
@@ -179,31 +179,33 @@ STORE_ROUTES = [
 
 
 @pytest.mark.parametrize(("method", "path"), STORE_ROUTES)
-async def test_a_store_that_is_not_here_may_be_at_the_leader(tmp_path: Path, method: str, path: str) -> None:
-    async with noted_board(tmp_path) as noted:
-        looked: list[str] = []
+async def test_a_locally_unknown_store_is_looked_up_at_the_leader(
+    tmp_path: Path, method: str, path: str
+) -> None:
+    async with recorded_node(tmp_path) as recorded:
+        lookups: list[str] = []
 
         async def comes(name: str) -> None:
-            looked.append(name)
-            store = await noted.node.create_store(name)
+            lookups.append(name)
+            store = await recorded.node.create_store(name)
             await store.streams.append("s", -1, [])
 
         async def nobody_leads(_name: str) -> None:
             raise NoLeader("nobody leads")
 
-        noted.node.await_store = nobody_leads
-        reply = await noted.board.call(method, f"/v1/stores{path}")
+        recorded.node.await_store = nobody_leads
+        reply = await recorded.board.call(method, f"/v1/stores{path}")
         assert (reply.status, reply.code) == (503, "no-leader")
-        noted.node.await_store = comes
-        reply = await noted.board.call(method, f"/v1/stores{path}")
-        assert looked == ["new"]
+        recorded.node.await_store = comes
+        reply = await recorded.board.call(method, f"/v1/stores{path}")
+        assert lookups == ["new"]
         assert reply.status < 300 or "store" not in reply.json
-        assert (await noted.board.call("GET", "/v1/stores/other/streams?consistency=local")).status == 404
-        assert looked == ["new"]
+        assert (await recorded.board.call("GET", "/v1/stores/other/streams?consistency=local")).status == 404
+        assert lookups == ["new"]
 
 
-async def test_a_word_that_is_no_consistency_is_answered_with_those_that_are(tmp_path: Path) -> None:
-    async with running_board(tmp_path) as board:
-        refused = await board.call("GET", "/v1/streams/s?consistency=exact")
+async def test_an_invalid_consistency_is_refused_with_the_valid_values(tmp_path: Path) -> None:
+    async with running_board(tmp_path) as node:
+        refused = await node.call("GET", "/v1/streams/s?consistency=exact")
         assert (refused.code, refused.json["pointer"]) == ("invalid-request", "consistency")
         assert "it is one of leader, linearizable, local" in refused.json["detail"]

@@ -1,4 +1,4 @@
-"""What a board tells about a token, its disk, its certificates and its log."""
+"""What a node reports about a token, its disk, its certificates and its log."""
 
 from __future__ import annotations
 
@@ -23,31 +23,35 @@ from tests.support.fixtures.tokens import add, bearer
 from tests.support.processes.shoald import Shoald
 
 
-async def test_a_token_is_told_its_own_rights(tmp_path: Path) -> None:
+async def test_a_token_can_query_its_own_rights(tmp_path: Path) -> None:
     named = await asyncio.to_thread(TokenFile(tmp_path).add, "append", name="barn", streams=["barn-*"])
     plain = await add(tmp_path, "read")
-    async with running_board(tmp_path) as board:
-        told = [(await board.call("GET", "/v1/access", headers=bearer(each))).json for each in (named, plain)]
-    assert told == [
+    async with running_board(tmp_path) as node:
+        reported = [
+            (await node.call("GET", "/v1/access", headers=bearer(each))).json for each in (named, plain)
+        ]
+    assert reported == [
         {"role": "append", "streams": ["barn-*"], "name": "barn"},
         {"role": "read", "streams": [], "name": None},
     ]
 
 
-async def test_a_new_board_describes_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_new_node_describes_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shoald, "WARM_UP_S", 0)
     monkeypatch.setattr(wear, "SAMPLE_S", 1e-9)
-    async with running_board(tmp_path) as board:
-        assert (await board.call("GET", "/v1/access")).json == {"role": "admin", "streams": [], "name": None}
-        await board.append("s", "x" * 100)
-        told, metrics = (await board.call("GET", "/v1/board")).json, await board.call("GET", "/metrics")
-    assert (told["firmware"], told["certificates"]) == (False, [])
-    assert told["data_bytes"] > 256 * 1024
-    assert f"shoal_event_bytes_total {told['wear']['payload_bytes']}.0" in metrics.body.decode()
-    assert (told["wear"]["bytes_per_day"] is None) == (told["wear"]["written_bytes"] is None)
+    async with running_board(tmp_path) as node:
+        assert (await node.call("GET", "/v1/access")).json == {"role": "admin", "streams": [], "name": None}
+        await node.append("s", "x" * 100)
+        reported, metrics = (await node.call("GET", "/v1/board")).json, await node.call("GET", "/metrics")
+    assert (reported["firmware"], reported["certificates"]) == (False, [])
+    assert reported["data_bytes"] > 256 * 1024
+    assert f"shoal_event_bytes_total {reported['wear']['payload_bytes']}.0" in metrics.body.decode()
+    assert (reported["wear"]["bytes_per_day"] is None) == (reported["wear"]["written_bytes"] is None)
 
 
-async def test_the_certificates_are_those_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_reported_certificates_are_those_in_use(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with reef(tmp_path, monkeypatch) as cluster:
         member, keys = await cluster.start("n1", **{"http.tls": "cluster"}), tmp_path / "tls" / "n1"
 
@@ -77,14 +81,14 @@ async def test_a_process_shows_its_log_and_loads_no_cryptography_without_certifi
     try:
         await process.start()
         async with aiohttp.ClientSession() as session, asyncio.timeout(20):
-            board = Board(process.url, session)
-            ready = (await board.call("GET", "/v1/log")).json["lines"][-1]
+            node = Board(process.url, session)
+            ready = (await node.call("GET", "/v1/log")).json["lines"][-1]
             assert ready["message"].startswith(f"shoald ready on {process.url}")
             os.kill(process.pid, signal.SIGHUP)
-            while not (lines := (await board.call("GET", f"/v1/log?after={ready['number']}")).json["lines"]):
+            while not (lines := (await node.call("GET", f"/v1/log?after={ready['number']}")).json["lines"]):
                 pass
             assert lines[0]["message"].startswith("SIGHUP")
-            assert (await board.call("GET", "/v1/board")).status == 200
+            assert (await node.call("GET", "/v1/board")).status == 200
         assert "/cryptography/" not in await asyncio.to_thread(Path(f"/proc/{process.pid}/maps").read_text)
     finally:
         await process.close()

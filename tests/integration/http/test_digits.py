@@ -1,4 +1,4 @@
-"""Numbers keep all the digits they were sent with, on every way into a board and out of it."""
+"""Numbers keep all their digits, through every route that writes or reads them."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def test_json_is_kept_as_it_is_written(board: Board, payload: str) -> None
     assert f'"data":{WRITTEN}'.encode() in lines.body
 
 
-async def test_metadata_keep_their_digits_beside_bytes(board: Board) -> None:
+async def test_metadata_keeps_its_digits_next_to_binary_data(board: Board) -> None:
     event = f'[{{"event_type": "t", "metadata": {WRITTEN}, "data_base64": "AA=="}}]'
     assert (await board.call("POST", "/v1/streams/s", event.encode())).status == 201
     assert f'"metadata":{WRITTEN}'.encode() in (await board.call("GET", "/v1/streams/s")).body
@@ -67,7 +67,7 @@ async def test_snapshots_are_kept_as_they_are_written(board: Board) -> None:
 
 
 async def test_cbor_carries_the_same_numbers_both_ways(board: Board) -> None:
-    """An answer in CBOR can be sent again as it is."""
+    """A CBOR response can be sent back unchanged."""
     sent = cbor2.dumps([{"event_type": "t", "data": VALUE, "metadata": VALUE}])
     assert (await board.call("POST", "/v1/streams/s", sent, headers=AS_CBOR)).status == 201
     event = exact((await board.call("GET", "/v1/streams/s/0")).body)

@@ -1,4 +1,4 @@
-"""What only the leader answers, asked of a follower: boards of one process, real TLS between them, real HTTP."""
+"""Followers forward requests that only the leader can serve. The nodes share a process, and use real TLS and HTTP."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.support.fixtures.tokens import add, bearer, revoke
 
 ONE = "/v1/subscriptions/s"
 ALL = {"type": "all"}
-OF_LEADER = f"{ONE}/stats"
+LEADER_ONLY = f"{ONE}/stats"
 
 
 @pytest_asyncio.fixture
@@ -44,8 +44,8 @@ async def two(cluster: Reef, **values: Any) -> tuple[Member, Member]:
     return leader, cluster.up["n2"]
 
 
-def passed_to(member: Member) -> int:
-    """Requests over the peers' port that wait for their answer here."""
+def forwarded_to(member: Member) -> int:
+    """The number of forwarded requests that are in flight on this member."""
     connections: Any = member.node.peer_http
     waiting: int = connections._in_flight
     return waiting
@@ -59,110 +59,108 @@ def leases(reply: Reply) -> list[str]:
 @asynccontextmanager
 async def pushed(member: Member, headers: dict[str, str]) -> AsyncIterator[aiohttp.ClientResponse]:
     url = f"{member.board.url}{ONE}/events"
-    async with member.board.session.get(url, headers={"Accept": "text/event-stream", **headers}) as answer:
-        assert (answer.status, answer.content_type) == (200, "text/event-stream"), await answer.text()
-        assert answer.headers["X-Accel-Buffering"] == "no"
-        yield answer
+    async with member.board.session.get(url, headers={"Accept": "text/event-stream", **headers}) as response:
+        assert (response.status, response.content_type) == (200, "text/event-stream"), await response.text()
+        assert response.headers["X-Accel-Buffering"] == "no"
+        yield response
 
 
-async def test_a_consumer_at_a_follower_is_served_whole(cluster: Reef) -> None:
+async def test_a_consumer_can_pull_and_ack_through_a_follower(cluster: Reef) -> None:
     _, follower = await two(cluster)
-    board = follower.board
-    made = await board.call("PUT", ONE, ALL)
+    node = follower.board
+    made = await node.call("PUT", ONE, ALL)
     assert made.status == 201
-    assert (await board.append("orders", 1, 2)).status == 201
-    pulled = await board.call("POST", f"{ONE}/pull", {"count": 2, "wait_ms": 5_000})
+    assert (await node.append("orders", 1, 2)).status == 201
+    pulled = await node.call("POST", f"{ONE}/pull", {"count": 2, "wait_ms": 5_000})
     assert [event["data"] for event in pulled.json["events"]] == [1, 2]
-    assert (await board.call("POST", f"{ONE}/ack", {"leases": leases(pulled)})).status in {200, 204}
-    again = await board.call("POST", f"{ONE}/pull", {"count": 2, "wait_ms": 0})
+    assert (await node.call("POST", f"{ONE}/ack", {"leases": leases(pulled)})).status in {200, 204}
+    again = await node.call("POST", f"{ONE}/pull", {"count": 2, "wait_ms": 0})
     assert leases(again) == []
-    assert (await board.call("GET", "/v1/subscriptions/none")).code == "not-found"
+    assert (await node.call("GET", "/v1/subscriptions/none")).code == "not-found"
 
 
-async def test_positions_keep_their_history_on_the_way_to_the_leader_and_back(cluster: Reef) -> None:
+async def test_the_history_header_is_forwarded_in_both_directions(cluster: Reef) -> None:
     _, follower = await two(cluster)
-    board = follower.board
-    made = await board.call("PUT", ONE, ALL)
+    node = follower.board
+    made = await node.call("PUT", ONE, ALL)
     history = made.headers[HISTORY]
-    async with pushed(follower, {HISTORY: history}) as answer:
-        assert answer.headers[HISTORY] == history
-    assert (await board.call("GET", OF_LEADER, headers={HISTORY: history})).headers[HISTORY] == history
-    for answer in (
-        await board.call("POST", f"{ONE}/pull", {"count": 1}, headers={HISTORY: "before"}),
-        await board.call("GET", f"{OF_LEADER}?history=before"),
+    async with pushed(follower, {HISTORY: history}) as response:
+        assert response.headers[HISTORY] == history
+    assert (await node.call("GET", LEADER_ONLY, headers={HISTORY: history})).headers[HISTORY] == history
+    for response in (
+        await node.call("POST", f"{ONE}/pull", {"count": 1}, headers={HISTORY: "before"}),
+        await node.call("GET", f"{LEADER_ONLY}?history=before"),
     ):
-        assert answer.code == "other-history"
+        assert response.code == "other-history"
 
 
-async def test_a_target_may_be_a_whole_url_at_a_follower_too(cluster: Reef) -> None:
+async def test_a_follower_forwards_a_request_with_an_absolute_url(cluster: Reef) -> None:
     _, follower = await two(cluster)
     await follower.board.call("PUT", ONE, ALL)
     host, port = follower.board.address
-    sent = (
-        f"GET http://{host}:{port}{OF_LEADER}?wait_ms=5 HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"
-    )
-    answer = await follower.board.raw(sent.encode())
-    assert answer.startswith(b"HTTP/1.1 200 "), answer
-    assert json.loads(answer.partition(b"\r\n\r\n")[2])["name"] == "s"
+    sent = f"GET http://{host}:{port}{LEADER_ONLY}?wait_ms=5 HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"
+    response = await follower.board.raw(sent.encode())
+    assert response.startswith(b"HTTP/1.1 200 "), response
+    assert json.loads(response.partition(b"\r\n\r\n")[2])["name"] == "s"
 
 
 @pytest.mark.soak
-async def test_waiting_pulls_keep_no_ack_from_the_leader(cluster: Reef) -> None:
+async def test_waiting_pulls_do_not_block_a_forwarded_ack(cluster: Reef) -> None:
     leader, follower = await two(cluster)
-    board = follower.board
-    await board.call("PUT", ONE, {**ALL, "strategy": "round_robin"})
-    await board.append("orders", 1)
-    pulled = await board.call("POST", f"{ONE}/pull", {"wait_ms": 5_000, "consumer": "0"})
+    node = follower.board
+    await node.call("PUT", ONE, {**ALL, "strategy": "round_robin"})
+    await node.append("orders", 1)
+    pulled = await node.call("POST", f"{ONE}/pull", {"wait_ms": 5_000, "consumer": "0"})
     count = 260
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session:
-        url = f"{board.url}{ONE}/pull"
+        url = f"{node.url}{ONE}/pull"
 
         async def wait(consumer: str) -> None:
-            async with session.post(url, json={"wait_ms": 60_000, "consumer": consumer}) as answer:
-                pytest.fail(f"{consumer} waits no more: {await answer.text()}")
+            async with session.post(url, json={"wait_ms": 60_000, "consumer": consumer}) as response:
+                pytest.fail(f"{consumer} stopped waiting: {await response.text()}")
 
         waits: list[asyncio.Task[None]] = []
-        # Some at a time: both boards share this loop, and must hear each other meanwhile.
+        # Start a few at a time, because both nodes share this loop and must keep exchanging heartbeats.
         for begun in range(20, count + 1, 20):
             waits += [asyncio.create_task(wait(str(begun - number))) for number in range(20)]
-            await until(lambda begun=begun: passed_to(leader) >= begun)  # type: ignore[misc] # bound now
+            await until(lambda begun=begun: forwarded_to(leader) >= begun)  # type: ignore[misc] # bound now
         acked = await asyncio.wait_for(
-            board.call("POST", f"{ONE}/ack", {"leases": leases(pulled)}), timeout=10
+            node.call("POST", f"{ONE}/ack", {"leases": leases(pulled)}), timeout=10
         )
         assert acked.status in {200, 204}
         assert not any(waiting.done() for waiting in waits)
         for waiting in waits:
             waiting.cancel()
         await asyncio.wait(waits)
-    await until(lambda: passed_to(leader) == 0)  # who has left leaves at the leader too
+    await until(lambda: forwarded_to(leader) == 0)  # a disconnect also ends the request at the leader
 
 
-async def test_a_push_through_a_follower_lives_as_long_as_its_token(
+async def test_a_push_through_a_follower_ends_when_its_token_is_revoked(
     cluster: Reef, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The leader does not know the follower's token yet, and takes its word."""
+    """The leader does not know the follower's token yet, and trusts the follower's authorization."""
     monkeypatch.setattr(token_sync, "POLL_S", 3_600)
     monkeypatch.setattr(auth, "FRESH_S", 0.0)
     monkeypatch.setattr(auth, "WATCH_S", 0.01)
     leader, follower = await two(cluster)
     await add(cluster.directory / "n1", "admin")
     token = await add(cluster.directory / "n2", "admin")
-    board, key = follower.board, bearer(token)
-    assert (await board.call("PUT", ONE, ALL, headers=key)).status == 201
-    assert (await leader.board.call("GET", OF_LEADER, headers=key)).code == "unauthorized"
-    async with pushed(follower, key) as answer:
-        assert (await board.append("orders", 7, headers=key)).status == 201
+    node, key = follower.board, bearer(token)
+    assert (await node.call("PUT", ONE, ALL, headers=key)).status == 201
+    assert (await leader.board.call("GET", LEADER_ONLY, headers=key)).code == "unauthorized"
+    async with pushed(follower, key) as response:
+        assert (await node.append("orders", 7, headers=key)).status == 201
         seen = b""
         while b'"data":7' not in seen:
-            seen += await asyncio.wait_for(answer.content.readany(), 5)
-        assert passed_to(leader) == 1
+            seen += await asyncio.wait_for(response.content.readany(), 5)
+        assert forwarded_to(leader) == 1
         await revoke(cluster.directory / "n2", token)
-        with pytest.raises(aiohttp.ClientError):  # cut short: a chunked answer without its end
-            await asyncio.wait_for(answer.content.read(), 10)
-    await until(lambda: passed_to(leader) == 0)
+        with pytest.raises(aiohttp.ClientError):  # the chunked response is truncated
+            await asyncio.wait_for(response.content.read(), 10)
+    await until(lambda: forwarded_to(leader) == 0)
 
 
-async def test_what_a_token_may_touch_goes_along_and_only_between_members(
+async def test_the_rights_of_a_token_are_forwarded_and_clients_cannot_forge_them(
     cluster: Reef, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(auth, "FRESH_S", 0.0)
@@ -170,46 +168,46 @@ async def test_what_a_token_may_touch_goes_along_and_only_between_members(
     await follower.board.call("PUT", ONE, {"type": "stream", "selector": "boat-1"})
     key = bearer(await add(cluster.directory / "n2", "admin", ["barn-*"]))
     forged = {ACCESS: encode_access(auth.EVERYTHING)}
-    board, pull = follower.board, {"wait_ms": 0}
-    assert (await board.call("POST", f"{ONE}/pull", pull, headers=key)).code == "forbidden"
-    assert (await board.call("POST", f"{ONE}/pull", pull, headers={**key, **forged})).code == "forbidden"
-    assert (await board.call("POST", f"{ONE}/pull", pull, headers=forged)).code == "unauthorized"
+    node, pull = follower.board, {"wait_ms": 0}
+    assert (await node.call("POST", f"{ONE}/pull", pull, headers=key)).code == "forbidden"
+    assert (await node.call("POST", f"{ONE}/pull", pull, headers={**key, **forged})).code == "forbidden"
+    assert (await node.call("POST", f"{ONE}/pull", pull, headers=forged)).code == "unauthorized"
     reader = bearer(await add(cluster.directory / "n2", "read"))
-    assert (await board.call("POST", f"{ONE}/pull", pull, headers=reader)).status == 200
+    assert (await node.call("POST", f"{ONE}/pull", pull, headers=reader)).status == 200
 
 
-async def test_a_member_that_says_nothing_of_access_is_refused(cluster: Reef) -> None:
+async def test_a_forwarded_request_without_a_valid_access_header_is_refused(cluster: Reef) -> None:
     leader, follower = await two(cluster)
-    url = f"https://{cluster.peer_address('n1')}{OF_LEADER}"
+    url = f"https://{cluster.peer_address('n1')}{LEADER_ONLY}"
     context = follower.node.http_context()
     session = follower.board.session
     for headers in ({}, {ACCESS: "?"}, {ACCESS: "e30="}):
-        async with session.get(url, ssl=context, server_hostname="", headers=headers) as answer:
-            assert answer.status == 400, await answer.text()
-            assert (await answer.json(content_type=None))["pointer"] == ACCESS
+        async with session.get(url, ssl=context, server_hostname="", headers=headers) as response:
+            assert response.status == 400, await response.text()
+            assert (await response.json(content_type=None))["pointer"] == ACCESS
     assert leader.node.obstacle() is None
 
 
-async def test_a_leader_that_cannot_be_reached_did_nothing(
+async def test_a_request_to_an_unreachable_leader_is_not_applied(
     cluster: Reef, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, follower = await two(cluster)
     (port,) = free_ports(1)
     monkeypatch.setattr(follower.node, "where", lambda: ("n1", f"127.0.0.1:{port}"))
-    refused = await follower.board.call("GET", OF_LEADER)
+    refused = await follower.board.call("GET", LEADER_ONLY)
     assert (refused.code, refused.json["outcome"]) == ("no-leader", "not-applied")
 
 
-async def test_a_leader_that_takes_no_connection_did_nothing(
+async def test_a_request_whose_connection_to_the_leader_times_out_is_not_applied(
     cluster: Reef, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The connection is awaited for so long, and what was not sent was not done."""
+    """Connecting has a timeout, and a request that was never sent cannot have been applied."""
     _, follower = await two(cluster)
     proxy: Any = follower.shoald._service.context.leader_proxy
     session = proxy._session_to("n1")
     assert session.timeout.sock_connect == CONNECT_S
     monkeypatch.setattr(session, "request", _never_connected)
-    refused = await follower.board.call("GET", OF_LEADER)
+    refused = await follower.board.call("GET", LEADER_ONLY)
     assert (refused.code, refused.json["outcome"]) == ("no-leader", "not-applied")
 
 
@@ -217,62 +215,62 @@ def _never_connected(*_arguments: Any, **_options: Any) -> Any:
     raise aiohttp.ConnectionTimeoutError("connection timeout")
 
 
-async def test_a_leader_that_hands_over_answers_for_itself(cluster: Reef) -> None:
+async def test_a_leadership_transfer_ends_a_forwarded_pull_as_not_applied(cluster: Reef) -> None:
     leader, follower = await two(cluster)
     await follower.board.call("PUT", ONE, ALL)
     pull = asyncio.create_task(follower.board.call("POST", f"{ONE}/pull", {"wait_ms": 60_000}))
-    await until(lambda: passed_to(leader) == 1)
+    await until(lambda: forwarded_to(leader) == 1)
     handed = await follower.change("transfer-leader", node_id="n2")
     assert handed["leader"] == "n2"
-    answer = await asyncio.wait_for(pull, 10)
-    assert (answer.code, answer.json["outcome"]) == ("no-leader", "not-applied")
+    response = await asyncio.wait_for(pull, 10)
+    assert (response.code, response.json["outcome"]) == ("no-leader", "not-applied")
     await until(lambda: follower.node._driver.serves)
     assert (await follower.board.call("POST", f"{ONE}/pull", {"wait_ms": 0})).status == 200
 
 
-async def test_a_leader_that_is_sent_away_through_a_follower_says_that_it_is_done(cluster: Reef) -> None:
+async def test_removing_the_leader_through_a_follower_reports_success(cluster: Reef) -> None:
     await cluster.grow(3)
     view = await cluster.up["n3"].change("leave", node_id="n1")
     assert [member["id"] for member in view["members"]] == ["n2", "n3"]
 
 
-async def test_a_leader_that_is_gone_and_says_nothing_is_not_waited_for(
+async def test_a_leader_change_ends_requests_to_an_unresponsive_former_leader(
     cluster: Reef, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader, follower = await two(cluster)
     await follower.board.call("PUT", ONE, ALL)
     pull = asyncio.create_task(follower.board.call("POST", f"{ONE}/pull", {"wait_ms": 60_000}))
-    await until(lambda: passed_to(leader) == 1)
+    await until(lambda: forwarded_to(leader) == 1)
     monkeypatch.setattr(follower.node, "where", lambda: ("n9", "127.0.0.1:1"))
     follower.node._on_moved()
-    answer = await asyncio.wait_for(pull, 10)
-    assert (answer.status, answer.code) == (503, "outcome-unknown")
-    await until(lambda: passed_to(leader) == 0)
+    response = await asyncio.wait_for(pull, 10)
+    assert (response.status, response.code) == (503, "outcome-unknown")
+    await until(lambda: forwarded_to(leader) == 0)
 
 
-async def test_a_follower_that_closes_answers_what_it_passed_on(cluster: Reef) -> None:
+async def test_a_closing_follower_responds_to_the_requests_that_it_forwarded(cluster: Reef) -> None:
     leader, follower = await two(cluster)
     await follower.board.call("PUT", ONE, ALL)
     pull = asyncio.create_task(follower.board.call("POST", f"{ONE}/pull", {"wait_ms": 60_000}))
-    await until(lambda: passed_to(leader) == 1)
+    await until(lambda: forwarded_to(leader) == 1)
     await asyncio.wait_for(cluster.stop("n2"), 10)
-    answer = await asyncio.wait_for(pull, 5)
-    assert (answer.status, answer.code, answer.json["outcome"]) == (503, "shutting-down", "unknown")
-    await until(lambda: passed_to(leader) == 0)
+    response = await asyncio.wait_for(pull, 5)
+    assert (response.status, response.code, response.json["outcome"]) == (503, "shutting-down", "unknown")
+    await until(lambda: forwarded_to(leader) == 0)
 
 
-async def test_a_large_answer_comes_whole_with_its_length(cluster: Reef) -> None:
+async def test_a_large_response_is_forwarded_whole_with_its_length(cluster: Reef) -> None:
     _, follower = await two(cluster)
-    board = follower.board
-    await board.call("PUT", ONE, ALL)
-    assert (await board.append("large", *("x" * 60_000 for _ in range(4)))).status == 201
-    pulled = await board.call("POST", f"{ONE}/pull", {"count": 4, "wait_ms": 5_000})
+    node = follower.board
+    await node.call("PUT", ONE, ALL)
+    assert (await node.append("large", *("x" * 60_000 for _ in range(4)))).status == 201
+    pulled = await node.call("POST", f"{ONE}/pull", {"count": 4, "wait_ms": 5_000})
     assert len(leases(pulled)) == 4
     assert int(pulled.headers["Content-Length"]) == len(pulled.body) > LARGE_BYTES
 
 
 async def renew_key(cluster: Reef, leader: Member, follower: Member) -> TlsIdentity:
-    """Give the leader a new key, wait until both boards are connected with it, and return the former identity."""
+    """Gives the leader a new key, waits until both nodes are connected with it, and returns the former identity."""
     tls_dir = cluster.directory / "tls" / "n1"
     former = await asyncio.to_thread(load_identity, tls_dir)
     await asyncio.to_thread(partial(issue, cluster.authority, "n1", tls_dir, renew=True))
@@ -290,18 +288,18 @@ async def renew_key(cluster: Reef, leader: Member, follower: Member) -> TlsIdent
     return former
 
 
-async def test_nothing_is_passed_on_to_who_is_not_the_leader(
+async def test_nothing_is_forwarded_to_a_server_that_is_not_the_leader(
     cluster: Reef, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Somebody took the leader's address, and has a key of the cluster: another node's, or one that was renewed."""
+    """A server has the leader's address and a key of the cluster: another node's key, or the leader's former key."""
     leader, follower = await two(cluster)
     renewed = await renew_key(cluster, leader, follower)
     assert (await follower.board.call("PUT", ONE, ALL)).status == 201
     other = await asyncio.to_thread(load_identity, cluster.directory / "tls" / "n2")
-    heard: list[bytes] = []
+    received: list[bytes] = []
 
     async def receive(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        heard.append(await reader.read())
+        received.append(await reader.read())
         writer.close()
 
     for identity in (other, renewed):
@@ -313,20 +311,22 @@ async def test_nothing_is_passed_on_to_who_is_not_the_leader(
         assert "which is expected at that address" in refused.json["detail"]
         server.close()
         await server.wait_closed()
-    await until(lambda: heard == [b"", b""])
+    await until(lambda: received == [b"", b""])
 
 
-async def test_connections_of_before_the_leaders_key_was_renewed_are_made_anew(cluster: Reef) -> None:
+async def test_connections_are_reopened_after_the_leaders_key_is_renewed(cluster: Reef) -> None:
     leader, follower = await two(cluster)
-    board = follower.board
-    assert (await board.call("PUT", ONE, ALL)).status == 201
-    pulls = [board.call("POST", f"{ONE}/pull", {"wait_ms": 200, "consumer": f"c{n}"}) for n in range(4)]
-    assert [reply.status for reply in await asyncio.gather(*pulls)] == [200] * 4, "as many are kept"
+    node = follower.board
+    assert (await node.call("PUT", ONE, ALL)).status == 201
+    pulls = [node.call("POST", f"{ONE}/pull", {"wait_ms": 200, "consumer": f"c{n}"}) for n in range(4)]
+    assert [reply.status for reply in await asyncio.gather(*pulls)] == [200] * 4, (
+        "four connections are pooled"
+    )
     await renew_key(cluster, leader, follower)
-    assert (await board.call("POST", f"{ONE}/pull", {"wait_ms": 0})).status == 200
+    assert (await node.call("POST", f"{ONE}/pull", {"wait_ms": 0})).status == 200
 
 
-async def test_the_head_of_an_answer_comes_from_the_leader_and_takes_no_effect(cluster: Reef) -> None:
+async def test_a_head_request_is_forwarded_and_has_no_effect(cluster: Reef) -> None:
     _, follower = await two(cluster)
     await follower.board.call("PUT", ONE, ALL)
     whole = await follower.board.call("GET", f"{ONE}/stats")

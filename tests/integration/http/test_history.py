@@ -1,4 +1,4 @@
-"""`Shoal-History`: every answer about a store names the history of its positions, and those of another are refused."""
+"""`Shoal-History`: every response about a store names its history, and requests for another history are refused."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from shoal.http.protocol.context import HISTORY
 from shoal.http.service import ROUTES
 from tests.support.fakes.served_subscriptions import Served, subscription_board
 
-OF_STORE = [route for route in ROUTES if route.of_store]
+STORE_ROUTES = [route for route in ROUTES if route.of_store]
 REQUIRED = {"/streams/{stream_id}/version_at": "?at=1", "/scavenge": "?pattern=s", "/series": "?field=n"}
 IDS = {"stream_id": "orders", "version": "0", "event_id": "id", "name": "s", "correction": "c"}
 
@@ -30,25 +30,25 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
         yield made
 
 
-@pytest.mark.parametrize("route", OF_STORE, ids=lambda route: f"{route.method} {route.path}")
-async def test_every_answer_names_the_history_and_every_route_refuses_another(
+@pytest.mark.parametrize("route", STORE_ROUTES, ids=lambda route: f"{route.method} {route.path}")
+async def test_every_response_names_the_history_and_every_route_refuses_another(
     served: Served, route: Any
 ) -> None:
-    """Whatever else is wrong with the request."""
-    board = served.board
+    """The history is checked before anything else in the request."""
+    node = served.board
     served.subscriptions.events = []
-    answer = await board.call(route.method, path_of(route), headers={"Accept": "application/json"})
-    assert answer.headers[HISTORY] == "memory"
-    refused = await board.call(route.method, path_of(route), headers={HISTORY: "before"})
+    response = await node.call(route.method, path_of(route), headers={"Accept": "application/json"})
+    assert response.headers[HISTORY] == "memory"
+    refused = await node.call(route.method, path_of(route), headers={HISTORY: "before"})
     assert refused.status == 409
     if route.method != "HEAD":
         assert refused.code == "other-history"
-        told = refused.json
-        assert (told["expected_history"], told["actual_history"]) == ("before", "memory")
+        problem = refused.json
+        assert (problem["expected_history"], problem["actual_history"]) == ("before", "memory")
 
 
 @pytest.mark.parametrize("path", ["/v1/events", "/v1/subscriptions/s/parked", "/v1/subscriptions/s/events"])
-async def test_who_cannot_send_headers_names_the_history_in_the_query(served: Served, path: str) -> None:
+async def test_the_history_can_be_given_in_the_query(served: Served, path: str) -> None:
     headers = {"Accept": "text/event-stream, application/json"}
     refused = await served.board.call("GET", f"{path}?history=before", headers=headers)
     assert (refused.status, refused.code) == (409, "other-history")
@@ -57,23 +57,23 @@ async def test_who_cannot_send_headers_names_the_history_in_the_query(served: Se
     assert refused.code == "other-history"
 
 
-async def test_live_answers_name_the_history(served: Served) -> None:
+async def test_live_responses_name_the_history(served: Served) -> None:
     for path in ("/v1/events", "/v1/streams/orders", "/v1/subscriptions/s/events"):
         url, headers = served.board.url + path, {"Accept": "text/event-stream", HISTORY: "memory"}
-        async with served.board.session.get(url, headers=headers) as answer:
-            assert (answer.status, answer.headers[HISTORY]) == (200, "memory")
+        async with served.board.session.get(url, headers=headers) as response:
+            assert (response.status, response.headers[HISTORY]) == (200, "memory")
 
 
 async def test_a_tail_ends_when_its_store_begins_another_history(served: Served) -> None:
-    """As a recovered board does: whoever resumes the tail is refused then."""
+    """A recovered node begins a new history. A client that resumes the tail is then refused."""
     async with served.board.session.get(
         f"{served.board.url}/v1/events", headers={"Accept": "text/event-stream"}
-    ) as answer:
-        await answer.content.readuntil(b"caught-up")
+    ) as response:
+        await response.content.readuntil(b"caught-up")
         store: Any = served.service.context.node.store("main")
         store.history = "after"
         async with asyncio.timeout(10):
-            await answer.content.read()
+            await response.content.read()
 
 
 @pytest.mark.parametrize(
@@ -97,7 +97,7 @@ async def test_a_tail_ends_when_its_store_begins_another_history(served: Served)
         ),
     ],
 )
-async def test_a_position_after_the_head_is_refused_and_the_head_told(
+async def test_a_position_after_the_head_is_refused_with_the_head_position(
     served: Served, method: str, path: str, body: Any, headers: dict[str, str], pointer: str
 ) -> None:
     refused = await served.board.call(method, path, body, headers=headers)

@@ -1,4 +1,4 @@
-"""For operators: liveness, readiness, metrics, info, health, stores, what is not there, and the OpenAPI document."""
+"""Routes for operators: liveness, readiness, metrics, info, health and stores, and the responses to unknown routes."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from tests.support.fixtures.tokens import add, bearer
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
-async def test_a_running_board_is_alive_and_ready(board: Board) -> None:
+async def test_a_running_node_is_alive_and_ready(board: Board) -> None:
     assert (await board.call("GET", "/livez")).json == {"status": "alive"}
     ready = await board.call("GET", "/readyz?leader=true&lag_ms=0")
     assert (ready.status, ready.json["role"]) == (200, "leader")
 
 
-async def test_info_says_what_the_board_is(shared_board: Board) -> None:
+async def test_info_describes_the_node(shared_board: Board) -> None:
     info = (await shared_board.call("GET", "/v1/info")).json
     assert info["version"] == shoal.__version__
     assert info["node"]["mode"] == "single"
@@ -49,10 +49,10 @@ async def test_health_is_read_from_the_machine(shared_board: Board) -> None:
 
 
 async def test_metrics_count_what_happened(tmp_path: Path) -> None:
-    async with running_board(tmp_path) as board:
-        await board.append("s", 1, 2)
-        await board.append("s?expected_version=9", 1)
-        page = await board.call("GET", "/metrics")
+    async with running_board(tmp_path) as node:
+        await node.append("s", 1, 2)
+        await node.append("s?expected_version=9", 1)
+        page = await node.call("GET", "/metrics")
         assert page.headers["Content-Type"].startswith("text/plain")
         lines = page.body.decode().splitlines()
         counted = [line for line in lines if line.startswith("shoal_events_appended_total")]
@@ -60,24 +60,24 @@ async def test_metrics_count_what_happened(tmp_path: Path) -> None:
         assert any(line.startswith("shoal_http_answers_total") and "409" in line for line in lines)
 
 
-async def test_a_sound_board_verifies_and_a_changed_byte_is_found(tmp_path: Path) -> None:
-    async with running_board(tmp_path) as board:
-        await board.append("s", *range(3))
-        await board.call("PUT", "/v1/streams/s/snapshots/1", {"data": {"n": 1}})
-        found = (await board.call("POST", "/v1/verify")).json
+async def test_an_intact_node_passes_verification_and_a_changed_byte_is_found(tmp_path: Path) -> None:
+    async with running_board(tmp_path) as node:
+        await node.append("s", *range(3))
+        await node.call("PUT", "/v1/streams/s/snapshots/1", {"data": {"n": 1}})
+        found = (await node.call("POST", "/v1/verify")).json
         assert found["ok"] is True
         assert found["problems"] == []
         assert found["subscriptions"] == 0
         assert (found["stores"], found["streams"], found["events"], found["snapshots"]) == (1, 1, 3, 1)
         (database,) = (tmp_path / "db").glob("*/main-*.db")
         await change_an_event(database)
-        found = (await board.call("POST", "/v1/verify")).json
+        found = (await node.call("POST", "/v1/verify")).json
         assert found["ok"] is False
         assert "version 1" in str(found["problems"]) or "position 2" in str(found["problems"])
 
 
 async def change_an_event(database: Path) -> None:
-    """What a failing card does, seen through SQLite; by another process, as two SQLites in one break its locks."""
+    """Simulates a failing card. It uses another process, because two SQLite libraries in one process break locking."""
     statement = "UPDATE event SET data = X'37' WHERE version = 1"
     script = f'import sqlite3\nwith sqlite3.connect({str(database)!r}) as connection: connection.execute("{statement}")'
     process = await asyncio.create_subprocess_exec(sys.executable, "-c", script)
@@ -85,28 +85,28 @@ async def change_an_event(database: Path) -> None:
 
 
 async def test_stores_are_created_used_and_dropped(tmp_path: Path) -> None:
-    async with running_board(tmp_path) as board:
-        assert (await board.call("PUT", "/v1/stores/two")).status == 201
-        assert (await board.call("PUT", "/v1/stores/two")).status == 200
-        await board.append("s", 1)
+    async with running_board(tmp_path) as node:
+        assert (await node.call("PUT", "/v1/stores/two")).status == 201
+        assert (await node.call("PUT", "/v1/stores/two")).status == 200
+        await node.append("s", 1)
         events = [{"event_type": "t", "data": 2}]
-        made = await board.call("POST", "/v1/stores/two/streams/s", events)
+        made = await node.call("POST", "/v1/stores/two/streams/s", events)
         assert (made.status, made.json["position"]) == (201, 1)
         assert made.headers["Location"] == "/v1/stores/two/streams/s/0"
-        assert (await board.call("GET", "/v1/stores/two/streams/s/0")).json["data"] == 2
-        assert (await board.call("GET", "/v1/stores/main/streams/s/0")).json["data"] == 1
-        listed = (await board.call("GET", "/v1/stores")).json
+        assert (await node.call("GET", "/v1/stores/two/streams/s/0")).json["data"] == 2
+        assert (await node.call("GET", "/v1/stores/main/streams/s/0")).json["data"] == 1
+        listed = (await node.call("GET", "/v1/stores")).json
         assert listed == {"stores": [{"name": "main", "head": 1}, {"name": "two", "head": 1}]}
-        assert (await board.call("GET", "/v1/stores/two")).json == {"name": "two", "head": 1}
-        assert (await board.call("DELETE", "/v1/stores/two")).status == 204
-        assert (await board.call("DELETE", "/v1/stores/two")).status == 204
+        assert (await node.call("GET", "/v1/stores/two")).json == {"name": "two", "head": 1}
+        assert (await node.call("DELETE", "/v1/stores/two")).status == 204
+        assert (await node.call("DELETE", "/v1/stores/two")).status == 204
         for path in ("/v1/stores/two", "/v1/stores/two/streams/s", "/v1/stores/two/events"):
-            assert (await board.call("GET", path)).code == "not-found"
-        assert (await board.call("PUT", "/v1/stores/two")).status == 201
-        assert (await board.call("GET", "/v1/stores/two/streams/s")).code == "stream-not-found"
+            assert (await node.call("GET", path)).code == "not-found"
+        assert (await node.call("PUT", "/v1/stores/two")).status == 201
+        assert (await node.call("GET", "/v1/stores/two/streams/s")).code == "stream-not-found"
 
 
-async def test_boards_of_a_cluster_show_whom_they_heard(tmp_path: Path) -> None:
+async def test_cluster_nodes_list_the_peers_that_they_discovered(tmp_path: Path) -> None:
     values = {
         "mode": "cluster",
         "discovery.secret": "a secret of the test",
@@ -136,11 +136,11 @@ async def test_a_store_needs_a_plain_name(board: Board, name: str) -> None:
     assert (await board.call("GET", f"/v1/stores/{name}/events")).status == 400
 
 
-async def test_there_is_an_end_to_stores(tmp_path: Path) -> None:
-    async with running_board(tmp_path, {"http.max_stores": 2}) as board:
-        assert (await board.call("PUT", "/v1/stores/two")).status == 201
-        assert (await board.call("PUT", "/v1/stores/three")).code == "invalid-request"
-        assert (await board.call("PUT", "/v1/stores/two")).status == 200
+async def test_the_number_of_stores_is_limited(tmp_path: Path) -> None:
+    async with running_board(tmp_path, {"http.max_stores": 2}) as node:
+        assert (await node.call("PUT", "/v1/stores/two")).status == 201
+        assert (await node.call("PUT", "/v1/stores/three")).code == "invalid-request"
+        assert (await node.call("PUT", "/v1/stores/two")).status == 200
 
 
 @pytest.mark.parametrize(
@@ -156,7 +156,7 @@ async def test_there_is_an_end_to_stores(tmp_path: Path) -> None:
         ("GET", "/livez/"),
     ],
 )
-async def test_what_is_not_there_is_404(shared_board: Board, method: str, path: str) -> None:
+async def test_an_unknown_path_is_404(shared_board: Board, method: str, path: str) -> None:
     reply = await shared_board.call(method, path)
     assert (reply.status, reply.code) == (404, "not-found")
 
@@ -171,23 +171,23 @@ async def test_what_is_not_there_is_404(shared_board: Board, method: str, path: 
         ("PROPFIND", "/v1/events", "GET, HEAD"),
     ],
 )
-async def test_another_method_is_405_and_says_which(
+async def test_an_unsupported_method_is_405_with_the_allowed_methods(
     board: Board, method: str, path: str, allowed: str
 ) -> None:
     reply = await board.call(method, path)
     assert (reply.status, reply.code, reply.headers["Allow"]) == (405, "invalid-request", allowed)
 
 
-async def test_a_whole_url_as_target_is_understood(shared_board: Board) -> None:
-    """RFC 9112, 3.2.2: as a proxy's client sends it."""
-    answer = await shared_board.raw(
+async def test_an_absolute_url_is_accepted_as_the_request_target(shared_board: Board) -> None:
+    """Clients of proxies send this form (RFC 9112, section 3.2.2)."""
+    response = await shared_board.raw(
         b"GET http://x/livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
     )
-    assert b" 200 " in answer.splitlines()[0]
+    assert b" 200 " in response.splitlines()[0]
 
 
 class Counting(MemoryNode):
-    """A node whose numbers may be read on the loop only, where they change."""
+    """A node whose statistics may be read only on the event loop, where they are updated."""
 
     def stats(self) -> dict[str, float]:
         asyncio.get_running_loop()  # raises RuntimeError in any other thread
@@ -204,14 +204,14 @@ async def served(node: MemoryNode, data_dir: Path) -> AsyncIterator[tuple[Servic
     server.close()
 
 
-async def test_metrics_are_read_where_they_change(tmp_path: Path) -> None:
-    """A subscription that came while another thread looked through them made it fail."""
-    async with served(Counting(FakeClock()), tmp_path) as (_, board):
-        assert (await board.call("GET", "/metrics")).status == 200
+async def test_metrics_are_read_on_the_event_loop(tmp_path: Path) -> None:
+    """Reading them on another thread would fail if a subscription were created at the same time."""
+    async with served(Counting(FakeClock()), tmp_path) as (_, node):
+        assert (await node.call("GET", "/metrics")).status == 200
 
 
-async def test_metrics_come_in_the_form_that_is_asked_for(shared_board: Board) -> None:
-    """Accept as Prometheus sends it."""
+async def test_metrics_use_the_requested_format(shared_board: Board) -> None:
+    """The Accept headers are those that Prometheus sends."""
     newest = "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.3,*/*;q=0.2"
     page = await shared_board.call("GET", "/metrics", headers={"Accept": newest})
     assert page.headers["Content-Type"].startswith("application/openmetrics-text;")
@@ -222,13 +222,13 @@ async def test_metrics_come_in_the_form_that_is_asked_for(shared_board: Board) -
     assert page.headers["Content-Type"].startswith("text/plain;")
 
 
-async def test_metrics_tell_no_names_to_a_token_for_some_streams(tmp_path: Path) -> None:
+async def test_metrics_reveal_no_names_to_a_limited_token(tmp_path: Path) -> None:
     admin, some = await add(tmp_path, "admin"), await add(tmp_path, "read", ["mine-*"])
-    async with running_board(tmp_path) as board:
-        await board.call("PUT", "/v1/stores/hidden", headers=bearer(admin))
-        await board.call("PUT", "/v1/subscriptions/secret", {"type": "all"}, headers=bearer(admin))
+    async with running_board(tmp_path) as node:
+        await node.call("PUT", "/v1/stores/hidden", headers=bearer(admin))
+        await node.call("PUT", "/v1/subscriptions/secret", {"type": "all"}, headers=bearer(admin))
         every, few = [
-            (await board.call("GET", "/metrics", headers=bearer(token))).body for token in (admin, some)
+            (await node.call("GET", "/metrics", headers=bearer(token))).body for token in (admin, some)
         ]
         assert b"hidden" in every
         assert b"secret" in every
@@ -237,14 +237,14 @@ async def test_metrics_tell_no_names_to_a_token_for_some_streams(tmp_path: Path)
         assert b"secret" not in few
 
 
-async def test_a_leaving_or_failed_node_is_not_ready(tmp_path: Path) -> None:
+async def test_a_closing_or_failed_node_is_not_ready(tmp_path: Path) -> None:
     node = MemoryNode(FakeClock())
-    async with served(node, tmp_path) as (service, board):
-        assert (await board.call("GET", "/readyz")).status == 200
+    async with served(node, tmp_path) as (service, server):
+        assert (await server.call("GET", "/readyz")).status == 200
         node.failed.set_exception(StorageError("the disk is gone"))
-        assert (await board.call("GET", "/readyz")).code == "storage-error"
+        assert (await server.call("GET", "/readyz")).code == "storage-error"
         service.context.closing.set()
-        leaving = await board.call("GET", "/readyz")
+        leaving = await server.call("GET", "/readyz")
         assert (leaving.status, leaving.code) == (503, "shutting-down")
-        assert (await board.call("GET", "/livez")).status == 200
+        assert (await server.call("GET", "/livez")).status == 200
     assert isinstance(node.failed.exception(), StorageError)

@@ -1,4 +1,4 @@
-"""`If-Match` and `If-None-Match` are honoured or refused on every route, and HEAD is answered wherever GET is."""
+"""Every route honours or refuses `If-Match` and `If-None-Match`, and every GET route also supports HEAD."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def path_of(route: Any) -> str:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def served(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Served]:
-    """One for all tests, none of which changes what others look at."""
+    """One node for all tests. No test changes anything that another test reads."""
     async with subscription_board(tmp_path_factory.mktemp("served"), {}) as made:
         assert (
             await made.board.append("s", {"event_type": "t", "data": 1, "event_id": "id"}, 2)
@@ -58,17 +58,17 @@ async def served(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Serv
 async def test_a_route_that_honours_no_condition_refuses_it(
     served: Served, route: Any, header: dict[str, str]
 ) -> None:
-    board = served.board
+    node = served.board
     served.subscriptions.calls.clear()
-    refused = await board.call(route.method, path_of(route), headers=header)
+    refused = await node.call(route.method, path_of(route), headers=header)
     assert (refused.status, refused.code) == (400, "invalid-request")
     assert refused.json["pointer"] == next(iter(header))
     assert served.subscriptions.calls == []
-    assert (await board.call("GET", "/v1/streams/s")).json["version"] == 1
+    assert (await node.call("GET", "/v1/streams/s")).json["version"] == 1
 
 
 @pytest.mark.parametrize("header", ["If-Unmodified-Since", "Content-Range", "Idempotency-Key"])
-async def test_what_no_route_understands_is_refused_by_changes_alone(served: Served, header: str) -> None:
+async def test_unsupported_headers_are_refused_only_by_writes(served: Served, header: str) -> None:
     for method in ("POST", "DELETE"):
         refused = await served.board.call(method, "/v1/streams/s", [], headers={header: "x"})
         assert (refused.code, refused.json["pointer"]) == ("invalid-request", header)
@@ -102,7 +102,7 @@ async def test_a_stream_is_deleted_only_at_the_version_that_is_expected(
     assert (left.status == 200) is (status != 204)
 
 
-async def test_a_stream_that_is_missing_is_at_no_version(board: Board) -> None:
+async def test_a_missing_stream_matches_no_version(board: Board) -> None:
     for condition in ('"0"', "*"):
         assert (await board.call("DELETE", "/v1/streams/s", headers={MATCH: condition})).status == 412
     assert (await board.call("DELETE", "/v1/streams/s", headers={NONE_MATCH: "*"})).status == 204
@@ -110,7 +110,7 @@ async def test_a_stream_that_is_missing_is_at_no_version(board: Board) -> None:
 
 @pytest.mark.parametrize("accept", ["application/json", "application/cbor", "application/x-ndjson"])
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
-async def test_who_has_a_stream_as_it_is_gets_no_body(board: Board, method: str, accept: str) -> None:
+async def test_an_unchanged_stream_is_304_without_a_body(board: Board, method: str, accept: str) -> None:
     await board.append("s", 1, 2)
     whole = await board.call(method, "/v1/streams/s", headers={"Accept": accept})
     etag = whole.headers["ETag"]
@@ -128,7 +128,9 @@ async def test_who_has_a_stream_as_it_is_gets_no_body(board: Board, method: str,
     assert (await board.call(method, "/v1/streams/none", headers={NONE_MATCH: "*"})).status == 404
 
 
-async def test_what_has_no_etag_is_answered_whole_to_who_knows_another(board: Board) -> None:
+async def test_a_route_without_an_etag_ignores_if_none_match_and_refuses_other_conditions(
+    board: Board,
+) -> None:
     await board.append("s", 1)
     for path in ("/v1/events", "/v1/streams/s/0", "/v1/streams"):
         assert (await board.call("GET", path, headers={NONE_MATCH: '"0"'})).status == 200
@@ -139,41 +141,40 @@ async def test_what_has_no_etag_is_answered_whole_to_who_knows_another(board: Bo
 
 
 @pytest.mark.parametrize("route", READING, ids=named)
-async def test_head_is_answered_wherever_get_is_and_takes_no_effect(served: Served, route: Any) -> None:
-    board, path = served.board, path_of(route)
+async def test_every_get_route_supports_head_without_side_effects(served: Served, route: Any) -> None:
+    node, path = served.board, path_of(route)
     served.subscriptions.calls.clear()
     live = route.offers == ("text/event-stream",)
     if not live and path != "/v1/backup":
-        whole = await board.call("GET", path)
-        told = await board.call("HEAD", path)
-        assert (told.status, told.body) == (whole.status, b"")
+        whole = await node.call("GET", path)
+        head = await node.call("HEAD", path)
+        assert (head.status, head.body) == (whole.status, b"")
         for name in (HISTORY, "Shoal-Position", "ETag", "Vary"):
-            assert told.headers.get(name) == whole.headers.get(name)
-    if (
-        "text/event-stream" in route.offers and route.path != "/streams/{stream_id}"
-    ):  # which has a HEAD of its own
-        told = await board.call("HEAD", path, headers={"Accept": "text/event-stream"})
-        assert (told.status, told.body) == (200, b"")
-        assert told.headers["Content-Type"].startswith("text/event-stream")
-        assert told.headers[HISTORY] == "memory"
+            assert head.headers.get(name) == whole.headers.get(name)
+    # The route of a stream has its own HEAD handler.
+    if "text/event-stream" in route.offers and route.path != "/streams/{stream_id}":
+        head = await node.call("HEAD", path, headers={"Accept": "text/event-stream"})
+        assert (head.status, head.body) == (200, b"")
+        assert head.headers["Content-Type"].startswith("text/event-stream")
+        assert head.headers[HISTORY] == "memory"
     assert [call for call in served.subscriptions.calls if call[0] == "push"] == []
 
 
 @pytest.mark.parametrize("route", [route for route in ROUTES if len(route.offers) > 1], ids=named)
-async def test_what_depends_on_accept_says_so(served: Served, route: Any) -> None:
-    """Refusals too, so that no cache gives one form to who asks for the other."""
+async def test_a_negotiated_response_has_vary_accept(served: Served, route: Any) -> None:
+    """Errors have the header too, so that a cache never serves one format to a client that requested another."""
     served.subscriptions.events = []
     reply = await served.board.call(route.method, path_of(route), headers=CBOR)
     assert reply.headers["Vary"] == "Accept"
 
 
-async def test_an_append_says_so_too(board: Board) -> None:
+async def test_an_append_response_has_vary_accept(board: Board) -> None:
     assert (await board.append("s", 1)).headers["Vary"] == "Accept"
 
 
 @pytest.mark.parametrize("accept", ["application/json", "application/cbor", "application/x-ndjson"])
 async def test_caches_may_not_keep_a_page_whose_etag_outlives_its_events(board: Board, accept: str) -> None:
-    """A browser would ask with the ETag by itself, get 304, and go on showing events that were removed."""
+    """Otherwise a browser would revalidate with the ETag, get 304, and continue to show events that were removed."""
     await board.append("s", 1, 2)
     page = await board.call("GET", "/v1/streams/s", headers={"Accept": accept})
     assert page.headers.get("Cache-Control") == "no-store"

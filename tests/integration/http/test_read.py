@@ -15,7 +15,7 @@ from tests.support.fixtures.http_node import Board
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
-def datas(reply: Any) -> list[Any]:
+def payloads(reply: Any) -> list[Any]:
     """The payloads of a page."""
     return [event["data"] for event in reply.json["events"]]
 
@@ -23,17 +23,17 @@ def datas(reply: Any) -> list[Any]:
 async def test_a_stream_is_read_in_pages_both_ways(board: Board) -> None:
     await board.append("s", *range(5))
     first = await board.call("GET", "/v1/streams/s?limit=2")
-    assert (datas(first), first.json["next"], first.json["version"]) == ([0, 1], 2, 4)
+    assert (payloads(first), first.json["next"], first.json["version"]) == ([0, 1], 2, 4)
     assert first.headers["ETag"] == '"4"'
     link = first.headers["Link"].removeprefix("<").partition(">")[0]
-    assert datas(await board.call("GET", link)) == [2, 3]
+    assert payloads(await board.call("GET", link)) == [2, 3]
     last = await board.call("GET", "/v1/streams/s?from=4&limit=2")
-    assert (datas(last), last.json["next"]) == ([4], None)
+    assert (payloads(last), last.json["next"]) == ([4], None)
     assert "Link" not in last.headers
     backward = await board.call("GET", "/v1/streams/s?direction=backward&limit=2")
-    assert (datas(backward), backward.json["next"]) == ([4, 3], 2)
+    assert (payloads(backward), backward.json["next"]) == ([4, 3], 2)
     beyond = await board.call("GET", "/v1/streams/s?direction=backward&from=99&limit=10")
-    assert datas(beyond) == [4, 3, 2, 1, 0]
+    assert payloads(beyond) == [4, 3, 2, 1, 0]
 
 
 async def test_reading_past_the_head_is_an_empty_page(board: Board) -> None:
@@ -47,20 +47,20 @@ async def test_reading_past_the_head_is_an_empty_page(board: Board) -> None:
     )
 
 
-async def test_an_event_says_all_about_itself(board: Board) -> None:
+async def test_an_event_has_all_its_fields(board: Board) -> None:
     sent = {"event_type": "t", "data": {"a": 1}, "metadata": {"m": 2}, "tags": ["x"], "event_id": "id-1"}
     await board.append("s", sent)
     event = (await board.call("GET", "/v1/streams/s/0")).json
     assert sent.items() <= event.items()
     assert event["stream_id"] == "s"
     assert (event["version"], event["position"]) == (0, 1)
-    assert "clock_time" not in event  # it is the timestamp
+    assert "clock_time" not in event  # it equals the timestamp
     assert event["timestamp"].endswith("Z")
     assert event["data_content_type"] == event["metadata_content_type"] == "application/json"
     assert (await board.call("GET", "/v1/events/id-1")).json == event
 
 
-async def test_answers_say_where_they_come_from(board: Board) -> None:
+async def test_responses_name_the_node_its_role_and_its_position(board: Board) -> None:
     await board.append("s", 1, 2)
     for method, path in (("GET", "/v1/streams/s"), ("HEAD", "/v1/streams/s"), ("GET", "/v1/events")):
         headers = (await board.call(method, path)).headers
@@ -69,7 +69,7 @@ async def test_answers_say_where_they_come_from(board: Board) -> None:
         assert headers["Shoal-Node"]
 
 
-async def test_what_is_missing_is_404_and_what_is_gone_for_ever_410(board: Board) -> None:
+async def test_a_missing_stream_is_404_and_a_permanently_deleted_one_is_410(board: Board) -> None:
     await board.append("s", 1)
     assert (await board.call("GET", "/v1/streams/nope")).code == "stream-not-found"
     assert (await board.call("GET", "/v1/streams/s/9")).code == "not-found"
@@ -80,7 +80,7 @@ async def test_what_is_missing_is_404_and_what_is_gone_for_ever_410(board: Board
     assert (await board.call("DELETE", "/v1/streams/s")).status == 204
     assert (await board.call("GET", "/v1/streams/s")).code == "stream-not-found"
     assert (await board.append("s?expected_version=-1", 2)).json["version"] == 1
-    assert datas(await board.call("GET", "/v1/streams/s")) == [2]
+    assert payloads(await board.call("GET", "/v1/streams/s")) == [2]
     assert (await board.call("DELETE", "/v1/streams/s?hard=true")).status == 204
     gone = await board.append("s", 3)
     assert (gone.status, gone.code) == (410, "stream-tombstoned")
@@ -194,9 +194,9 @@ async def test_a_bad_parameter_is_400_and_named(board: Board, path: str, pointer
 
 
 @pytest.mark.parametrize("consistency", ["local", "leader", "linearizable"])
-async def test_every_consistency_is_the_same_on_one_board(board: Board, consistency: str) -> None:
+async def test_every_consistency_gives_the_same_result_on_one_node(board: Board, consistency: str) -> None:
     await board.append("s", 1)
-    assert datas(await board.call("GET", f"/v1/streams/s?consistency={consistency}")) == [1]
+    assert payloads(await board.call("GET", f"/v1/streams/s?consistency={consistency}")) == [1]
 
 
 @pytest.mark.parametrize(
@@ -215,10 +215,10 @@ async def test_every_consistency_is_the_same_on_one_board(board: Board, consiste
         ("GET", "/v1/streams/s/snapshots/0?"),
     ],
 )
-async def test_a_read_is_settled_as_it_asks_for(
+async def test_a_read_passes_the_requested_consistency_to_the_barrier(
     board: Board, monkeypatch: pytest.MonkeyPatch, method: str, path: str
 ) -> None:
-    """On one board nothing else tells them apart."""
+    """On a single node, the consistency levels differ only in this argument."""
     await board.append("s", {"event_type": "t", "data": {}, "event_id": "an-id"})
     assert (await board.call("PUT", "/v1/streams/s/snapshots/0", {"data": {}})).status == 204
     settled: list[str | None] = []
@@ -234,23 +234,23 @@ async def test_a_read_is_settled_as_it_asks_for(
         reply = await board.call(method, f"{path}consistency={consistency}", body)
         assert reply.status == 200
         assert settled.pop(0) == consistency
-        assert set(settled) <= {"local"}  # what follows reads on where the first has settled
+        assert set(settled) <= {"local"}  # after the first barrier, all reads are local
         settled.clear()
     await board.call(method, path.rstrip("?"), body)
     assert settled[0] == "linearizable"
 
 
 async def test_a_read_can_wait_for_a_position(board: Board) -> None:
-    """It answers when the position is there, and 503 when it does not come."""
+    """The read responds when the position is reached, or with 503 if it is not reached in time."""
     waiting = asyncio.create_task(board.call("GET", "/v1/events?wait_for=1&wait_ms=10000"))
     await board.append("s", 1)
-    assert datas(await waiting) == [1]
+    assert payloads(await waiting) == [1]
     late = await board.call("GET", "/v1/events?wait_for=2&wait_ms=1")
     assert (late.status, late.code, late.json["retryable"]) == (503, "timeout", True)
     assert late.headers["Retry-After"] == "1"
 
 
-async def test_ndjson_is_whole_only_with_its_last_line(board: Board) -> None:
+async def test_ndjson_ends_with_an_end_marker(board: Board) -> None:
     await board.append("s", *range(3))
     await board.call("POST", "/v1/streams/s", b'[{"event_type":"t","data":{"a":\n1,\r\n"b":[]}}]')
     reply = await board.call("GET", "/v1/streams/s?from=1", headers={"Accept": "application/x-ndjson"})
@@ -261,7 +261,7 @@ async def test_ndjson_is_whole_only_with_its_last_line(board: Board) -> None:
 
 
 @pytest.mark.parametrize("accept", ["image/png", "text/event-stream;q=0", "application/json;q=0"])
-async def test_what_nobody_can_read_is_406(board: Board, accept: str) -> None:
+async def test_an_unsupported_accept_header_is_406(board: Board, accept: str) -> None:
     await board.append("s", 1)
     reply = await board.call("GET", "/v1/streams/s", headers={"Accept": accept})
     assert (reply.status, reply.code) == (406, "not-acceptable")
@@ -297,13 +297,13 @@ async def test_all_events_are_read_by_position_and_selected(board: Board) -> Non
         "?types=nothing": [],
     }
     for query, expected in cases.items():
-        assert datas(await board.call("GET", f"/v1/events{query}")) == expected, query
+        assert payloads(await board.call("GET", f"/v1/events{query}")) == expected, query
     moved = (await board.call("GET", "/v1/events?types=nothing")).json
     assert (moved["head"], moved["next"]) == (4, 4)
 
 
 async def test_a_query_selects_by_items(board: Board) -> None:
-    """Types are alternatives, tags all needed, items alternatives."""
+    """An event matches an item if it has any of the types and all of the tags. Any item may match."""
     await board.append(
         "s",
         *(
@@ -318,7 +318,7 @@ async def test_a_query_selects_by_items(board: Board) -> None:
         ({"items": [{}], "after": 1, "limit": 1}, ["y"]),
     ]
     for query, expected in cases:
-        assert datas(await board.call("POST", "/v1/query", query)) == expected, query
+        assert payloads(await board.call("POST", "/v1/query", query)) == expected, query
 
 
 @pytest.mark.parametrize(
@@ -373,7 +373,7 @@ async def test_a_bad_snapshot_is_refused(board: Board, body: Any) -> None:
 
 
 async def test_a_stream_is_folded(board: Board) -> None:
-    """Tags travel as objects with one `$` key; unless they are asked for they are unwrapped."""
+    """Operators such as `$sum` are objects with one `$` key. They are unwrapped unless `finalize` is false."""
     await board.append("s", {"event_type": "t", "data": {"name": "a", "n": {"$sum": 2}}})
     await board.append("s", {"event_type": "t", "data": {"n": {"$sum": 3}}})
     folded = await board.call("GET", "/v1/streams/s/aggregate")

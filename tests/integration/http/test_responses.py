@@ -1,4 +1,4 @@
-"""What answers promise: a form that can be read or no effect at all, numbers of any size, pages as configured."""
+"""Responses: content negotiation before any effect, numbers of any size, page limits, and errors during a tail."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ TO_CBOR = {"Accept": "application/cbor"}
 
 
 @asynccontextmanager
-async def memory_board(data_dir: Path, node: MemoryNode) -> AsyncIterator[Board]:
-    """A board over a store in memory, which a test may break."""
+async def memory_node(data_dir: Path, node: MemoryNode) -> AsyncIterator[Board]:
+    """An HTTP server for an in-memory node, which a test may break."""
     service = Service(node, configured(data_dir), TokenFile(data_dir), now_ms=lambda: 0)
     connections = Connections(service.handle, limit=9, header_timeout_s=9)
     server = await asyncio.get_running_loop().create_server(connections, "127.0.0.1", 0)
@@ -49,42 +49,42 @@ async def memory_board(data_dir: Path, node: MemoryNode) -> AsyncIterator[Board]
         ("PUT", "/v1/stores/new", None),
     ],
 )
-async def test_what_cannot_be_answered_takes_no_effect(
+async def test_a_request_with_an_unsupported_accept_header_has_no_effect(
     tmp_path: Path, method: str, path: str, body: Any
 ) -> None:
-    async with running_board(tmp_path) as board:
-        reply = await board.call(method, path, body, headers={"Accept": "image/png"})
+    async with running_board(tmp_path) as node:
+        reply = await node.call(method, path, body, headers={"Accept": "image/png"})
         assert (reply.status, reply.code, reply.json["outcome"]) == (406, "not-acceptable", "not-applied")
-        assert (await board.call("GET", "/v1/events")).json["head"] == 0
-        assert (await board.call("GET", "/v1/info")).json["stores"] == ["main"]
+        assert (await node.call("GET", "/v1/events")).json["head"] == 0
+        assert (await node.call("GET", "/v1/info")).json["stores"] == ["main"]
 
 
 async def test_a_page_is_no_larger_than_configured_whatever_is_asked_for(tmp_path: Path) -> None:
-    async with running_board(tmp_path, {"limits.page_events": 3}) as board:
-        await board.append("s", *range(5))
+    async with running_board(tmp_path, {"limits.page_events": 3}) as node:
+        await node.append("s", *range(5))
         for stream in "abcd":
-            await board.append(stream, 1)
+            await node.append(stream, 1)
         for method, path, body in (
             ("GET", "/v1/streams/s", None),
             ("GET", "/v1/events", None),
             ("POST", "/v1/query", {"items": [{}]}),
             ("GET", "/v1/streams", None),
         ):
-            reply = await board.call(method, path, body)
+            reply = await node.call(method, path, body)
             assert reply.status == 200, reply
             assert len(reply.json.get("events", reply.json.get("streams"))) == 3
-        assert "limit=3" in (await board.call("GET", "/v1/streams/s")).headers["Link"]
-        asked = (await board.call("GET", "/v1/streams/s?limit=4")).json
+        assert "limit=3" in (await node.call("GET", "/v1/streams/s")).headers["Link"]
+        asked = (await node.call("GET", "/v1/streams/s?limit=4")).json
         assert (len(asked["events"]), asked["next"]) == (3, 3)
-        asked = (await board.call("POST", "/v1/query", {"items": [{}], "limit": 1_000})).json
+        asked = (await node.call("POST", "/v1/query", {"items": [{}], "limit": 1_000})).json
         assert len(asked["events"]) == 3
         live = {"Accept": "text/event-stream"}
-        async with board.session.get(f"{board.url}/v1/streams/s", headers=live) as tail:
+        async with node.session.get(f"{node.url}/v1/streams/s", headers=live) as tail:
             assert tail.status == 200
 
 
 async def test_an_integer_of_any_size_comes_back_in_the_form_it_may_be_sent(board: Board) -> None:
-    """An answer in CBOR can be sent again as it is."""
+    """A CBOR response can be sent back unchanged."""
     large = [2**64, -(2**64) - 1, 10**4299, 2**63]
     assert (await board.append("s", {"event_type": "t", "data": large})).status == 201
     read = await board.call("GET", "/v1/streams/s/0", headers=TO_CBOR)
@@ -98,7 +98,7 @@ async def test_an_integer_of_any_size_comes_back_in_the_form_it_may_be_sent(boar
 
 @pytest.mark.parametrize("accept", ["application/json", "application/cbor"])
 @pytest.mark.parametrize("finalize", ["true", "false"])
-async def test_a_sum_beyond_every_reader_is_refused_with_what_to_do(
+async def test_a_sum_with_too_many_digits_is_refused_with_the_remedy(
     board: Board, accept: str, finalize: str
 ) -> None:
     nines = b"9" * 4300
@@ -112,35 +112,35 @@ async def test_a_sum_beyond_every_reader_is_refused_with_what_to_do(
     assert one.status == 200
 
 
-async def test_a_defect_while_reading_says_that_nothing_was_applied(
+async def test_an_internal_error_during_a_read_is_reported_as_not_applied(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Broken(MemoryNode):
         def info(self) -> dict[str, Any]:
             raise LookupError("a defect")
 
-    async with memory_board(tmp_path, Broken(FakeClock())) as board:
-        reply = await board.call("GET", "/readyz")
+    async with memory_node(tmp_path, Broken(FakeClock())) as node:
+        reply = await node.call("GET", "/readyz")
         assert (reply.status, reply.code, reply.json["outcome"]) == (500, "internal-error", "not-applied")
     assert "a defect" in caplog.text
 
 
 @pytest.mark.parametrize("full", [False, True])
-async def test_a_full_disk_is_told_by_a_board_that_is_ready_to_be_read(tmp_path: Path, full: bool) -> None:
+async def test_a_node_with_a_full_disk_is_ready_and_reports_the_full_disk(tmp_path: Path, full: bool) -> None:
     class Filling(MemoryNode):
         def info(self) -> dict[str, Any]:
             return super().info() | {"disk_full": full}
 
-    async with memory_board(tmp_path, Filling(FakeClock())) as board:
-        ready = await board.call("GET", "/readyz")
+    async with memory_node(tmp_path, Filling(FakeClock())) as node:
+        ready = await node.call("GET", "/readyz")
         assert (ready.status, ready.json["status"], ready.json["disk_full"]) == (200, "ready", full)
 
 
 @pytest.mark.parametrize("error", [StorageError("the card is gone"), Timeout("the card is gone")])
-async def test_a_tail_that_the_store_breaks_off_is_logged(
+async def test_a_tail_that_fails_in_the_store_is_logged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, error: ShoalError
 ) -> None:
-    """Its head is sent already, so that the answer itself cannot say it."""
+    """The headers have already been sent, so the response cannot report the error."""
     node = MemoryNode(FakeClock())
 
     async def broken(*_: Any, **__: Any) -> AsyncIterator[Any]:
@@ -148,17 +148,17 @@ async def test_a_tail_that_the_store_breaks_off_is_logged(
         raise error
 
     monkeypatch.setattr(node.store("main").streams, "tail_pages", broken)
-    async with memory_board(tmp_path, node) as board:
+    async with memory_node(tmp_path, node) as server:
         with (
             caplog.at_level(logging.WARNING, "shoal.http.service"),
             pytest.raises(aiohttp.ClientPayloadError),
         ):
-            await _tail(board)
+            await _tail(server)
     assert "GET /v1/events" in caplog.text
     assert "the card is gone" in caplog.text
 
 
-async def test_the_tail_of_a_dropped_store_ends_without_a_fuss(
+async def test_the_tail_of_a_dropped_store_ends_without_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = MemoryNode(FakeClock())
@@ -168,9 +168,9 @@ async def test_the_tail_of_a_dropped_store_ends_without_a_fuss(
         raise NotFound("store 'main' does not exist", store="main")
 
     monkeypatch.setattr(node.store("main").streams, "tail_pages", dropped)
-    async with memory_board(tmp_path, node) as board:
+    async with memory_node(tmp_path, node) as server:
         with caplog.at_level(logging.WARNING, "shoal.http.service"):
-            await _tail(board)
+            await _tail(server)
     assert not caplog.text
 
 
@@ -185,10 +185,10 @@ async def test_a_tail_that_the_store_refuses_at_once_gets_a_status(
 
     monkeypatch.setattr(node.store("main").streams, "tail_pages", refused)
     monkeypatch.setattr(sse, "_FIRST_S", 5)
-    async with memory_board(tmp_path, node) as board:
-        reply = await _tail(board)
+    async with memory_node(tmp_path, node) as server:
+        reply = await _tail(server)
     assert (reply.status, reply.code) == (503, "timeout")
 
 
-async def _tail(board: Board) -> Reply:
-    return await board.call("GET", "/v1/events", headers={"Accept": "text/event-stream"})
+async def _tail(node: Board) -> Reply:
+    return await node.call("GET", "/v1/events", headers={"Accept": "text/event-stream"})

@@ -25,8 +25,8 @@ def reading(second: int, value: float, **metadata: str) -> dict[str, object]:
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def board(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Board]:
-    """A board with two events in SQLite and one in memory."""
+async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Board]:
+    """A node with two events in SQLite and one in memory."""
     folder = tmp_path_factory.mktemp("scans")
     async with running_board(folder) as first:
         await first.append("a", reading(1, 5, correlation_id="x"), reading(2, 3.5, causation_id="x"))
@@ -35,9 +35,9 @@ async def board(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Board
         yield second
 
 
-async def test_a_series_has_the_intervals_with_values(board: Board) -> None:
+async def test_a_series_has_the_intervals_with_values(node: Board) -> None:
     minute = f"from=2026-12-12T13:00:00+01:00&until={NOON_US + 60_000_000}"
-    reply = await board.call("GET", f"/v1/series?type=t&field=/disks/~1data&points=6&{minute}")
+    reply = await node.call("GET", f"/v1/series?type=t&field=/disks/~1data&points=6&{minute}")
     first = {"time": "2026-12-12T12:00:00.000000Z", "epoch_us": NOON_US}
     fifth = {"time": "2026-12-12T12:00:40.000000Z", "epoch_us": NOON_US + 40_000_000}
     assert reply.json == {
@@ -51,31 +51,31 @@ async def test_a_series_has_the_intervals_with_values(board: Board) -> None:
 
 
 @pytest.mark.parametrize(("selection", "events"), [("stream=a", 2), ("stream=b", 1), ("type=t", 3)])
-async def test_a_wrong_field_is_told_apart_from_a_time_without_events(
-    board: Board, selection: str, events: int
+async def test_a_wrong_field_is_distinguished_from_a_range_without_events(
+    node: Board, selection: str, events: int
 ) -> None:
-    found = (await board.call("GET", f"/v1/series?{selection}&field=celsius")).json
+    found = (await node.call("GET", f"/v1/series?{selection}&field=celsius")).json
     assert (found["points"], found["events_without_value"]) == ([], events)
     assert found["numeric_fields"] == ["/disks/~1data", "range.0", "range.1"]
-    found = (await board.call("GET", f"/v1/series?{selection}&field=celsius&until={NOON_US}")).json
+    found = (await node.call("GET", f"/v1/series?{selection}&field=celsius&until={NOON_US}")).json
     assert set(found) == {"points", "interval_us", "sampled"}
 
 
-async def test_summaries_give_their_own_minimum_and_maximum(board: Board) -> None:
+async def test_summaries_give_their_own_minimum_and_maximum(node: Board) -> None:
     path = "/v1/series?stream=a&field=disks./data&min_field=range.0&max_field=range.1&points=1"
-    (point,) = (await board.call("GET", path)).json["points"]
+    (point,) = (await node.call("GET", path)).json["points"]
     assert (point["min"], point["max"], point["last"]) == (2.5, 6, 3.5)
 
 
 @pytest.mark.parametrize(("asked", "points"), [("", 200), ("&points=9999", 500)])
-async def test_points_have_a_default_and_a_limit(board: Board, asked: str, points: int) -> None:
-    reply = await board.call("GET", f"/v1/series?type=t&field=range.0{asked}")
+async def test_points_have_a_default_and_a_limit(node: Board, asked: str, points: int) -> None:
+    reply = await node.call("GET", f"/v1/series?type=t&field=range.0{asked}")
     assert reply.json["interval_us"] == 44_000_000 // points
 
 
-async def test_a_series_may_span_all_times(board: Board) -> None:
+async def test_a_series_may_span_all_times(node: Board) -> None:
     path = "/v1/series?type=t&field=range.0&points=1&from=0001-01-01T00:00:00Z&until=9999-12-31T23:59:59Z"
-    (point,) = (await board.call("GET", path)).json["points"]
+    (point,) = (await node.call("GET", path)).json["points"]
     assert (point["time"], point["count"]) == ("0001-01-01T00:00:00.000000Z", 3)
 
 
@@ -91,10 +91,10 @@ async def test_a_series_may_span_all_times(board: Board) -> None:
     ],
 )
 async def test_related_events_come_in_pages(
-    board: Board, query: str, positions: list[int], following: int
+    node: Board, query: str, positions: list[int], following: int
 ) -> None:
-    events = (await board.call("GET", "/v1/events")).json["events"]
-    reply = await board.call("GET", f"/v1/related?{query}")
+    events = (await node.call("GET", "/v1/events")).json["events"]
+    reply = await node.call("GET", f"/v1/related?{query}")
     assert reply.json == {"events": [events[at - 1] for at in positions], "head": 3, "next": following}
 
 
@@ -113,12 +113,12 @@ async def test_related_events_come_in_pages(
         ("related?correlation_id=x&after=4", "after"),
     ],
 )
-async def test_a_refusal_names_the_parameter(board: Board, path: str, parameter: str) -> None:
-    reply = await board.call("GET", f"/v1/{path}")
+async def test_a_refusal_names_the_parameter(node: Board, path: str, parameter: str) -> None:
+    reply = await node.call("GET", f"/v1/{path}")
     assert (reply.code, reply.json["pointer"]) == ("invalid-request", parameter)
 
 
 @pytest.mark.parametrize("path", ["series?type=t&field=n", "related?causation_id=x"])
-async def test_scans_wait_for_a_position_like_other_reads(board: Board, path: str) -> None:
-    assert (await board.call("GET", f"/v1/{path}&consistency=leader&wait_for=3")).status == 200
-    assert (await board.call("GET", f"/v1/{path}&wait_for=4&wait_ms=1")).code == "timeout"
+async def test_scans_wait_for_a_position_like_other_reads(node: Board, path: str) -> None:
+    assert (await node.call("GET", f"/v1/{path}&consistency=leader&wait_for=3")).status == 200
+    assert (await node.call("GET", f"/v1/{path}&wait_for=4&wait_ms=1")).code == "timeout"

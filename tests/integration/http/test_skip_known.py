@@ -1,4 +1,4 @@
-"""`skip_known` over HTTP: where it can be given, what the response says, and through a follower."""
+"""`skip_known` over HTTP: where it can be given, what the response reports, and how a follower forwards it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ def batch(ids: str) -> list[dict[str, Any]]:
     return [{"event_type": "t", "data": 1, "event_id": each} for each in ids]
 
 
-async def test_it_is_given_in_the_query_or_the_body_and_the_response_counts(board: Board) -> None:
+async def test_skip_known_is_accepted_in_the_query_or_body_and_skipped_events_are_counted(
+    board: Board,
+) -> None:
     writes = [{"stream_id": "s", "events": batch("cde")}]
     for path, body, status, skipped in (
         ("streams/s?skip_known=true", batch("a"), 201, 0),
@@ -34,7 +36,7 @@ async def test_it_is_given_in_the_query_or_the_body_and_the_response_counts(boar
     assert (await board.call("GET", reply.headers["Location"])).json["event_id"] == "f"
 
 
-async def test_a_follower_forwards_it_and_decides_it_alike(
+async def test_a_follower_forwards_skip_known_and_stores_the_same_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with reef(tmp_path, monkeypatch) as cluster:

@@ -1,4 +1,4 @@
-"""Live tails over server-sent events: catch-up, one caught-up, live, resume, comments, slow readers, the end."""
+"""Live tails over server-sent events: catching up, live events, resuming, heartbeats, slow readers and shutdown."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ SSE = {"Accept": "text/event-stream"}
 class Tail:
     """A live tail as its reader sees it: blocks of fields."""
 
-    def __init__(self, answer: aiohttp.ClientResponse) -> None:
-        self.answer = answer
+    def __init__(self, response: aiohttp.ClientResponse) -> None:
+        self.response = response
 
     async def block(self) -> dict[str, Any]:
         """The next block; a comment is under the key ""."""
-        lines = (await self.answer.content.readuntil(b"\n\n")).decode().splitlines()
+        lines = (await self.response.content.readuntil(b"\n\n")).decode().splitlines()
         fields = dict(line.split(":", 1) for line in lines if line)
         return {name: value.strip() for name, value in fields.items()}
 
@@ -38,18 +38,18 @@ class Tail:
 
 
 @asynccontextmanager
-async def tail(board: Board, path: str, headers: dict[str, str] | None = None) -> AsyncIterator[Tail]:
-    async with board.session.get(board.url + path, headers=SSE | (headers or {})) as answer:
-        assert answer.status == 200, await answer.text()
-        assert answer.content_type == "text/event-stream"
-        yield Tail(answer)
+async def tail(node: Board, path: str, headers: dict[str, str] | None = None) -> AsyncIterator[Tail]:
+    async with node.session.get(node.url + path, headers=SSE | (headers or {})) as response:
+        assert response.status == 200, await response.text()
+        assert response.content_type == "text/event-stream"
+        yield Tail(response)
 
 
-async def test_a_tail_catches_up_says_so_once_and_goes_on_live(tmp_path: Path) -> None:
-    async with running_board(tmp_path) as board:
-        await board.append("a", 1)
-        await board.append("b", 2)
-        async with tail(board, "/v1/events") as events:
+async def test_a_tail_catches_up_reports_it_once_and_continues_live(tmp_path: Path) -> None:
+    async with running_board(tmp_path) as node:
+        await node.append("a", 1)
+        await node.append("b", 2)
+        async with tail(node, "/v1/events") as events:
             first = await events.block()
             assert first["id"] == "1"
             assert json.loads(first["data"])["stream_id"] == "a"
@@ -57,67 +57,67 @@ async def test_a_tail_catches_up_says_so_once_and_goes_on_live(tmp_path: Path) -
             caught_up = await events.block()
             assert (caught_up["event"], caught_up["id"]) == ("caught-up", "2")
             assert json.loads(caught_up["data"]) == {"position": 2}
-            await board.append("a", 3, 4)
+            await node.append("a", 3, 4)
             assert [await events.data(), await events.data()] == [3, 4]
 
 
 async def test_a_tail_resumes_after_the_last_event_id(tmp_path: Path) -> None:
-    async with running_board(tmp_path) as board:
-        await board.append("a", *range(1, 6))
-        async with tail(board, "/v1/events?after=1", {"Last-Event-ID": "3"}) as events:
+    async with running_board(tmp_path) as node:
+        await node.append("a", *range(1, 6))
+        async with tail(node, "/v1/events?after=1", {"Last-Event-ID": "3"}) as events:
             assert [await events.data(), await events.data()] == [4, 5]
-        async with tail(board, "/v1/events?after=4") as events:
+        async with tail(node, "/v1/events?after=4") as events:
             assert await events.data() == 5
-        async with tail(board, "/v1/streams/a?from=1", {"Last-Event-ID": "4"}) as events:
+        async with tail(node, "/v1/streams/a?from=1", {"Last-Event-ID": "4"}) as events:
             assert await events.data() == 5
 
 
 async def test_a_tail_of_a_stream_has_only_its_events(tmp_path: Path) -> None:
-    """From the version asked for; a stream that is not there yet is waited for."""
-    async with running_board(tmp_path) as board:
-        await board.append("a", 0, 1, 2)
-        await board.append("b", 9)
-        async with tail(board, "/v1/streams/a?from=1") as events:
+    """The tail starts at the requested version, and waits for a stream that does not exist yet."""
+    async with running_board(tmp_path) as node:
+        await node.append("a", 0, 1, 2)
+        await node.append("b", 9)
+        async with tail(node, "/v1/streams/a?from=1") as events:
             assert [await events.data(), await events.data()] == [1, 2]
             assert (await events.block())["event"] == "caught-up"
-            await board.append("b", 9)
-            await board.append("a", 3)
+            await node.append("b", 9)
+            await node.append("a", 3)
             assert await events.data() == 3
-        async with tail(board, "/v1/streams/a?from=6") as events:
+        async with tail(node, "/v1/streams/a?from=6") as events:
             assert (await events.block())["event"] == "caught-up"
-            await board.append("a", 4, 5, 6)
+            await node.append("a", 4, 5, 6)
             assert await events.data() == 6
-        async with tail(board, "/v1/streams/new") as events:
+        async with tail(node, "/v1/streams/new") as events:
             assert (await events.block())["event"] == "caught-up"
-            await board.append("new", 7)
+            await node.append("new", 7)
             assert await events.data() == 7
 
 
-async def test_a_tail_selects(tmp_path: Path) -> None:
-    async with running_board(tmp_path) as board:
-        await board.append("a", {"event_type": "x", "data": 1}, {"event_type": "y", "data": 2})
-        async with tail(board, "/v1/events?types=y") as events:
+async def test_a_tail_filters_by_event_type(tmp_path: Path) -> None:
+    async with running_board(tmp_path) as node:
+        await node.append("a", {"event_type": "x", "data": 1}, {"event_type": "y", "data": 2})
+        async with tail(node, "/v1/events?types=y") as events:
             assert await events.data() == 2
             assert (await events.block())["id"] == "2"
 
 
 async def test_line_breaks_inside_a_payload_do_not_break_the_stream(tmp_path: Path) -> None:
-    async with running_board(tmp_path) as board:
+    async with running_board(tmp_path) as node:
         body = b'[{"event_type":"t","data":{"a":\n\n1},"metadata":{\r\n"b":2}}]'
-        assert (await board.call("POST", "/v1/streams/a", body)).status == 201
-        async with tail(board, "/v1/events") as events:
+        assert (await node.call("POST", "/v1/streams/a", body)).status == 201
+        async with tail(node, "/v1/events") as events:
             assert await events.data() == {"a": 1}
 
 
-async def test_silence_is_filled_with_comments(tmp_path: Path) -> None:
+async def test_an_idle_tail_sends_heartbeat_comments(tmp_path: Path) -> None:
     async with (
-        running_board(tmp_path, {"http.heartbeat_ms": 20}) as board,
-        tail(board, "/v1/events") as events,
+        running_board(tmp_path, {"http.heartbeat_ms": 20}) as node,
+        tail(node, "/v1/events") as events,
     ):
         assert (await events.block())["event"] == "caught-up"
-        for _ in range(2):  # no empty line follows, at which some clients see a message
-            assert await events.answer.content.readline() == b": still here\n"
-        await board.append("s", 1)
+        for _ in range(2):  # no empty line follows, because some clients would treat it as a message
+            assert await events.response.content.readline() == b": still here\n"
+        await node.append("s", 1)
         assert await events.data() == 1
 
 
@@ -132,19 +132,19 @@ async def test_silence_is_filled_with_comments(tmp_path: Path) -> None:
         ("/v1/events", {"Last-Event-ID": "9007199254740992"}),
     ],
 )
-async def test_what_a_tail_cannot_do_is_refused(board: Board, path: str, headers: dict[str, str]) -> None:
+async def test_invalid_tail_parameters_are_refused(board: Board, path: str, headers: dict[str, str]) -> None:
     reply = await board.call("GET", path, headers=SSE | headers)
     assert (reply.status, reply.code) == (400, "invalid-request")
 
 
 async def test_a_stalled_reader_loses_nothing(tmp_path: Path) -> None:
-    """More than its buffers hold is appended while it does not read; then it gets every event, in order."""
-    async with running_board(tmp_path) as board:
-        stalled = socket.create_connection(board.address)
+    """More events are appended than the buffers hold. When the reader continues, it gets every event in order."""
+    async with running_board(tmp_path) as node:
+        stalled = socket.create_connection(node.address)
         stalled.sendall(b"GET /v1/events HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n")
         filler = "x" * 20_000
         for batch in range(40):
-            reply = await board.append("a", *([batch * 25 + each, filler] for each in range(25)))
+            reply = await node.append("a", *([batch * 25 + each, filler] for each in range(25)))
             assert reply.status == 201
         stalled.setblocking(False)
         reader, writer = await asyncio.open_connection(sock=stalled)
@@ -158,11 +158,11 @@ async def test_a_stalled_reader_loses_nothing(tmp_path: Path) -> None:
     assert numbers == list(range(1000))
 
 
-async def test_a_leaving_board_ends_its_tails_cleanly(tmp_path: Path) -> None:
-    """The answer ends as a whole one, so that a client connects again instead of reporting an error."""
+async def test_a_closing_node_ends_its_tails_cleanly(tmp_path: Path) -> None:
+    """The response ends normally, so that a client reconnects instead of reporting an error."""
     async with aiohttp.ClientSession() as session:
         async with Shoald(configured(tmp_path)) as shoald:
-            answer = await session.get(f"{shoald.urls[0]}/v1/events", headers=SSE)
-            await answer.content.readuntil(b"caught-up")
-        rest = await answer.content.read()
+            response = await session.get(f"{shoald.urls[0]}/v1/events", headers=SSE)
+            await response.content.readuntil(b"caught-up")
+        rest = await response.content.read()
         assert rest.endswith(b"\n\n")

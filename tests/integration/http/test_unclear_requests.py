@@ -49,18 +49,18 @@ async def test_a_live_read_is_refused_before_it_begins(board: Board) -> None:
 
 
 async def test_a_token_does_not_learn_that_other_streams_have_events_of_1970(tmp_path: Path) -> None:
-    async with running_board(tmp_path) as board:
-        await board.append("own", 1)
-        await board.append("other", {"event_type": "t", "data": 1, "occurred_at": "1970-01-02T00:00:00Z"})
+    async with running_board(tmp_path) as node:
+        await node.append("own", 1)
+        await node.append("other", {"event_type": "t", "data": 1, "occurred_at": "1970-01-02T00:00:00Z"})
         tokens = [await token_kit.add(tmp_path, "admin", streams) for streams in ((), ("own",))]
         for token, status in zip(tokens, (200, 400), strict=True):
             headers = token_kit.bearer(token)
-            while (await board.call("GET", "/v1/streams/own")).status == 200 or (
-                await board.call("GET", "/v1/streams/own", headers=headers)
+            while (await node.call("GET", "/v1/streams/own")).status == 200 or (
+                await node.call("GET", "/v1/streams/own", headers=headers)
             ).status == 401:
                 pass  # the node has not read this token yet
-            read = await board.call("GET", f"/v1/streams/own?since={SECONDS}", headers=headers)
-            removal = await board.call(
+            read = await node.call("GET", f"/v1/streams/own?since={SECONDS}", headers=headers)
+            removal = await node.call(
                 "POST", "/v1/streams/own/scavenge", {"before": SECONDS}, headers=headers
             )
             assert (read.status, removal.status) == (status, status)

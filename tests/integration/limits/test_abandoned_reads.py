@@ -1,4 +1,4 @@
-"""Expensive reads take turns, leave room for plain ones, and end when their clients leave."""
+"""Expensive reads are queued, do not block plain reads, and end when their clients disconnect."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ENDLESS = "WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x+1 FROM c) SELECT 
 
 
 class Endless:
-    """Work on a thread that only an error ends, and events for its beginning and its end."""
+    """Work on a thread that ends only with an error. Events signal when it begins and ends."""
 
     def __init__(self, work: Callable[..., object]) -> None:
         self._work = work
@@ -50,8 +50,8 @@ def endless_verification(*_: object, progress: Callable[[str, int], None], **__:
         progress("events", 0)
 
 
-async def ask_and_leave(board: Board, request: str, began: asyncio.Event, body: str = "") -> None:
-    _, writer = await asyncio.open_connection(*board.address)
+async def request_and_disconnect(node: Board, request: str, began: asyncio.Event, body: str = "") -> None:
+    _, writer = await asyncio.open_connection(*node.address)
     head = f"{request} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: {len(body)}"
     writer.write(f"{head}\r\n\r\n{body}".encode())
     await asyncio.wait_for(began.wait(), 10)
@@ -68,32 +68,32 @@ async def ask_and_leave(board: Board, request: str, began: asyncio.Event, body: 
         ("/v1/streams/s/aggregate", "covering_snapshot"),
     ],
 )
-async def test_the_statement_of_a_client_that_left_is_ended_and_appends_continue(
+async def test_a_disconnect_interrupts_the_sql_statement_and_appends_continue(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str, query: str
 ) -> None:
-    async with running_board(tmp_path, {"timeout_ms": 30_000}) as board:
-        await board.append("s", 1)
+    async with running_board(tmp_path, {"timeout_ms": 30_000}) as node:
+        await node.append("s", 1)
         endless = Endless(endless_statement)
         monkeypatch.setattr(queries, query, endless)
-        await ask_and_leave(board, f"GET {path}", endless.began)
+        await request_and_disconnect(node, f"GET {path}", endless.began)
         await asyncio.wait_for(endless.ended.wait(), 10)
-        assert (await board.append("s", 2)).status == 201
-        assert (await board.call("POST", "/v1/verify")).json["events"] == 2
+        assert (await node.append("s", 2)).status == 201
+        assert (await node.call("POST", "/v1/verify")).json["events"] == 2
 
 
-async def test_a_verification_ends_when_its_client_leaves(
+async def test_a_verification_ends_when_its_client_disconnects(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with running_board(tmp_path) as board:
+    async with running_board(tmp_path) as node:
         endless = Endless(endless_verification)
         with monkeypatch.context() as patched:
             patched.setattr(node_module, "verify_file", endless)
-            await ask_and_leave(board, "POST /v1/verify", endless.began)
+            await request_and_disconnect(node, "POST /v1/verify", endless.began)
             await asyncio.wait_for(endless.ended.wait(), 10)
-        assert (await board.call("POST", "/v1/verify")).status == 200
+        assert (await node.call("POST", "/v1/verify")).status == 200
 
 
-async def test_a_write_continues_when_its_client_leaves(
+async def test_a_write_continues_when_its_client_disconnects(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     began, left, ended, delete = asyncio.Event(), asyncio.Event(), asyncio.Event(), LocalStreams.delete
@@ -105,16 +105,16 @@ async def test_a_write_continues_when_its_client_leaves(
         ended.set()
 
     monkeypatch.setattr(LocalStreams, "delete", late)
-    async with running_board(tmp_path) as board:
-        await board.append("s", 1)
-        await ask_and_leave(board, "DELETE /v1/streams/s", began)
-        assert (await board.call("GET", "/v1/streams/s")).status == 200
+    async with running_board(tmp_path) as node:
+        await node.append("s", 1)
+        await request_and_disconnect(node, "DELETE /v1/streams/s", began)
+        assert (await node.call("GET", "/v1/streams/s")).status == 200
         left.set()
         await asyncio.wait_for(ended.wait(), 10)
-        assert (await board.call("GET", "/v1/streams/s")).status == 404
+        assert (await node.call("GET", "/v1/streams/s")).status == 404
 
 
-async def test_slow_reads_leave_threads_to_plain_ones_and_large_pages_wait_and_stay_whole(
+async def test_slow_reads_do_not_block_plain_reads_and_large_pages_wait_and_stay_whole(
     tmp_path: Path,
 ) -> None:
     async with opened(small(tmp_path)) as node:
@@ -138,7 +138,7 @@ async def test_slow_reads_leave_threads_to_plain_ones_and_large_pages_wait_and_s
         assert len((await large).events) == 30
 
 
-async def test_waiting_for_a_turn_is_limited_in_number_and_time_and_leaks_no_place() -> None:
+async def test_the_read_queue_is_limited_in_length_and_time_and_leaks_no_slot() -> None:
     turns = ReadLimiter("scans", running=1, waiting=2, timeout_ms=20)
 
     async def scan() -> None:

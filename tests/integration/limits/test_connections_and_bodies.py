@@ -1,4 +1,4 @@
-"""Clients that are slow, too many, too big, or speak no HTTP: the board answers or closes, and stores nothing."""
+"""Slow clients, too many clients, large bodies and invalid HTTP: the node responds or closes, and stores nothing."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ HEAD = b"POST /v1/streams/s HTTP/1.1\r\nHost: localhost\r\nContent-Type: applica
 EVENT = b'[{"event_type":"t","data":1}]'
 
 
-async def nothing_stored(board: Board) -> bool:
-    """Whether the store is still empty, and the board still answers."""
-    reply = await board.call("GET", "/v1/events")
+async def nothing_stored(node: Board) -> bool:
+    """Whether the store is still empty and the node still responds."""
+    reply = await node.call("GET", "/v1/events")
     return reply.status == 200 and reply.json["head"] == 0
 
 
@@ -30,18 +30,18 @@ async def nothing_stored(board: Board) -> bool:
     "sent",
     [b"", b"G", b"GET /livez HTTP/1.1\r\nHost: localhost\r\n", HEAD + b"X: 1\r\n", b"\r\n\r\n"],
 )
-async def test_a_head_that_does_not_arrive_in_time_is_not_waited_for(tmp_path: Path, sent: bytes) -> None:
-    async with running_board(tmp_path, DEADLINES) as board:
+async def test_headers_that_do_not_arrive_in_time_close_the_connection(tmp_path: Path, sent: bytes) -> None:
+    async with running_board(tmp_path, DEADLINES) as node:
         began = time.monotonic()
-        assert await asyncio.wait_for(board.raw(sent), 5) == b""
+        assert await asyncio.wait_for(node.raw(sent), 5) == b""
         assert time.monotonic() - began >= 0.1
-        assert await nothing_stored(board)
+        assert await nothing_stored(node)
 
 
-async def test_a_head_sent_drop_by_drop_has_one_deadline(tmp_path: Path) -> None:
-    """Each drop is early enough, all together are too late."""
-    async with running_board(tmp_path, DEADLINES) as board:
-        reader, writer = await asyncio.open_connection(*board.address)
+async def test_headers_sent_byte_by_byte_have_one_deadline(tmp_path: Path) -> None:
+    """Each byte arrives in time, but the headers as a whole take too long."""
+    async with running_board(tmp_path, DEADLINES) as node:
+        reader, writer = await asyncio.open_connection(*node.address)
         closed = asyncio.create_task(reader.read())
         began = time.monotonic()
         for byte in HEAD * 4:
@@ -55,9 +55,9 @@ async def test_a_head_sent_drop_by_drop_has_one_deadline(tmp_path: Path) -> None
 
 
 async def test_a_second_request_has_its_own_deadline(tmp_path: Path) -> None:
-    """An idle connection is kept longer than a head may take; a head begun on it is not."""
-    async with running_board(tmp_path, DEADLINES) as board:
-        reader, writer = await asyncio.open_connection(*board.address)
+    """An idle connection may outlast the header timeout, which starts when the next request begins."""
+    async with running_board(tmp_path, DEADLINES) as node:
+        reader, writer = await asyncio.open_connection(*node.address)
         for _ in range(2):
             writer.write(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
             assert b" 200 " in await reader.readuntil(b'"alive"}')
@@ -79,21 +79,21 @@ async def test_a_second_request_has_its_own_deadline(tmp_path: Path) -> None:
         HEAD + b"Transfer-Encoding: chunked\r\n\r\n" + b"1d\r\n" + EVENT + b"\r\n",
     ],
 )
-async def test_a_half_sent_body_is_given_up_and_nothing_is_stored(tmp_path: Path, sent: bytes) -> None:
-    async with running_board(tmp_path, DEADLINES) as board:
-        answer = await asyncio.wait_for(board.raw(sent), 10)
-        assert b" 408 " in answer.splitlines()[0]
-        assert b"invalid-request" in answer
-        assert await nothing_stored(board)
+async def test_a_half_sent_body_times_out_and_nothing_is_stored(tmp_path: Path, sent: bytes) -> None:
+    async with running_board(tmp_path, DEADLINES) as node:
+        raw_response = await asyncio.wait_for(node.raw(sent), 10)
+        assert b" 408 " in raw_response.splitlines()[0]
+        assert b"invalid-request" in raw_response
+        assert await nothing_stored(node)
 
 
-async def test_a_client_that_leaves_in_the_middle_of_its_body_stores_nothing(tmp_path: Path) -> None:
-    async with running_board(tmp_path) as board:
-        _, writer = await asyncio.open_connection(*board.address)
+async def test_a_client_that_disconnects_in_the_middle_of_its_body_stores_nothing(tmp_path: Path) -> None:
+    async with running_board(tmp_path) as node:
+        _, writer = await asyncio.open_connection(*node.address)
         writer.write(HEAD + b"Content-Length: 29\r\n\r\n" + EVENT[:-1])
         await writer.drain()
         writer.transport.abort()
-        assert await nothing_stored(board)
+        assert await nothing_stored(node)
 
 
 @pytest.mark.parametrize(
@@ -111,27 +111,27 @@ async def test_a_client_that_leaves_in_the_middle_of_its_body_stores_nothing(tmp
         HEAD + b"Content-Length: 3\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
     ],
 )
-async def test_what_is_not_http_gets_a_problem_and_is_closed(tmp_path: Path, sent: bytes) -> None:
-    async with running_board(tmp_path) as board:
-        answer = await asyncio.wait_for(board.raw(sent), 5)
-        assert answer.startswith((b"HTTP/1.1 400 ", b"HTTP/1.0 400 "))
-        assert b"application/problem+json" in answer
-        assert await nothing_stored(board)
+async def test_invalid_http_gets_a_problem_document_and_is_closed(tmp_path: Path, sent: bytes) -> None:
+    async with running_board(tmp_path) as node:
+        raw_response = await asyncio.wait_for(node.raw(sent), 5)
+        assert raw_response.startswith((b"HTTP/1.1 400 ", b"HTTP/1.0 400 "))
+        assert b"application/problem+json" in raw_response
+        assert await nothing_stored(node)
 
 
 async def test_a_body_over_the_limit_is_refused_before_it_is_read(tmp_path: Path) -> None:
-    """By what Content-Length says, and while it arrives when nothing is said; the connection ends."""
-    async with running_board(tmp_path, {"limits.body_bytes": 1024, "limits.event_bytes": 512}) as board:
-        told = await board.raw(HEAD + b"Content-Length: 999999999\r\n\r\n", until_closed=False)
-        assert b" 413 " in told.splitlines()[0]
+    """The limit applies to Content-Length or, without that header, to the bytes as they arrive."""
+    async with running_board(tmp_path, {"limits.body_bytes": 1024, "limits.event_bytes": 512}) as node:
+        with_length = await node.raw(HEAD + b"Content-Length: 999999999\r\n\r\n", until_closed=False)
+        assert b" 413 " in with_length.splitlines()[0]
         body = b"".join(b"80\r\n" + b" " * 128 + b"\r\n" for _ in range(20))
-        untold = await board.raw(
+        chunked = await node.raw(
             HEAD + b"Transfer-Encoding: chunked\r\n\r\n" + body + b"0\r\n\r\n", until_closed=False
         )
-        assert b" 413 " in untold.splitlines()[0]
+        assert b" 413 " in chunked.splitlines()[0]
         exact = EVENT + b" " * (1024 - len(EVENT))
-        assert (await board.call("POST", "/v1/streams/s", exact + b" ")).code == "body-too-large"
-        assert (await board.call("POST", "/v1/streams/s", exact)).status == 201
+        assert (await node.call("POST", "/v1/streams/s", exact + b" ")).code == "body-too-large"
+        assert (await node.call("POST", "/v1/streams/s", exact)).status == 201
 
 
 @pytest.mark.parametrize(
@@ -144,61 +144,61 @@ async def test_a_body_over_the_limit_is_refused_before_it_is_read(tmp_path: Path
 async def test_events_over_a_limit_are_413(
     tmp_path: Path, limit: str, value: int, events: list[object]
 ) -> None:
-    async with running_board(tmp_path, {limit: value}) as board:
-        reply = await board.append("s", *events)
+    async with running_board(tmp_path, {limit: value}) as node:
+        reply = await node.append("s", *events)
         assert (reply.status, reply.code) == (413, "body-too-large")
-        assert await nothing_stored(board)
+        assert await nothing_stored(node)
 
 
 async def test_a_body_without_a_length_is_cut_off_while_it_arrives(tmp_path: Path) -> None:
-    """The board has begun to read it when it grows over the limit, and it never ends."""
-    async with running_board(tmp_path, {"limits.body_bytes": 1024, "limits.event_bytes": 512}) as board:
-        reader, writer = await asyncio.open_connection(*board.address)
+    """The body exceeds the limit after the node has begun to read it, and it never ends."""
+    async with running_board(tmp_path, {"limits.body_bytes": 1024, "limits.event_bytes": 512}) as node:
+        reader, writer = await asyncio.open_connection(*node.address)
         writer.write(HEAD + b"Expect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n")
         assert b" 100 " in await reader.readuntil(b"\r\n\r\n")
         writer.write((b"80\r\n" + b" " * 128 + b"\r\n") * 9)
-        answer = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), 5)
-        assert b" 413 " in answer.splitlines()[0]
+        raw_response = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), 5)
+        assert b" 413 " in raw_response.splitlines()[0]
         writer.close()
-        assert await nothing_stored(board)
+        assert await nothing_stored(node)
 
 
-async def test_a_client_may_wait_until_its_body_is_wanted(tmp_path: Path) -> None:
-    """`Expect: 100-continue`, which curl sends with large bodies."""
-    async with running_board(tmp_path, {"limits.body_bytes": 1024, "limits.event_bytes": 512}) as board:
-        reader, writer = await asyncio.open_connection(*board.address)
+async def test_expect_100_continue_is_supported(tmp_path: Path) -> None:
+    """Clients such as curl send this header with large bodies."""
+    async with running_board(tmp_path, {"limits.body_bytes": 1024, "limits.event_bytes": 512}) as node:
+        reader, writer = await asyncio.open_connection(*node.address)
         writer.write(HEAD + b"Expect: 100-continue\r\nContent-Length: 29\r\n\r\n")
         assert b" 100 " in await reader.readuntil(b"\r\n\r\n")
         writer.write(EVENT)
         assert b" 201 " in await reader.readuntil(b"\r\n\r\n")
         writer.close()
         refused = HEAD + b"Expect: 100-continue\r\nContent-Length: 99999\r\n\r\n"
-        assert b" 413 " in (await board.raw(refused, until_closed=False)).splitlines()[0]
+        assert b" 413 " in (await node.raw(refused, until_closed=False)).splitlines()[0]
 
 
-async def test_connections_over_the_limit_are_told_so(tmp_path: Path) -> None:
-    """503 and closed; when one of the others ends, there is room again."""
-    async with running_board(tmp_path, {"http.max_connections": 3}) as board, AsyncExitStack() as held:
-        connections = [await asyncio.open_connection(*board.address) for _ in range(3)]
+async def test_connections_over_the_limit_get_503(tmp_path: Path) -> None:
+    """The extra connection is closed. When another connection ends, a new one is accepted."""
+    async with running_board(tmp_path, {"http.max_connections": 3}) as node, AsyncExitStack() as held:
+        connections = [await asyncio.open_connection(*node.address) for _ in range(3)]
         for _, writer in connections:
             held.callback(writer.close)
         for reader, writer in connections:
             writer.write(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
             await reader.readuntil(b'"alive"}')
-        reader, writer = await asyncio.open_connection(*board.address)
-        answer = await asyncio.wait_for(reader.read(), 5)
+        reader, writer = await asyncio.open_connection(*node.address)
+        raw_response = await asyncio.wait_for(reader.read(), 5)
         writer.close()
-        assert answer.startswith(b"HTTP/1.1 503 ")
-        assert b'"code":"unavailable"' in answer
+        assert raw_response.startswith(b"HTTP/1.1 503 ")
+        assert b'"code":"unavailable"' in raw_response
         connections[0][1].close()
         await connections[0][1].wait_closed()
-        assert b" 200 " in await board.raw(
+        assert b" 200 " in await node.raw(
             b"GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
         )
 
 
 class Watched(Connections):
-    """Says when a connection is gone."""
+    """Sets an event when a connection has closed."""
 
     gone: asyncio.Event
 
@@ -209,15 +209,13 @@ class Watched(Connections):
 
 @pytest.mark.parametrize("live", [False, True])
 @pytest.mark.parametrize("before", [b"", b"GET /live HTTP/1.1\r\nHost: localhost\r\n\r\n"])
-async def test_an_answer_that_nobody_takes_is_given_up_unless_it_is_a_live_tail(
-    live: bool, before: bytes
-) -> None:
-    """A reader that stops in the middle of a page does not hold it in memory for ever; a tail may wait.
+async def test_an_unread_response_is_aborted_unless_it_is_a_live_tail(live: bool, before: bytes) -> None:
+    """A reader that stops in the middle of a page must not hold the page in memory indefinitely. A tail may wait.
 
-    So it is after a live answer that ended, over the same connection.
+    This also applies after a live response has ended on the same connection.
     """
 
-    async def answer(request: web.BaseRequest) -> web.StreamResponse:
+    async def respond(request: web.BaseRequest) -> web.StreamResponse:
         size = 1 if request.path == "/live" else 30_000_000
         if not live and size > 1:
             return web.Response(body=b"x" * size)
@@ -228,7 +226,7 @@ async def test_an_answer_that_nobody_takes_is_given_up_unless_it_is_a_live_tail(
         await response.write(b"x" * size)
         return response
 
-    connections = Watched(answer, limit=5, header_timeout_s=10, stall_s=0.05)
+    connections = Watched(respond, limit=5, header_timeout_s=10, stall_s=0.05)
     connections.gone = asyncio.Event()
     server = await asyncio.get_running_loop().create_server(connections, "127.0.0.1", 0)
     _, writer = await asyncio.open_connection(*server.sockets[0].getsockname())

@@ -1,4 +1,4 @@
-"""Large answers and large bodies: bounded in memory, and never in the way of others."""
+"""Large responses and large bodies use bounded memory, and do not delay other requests."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ import shoal
 from shoal.errors import TooBusy
 from shoal.http.protocol.bodies import LARGE_BYTES, BodyReader
 from shoal.http.protocol.connections import Connection, Connections
-from shoal.http.protocol.pacing import LARGE_BYTES as LARGE_ANSWER
+from shoal.http.protocol.pacing import LARGE_BYTES as LARGE_RESPONSE
 from shoal.http.protocol.pacing import ByteBudget, Paced
 from shoal.types import Limits
 from tests.support.fixtures.http_node import Board, Reply, running_board
@@ -28,29 +28,29 @@ from tests.support.simulation.seeds import quick_first
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 PAGE = 8_000_000
-"""More than the kernel keeps for both ends of a connection."""
+"""More bytes than the kernel buffers for both ends of a connection."""
 SMALL_PAGES = {"limits.page_bytes": PAGE}
 NDJSON = b"Accept: application/x-ndjson\r\n"
 
 
-async def send(board: Board, method: str, path: str, raw: bytes, media: str = "application/json") -> Reply:
-    """Send a body of any size: aiohttp wants large ones as files."""
-    return await board.call(method, path, headers={"Content-Type": media}, data=io.BytesIO(raw))
+async def send(node: Board, method: str, path: str, raw: bytes, media: str = "application/json") -> Reply:
+    """Sends a body of any size. aiohttp requires large bodies to be files."""
+    return await node.call(method, path, headers={"Content-Type": media}, data=io.BytesIO(raw))
 
 
-async def large_stream(board: Board) -> None:
-    """A stream whose every page is as large as pages get."""
+async def large_stream(node: Board) -> None:
+    """Writes a stream in which every page has the maximum size."""
     for _ in range(2):
         events = [{"event_type": "t", "data": letter * 3_900_000} for letter in "xy"]
-        assert (await send(board, "POST", "/v1/streams/big", json.dumps(events).encode())).status == 201
-    assert (await board.append("small", 1)).status == 201
+        assert (await send(node, "POST", "/v1/streams/big", json.dumps(events).encode())).status == 201
+    assert (await node.append("small", 1)).status == 201
 
 
 async def ask(
-    board: Board, path: str, headers: bytes = b""
+    node: Board, path: str, headers: bytes = b""
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Ask, and take no more of the answer than a few kilobytes."""
-    reader, writer = await asyncio.open_connection(*board.address, limit=1024)
+    """Sends a request, and reads at most a few kilobytes of the response."""
+    reader, writer = await asyncio.open_connection(*node.address, limit=1024)
     writer.write(
         b"GET %b HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n%b\r\n" % (path.encode(), headers)
     )
@@ -58,59 +58,59 @@ async def ask(
 
 
 @pytest.mark.parametrize("headers", [b"", NDJSON])
-async def test_answers_that_nobody_takes_leave_room_for_small_ones_alone(
+async def test_unread_responses_block_further_large_responses_but_not_small_ones(
     tmp_path: Path, headers: bytes
 ) -> None:
-    """Beyond four pages under way, a large answer is refused before it begins; those begun are whole."""
-    async with running_board(tmp_path, SMALL_PAGES) as board, AsyncExitStack() as stack:
-        await large_stream(board)
+    """With four pages in flight, another large response is refused before it begins. Started responses complete."""
+    async with running_board(tmp_path, SMALL_PAGES) as node, AsyncExitStack() as stack:
+        await large_stream(node)
         statuses, taken = [], []
         for _ in range(8):
-            reader, writer = await ask(board, "/v1/streams/big?limit=4", headers)
+            reader, writer = await ask(node, "/v1/streams/big?limit=4", headers)
             stack.callback(writer.close)
             statuses.append(int((await asyncio.wait_for(reader.readline(), 5)).split()[1]))
             if statuses[-1] == 200:
                 taken.append(reader)
         assert statuses == [200] * len(taken) + [429] * (8 - len(taken))
         assert 2 <= len(taken) <= 4
-        refused = await board.call("GET", "/v1/streams/big?limit=4")
+        refused = await node.call("GET", "/v1/streams/big?limit=4")
         assert refused.status == 429
         assert (refused.code, refused.json["retryable"], refused.headers["Retry-After"]) == (
             "too-busy",
             True,
             "1",
         )
-        assert (await board.call("GET", "/v1/streams/small")).status == 200
-        for answer in await asyncio.gather(*(reader.read() for reader in taken)):
-            assert answer.count(b'"position":') == (4 if headers else 3), answer[:300]
-        assert (await board.call("GET", "/v1/streams/big?limit=2")).status == 200
+        assert (await node.call("GET", "/v1/streams/small")).status == 200
+        for raw_response in await asyncio.gather(*(reader.read() for reader in taken)):
+            assert raw_response.count(b'"position":') == (4 if headers else 3), raw_response[:300]
+        assert (await node.call("GET", "/v1/streams/big?limit=2")).status == 200
 
 
-async def test_a_reader_that_leaves_gives_its_room_back(tmp_path: Path) -> None:
-    async with running_board(tmp_path, SMALL_PAGES) as board:
-        await large_stream(board)
+async def test_a_reader_that_disconnects_releases_its_budget(tmp_path: Path) -> None:
+    async with running_board(tmp_path, SMALL_PAGES) as node:
+        await large_stream(node)
         for _ in range(12):
-            reader, writer = await ask(board, "/v1/streams/big?limit=2")
+            reader, writer = await ask(node, "/v1/streams/big?limit=2")
             await asyncio.wait_for(reader.readline(), 5)
             writer.transport.abort()
         began = time.monotonic()
-        while (await board.call("GET", "/v1/streams/big?limit=2")).status != 200:
+        while (await node.call("GET", "/v1/streams/big?limit=2")).status != 200:
             assert time.monotonic() - began < 5
 
 
-async def test_a_large_answer_is_handed_over_in_parts() -> None:
-    """What its reader has not taken stays where it is counted, and is not copied into the connection's buffer."""
+async def test_a_large_response_is_written_in_parts() -> None:
+    """Unread bytes stay counted in the budget, and are not copied into the connection's buffer."""
     budget = ByteBudget(Limits())
     protocols: list[Connection] = []
 
-    async def answer(request: web.BaseRequest) -> web.StreamResponse:
+    async def respond(request: web.BaseRequest) -> web.StreamResponse:
         assert isinstance(request.protocol, Connection)
         protocols.append(request.protocol)
         paced = Paced(b"x" * 10_000_000, {})
         await paced.send(request, budget)
         return paced
 
-    connections = Connections(answer, limit=5, header_timeout_s=10)
+    connections = Connections(respond, limit=5, header_timeout_s=10)
     server = await asyncio.get_running_loop().create_server(connections, "127.0.0.1", 0)
     reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname(), limit=1024)
     writer.write(b"GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
@@ -126,12 +126,12 @@ async def test_a_large_answer_is_handed_over_in_parts() -> None:
     assert budget.free == 4 * Limits().page_bytes
 
 
-async def test_the_first_answer_always_fits_and_a_part_waits_its_turn() -> None:
+async def test_the_first_response_always_fits_and_a_part_waits_for_the_budget() -> None:
     budget = ByteBudget(Limits(page_bytes=100_000))
     with budget.take(1_000_000):
-        with budget.take(LARGE_ANSWER):
+        with budget.take(LARGE_RESPONSE):
             pass
-        with pytest.raises(TooBusy), budget.take(LARGE_ANSWER + 1):
+        with pytest.raises(TooBusy), budget.take(LARGE_RESPONSE + 1):
             pass
         waiting = asyncio.create_task(hold(budget, 100_000))
         assert not (await asyncio.wait({waiting}, timeout=0.05))[0]
@@ -146,27 +146,27 @@ async def hold(budget: ByteBudget, size: int) -> None:
 
 
 async def test_a_list_of_snapshots_beyond_a_page_is_refused_with_their_versions(tmp_path: Path) -> None:
-    async with running_board(tmp_path, SMALL_PAGES) as board:
-        await board.append("s", 1, 2, 3)
+    async with running_board(tmp_path, SMALL_PAGES) as node:
+        await node.append("s", 1, 2, 3)
         for version in range(3):
             body = json.dumps({"data": "x" * 3_900_000}).encode()
-            assert (await send(board, "PUT", f"/v1/streams/s/snapshots/{version}", body)).status == 204
-        refused = await board.call("GET", "/v1/streams/s/snapshots")
+            assert (await send(node, "PUT", f"/v1/streams/s/snapshots/{version}", body)).status == 204
+        refused = await node.call("GET", "/v1/streams/s/snapshots")
         assert (refused.status, refused.code) == (400, "invalid-request")
         assert (refused.json["versions"], refused.json["limit"]) == ([0, 1, 2], PAGE)
-        async with shoal.connect(board.url) as store:  # which gives all, as an embedded one
+        async with shoal.connect(node.url) as store:  # the client returns all, like an embedded store
             assert [each.version for each in await store.snapshots.list("s")] == [0, 1, 2]
-        assert (await board.call("GET", "/v1/streams/s/snapshots/1")).status == 200
-        assert (await board.call("DELETE", "/v1/streams/s/snapshots/1")).status == 204
-        listed = await board.call("GET", "/v1/streams/s/snapshots")
+        assert (await node.call("GET", "/v1/streams/s/snapshots/1")).status == 200
+        assert (await node.call("DELETE", "/v1/streams/s/snapshots/1")).status == 204
+        listed = await node.call("GET", "/v1/streams/s/snapshots")
         assert [each["version"] for each in listed.json["snapshots"]] == [0, 2]
 
 
 # --- bodies
 
 
-async def longest_turn(work: asyncio.Task[Any]) -> float:
-    """Seconds for which the loop did nothing else while `work` was done, at most."""
+async def longest_block(work: asyncio.Task[Any]) -> float:
+    """The longest time, in seconds, for which the event loop was blocked while `work` ran."""
     worst, last = 0.0, time.perf_counter()
     while not work.done():
         await asyncio.sleep(0)
@@ -189,13 +189,15 @@ async def longest_turn(work: asyncio.Task[Any]) -> float:
         ]
     ),
 )
-async def test_a_large_body_does_not_hold_the_loop(tmp_path: Path, method: str, path: str, body: Any) -> None:
+async def test_a_large_body_does_not_block_the_event_loop(
+    tmp_path: Path, method: str, path: str, body: Any
+) -> None:
     raw = cbor2.dumps(body)
-    async with running_board(tmp_path, {"storage.segment_bytes": 16 * 1024 * 1024}) as board:
-        await board.append("s", 1)
+    async with running_board(tmp_path, {"storage.segment_bytes": 16 * 1024 * 1024}) as node:
+        await node.append("s", 1)
         began = time.perf_counter()
-        call = asyncio.create_task(send(board, method, path, raw, "application/cbor"))
-        worst = await longest_turn(call)
+        call = asyncio.create_task(send(node, method, path, raw, "application/cbor"))
+        worst = await longest_block(call)
         assert (await call).status in {201, 204}, await call
         assert worst < (time.perf_counter() - began) / 2
 
@@ -217,11 +219,13 @@ async def test_a_large_body_does_not_hold_the_loop(tmp_path: Path, method: str, 
     ],
 )
 @pytest.mark.parametrize("event_bytes", [1000, 4_000_000])
-async def test_a_large_body_is_answered_as_a_small_one(tmp_path: Path, body: str, event_bytes: int) -> None:
-    """White space makes it large, and larger than any event may be."""
-    async with running_board(tmp_path, {"limits.event_bytes": event_bytes}) as board:
-        small = await board.call("POST", "/v1/streams/a", body.encode())
-        large = await board.call("POST", "/v1/streams/b", body.encode() + b" " * (LARGE_BYTES + 1))
+async def test_a_large_body_gets_the_same_response_as_a_small_one(
+    tmp_path: Path, body: str, event_bytes: int
+) -> None:
+    """White space makes the body large, in one case larger than the limit for an event."""
+    async with running_board(tmp_path, {"limits.event_bytes": event_bytes}) as node:
+        small = await node.call("POST", "/v1/streams/a", body.encode())
+        large = await node.call("POST", "/v1/streams/b", body.encode() + b" " * (LARGE_BYTES + 1))
         assert large.status == small.status
         if small.status != 201:
             assert (large.code, large.json.get("pointer")) == (small.code, small.json.get("pointer"))
@@ -235,7 +239,7 @@ async def test_a_large_body_is_answered_as_a_small_one(tmp_path: Path, body: str
         ("/v1/append", '{"writes":[{"stream_id":"s","events":[', "]}]}", "/writes/0/events/1/data"),
     ],
 )
-async def test_an_event_over_its_limit_is_refused_by_its_place(
+async def test_an_event_over_the_size_limit_is_refused_with_its_pointer(
     board: Board, path: str, before: str, after: str, pointer: str
 ) -> None:
     event = '{"event_type":"t","data":%s,"metadata":{"a":1}}'
@@ -244,8 +248,8 @@ async def test_an_event_over_its_limit_is_refused_by_its_place(
     assert (reply.status, reply.code, reply.json["pointer"]) == (413, "body-too-large", pointer)
 
 
-async def test_only_so_many_large_bodies_wait_to_be_read() -> None:
-    """One after the other in a thread; beyond the budget they are refused."""
+async def test_the_queue_of_large_bodies_is_limited() -> None:
+    """Large bodies are parsed one at a time on a thread. Those that exceed the budget are refused."""
     reader = BodyReader(Limits(body_bytes=100), 1)
     gate = threading.Event()
     waiting = [asyncio.create_task(reader.in_thread(lambda raw: gate.wait(), b"x" * 100)) for _ in range(4)]
@@ -257,8 +261,8 @@ async def test_only_so_many_large_bodies_wait_to_be_read() -> None:
     assert await reader.in_thread(len, b"x") == 1
 
 
-async def test_an_array_of_small_numbers_is_read_at_once(board: Board) -> None:
-    """And is what it was, with other items wherever they stand."""
+async def test_a_long_cbor_array_of_small_numbers_is_decoded_correctly(board: Board) -> None:
+    """Runs of small numbers are decoded in bulk, and other items may appear anywhere between them."""
     numbers = [each % 24 for each in range(200_000)] + [24, -1] + [1] * 17 + ["a"] + [2] * 300
     body = cbor2.dumps([{"event_type": "t", "data": numbers}])
     headers = {"Content-Type": "application/cbor"}

@@ -1,4 +1,4 @@
-"""Pool sizes, timeouts and directories of a store have an effect one can see."""
+"""The pool sizes, timeouts and directories of a store have observable effects."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.support.fixtures.nodes import commit, events, inline, opened, run, se
 
 
 class Gauge:
-    """A query that waits, and how many of it ran at once."""
+    """A blocking query that records how many of its calls ran concurrently."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
@@ -60,14 +60,14 @@ async def most_at_once(store, count: int, expected: int) -> int:
 
 
 async def test_reader_pool_size_is_how_many_reads_of_a_store_run_at_once(tmp_path):
-    """Each store has its own, though they share the threads: one store's readers leave the others theirs."""
+    """Stores share the threads, but each has its own limit, so one store's reads cannot starve another store."""
     config = small(tmp_path, StoreConfig("one", reader_pool_size=1), StoreConfig("four", reader_pool_size=4))
     async with opened(config) as node:
         assert await most_at_once(node.store("one"), 6, 1) == 1
         assert await most_at_once(node.store("four"), 6, 4) == 4
 
 
-def test_the_threads_are_as_many_as_the_largest_pool(tmp_path, nothing_blocks_the_loop):
+def test_the_number_of_reader_threads_equals_the_largest_pool(tmp_path, nothing_blocks_the_loop):
     asked = {}
 
     def workers(name, threads):
@@ -88,8 +88,8 @@ def test_the_threads_are_as_many_as_the_largest_pool(tmp_path, nothing_blocks_th
     assert asked["journal"] == asked["writer"] == 1
 
 
-async def test_writer_pool_size_is_how_many_queues_hold_what_waits(tmp_path):
-    """One queue that is full refuses the streams of it alone; with one queue it refuses all."""
+async def test_writer_pool_size_is_the_number_of_write_queues(tmp_path):
+    """A full queue refuses only its own streams. With a single queue, that means all streams."""
     stores = (StoreConfig("one", writer_pool_size=1), StoreConfig("many", writer_pool_size=64))
     async with opened(small(tmp_path, *stores, writer_queue_limit=3)) as node:
 
@@ -106,7 +106,7 @@ async def test_writer_pool_size_is_how_many_queues_hold_what_waits(tmp_path):
 SLOW = "WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x+1 FROM c LIMIT 1000000000) SELECT count(*) FROM c"
 
 
-async def test_a_read_past_the_stores_timeout_is_interrupted_and_the_connection_serves_on(tmp_path):
+async def test_a_read_past_the_stores_timeout_is_interrupted_and_the_connection_stays_usable(tmp_path):
     stores = (StoreConfig("quick", timeout_ms=30), StoreConfig("patient", timeout_ms=60_000))
     async with opened(small(tmp_path, *stores)) as node:
         reader = node.store("quick")._context.reader
@@ -118,12 +118,12 @@ async def test_a_read_past_the_stores_timeout_is_interrupted_and_the_connection_
         )
         await asyncio.sleep(0.1)
         assert not slow.done()
-        slow.cancel()  # its reader is interrupted, or closing would wait for it
+        slow.cancel()  # this interrupts the query, which would otherwise delay closing
         async with asyncio.timeout(5):
             await node.close()
 
 
-async def test_a_read_on_the_writers_connection_has_a_timeout_too_and_loses_nothing_of_what_is_open(tmp_path):
+async def test_a_read_on_the_writers_connection_times_out_and_keeps_uncommitted_writes(tmp_path):
     async with opened(small(tmp_path, StoreConfig("main", timeout_ms=100))) as node:
         store = node.store("main")
         await store.streams.append("s", NO_STREAM, events(3))
@@ -134,8 +134,8 @@ async def test_a_read_on_the_writers_connection_has_a_timeout_too_and_loses_noth
         assert (await store._context.reader.run(queries.head, "s")).version == 4
 
 
-async def test_a_read_is_answered_in_time_also_while_the_writer_is_busy(tmp_path):
-    """A commit on a slow card takes seconds; whoever reads meanwhile is told in time."""
+async def test_a_read_times_out_on_schedule_while_the_writer_is_busy(tmp_path):
+    """A commit on a slow card takes seconds, which must not delay the timeout of a read."""
     async with opened(small(tmp_path, StoreConfig("main", timeout_ms=40))) as node:
         busy, ran = threading.Event(), []
         node._threads.writer.submit(lambda: busy.wait(5))
@@ -158,7 +158,7 @@ async def test_listing_streams_does_not_wait_for_the_writer(tmp_path):
             busy.set()
 
 
-async def test_a_read_that_waits_for_a_slot_past_its_time_does_not_run_at_all(tmp_path):
+async def test_a_read_that_times_out_while_queued_never_runs(tmp_path):
     config = small(tmp_path, StoreConfig("main", reader_pool_size=1, timeout_ms=40))
     async with opened(config) as node:
         reader = node.store("main")._context.reader
@@ -176,7 +176,7 @@ async def test_a_read_that_waits_for_a_slot_past_its_time_does_not_run_at_all(tm
         assert await node.store("main").streams.list_streams() == []
 
 
-async def test_the_timeout_of_a_store_is_that_of_its_appends(tmp_path):
+async def test_the_timeout_of_a_store_applies_to_its_appends(tmp_path):
     clock = FakeClock()
     stores = (StoreConfig("quick", timeout_ms=50), StoreConfig("patient", timeout_ms=60_000))
     async with opened(small(tmp_path, *stores), Dependencies(clock=clock)) as node:
@@ -230,13 +230,13 @@ def when_none(kind):
 
 @pytest.fixture
 def an_endless_condition(monkeypatch):
-    """Looking for events of type `endless` never ends by itself."""
-    look = queries.first_match
+    """Makes the search for events of type `endless` run until it is interrupted."""
+    original = queries.first_match
 
     def first_match(connection, query, *arguments):
         if query.items[0].types == ("endless",):
             connection.execute(ENDLESS).fetchall()
-        return look(connection, query, *arguments)
+        return original(connection, query, *arguments)
 
     monkeypatch.setattr(queries, "first_match", first_match)
 
@@ -258,7 +258,7 @@ async def test_appends_do_not_wait_for_readers(tmp_path):
 
 
 @pytest.mark.usefixtures("an_endless_condition")
-async def test_an_expensive_condition_delays_its_own_append_alone_and_that_is_answered_in_time(tmp_path):
+async def test_an_expensive_condition_delays_only_its_own_append_which_times_out(tmp_path):
     async with opened(small(tmp_path, StoreConfig("main", timeout_ms=1_500)), Dependencies()) as node:
         streams = node.store("main").streams
         await streams.append("s", NO_STREAM, events(1))
@@ -294,7 +294,7 @@ async def test_an_append_that_is_cancelled_leaves_no_search_behind(tmp_path):
         assert len(await streams.read_all()) == 1  # on the only reader
 
 
-async def test_a_condition_that_sqlite_refuses_fails_its_append_alone(tmp_path, monkeypatch):
+async def test_a_condition_that_sqlite_refuses_fails_only_its_own_append(tmp_path, monkeypatch):
     def refused(connection, *_arguments):
         connection.execute("SELECT nonsense")
 

@@ -66,27 +66,27 @@ def traced() -> Iterator[None]:
     gc.enable()
 
 
-async def fill(board: Board, count: int, size: int) -> list[Any]:
+async def fill(node: Board, count: int, size: int) -> list[Any]:
     data = [[number, "x" * size] for number in range(count)]
     body = io.BytesIO(json.dumps([{"event_type": "t", "data": each} for each in data]).encode())
-    reply = await board.call("POST", STREAM, headers={"Content-Type": "application/json"}, data=body)
+    reply = await node.call("POST", STREAM, headers={"Content-Type": "application/json"}, data=body)
     assert reply.status == 201
     return data
 
 
-async def subscribe(board: Board, name: str) -> None:
-    reply = await board.call("PUT", f"/v1/subscriptions/{name}", {"type": "stream", "selector": "s"})
+async def subscribe(node: Board, name: str) -> None:
+    reply = await node.call("PUT", f"/v1/subscriptions/{name}", {"type": "stream", "selector": "s"})
     assert reply.status == 201
 
 
 @asynccontextmanager
-async def asked(board: Board, path: str) -> AsyncIterator[socket.socket]:
-    """A socket that has asked for a live response, and reads nothing by itself. HTTP/1.0 has no chunks to decode."""
+async def asked(node: Board, path: str) -> AsyncIterator[socket.socket]:
+    """A socket that has requested a live response and reads nothing by itself. HTTP/1.0 avoids chunked encoding."""
     loop = asyncio.get_running_loop()
     with socket.socket() as sock:
         sock.setblocking(False)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 * 1024)
-        await loop.sock_connect(sock, board.address)
+        await loop.sock_connect(sock, node.address)
         await loop.sock_sendall(
             sock, f"GET {path} HTTP/1.0\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n".encode()
         )
@@ -115,34 +115,34 @@ async def events_of(sock: socket.socket, count: int) -> list[dict[str, Any]]:
 async def test_dropped_events_arrive_whole_and_in_order(
     tmp_path: Path, stalls: Stalls, path: str, count: int, size: int
 ) -> None:
-    async with running_board(tmp_path, SETTINGS) as board:
-        data = await fill(board, count, size)
-        await subscribe(board, "jobs")
-        async with asked(board, f"{path}?prefetch=1000" if path == PUSH else path) as sock:
+    async with running_board(tmp_path, SETTINGS) as node:
+        data = await fill(node, count, size)
+        await subscribe(node, "jobs")
+        async with asked(node, f"{path}?prefetch=1000" if path == PUSH else path) as sock:
             await stalls.reach(1)
             events = await events_of(sock, count)
             assert [event["data"] for event in events] == data
             if path == PUSH:
                 leases = [event["lease"] for event in events]
-                acked = await board.call("POST", "/v1/subscriptions/jobs/ack", {"leases": leases})
+                acked = await node.call("POST", "/v1/subscriptions/jobs/ack", {"leases": leases})
                 assert acked.json == {"checkpoint": count}
 
 
 @pytest.mark.usefixtures("traced")
 async def test_stalled_readers_hold_no_events_and_delay_nobody(tmp_path: Path, stalls: Stalls) -> None:
-    async with running_board(tmp_path, SETTINGS) as board:
-        data = await fill(board, 2, 2_000_000)
+    async with running_board(tmp_path, SETTINGS) as node:
+        data = await fill(node, 2, 2_000_000)
     # After a restart the events are in SQLite only, so each reader gets its own copy.
-    async with running_board(tmp_path, SETTINGS) as board, AsyncExitStack() as stack:
+    async with running_board(tmp_path, SETTINGS) as node, AsyncExitStack() as stack:
         for number in range(4):
-            await subscribe(board, f"jobs{number}")
+            await subscribe(node, f"jobs{number}")
         tracemalloc.start()
         for number in range(4):
             for path in (STREAM, ALL, f"/v1/subscriptions/jobs{number}/events"):
-                await stack.enter_async_context(asked(board, path))
+                await stack.enter_async_context(asked(node, path))
         await stalls.reach(12)
         assert tracemalloc.get_traced_memory()[0] < 4_000_000
-        async with asked(board, STREAM) as sock:
+        async with asked(node, STREAM) as sock:
             assert [event["data"] for event in await events_of(sock, 2)] == data
 
 
@@ -150,14 +150,14 @@ async def test_stalled_readers_hold_no_events_and_delay_nobody(tmp_path: Path, s
 async def test_an_event_that_is_deleted_while_half_sent_ends_the_connection(
     tmp_path: Path, stalls: Stalls, path: str
 ) -> None:
-    """Its beginning must not be continued with another event."""
-    async with running_board(tmp_path, SETTINGS) as board:
-        await fill(board, 1, 2_000_000)
-        await subscribe(board, "jobs")
-        async with asked(board, path) as sock:
+    """The part that was already sent must not be continued with another event."""
+    async with running_board(tmp_path, SETTINGS) as node:
+        await fill(node, 1, 2_000_000)
+        await subscribe(node, "jobs")
+        async with asked(node, path) as sock:
             await stalls.reach(1)
-            assert (await board.call("DELETE", STREAM)).status == 204
-            await fill(board, 1, 2_000_000)
+            assert (await node.call("DELETE", STREAM)).status == 204
+            await fill(node, 1, 2_000_000)
             assert await events_of(sock, 1) == []
 
 
@@ -174,9 +174,9 @@ async def test_events_wait_for_a_stalled_reader_only_briefly(
                 free.put_nowait(value)
 
     monkeypatch.setattr(pacing, "LiveBudget", Watched)
-    async with running_board(tmp_path, SETTINGS) as board:
-        await fill(board, 1, 2_000_000)
-        async with asked(board, STREAM), asyncio.timeout(20):
+    async with running_board(tmp_path, SETTINGS) as node:
+        await fill(node, 1, 2_000_000)
+        async with asked(node, STREAM), asyncio.timeout(20):
             whole, holding, after = [await free.get() for _ in range(3)]
     assert whole - holding > 2_000_000
     assert after == whole
@@ -186,20 +186,20 @@ async def test_events_wait_for_a_stalled_reader_only_briefly(
 async def test_a_pull_whose_client_leaves_frees_its_response_without_a_garbage_collection(
     tmp_path: Path,
 ) -> None:
-    async with running_board(tmp_path, SETTINGS | {"limits.event_bytes": 9_000_000}) as board:
-        await fill(board, 1, 8_000_000)
-        await subscribe(board, "jobs")
+    async with running_board(tmp_path, SETTINGS | {"limits.event_bytes": 9_000_000}) as node:
+        await fill(node, 1, 8_000_000)
+        await subscribe(node, "jobs")
         gc.disable()
         tracemalloc.start()
-        async with board.session.post(
-            f"{board.url}/v1/subscriptions/jobs/pull", json={"count": 10_000}
-        ) as answer:
-            assert (answer.content_length or 0) > 8_000_000
-            answer.close()
+        async with node.session.post(
+            f"{node.url}/v1/subscriptions/jobs/pull", json={"count": 10_000}
+        ) as response:
+            assert (response.content_length or 0) > 8_000_000
+            response.close()
         await until(lambda: tracemalloc.get_traced_memory()[0] < 4_000_000)
 
 
-async def test_a_follower_keeps_only_so_many_stalled_responses(
+async def test_a_follower_limits_the_number_of_stalled_responses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(leader_proxy, "MOST_STALLED", 1)
@@ -218,7 +218,7 @@ async def test_a_follower_keeps_only_so_many_stalled_responses(
         assert counts[0] < counts[1] == 8
 
 
-async def test_a_follower_holds_only_so_many_large_requests_that_wait(
+async def test_a_follower_limits_the_number_of_waiting_large_requests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with reef(tmp_path, monkeypatch) as cluster:

@@ -1,4 +1,4 @@
-"""`shoald` as a process of the system: what it prints, and the signals that it gets, never end it by accident."""
+"""`shoald` as a system process: neither output errors nor signals end it by accident."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ async def until(holds: Callable[[], bool]) -> None:
             await asyncio.sleep(0.01)
 
 
-async def answers(url: str) -> None:
+async def wait_until_ready(url: str) -> None:
     async with asyncio.timeout(SOON_S), aiohttp.ClientSession() as session:
         while True:
             with suppress(aiohttp.ClientError):
-                async with session.get(f"{url}/readyz") as answer:
-                    if answer.status == 200:
+                async with session.get(f"{url}/readyz") as response:
+                    if response.status == 200:
                         return
             await asyncio.sleep(0.01)
 
@@ -43,7 +43,7 @@ async def answers(url: str) -> None:
 async def shoald(
     tmp_path: Path, output: int | IO[bytes], *before: str, code: str = CODE, errors: int | None = None
 ) -> AsyncIterator[tuple[Process, str]]:
-    """A running board, started by the command `before`; stderr is `output` as stdout is, or `errors`."""
+    """Starts a node, prefixed by the command `before`. stdout goes to `output`, and stderr to `errors` if given."""
     port = free_port()
     place = ("--data-dir", str(tmp_path / "data"), "--listen", f"127.0.0.1:{port}")
     process = await asyncio.create_subprocess_exec(
@@ -54,7 +54,7 @@ async def shoald(
         env={**clean_environ(), "SHOAL_NONSENSE": "1"},
     )
     try:
-        await answers(f"http://127.0.0.1:{port}")
+        await wait_until_ready(f"http://127.0.0.1:{port}")
         yield process, f"http://127.0.0.1:{port}"
     finally:
         if process.returncode is None:
@@ -62,47 +62,47 @@ async def shoald(
         await process.wait()
 
 
-async def left(process: Process) -> int:
+async def terminate(process: Process) -> int:
     process.terminate()
     return await asyncio.wait_for(process.wait(), SOON_S)
 
 
-async def test_a_log_file_that_was_moved_away_is_opened_again_at_sighup(tmp_path: Path) -> None:
-    """As logrotate does it."""
-    board = Shoald(tmp_path / "data")
+async def test_a_moved_log_file_is_reopened_on_sighup(tmp_path: Path) -> None:
+    """This is how logrotate rotates logs."""
+    node = Shoald(tmp_path / "data")
     try:
-        await board.start()
-        moved = board.log_path.rename(tmp_path / "log.1")
-        os.kill(board.pid, signal.SIGHUP)
-        await until(lambda: "SIGHUP" in board.log)
+        await node.start()
+        moved = node.log_path.rename(tmp_path / "log.1")
+        os.kill(node.pid, signal.SIGHUP)
+        await until(lambda: "SIGHUP" in node.log)
         before = moved.read_text()
         assert "ready on" in before
-        assert await board.stop() == 0
-        assert "shutting down" in board.log
+        assert await node.stop() == 0
+        assert "shutting down" in node.log
         assert moved.read_text() == before
     finally:
-        await board.close()
+        await node.close()
 
 
-async def test_a_log_file_that_was_cut_has_no_hole(tmp_path: Path) -> None:
-    """As logrotate does it with `copytruncate`, also when a shell opened the file with `>`."""
+async def test_a_truncated_log_file_has_no_hole(tmp_path: Path) -> None:
+    """This is logrotate's `copytruncate`, on a file that is open without append mode, as after a shell's `>`."""
     log = tmp_path / "log"
     with log.open("wb") as output:
         async with shoald(tmp_path, output) as (process, _):
             os.truncate(log, 0)
-            assert await left(process) == 0
+            assert await terminate(process) == 0
     assert b"shutting down" in log.read_bytes()
     assert b"\0" not in log.read_bytes()
 
 
-async def test_signals_that_ask_for_no_end_do_not_end_it(tmp_path: Path) -> None:
-    """Nor does a terminal that closes while it starts: here before the configuration is read."""
+async def test_signals_that_do_not_request_termination_do_not_end_the_process(tmp_path: Path) -> None:
+    """This includes a SIGHUP from a terminal that closes during startup, before the configuration is read."""
     code = f"import os, shoal.__main__ as m; p = m.parser; m.parser = lambda: (os.kill(os.getpid(), 1), p())[1]; {CODE}"
     async with shoald(tmp_path, DEVNULL, code=code) as (process, url):
         for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGPIPE):
             process.send_signal(number)
-            await answers(url)
-        assert await left(process) == 0
+            await wait_until_ready(url)
+        assert await terminate(process) == 0
 
 
 async def test_a_new_certificate_is_used_at_once_after_sighup(tmp_path: Path) -> None:
@@ -129,7 +129,7 @@ async def test_a_new_certificate_is_used_at_once_after_sighup(tmp_path: Path) ->
             pass
         trust = await certify()
         process.send_signal(signal.SIGHUP)
-        async with asyncio.timeout(5):  # a look without a signal comes after ten seconds
+        async with asyncio.timeout(5):  # without a signal, the files are polled after ten seconds
             while b"SIGHUP" not in await process.stderr.readline():
                 pass
         async with aiohttp.ClientSession() as session, session.get(f"https://{address}/livez", ssl=trust):
@@ -139,21 +139,21 @@ async def test_a_new_certificate_is_used_at_once_after_sighup(tmp_path: Path) ->
         await process.communicate()
 
 
-async def test_output_that_cannot_be_written_neither_stops_it_nor_changes_its_exit_code(
+async def test_unwritable_output_neither_stops_the_process_nor_changes_its_exit_code(
     tmp_path: Path,
 ) -> None:
-    """A pipe that nobody reads any more, and a full disk under the log file."""
+    """Standard output is a pipe without a reader, and standard error is a file on a full disk."""
     reading, writing = os.pipe()
     os.close(reading)
     full = os.open("/dev/full", os.O_WRONLY)
     async with shoald(tmp_path, writing, errors=full) as (process, _):
-        assert await left(process) == 0
+        assert await terminate(process) == 0
     os.close(writing)
     os.close(full)
 
 
-async def test_a_reader_that_has_stopped_to_read_does_not_hold_it_up(tmp_path: Path) -> None:
-    """As a pager or a terminal after Ctrl-S: the pipe is full before the first line."""
+async def test_a_full_output_pipe_does_not_block_the_process(tmp_path: Path) -> None:
+    """The pipe is full before the first line, as with a pager or a terminal after Ctrl-S."""
     reading, writing = os.pipe()
     os.set_blocking(writing, False)
     with suppress(BlockingIOError):
@@ -162,19 +162,19 @@ async def test_a_reader_that_has_stopped_to_read_does_not_hold_it_up(tmp_path: P
     os.set_blocking(writing, True)
     with os.fdopen(writing, "wb") as output:
         async with shoald(tmp_path, output) as (process, _):
-            assert await left(process) == 0
+            assert await terminate(process) == 0
     os.close(reading)
 
 
-async def test_closed_outputs_do_not_stop_it_and_nothing_is_printed_into_its_files(tmp_path: Path) -> None:
+async def test_closed_standard_streams_are_replaced_with_dev_null(tmp_path: Path) -> None:
     async with shoald(tmp_path, DEVNULL, "sh", "-c", 'exec "$@" 0<&- 1>&- 2>&-', "sh") as (process, _):
         opened = [Path(f"/proc/{process.pid}/fd/{number}").readlink() for number in range(3)]
         assert opened == [Path(os.devnull)] * 3
-        assert await left(process) == 0
+        assert await terminate(process) == 0
 
 
-async def stuck(process: Process, url: str) -> asyncio.StreamWriter:
-    """Tell the board to leave while a body is on its way, for which it waits."""
+async def start_blocked_shutdown(process: Process, url: str) -> asyncio.StreamWriter:
+    """Sends SIGTERM while a request body is incomplete, so that the shutdown has to wait."""
     host, port = url.removeprefix("http://").split(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     head = (
@@ -188,12 +188,12 @@ async def stuck(process: Process, url: str) -> asyncio.StreamWriter:
 
 
 @pytest.mark.parametrize("first", [False, True])
-async def test_a_second_signal_ends_it_at_once(tmp_path: Path, first: bool) -> None:
-    """Also where it is the first process, whose signals the kernel drops unless it takes them itself."""
+async def test_a_second_signal_ends_the_process_at_once(tmp_path: Path, first: bool) -> None:
+    """This also works for PID 1, for which the kernel drops signals that have no handler."""
     code = f"import os; os.getpid = lambda: 1; {CODE}" if first else CODE
     with (tmp_path / "log").open("wb") as output:
         async with shoald(tmp_path, output, code=code) as (process, url):
-            writer = await stuck(process, url)
+            writer = await start_blocked_shutdown(process, url)
             await until(lambda: "shutting down" in (tmp_path / "log").read_text())
             process.terminate()
             assert await asyncio.wait_for(process.wait(), 5) == (128 + 15 if first else -15)
@@ -213,7 +213,7 @@ async def test_in_a_container_a_second_signal_ends_it(tmp_path: Path) -> None:
         async with shoald(tmp_path, output, *before) as (outside, url):
             (inside,) = Path(f"/proc/{outside.pid}/task/{outside.pid}/children").read_text().split()
             os.kill(int(inside), signal.SIGHUP)
-            writer = await stuck(outside, url)
+            writer = await start_blocked_shutdown(outside, url)
             os.kill(int(inside), signal.SIGTERM)
             await until(lambda: "shutting down" in (tmp_path / "log").read_text())
             os.kill(int(inside), signal.SIGTERM)
@@ -221,7 +221,7 @@ async def test_in_a_container_a_second_signal_ends_it(tmp_path: Path) -> None:
             writer.close()
 
 
-async def test_the_board_agent_opens_its_log_again_and_outlives_a_full_disk(tmp_path: Path) -> None:
+async def test_the_board_agent_reopens_its_log_and_survives_a_full_disk(tmp_path: Path) -> None:
     log, moved = tmp_path / "log", tmp_path / "log.1"
     nobody = f"http://127.0.0.1:{free_port()}"
     command = (
@@ -239,7 +239,7 @@ async def test_the_board_agent_opens_its_log_again_and_outlives_a_full_disk(tmp_
         log.rename(moved)
         process.send_signal(signal.SIGHUP)
         await until(log.exists)
-        assert await left(process) == 0
+        assert await terminate(process) == 0
         assert "were not stored" in log.read_text()
         assert "were not stored" not in moved.read_text()
     finally:

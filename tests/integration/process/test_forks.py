@@ -1,4 +1,4 @@
-"""Forked processes, as pre-fork servers and `multiprocessing` make them: what a parent has open is not its child's."""
+"""Forked processes, as in pre-fork servers and `multiprocessing`: a child must not use what its parent has open."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def in_child(work):
     sys.stdout.flush()
     child = os.fork()
     if child == 0:
-        signal.alarm(20)  # rather an end than to hang for ever
+        signal.alarm(20)  # end the child if it hangs
         try:
             work()
         except BaseException as error:
@@ -37,7 +37,7 @@ def in_child(work):
 
 
 async def outcome(script: str, directory: Path, url: str = "") -> str:
-    """What the script prints, which must end well and say nothing else."""
+    """Runs the script and returns its output. The script must succeed and write nothing to stderr."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", FORK + script, str(directory), url),
         stdout=asyncio.subprocess.PIPE,
@@ -58,13 +58,13 @@ async def outcome(script: str, directory: Path, url: str = "") -> str:
 )
 async def test_a_child_does_not_keep_the_directory_locked(tmp_path: Path, end: str) -> None:
     script = f"""
-go_on, wait = os.pipe()
+release, wait = os.pipe()
 owner = os.fork()
 if owner == 0:
     os.close(wait)
     store = shoal.sync.open(data_dir=directory)
     store.streams.append("s", ANY_VERSION, EVENT)
-    in_child(lambda: os.read(go_on, 1))
+    in_child(lambda: os.read(release, 1))
     {end}
     os._exit(0)
 os.waitpid(owner, 0)
@@ -74,7 +74,7 @@ with shoal.sync.open(data_dir=directory) as store:
     assert await outcome(script, tmp_path) == "opened, at version 0\n"
 
 
-async def test_a_child_is_told_to_open_a_store_of_its_own(tmp_path: Path) -> None:
+async def test_a_child_gets_an_error_that_asks_it_to_open_its_own_store(tmp_path: Path) -> None:
     script = """
 async def use(store):
     for call in (store.streams.append("s", ANY_VERSION, EVENT), store.streams.read("s"), store.subscriptions.list(),
@@ -100,16 +100,16 @@ for store in (embedded, remote):
     loop.run_until_complete(store.close())
 loop.close()
 """
-    async with running_board(tmp_path / "board") as board:
-        lines = (await outcome(script, tmp_path / "own", board.url)).splitlines()
+    async with running_board(tmp_path / "board") as node:
+        lines = (await outcome(script, tmp_path / "own", node.url)).splitlines()
     assert len(lines) == 12
     for line in lines:
         assert line.startswith("OtherProcess")
         assert "open or connect a store here, after the fork" in line
 
 
-async def test_a_blocking_store_does_not_hang_in_a_child_and_may_be_left_there(tmp_path: Path) -> None:
-    """Also in a child that ends as any program does, with what it has open."""
+async def test_a_blocking_store_does_not_hang_in_a_child_and_can_be_closed_there(tmp_path: Path) -> None:
+    """The child exits normally, while the inherited store and tail are still open."""
     script = """
 for store in (shoal.sync.open(data_dir=directory), shoal.sync.connect(url)):
     with store, store.streams.tail(EventFilter(), 0):
@@ -125,13 +125,13 @@ for store in (shoal.sync.open(data_dir=directory), shoal.sync.connect(url)):
             sys.exit(0)
         print("child", os.waitpid(child, 0)[1], "parent", store.streams.append("s", 0, EVENT))
 """
-    async with running_board(tmp_path / "board") as board:
-        printed = await outcome(script, tmp_path / "own", board.url)
+    async with running_board(tmp_path / "board") as node:
+        printed = await outcome(script, tmp_path / "own", node.url)
     assert printed == "OtherProcess\nchild 0 parent 1\n" * 2
 
 
 async def test_a_client_made_before_the_fork_serves_each_worker(tmp_path: Path) -> None:
-    """As pre-fork servers load a program: nothing is sent before the first call, so nothing is shared."""
+    """Pre-fork servers load a program in this way. The client connects on its first call, so nothing is shared."""
     script = """
 store = shoal.connect(url)
 
@@ -149,12 +149,12 @@ for worker in workers:
     worker.join()
 print(*(worker.exitcode for worker in workers), shoal.sync.connect(url).streams.get_version("s"))
 """
-    async with running_board(tmp_path / "board") as board:
-        assert await outcome(script, tmp_path, board.url) == "0 0 0 0 3\n"
+    async with running_board(tmp_path / "board") as node:
+        assert await outcome(script, tmp_path, node.url) == "0 0 0 0 3\n"
 
 
 async def test_children_make_ids_of_their_own(tmp_path: Path) -> None:
-    """The same ids would make one worker's event the duplicate of another's."""
+    """With equal ids, one worker's event would be treated as a duplicate of another worker's event."""
     script = """
 from shoal.base.ids import EventIds
 
@@ -168,7 +168,7 @@ for _ in range(2):
 
 
 async def test_a_connection_ends_with_its_process_although_a_child_lives() -> None:
-    """Else a board would take a consumer that is gone for one that is slow."""
+    """Otherwise a node would mistake a consumer that has exited for a slow one."""
     ends: asyncio.Queue[None] = asyncio.Queue()
     both_asked = asyncio.Barrier(2)  # the client asks for the members of the cluster on a second connection
 
@@ -176,7 +176,7 @@ async def test_a_connection_ends_with_its_process_although_a_child_lives() -> No
         await reader.readuntil(b"\r\n\r\n")
         await both_asked.wait()
         writer.write(b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{}")
-        with suppress(ConnectionResetError):  # if the process has ended without reading the answer
+        with suppress(ConnectionResetError):  # if the process has ended without reading the response
             await reader.read()
         ends.put_nowait(None)
         writer.close()
@@ -188,7 +188,7 @@ loop.run_until_complete(store.ask("GET", "/readyz"))
 in_child(lambda: os.read(int(directory), 1))
 os._exit(0)
 """
-    waits, go_on = os.pipe()
+    waits, proceed = os.pipe()
     async with tcp_server(serve) as port:
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-c", FORK + script, str(waits), f"http://127.0.0.1:{port}"), pass_fds=[waits]
@@ -200,4 +200,4 @@ os._exit(0)
                     await ends.get()  # while the child still waits
                 assert await process.wait() == 0
         finally:
-            os.close(go_on)
+            os.close(proceed)

@@ -1,4 +1,4 @@
-"""What root writes into a board's directories can be read and replaced by the user that the board runs as."""
+"""Files that root writes into a node's directories can be read and replaced by the user that the node runs as."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def shoal(*arguments: str) -> None:
 
 
 def foreign(directory: Path) -> list[Path]:
-    """What is not of the directory's owner and group."""
+    """The paths whose owner or group differs from that of the directory."""
     own = directory.stat()
     paths = list(directory.rglob("*"))
     assert paths
@@ -48,7 +48,7 @@ def foreign(directory: Path) -> list[Path]:
 
 
 @for_root
-def test_tokens_keys_and_certificates(place: Path) -> None:
+def test_tokens_keys_and_certificates_belong_to_the_owner_of_the_directory(place: Path) -> None:
     shoal("tokens", "create", "--role", "admin", "--data-dir", str(place))
     shoal("ca", "init", "--cluster-id", "reef", "--ca-dir", str(place / "ca"))
     shoal("ca", "issue", "board-1", "--to", str(place / "card/tls"), "--ca-dir", str(place / "ca"))
@@ -60,8 +60,8 @@ def test_tokens_keys_and_certificates(place: Path) -> None:
 
 
 @for_root
-async def test_a_store_that_root_opens(place: Path) -> None:
-    """As `sudo shoald`, `sudo shoal up` and `sudo shoal restore` do: databases, their logs, journal and lock."""
+async def test_the_files_of_a_store_that_root_opens_belong_to_the_owner_of_the_directory(place: Path) -> None:
+    """`sudo shoald`, `sudo shoal up` and `sudo shoal restore` create databases, their logs, a journal and a lock."""
     node = await Node.open(Config(data_dir=place / "data"))
     try:
         await node.store("main").streams.append("s", ANY_VERSION, [NewEvent("t", 1)])
@@ -72,8 +72,8 @@ async def test_a_store_that_root_opens(place: Path) -> None:
 
 
 @for_root
-def test_a_directory_that_root_has_opened_to_a_group_gives_the_group_what_is_in_it(place: Path) -> None:
-    """As /etc/shoal is for a service: it may read its key, and others may not."""
+def test_files_in_a_group_readable_directory_of_root_are_readable_by_the_group(place: Path) -> None:
+    """/etc/shoal is set up in this way, so that the service can read its key and other users cannot."""
     os.chown(place, 0, GROUP)
     place.chmod(0o750)
     shoal("ca", "init", "--cluster-id", "reef", "--ca-dir", str(place.parent / "ca"))
@@ -87,16 +87,16 @@ def test_a_directory_that_root_has_opened_to_a_group_gives_the_group_what_is_in_
 
 
 @for_root
-def test_parents_that_are_made_on_the_way_are_the_users_as_well(place: Path) -> None:
+def test_created_parent_directories_belong_to_the_user_too(place: Path) -> None:
     make_directories(place / "a/b/c")
     assert foreign(place) == []
     assert stat.S_IMODE((place / "a/b/c").stat().st_mode) == 0o700
 
 
-def test_a_file_that_the_board_may_not_read_is_an_error_with_the_command_that_mends_it(
+def test_an_unreadable_file_is_reported_with_the_command_that_fixes_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Root of an earlier release has left such files."""
+    """An earlier release left such files when it ran as root."""
     issue(make_ca("reef"), "board-1", tmp_path)
     TokenFile(tmp_path).add("read")
 
@@ -108,6 +108,6 @@ def test_a_file_that_the_board_may_not_read_is_an_error_with_the_command_that_me
         (TokenFile(tmp_path).tokens, "tokens.json"),
         (partial(load_identity, tmp_path), "next-key.pem"),
     ):
-        with pytest.raises(ConfigError, match=r"belongs to another user: sudo chown --reference=") as told:
+        with pytest.raises(ConfigError, match=r"belongs to another user: sudo chown --reference=") as caught:
             read()
-        assert str(told.value).endswith(f"={tmp_path} {tmp_path / name}")
+        assert str(caught.value).endswith(f"={tmp_path} {tmp_path / name}")

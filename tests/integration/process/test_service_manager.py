@@ -1,4 +1,4 @@
-"""systemd learns when a board is ready, how it is, and that it lives: here the test is systemd."""
+"""A node sends readiness, status and watchdog notifications to systemd. These tests take the place of systemd."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.processes.shoald import clean_environ, free_port
 
 
 class Manager:
-    """A socket for what is told."""
+    """A socket that receives the notifications."""
 
     def __init__(self, address: str) -> None:
         self.name = address.replace("\0", "@", 1)
@@ -33,9 +33,9 @@ class Manager:
         """Wait for a message that has all of `wanted`."""
         async with asyncio.timeout(20):
             while True:
-                told = await self.next()
-                if wanted.items() <= told.items():
-                    return told
+                message = await self.next()
+                if wanted.items() <= message.items():
+                    return message
 
     async def next(self) -> dict[str, str]:
         """The next message."""
@@ -55,8 +55,8 @@ async def manager(address: str) -> AsyncIterator[Manager]:
         made.close()
 
 
-async def test_a_board_tells_its_manager_how_it_goes(tmp_path: Path) -> None:
-    """By an abstract name, as systemd gives user services one."""
+async def test_a_node_notifies_its_service_manager_of_each_state(tmp_path: Path) -> None:
+    """The socket has an abstract name, as systemd uses for user services."""
     listen = f"127.0.0.1:{free_port()}"
     async with manager(f"\0shoal-test-{os.getpid()}") as systemd:
         process = await asyncio.create_subprocess_exec(
@@ -81,14 +81,14 @@ async def test_a_board_tells_its_manager_how_it_goes(tmp_path: Path) -> None:
                 await process.wait()
 
 
-class Board:
-    """A node whose disk does what the test says."""
+class FakeNode:
+    """A fake node whose disk is controlled by the test."""
 
     def __init__(self) -> None:
         self.hangs = False
         self.broken: OSError | None = None
 
-    async def __aenter__(self) -> Board:
+    async def __aenter__(self) -> FakeNode:
         return self
 
     async def __aexit__(self, *_exc: object) -> None:
@@ -104,7 +104,7 @@ class Board:
         await stop.wait()
 
     async def reload(self) -> None:
-        """It has no files."""
+        """The fake has no files to reload."""
 
     async def touch_disk(self) -> None:
         if self.broken is not None:
@@ -113,24 +113,24 @@ class Board:
             await asyncio.Event().wait()
 
 
-async def test_the_watchdog_is_not_fed_while_the_disk_does_not_answer(
+async def test_the_watchdog_is_not_fed_while_the_disk_does_not_respond(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    board = Board()
+    node = FakeNode()
     async with manager(str(tmp_path / "notify")) as systemd:
-        told = ServiceManager({"NOTIFY_SOCKET": systemd.name, "WATCHDOG_USEC": "40000"}, 1)
-        with Daemon(lambda _: None, await asyncio.to_thread(LogFiles), told) as daemon:
-            running = asyncio.create_task(daemon.run(lambda: board))
+        notifier = ServiceManager({"NOTIFY_SOCKET": systemd.name, "WATCHDOG_USEC": "40000"}, 1)
+        with Daemon(lambda _: None, await asyncio.to_thread(LogFiles), notifier) as daemon:
+            running = asyncio.create_task(daemon.run(lambda: node))
             assert (await systemd.until(READY="1"))["STATUS"] == "well and good"
             await systemd.until(WATCHDOG="1")
-            board.hangs = True
+            node.hangs = True
             for trouble in ("no response within 0.01 s", "[Errno 5] Input/output error"):
                 for _ in range(3):
                     await systemd.until(STATUS=f"the disk does not respond: {trouble}")
                 assert await systemd.next() == {"STATUS": f"the disk does not respond: {trouble}"}
-                board.broken = OSError(5, "Input/output error")
+                node.broken = OSError(5, "Input/output error")
             assert len(caplog.records) == 2  # a state is logged when it changes
-            board.hangs, board.broken = False, None
+            node.hangs, node.broken = False, None
             await systemd.until(WATCHDOG="1")
             daemon.stop.set()
             await running
@@ -149,15 +149,15 @@ async def test_the_watchdog_is_not_fed_while_the_disk_does_not_answer(
         ({"NOTIFY_SOCKET": "/run/nowhere", "WATCHDOG_USEC": "soon"}, STATUS_S),
     ],
 )
-def test_a_manager_is_told_as_often_as_it_asks_and_may_be_gone(
+def test_the_notification_interval_follows_the_environment_and_the_manager_may_be_missing(
     environ: dict[str, str], turn_s: float | None
 ) -> None:
-    told = ServiceManager(environ, 7)
-    assert told.turn_s == turn_s
-    told.notify(READY=1)
+    notifier = ServiceManager(environ, 7)
+    assert notifier.turn_s == turn_s
+    notifier.notify(READY=1)
 
 
-def test_the_disk_is_asked_without_writing(tmp_path: Path) -> None:
+def test_the_disk_is_probed_without_writing(tmp_path: Path) -> None:
     read_past_cache(tmp_path)  # there is nothing yet
     segment = tmp_path / "1.seg"
     segment.write_bytes(b"x" * 5000)

@@ -1,4 +1,4 @@
-"""The process `shoald`: it says when it is ready, leaves cleanly, and explains in three lines why it cannot start."""
+"""The `shoald` process reports when it is ready, shuts down cleanly, and briefly explains why it cannot start."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ async def running(
 
 
 async def failed(*arguments: str) -> tuple[int | None, list[str]]:
-    """Exit code and stderr's lines of a process that does not start."""
+    """The exit code and the stderr lines of a process that fails to start."""
     process = await start(*arguments)
     _, errors = await asyncio.wait_for(process.communicate(), 20)
     return process.returncode, errors.decode().splitlines()
@@ -63,13 +63,13 @@ def here(tmp_path: Path) -> tuple[str, ...]:
     return "--data-dir", str(tmp_path / "data"), "--listen", "127.0.0.1:0"
 
 
-async def test_it_needs_no_option_but_where_and_says_when_it_is_ready(tmp_path: Path) -> None:
+async def test_shoald_needs_only_a_directory_and_an_address_and_reports_readiness(tmp_path: Path) -> None:
     async with running(*here(tmp_path)) as (process, line):
         words = line.split()
         assert words[:3] == ["shoald", "ready", "on"]
         assert words[4:] == ["store", "main", "data", str(tmp_path / "data")]
-        async with aiohttp.ClientSession() as session, session.get(f"{words[3]}/readyz") as answer:
-            assert answer.status == 200
+        async with aiohttp.ClientSession() as session, session.get(f"{words[3]}/readyz") as response:
+            assert response.status == 200
         process.terminate()
         assert await asyncio.wait_for(process.wait(), 20) == 0
 
@@ -88,8 +88,8 @@ async def test_the_ready_line_and_the_log_are_json_when_asked_for(tmp_path: Path
 
 
 @pytest.mark.parametrize("number", quick_first([signal.SIGTERM, signal.SIGINT]))
-async def test_leaving_finishes_what_is_under_way(tmp_path: Path, number: int) -> None:
-    """A body that is still arriving is waited for and its append answered; idle connections and tails just end."""
+async def test_shutdown_finishes_requests_in_flight(tmp_path: Path, number: int) -> None:
+    """An append whose body is still arriving is completed. Idle connections and tails are closed."""
     async with running(*here(tmp_path)) as (process, line):
         host, port = line.split()[3].removeprefix("http://").split(":")
         async with aiohttp.ClientSession() as session:
@@ -117,9 +117,9 @@ async def test_leaving_finishes_what_is_under_way(tmp_path: Path, number: int) -
     async with (
         running(*here(tmp_path)) as (_, line),
         aiohttp.ClientSession() as session,
-        session.get(f"{line.split()[3]}/v1/streams/s/0") as answer,
+        session.get(f"{line.split()[3]}/v1/streams/s/0") as response,
     ):
-        assert answer.status == 200
+        assert response.status == 200
 
 
 async def test_an_idle_node_stays_below_60_mb(tmp_path: Path) -> None:
@@ -127,8 +127,8 @@ async def test_an_idle_node_stays_below_60_mb(tmp_path: Path) -> None:
         url = line.split()[3]
         async with aiohttp.ClientSession() as session:
             for _ in range(20):
-                async with session.post(f"{url}/v1/streams/s", json=EVENTS) as answer:
-                    assert answer.status == 201
+                async with session.post(f"{url}/v1/streams/s", json=EVENTS) as response:
+                    assert response.status == 201
         fields = dict(
             each.split(":", 1) for each in Path(f"/proc/{process.pid}/status").read_text().splitlines()
         )
@@ -164,7 +164,7 @@ BAD: list[tuple[tuple[str, ...], str]] = [
 
 
 @pytest.mark.parametrize(("arguments", "word"), BAD)
-async def test_bad_configuration_is_a_few_lines_that_name_the_key(
+async def test_a_bad_configuration_is_reported_in_a_few_lines_that_name_the_key(
     tmp_path: Path, arguments: tuple[str, ...], word: str
 ) -> None:
     code, lines = await failed("--data-dir", str(tmp_path / "data"), *arguments)
@@ -182,7 +182,7 @@ async def test_a_bad_file_names_its_key(tmp_path: Path) -> None:
     assert "http.max_connections" in lines[0]
 
 
-async def test_a_data_directory_that_cannot_be_used_is_said_in_a_line(tmp_path: Path) -> None:
+async def test_an_unusable_data_directory_is_reported_in_one_line(tmp_path: Path) -> None:
     (tmp_path / "data").write_text("a file")
     code, lines = await failed(*here(tmp_path))
     assert code in {1, 2}
@@ -190,15 +190,17 @@ async def test_a_data_directory_that_cannot_be_used_is_said_in_a_line(tmp_path: 
     assert str(tmp_path / "data") in lines[0]
 
 
-async def test_others_may_come_once_there_is_a_token(tmp_path: Path) -> None:
+async def test_listening_on_all_addresses_is_allowed_once_there_is_a_token(tmp_path: Path) -> None:
     token = await asyncio.to_thread(TokenFile(tmp_path / "data").add, "read")
     async with running("--data-dir", str(tmp_path / "data"), "--listen", "0.0.0.0:0") as (_, line):
         url = f"http://127.0.0.1:{line.split()[3].rpartition(':')[2]}"
         async with aiohttp.ClientSession() as session:
-            async with session.get(f"{url}/v1/info") as answer:
-                assert answer.status == 401
-            async with session.get(f"{url}/v1/info", headers={"Authorization": f"Bearer {token}"}) as answer:
-                assert answer.status == 200
+            async with session.get(f"{url}/v1/info") as response:
+                assert response.status == 401
+            async with session.get(
+                f"{url}/v1/info", headers={"Authorization": f"Bearer {token}"}
+            ) as response:
+                assert response.status == 200
 
 
 async def test_tls_with_a_given_certificate(tmp_path: Path) -> None:
@@ -214,8 +216,8 @@ async def test_tls_with_a_given_certificate(tmp_path: Path) -> None:
         url = line.split()[3]
         assert url.startswith("https://")
         trust = ssl.create_default_context(cafile=tmp_path / "cert.pem")
-        async with aiohttp.ClientSession() as session, session.get(f"{url}/livez", ssl=trust) as answer:
-            assert answer.status == 200
+        async with aiohttp.ClientSession() as session, session.get(f"{url}/livez", ssl=trust) as response:
+            assert response.status == 200
 
 
 def test_help_names_every_option(capsys: pytest.CaptureFixture[str]) -> None:
@@ -236,7 +238,7 @@ def test_version_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("host", "alone"),
+    ("host", "expected"),
     [
         ("127.0.0.1", True),
         ("127.8.8.8", True),
@@ -249,14 +251,14 @@ def test_version_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
         ("127.0.0.1.example.org", False),
     ],
 )
-def test_only_loopback_counts_as_alone(host: str, alone: bool) -> None:
-    assert is_loopback(host) is alone
+def test_only_loopback_hosts_are_recognised_as_loopback(host: str, expected: bool) -> None:
+    assert is_loopback(host) is expected
 
 
 def test_an_unknown_variable_is_mentioned(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And does not keep the board from starting: something else may have set it."""
+    """The variable does not prevent the node from starting, because another program may have set it."""
     monkeypatch.setenv("SHOAL_NONSENSE", "1")
     ran: list[Any] = []
     monkeypatch.setattr("shoal.server.shoald.run", lambda config: ran.append(config) or 0)

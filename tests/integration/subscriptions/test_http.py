@@ -1,4 +1,4 @@
-"""Subscriptions over HTTP: what each route asks of the store and answers, and what it refuses."""
+"""Subscriptions over HTTP: which store call each route makes, what it returns, and what it refuses."""
 
 from __future__ import annotations
 
@@ -59,8 +59,8 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
         yield made
 
 
-async def test_a_subscription_is_made_once_and_found_again(served: Served) -> None:
-    """What was sent reaches the store by name, and nothing that was not sent."""
+async def test_a_subscription_is_created_once_and_found_again(served: Served) -> None:
+    """The store receives exactly the options that were sent, by name."""
     sent = STREAM | {"start_from": 5, "backoff_ms": [1, 2], "ordered": True, "retention_hold_max_ms": None}
     made = await served.board.call("PUT", "/v1/subscriptions/new", sent)
     assert (made.status, made.json) == (201, SHOWN | {"name": "new"})
@@ -85,7 +85,7 @@ async def test_subscriptions_are_shown_and_listed(served: Served) -> None:
 
 
 @pytest.mark.parametrize(
-    ("method", "below", "body", "asked", "status", "answer"),
+    ("method", "below", "body", "asked", "status", "expected"),
     [
         ("PATCH", "", {"max_retries": 2}, ("change", "s", {"max_retries": 2}), 200, SHOWN),
         ("DELETE", "", None, ("unsubscribe", "s"), 204, None),
@@ -165,12 +165,12 @@ async def test_subscriptions_are_shown_and_listed(served: Served) -> None:
         ("GET", "/stats", None, ("stats", "s"), 200, msgspec.to_builtins(STATS)),
     ],
 )
-async def test_each_route_asks_the_store_and_says_what_it_answered(
-    served: Served, method: str, below: str, body: Any, asked: tuple[Any, ...], status: int, answer: Any
+async def test_each_route_calls_the_store_and_returns_its_result(
+    served: Served, method: str, below: str, body: Any, asked: tuple[Any, ...], status: int, expected: Any
 ) -> None:
     reply = await served.board.call(method, ONE + below, body)
     assert reply.status == status, reply
-    assert (reply.json if reply.body else None) == answer
+    assert (reply.json if reply.body else None) == expected
     assert served.subscriptions.calls == [asked]
 
 
@@ -184,8 +184,8 @@ async def test_leased_events_come_with_lease_and_attempt_in_the_form_asked_for(s
     binary = await served.board.call("POST", f"{ONE}/pull", cbor2.dumps({"count": 1}), headers=headers)
     assert binary.headers["Content-Type"] == "application/cbor"
     assert cbor2.loads(binary.body) == {"events": [leased]}
-    aside = await served.board.call("GET", f"{ONE}/parked", headers={"Accept": "application/cbor"})
-    assert cbor2.loads(aside.body)["events"][0]["reason"] == "bad"
+    parked = await served.board.call("GET", f"{ONE}/parked", headers={"Accept": "application/cbor"})
+    assert cbor2.loads(parked.body)["events"][0]["reason"] == "bad"
 
 
 @pytest.mark.parametrize(
@@ -250,7 +250,7 @@ async def test_leased_events_come_with_lease_and_attempt_in_the_form_asked_for(s
         ("GET", "/events?after=1", None, "after"),
     ],
 )
-async def test_what_cannot_be_meant_is_refused_and_named(
+async def test_an_invalid_value_is_refused_with_its_pointer(
     served: Served, method: str, below: str, body: Any, pointer: str | None
 ) -> None:
     reply = await served.board.call(method, ONE + below, body)
@@ -260,7 +260,7 @@ async def test_what_cannot_be_meant_is_refused_and_named(
 
 
 @pytest.mark.parametrize(
-    ("method", "below", "body", "says"),
+    ("method", "below", "body", "expected"),
     [
         ("PUT", "", STREAM | {"type": "foo"}, "stream"),
         ("PUT", "", STREAM | {"strategy": "foo"}, "by_stream, round_robin, single"),
@@ -268,16 +268,16 @@ async def test_what_cannot_be_meant_is_refused_and_named(
         ("POST", "/nack", {"leases": ["a"], "action": "foo"}, "park, retry, skip"),
     ],
 )
-async def test_a_word_that_is_none_of_a_few_is_told_which_they_are(
-    served: Served, method: str, below: str, body: Any, says: str
+async def test_an_invalid_enum_value_is_refused_with_the_valid_values(
+    served: Served, method: str, below: str, body: Any, expected: str
 ) -> None:
     detail = (await served.board.call(method, ONE + below, body)).json["detail"]
     assert "invalid enum value 'foo'; it is one of " in detail
-    assert says in detail
+    assert expected in detail
 
 
 @pytest.mark.parametrize("below", ["/pull", "/ack", "/nack", "/extend", "/leave", "/reset"])
-async def test_a_body_is_needed_in_a_form_that_is_read(served: Served, below: str) -> None:
+async def test_a_body_must_be_valid_and_have_a_supported_media_type(served: Served, below: str) -> None:
     reply = await served.board.call("POST", ONE + below, b"{}", headers={"Content-Type": "text/plain"})
     assert (reply.status, reply.code) == (415, "unsupported-media-type")
     assert (await served.board.call("POST", ONE + below, b"{", headers={})).code == "invalid-request"
@@ -293,7 +293,9 @@ async def test_a_body_is_needed_in_a_form_that_is_read(served: Served, below: st
         (InvalidRequest("no", pointer="/selector/x/$gt"), 400),
     ],
 )
-async def test_what_the_store_refuses_is_told(served: Served, error: ShoalError, status: int) -> None:
+async def test_errors_of_the_store_are_returned_to_the_client(
+    served: Served, error: ShoalError, status: int
+) -> None:
     served.subscriptions.fail = error
     for method, below, body in (
         ("PUT", "", STREAM),
@@ -339,7 +341,7 @@ async def test_bad_names_are_400_under_every_route(served: Served, raw: str) -> 
     assert served.subscriptions.calls == []
 
 
-async def test_what_is_not_there_is_not_found(served: Served) -> None:
+async def test_unknown_subscriptions_stores_and_paths_are_not_found(served: Served) -> None:
     assert (await served.board.call("GET", "/v1/subscriptions/none")).code == "not-found"
     assert (await served.board.call("GET", "/v1/subscriptions/none/events")).code == "not-found"
     assert (await served.board.call("GET", "/v1/subscriptions/s/none")).code == "not-found"

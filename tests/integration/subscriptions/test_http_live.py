@@ -1,4 +1,4 @@
-"""Pulls that wait and events that are pushed: nothing is leased to a client that is not there any more."""
+"""Waiting pulls and pushed events: nothing stays leased to a client that has disconnected."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
 
 @asynccontextmanager
 async def pulling(served: Served) -> AsyncIterator[asyncio.StreamWriter]:
-    """A client of its own socket whose pull has come to the store."""
+    """A client with its own socket, whose pull has reached the store."""
     _, writer = await asyncio.open_connection(*served.board.address)
     body = json.dumps(WAITING)
     writer.write(
@@ -54,16 +54,16 @@ async def pushed(
     served: Served, query: str = "", headers: dict[str, str] | None = None
 ) -> AsyncIterator[aiohttp.ClientResponse]:
     url = f"{served.board.url}{ONE}/events{query}"
-    async with served.board.session.get(url, headers=SSE | (headers or {})) as answer:
-        assert (answer.status, answer.content_type) == (200, "text/event-stream"), await answer.text()
-        yield answer
+    async with served.board.session.get(url, headers=SSE | (headers or {})) as response:
+        assert (response.status, response.content_type) == (200, "text/event-stream"), await response.text()
+        yield response
 
 
-async def one_write(answer: aiohttp.ClientResponse) -> bytes:
-    """What the board wrote at once."""
+async def one_write(response: aiohttp.ClientResponse) -> bytes:
+    """The bytes that the node sent in one write."""
     written, whole = b"", False
     while not whole:
-        part, whole = await asyncio.wait_for(answer.content.readchunk(), 5)
+        part, whole = await asyncio.wait_for(response.content.readchunk(), 5)
         written += part
     return written
 
@@ -72,7 +72,9 @@ async def one_write(answer: aiohttp.ClientResponse) -> bytes:
 
 
 @pytest.mark.parametrize("abruptly", [False, True])
-async def test_a_client_that_leaves_while_it_waits_cancels_its_pull(served: Served, abruptly: bool) -> None:
+async def test_a_client_that_disconnects_while_it_waits_cancels_its_pull(
+    served: Served, abruptly: bool
+) -> None:
     async with pulling(served) as writer:
         assert not served.subscriptions.cancelled.is_set()
         if abruptly:
@@ -82,11 +84,11 @@ async def test_a_client_that_leaves_while_it_waits_cancels_its_pull(served: Serv
         await asyncio.wait_for(served.subscriptions.cancelled.wait(), 5)
     assert len(served.subscriptions.calls) == 1
     await served.board.call("GET", "/livez")
-    assert set(served.service.context.requests) == {200}, "no answer is counted that nobody got"
+    assert set(served.service.context.requests) == {200}, "an undelivered response is not counted"
 
 
-async def test_what_a_pull_has_when_its_client_is_gone_is_given_back(served: Served) -> None:
-    """It was leased in the very moment in which the client left."""
+async def test_events_leased_for_a_disconnected_client_are_given_back(served: Served) -> None:
+    """The events are leased just as the client disconnects."""
     served.subscriptions.stubborn = True
     async with pulling(served):
         pass
@@ -136,14 +138,14 @@ async def test_a_large_pull_arrives_as_a_whole(served: Served) -> None:
 
 async def test_a_large_pull_that_is_refused_gives_back_what_it_leased(served: Served) -> None:
     served.subscriptions.events = [delivered(1, LARGE), delivered(2, LARGE)]
-    room = served.service.context.response_budget
-    with room.take(room.free):
+    budget = served.service.context.response_budget
+    with budget.take(budget.free):
         reply = await served.board.call("POST", f"{ONE}/pull", {})
     assert (reply.status, reply.code) == (429, "too-busy")
     assert served.subscriptions.calls[1:] == [GIVEN_BACK]
 
 
-async def test_what_cannot_be_given_back_changes_no_answer(
+async def test_a_failure_to_give_back_leases_does_not_change_the_response(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def refuse(*_: object) -> int:
@@ -151,13 +153,13 @@ async def test_what_cannot_be_given_back_changes_no_answer(
 
     monkeypatch.setattr(served.subscriptions, "give_back", refuse)
     served.subscriptions.events = [delivered(1, LARGE)]
-    room = served.service.context.response_budget
-    with room.take(room.free):
+    budget = served.service.context.response_budget
+    with budget.take(budget.free):
         assert (await served.board.call("POST", f"{ONE}/pull", {})).code == "too-busy"
 
 
-async def test_a_large_pull_that_is_not_taken_is_given_back(served: Served) -> None:
-    """The client leaves in the midst of the answer."""
+async def test_a_large_pull_that_is_not_read_is_given_back(served: Served) -> None:
+    """The client disconnects in the middle of the response."""
     served.subscriptions.events = [delivered(1, LARGE), delivered(2, LARGE)]
     reader, writer = await asyncio.open_connection(*served.board.address, limit=1000)
     writer.write(
@@ -175,12 +177,12 @@ async def test_a_large_pull_that_is_not_taken_is_given_back(served: Served) -> N
 # --- push
 
 
-async def test_a_batch_is_pushed_in_one_write_with_what_settles_it(served: Served) -> None:
+async def test_a_batch_is_pushed_in_one_write_with_its_leases(served: Served) -> None:
     served.subscriptions.batches.put_nowait([delivered(4), delivered(5, b'{"a":\n2}'), delivered(9)])
-    async with pushed(served, "?consumer=c%20d&prefetch=7") as answer:
-        blocks = (await one_write(answer)).decode().split("\n\n")
+    async with pushed(served, "?consumer=c%20d&prefetch=7") as response:
+        blocks = (await one_write(response)).decode().split("\n\n")
         served.subscriptions.batches.put_nowait([delivered(10)])
-        assert (await one_write(answer)).startswith(b"id: 10\n")
+        assert (await one_write(response)).startswith(b"id: 10\n")
     assert blocks.pop() == ""
     assert [block.partition("\n")[0] for block in blocks] == ["id: 4", "id: 5", "id: 9"]
     events = [json.loads(block.partition("\ndata: ")[2]) for block in blocks]
@@ -193,43 +195,43 @@ async def test_a_batch_is_pushed_in_one_write_with_what_settles_it(served: Serve
     assert served.subscriptions.calls == [("push", "s", "c d", 7)]
 
 
-async def test_the_answer_begins_without_an_event_and_silence_is_filled(tmp_path: Path) -> None:
+async def test_an_idle_push_sends_its_headers_and_heartbeats(tmp_path: Path) -> None:
     async with (
         subscription_board(tmp_path, {"http.heartbeat_ms": 20}) as served,
-        pushed(served) as answer,
+        pushed(served) as response,
     ):
-        assert answer.headers["Cache-Control"] == "no-store"
-        assert answer.headers["X-Accel-Buffering"] == "no"  # else nginx holds events back
-        assert await one_write(answer) == b": still here\n"
-        assert await one_write(answer) == b": still here\n"
+        assert response.headers["Cache-Control"] == "no-store"
+        assert response.headers["X-Accel-Buffering"] == "no"  # otherwise nginx buffers the events
+        assert await one_write(response) == b": still here\n"
+        assert await one_write(response) == b": still here\n"
         assert served.subscriptions.calls == [("push", "s", "default", None)]
 
 
-async def test_a_consumer_that_leaves_is_lost_at_once(served: Served) -> None:
-    """Long before a comment would find out."""
+async def test_a_consumer_that_disconnects_is_detected_at_once(served: Served) -> None:
+    """The disconnect is detected long before the next heartbeat."""
     async with pushed(served):
         assert not served.subscriptions.lost.is_set()
     await asyncio.wait_for(served.subscriptions.lost.wait(), 5)
     await asyncio.sleep(0.05)
-    assert not served.service.context.requests, "an answer that nobody got is not counted"
+    assert not served.service.context.requests, "an undelivered response is not counted"
 
 
-async def test_a_server_that_closes_ends_a_push_as_a_whole_answer(served: Served) -> None:
-    async with pushed(served) as answer:
+async def test_a_server_that_closes_ends_a_push_cleanly(served: Served) -> None:
+    async with pushed(served) as response:
         served.service.context.closing.set()
-        assert await asyncio.wait_for(answer.content.read(), 5) == b""
+        assert await asyncio.wait_for(response.content.read(), 5) == b""
     await asyncio.wait_for(served.subscriptions.lost.wait(), 5)
 
 
 @pytest.mark.parametrize("flowing", [False, True])
-async def test_a_push_ends_soon_after_its_token_is_gone(tmp_path: Path, flowing: bool) -> None:
+async def test_a_push_ends_soon_after_its_token_is_revoked(tmp_path: Path, flowing: bool) -> None:
     await add(tmp_path, "admin")
     text = await add(tmp_path, "read")
     async with subscription_board(tmp_path, {"http.heartbeat_ms": 600_000}) as served:
-        async with pushed(served, headers=bearer(text)) as answer:
+        async with pushed(served, headers=bearer(text)) as response:
             began = time.monotonic()
             await revoke(tmp_path, text)
-            ended = asyncio.create_task(answer.content.read())
+            ended = asyncio.create_task(response.content.read())
             while flowing and not ended.done():
                 served.subscriptions.batches.put_nowait([delivered(1)])
                 await asyncio.sleep(0.01)
@@ -242,12 +244,12 @@ async def test_a_push_ends_soon_after_its_token_is_gone(tmp_path: Path, flowing:
 @pytest.mark.parametrize(
     "error", [NotFound("the subscription was deleted"), NoLeader("none"), AlreadyExists("c is connected")]
 )
-async def test_what_ends_a_push_is_told_as_its_last_event(served: Served, error: Any) -> None:
-    async with pushed(served) as answer:
+async def test_the_error_that_ends_a_push_is_sent_as_its_last_event(served: Served, error: Any) -> None:
+    async with pushed(served) as response:
         served.subscriptions.batches.put_nowait([delivered(1)])
-        assert (await one_write(answer)).startswith(b"id: 1\n")
+        assert (await one_write(response)).startswith(b"id: 1\n")
         served.subscriptions.batches.put_nowait(error)
-        name, data, rest = (await asyncio.wait_for(answer.content.read(), 5)).decode().split("\n", 2)
+        name, data, rest = (await asyncio.wait_for(response.content.read(), 5)).decode().split("\n", 2)
     assert (name, rest) == ("event: end", "\n")
     problem = json.loads(data.removeprefix("data: "))
     assert (
@@ -255,30 +257,30 @@ async def test_what_ends_a_push_is_told_as_its_last_event(served: Served, error:
     )
 
 
-async def test_a_push_that_ends_before_its_answer_began_is_whole(
+async def test_a_push_that_ends_before_its_response_began_ends_cleanly(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sse, "_FIRST_S", 5)
     served.subscriptions.batches.put_nowait(ShuttingDown("the store is closed"))
-    async with pushed(served) as answer:
-        assert await asyncio.wait_for(answer.content.read(), 5) == b""
+    async with pushed(served) as response:
+        assert await asyncio.wait_for(response.content.read(), 5) == b""
 
 
-async def test_a_push_of_a_store_that_closes_just_ends(served: Served) -> None:
-    async with pushed(served) as answer:
+async def test_a_push_ends_cleanly_when_its_store_closes(served: Served) -> None:
+    async with pushed(served) as response:
         served.subscriptions.batches.put_nowait(ShuttingDown("the store is closed"))
-        assert await asyncio.wait_for(answer.content.read(), 5) == b""
+        assert await asyncio.wait_for(response.content.read(), 5) == b""
 
 
-async def test_a_defect_in_a_push_cuts_it_short_and_is_logged(
+async def test_a_storage_error_aborts_a_push_and_is_logged(
     served: Served, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with pushed(served) as answer:
+    async with pushed(served) as response:
         served.subscriptions.batches.put_nowait([delivered(1)])
-        await one_write(answer)
+        await one_write(response)
         with caplog.at_level(logging.ERROR, "shoal.http.service"), pytest.raises(aiohttp.ClientPayloadError):
             served.subscriptions.batches.put_nowait(StorageError("the card is gone"))
-            await asyncio.wait_for(answer.content.read(), 5)
+            await asyncio.wait_for(response.content.read(), 5)
     assert "the card is gone" in caplog.text
 
 
@@ -292,14 +294,14 @@ async def test_a_push_that_is_refused_at_once_gets_a_status(
 
 
 @pytest.mark.parametrize("accept", ["application/json", "image/png", "text/event-stream;q=0"])
-async def test_events_come_as_events_only(served: Served, accept: str) -> None:
+async def test_a_push_is_offered_only_as_server_sent_events(served: Served, accept: str) -> None:
     reply = await served.board.call("GET", f"{ONE}/events", headers={"Accept": accept})
     assert (reply.status, reply.code) == (406, "not-acceptable")
     assert served.subscriptions.calls == []
 
 
 async def test_a_reader_that_stalls_is_given_no_more_than_its_buffers_hold(served: Served) -> None:
-    """And gets all of it, in order, when it reads again."""
+    """When the reader continues, it gets all events in order."""
     filler = b'"%b"' % (b"x" * 60_000)
     for position in range(1, 501):
         served.subscriptions.batches.put_nowait([delivered(position, filler)])

@@ -1,4 +1,4 @@
-"""Subscriptions of a real node: restarts and crashes, live delivery, what idle and slow consumers cost, and leaks."""
+"""Subscriptions on a real node: restarts, crashes, live delivery, the cost of idle and slow consumers, and leaks."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def subscriptions(node):
 # -- restarts ----------------------------------------------------------------------------------------
 
 
-async def test_an_answered_ack_outlives_the_power_and_the_rest_comes_again(tmp_path):
+async def test_a_confirmed_ack_survives_a_power_cut_and_other_events_are_redelivered(tmp_path):
     async with opened(small(tmp_path / "a")) as node:
         await append(node, 4)
         subscriptions = node.store("main").subscriptions
@@ -66,13 +66,13 @@ async def test_an_ack_from_before_a_restart_settles_unless_the_event_is_leased_a
         assert await subscriptions.ack_leases("sub", leases(again)) == 4
 
 
-async def test_an_event_that_ends_the_node_each_time_is_parked_and_its_neighbours_are_not(tmp_path):
+async def test_an_event_that_always_crashes_the_node_is_parked_and_its_neighbours_are_not(tmp_path):
     directory = tmp_path / "0"
     poison, retries = 2, 3
     async with opened(small(directory)) as node:
         await append(node, 3)
         await node.store("main").subscriptions.create("all", None, "sub", max_retries=retries)
-    for life in range(1, 20):
+    for run_number in range(1, 20):
         async with opened(small(directory)) as node:
             subscriptions = node.store("main").subscriptions
             while found := await subscriptions.pull("sub", 10):
@@ -81,7 +81,7 @@ async def test_an_event_that_ends_the_node_each_time_is_parked_and_its_neighbour
                 await subscriptions.ack_leases("sub", leases(found))
             else:
                 break
-            directory = image(directory, tmp_path / str(life))  # it never comes to an answer
+            directory = image(directory, tmp_path / str(run_number))  # the node crashes before the ack
     async with opened(small(directory)) as node:
         subscriptions = node.store("main").subscriptions
         (parked,) = await subscriptions.parked("sub")
@@ -90,7 +90,7 @@ async def test_an_event_that_ends_the_node_each_time_is_parked_and_its_neighbour
         assert (await subscriptions.get("sub")).checkpoint == 3
 
 
-async def test_a_lazy_ack_is_answered_at_once_and_stored_in_time_and_at_the_end(tmp_path):
+async def test_a_lazy_ack_returns_at_once_and_is_stored_after_the_interval_or_on_close(tmp_path):
     async with opened(small(tmp_path)) as node:
         await append(node, 3)
         subscriptions = node.store("main").subscriptions
@@ -112,21 +112,21 @@ async def test_a_lazy_ack_is_answered_at_once_and_stored_in_time_and_at_the_end(
         await until(lambda: node.sequencer.decider.stores["main"].subscriptions["sub"].checkpoint == 4)
 
 
-async def test_acks_of_one_turn_share_an_entry(node, subscriptions):
+async def test_concurrent_acks_share_a_log_entry(node, subscriptions):
     await append(node, 50)
     await subscriptions.create("all", None, "sub")
     found = await subscriptions.pull("sub")
     before = node.stats()["entries_total"]
-    answers = await asyncio.gather(*(subscriptions.ack_leases("sub", [event.lease]) for event in found))
-    assert set(answers) == {50}
+    checkpoints = await asyncio.gather(*(subscriptions.ack_leases("sub", [event.lease]) for event in found))
+    assert set(checkpoints) == {50}
     assert node.stats()["entries_total"] - before <= 2
 
 
 # -- live --------------------------------------------------------------------------------------------
 
 
-async def test_catching_up_and_live_there_is_no_gap_and_no_duplicate(node, subscriptions):
-    """Appends go on while the consumer catches up, falls behind what it hears, and catches up again."""
+async def test_switching_between_catch_up_and_live_delivery_causes_no_gap_or_duplicate(node, subscriptions):
+    """Appends continue while the consumer catches up, falls behind the live events, and catches up again."""
     await append(node, 500, kind="a")
     total = 3_000
 
@@ -148,7 +148,7 @@ async def test_catching_up_and_live_there_is_no_gap_and_no_duplicate(node, subsc
     assert seen == places(page)
 
 
-async def test_who_hears_more_than_it_may_keep_reads_the_rest(node, subscriptions, monkeypatch):
+async def test_events_that_overflow_the_live_buffer_are_read_from_the_store(node, subscriptions, monkeypatch):
     monkeypatch.setattr(source_module, "RECEIVED_ROWS", 5)
     await subscriptions.create("all", None, "sub")
     waiting = asyncio.create_task(subscriptions.pull("sub", 100, LONG_MS))
@@ -171,16 +171,16 @@ async def test_an_event_deleted_while_it_waits_is_not_delivered(node, subscripti
     assert await subscriptions.ack_leases("sub", leases(found)) == 6
 
 
-async def test_a_rare_type_is_found_without_a_look_at_the_others(node, subscriptions):
+async def test_a_rare_type_is_found_without_reading_other_events(node, subscriptions):
     await append(node, 3_000, kind="common")
     await append(node, 1, kind="rare")
     await node.store("main").streams.read_all(count=1)
-    looked: list[int] = []
+    row_counts: list[int] = []
     read = source_module._matching
 
     def counted(*arguments: Any) -> Any:
         rows, reached = read(*arguments)
-        looked.append(len(rows))
+        row_counts.append(len(rows))
         return rows, reached
 
     source_module._matching = counted
@@ -189,13 +189,13 @@ async def test_a_rare_type_is_found_without_a_look_at_the_others(node, subscript
         assert places(await subscriptions.pull("sub")) == [3_001]
     finally:
         source_module._matching = read
-    assert sum(looked) <= 1
+    assert sum(row_counts) <= 1
 
 
 # -- ends --------------------------------------------------------------------------------------------
 
 
-async def test_who_waits_is_told_when_the_subscription_or_the_store_ends(tmp_path):
+async def test_a_waiting_pull_fails_when_the_subscription_is_deleted_or_the_store_closes(tmp_path):
     async with opened(small(tmp_path)) as node:
         subscriptions = node.store("main").subscriptions
         await subscriptions.create("all", None, "one")
@@ -211,7 +211,7 @@ async def test_who_waits_is_told_when_the_subscription_or_the_store_ends(tmp_pat
         await subscriptions.pull("two")
 
 
-async def test_a_reset_while_a_consumer_waits_delivers_to_it_anew(node, subscriptions):
+async def test_a_reset_redelivers_events_to_a_waiting_consumer(node, subscriptions):
     await append(node, 2)
     await subscriptions.create("all", None, "sub")
     found = await subscriptions.pull("sub")
@@ -227,7 +227,7 @@ async def test_a_reset_while_a_consumer_waits_delivers_to_it_anew(node, subscrip
 
 
 async def test_a_pull_that_is_cancelled_holds_no_event(node, subscriptions, monkeypatch):
-    """While it waits for events, and while it reads the rows of what it has leased."""
+    """The pull is cancelled once while it waits for events, and once while it reads the rows that it has leased."""
     await subscriptions.create("all", None, "sub", strategy="round_robin")
     waiting = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS))
     await until(lambda: subscriptions._wakeups._count)
@@ -247,11 +247,11 @@ async def test_a_pull_that_is_cancelled_holds_no_event(node, subscriptions, monk
     assert places(await subscriptions.pull("sub", 10, 0, "other")) == [1]
 
 
-# -- nothing stays behind ----------------------------------------------------------------------------
+# -- leaks -------------------------------------------------------------------------------------------
 
 
-async def come_and_go(subscriptions, numbers: range) -> None:
-    """So many subscriptions, 50 at a time: each consumes two events and is deleted."""
+async def create_and_delete(subscriptions, numbers: range) -> None:
+    """Creates a subscription for each number, 50 at a time. Each consumes two events and is deleted."""
 
     async def cycle(number: int) -> None:
         name = f"sub-{number}"
@@ -265,11 +265,11 @@ async def come_and_go(subscriptions, numbers: range) -> None:
         await asyncio.gather(*(cycle(number) for number in range(start, start + 50)))
 
 
-async def test_subscriptions_come_and_go_and_nothing_stays(node, subscriptions):
+async def test_deleted_subscriptions_leave_no_state_behind(node, subscriptions):
     await append(node, 5)
-    await come_and_go(subscriptions, range(50))
+    await create_and_delete(subscriptions, range(50))
     tasks = len(asyncio.all_tasks())
-    await come_and_go(subscriptions, range(1_000, 1_100))
+    await create_and_delete(subscriptions, range(1_000, 1_100))
     assert len(asyncio.all_tasks()) == tasks
     assert not subscriptions._dispatchers
     assert not subscriptions._counts
@@ -282,12 +282,12 @@ async def test_subscriptions_come_and_go_and_nothing_stays(node, subscriptions):
 @pytest.mark.soak
 async def test_thousands_of_subscriptions_leave_no_memory_behind(node, subscriptions):
     await append(node, 5)
-    await come_and_go(subscriptions, range(300))
+    await create_and_delete(subscriptions, range(300))
     gc.collect()
     tracemalloc.start()
     before = tracemalloc.take_snapshot()
     try:
-        await come_and_go(subscriptions, range(1_000, 3_000))
+        await create_and_delete(subscriptions, range(1_000, 3_000))
         gc.collect()
         after = tracemalloc.take_snapshot()
     finally:
@@ -296,7 +296,7 @@ async def test_thousands_of_subscriptions_leave_no_memory_behind(node, subscript
     assert grown < 200_000, f"{grown} bytes more after 2,000 cycles"
 
 
-async def test_what_nobody_consumes_any_more_costs_no_pump(tmp_path):
+async def test_idle_subscriptions_release_their_dispatchers(tmp_path):
     clock = FakeClock()
     async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
         subscriptions = node.store("main").subscriptions
@@ -306,15 +306,15 @@ async def test_what_nobody_consumes_any_more_costs_no_pump(tmp_path):
             (event,) = await subscriptions.pull(f"sub-{number}")
             await subscriptions.ack_leases(f"sub-{number}", [event.lease])
             clock.advance(31_000)
-            for pump in subscriptions._dispatchers.values():
-                pump._tick()
+            for dispatcher in subscriptions._dispatchers.values():
+                dispatcher._tick()
         assert len(subscriptions._dispatchers) <= 40
         stats = await subscriptions.stats("sub-0")
         assert (stats.delivered, stats.lag, stats.consumers) == (1, 0, [])
 
 
 async def test_a_selector_of_level_1_stays_the_same_subscription(tmp_path, monkeypatch):
-    """Its numbers are doubles, as the first release has them, and the program that made it asks for more digits."""
+    """Level 1 stores the selector's numbers as doubles, while the program that created it sends more digits."""
     selector = {"n": Decimal("0.1234567890123456789")}
     monkeypatch.setattr(feature_level, "LATEST_LEVEL", 1)
     async with opened(small(tmp_path)) as node:

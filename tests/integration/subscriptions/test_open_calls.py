@@ -1,4 +1,4 @@
-"""Calls of a subscription's consumers that go on while something else happens to it, on a real node."""
+"""Consumer calls that are in flight while something else happens to their subscription, on a real node."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.fixtures.subscribed_node import LONG_MS, append, leases, plac
 
 
 async def append_to(subscriptions: Any) -> None:
-    """By what was left of the store."""
+    """Appends through the reference to the store that the subscriptions still hold."""
     await subscriptions._streams.append("s", ANY_VERSION, events(1))
 
 
@@ -40,10 +40,10 @@ def subscriptions(node):
     return node.store("main").subscriptions
 
 
-# -- a consumer that leaves while a call of its goes on ----------------------------------------------
+# -- a consumer that leaves while its call is in flight ----------------------------------------------
 
 
-async def test_leaving_ends_the_pull_that_waits_and_the_next_one_stands_for_itself(node, subscriptions):
+async def test_leaving_ends_the_waiting_pull_but_not_a_later_one(node, subscriptions):
     await subscriptions.create("all", None, "sub")
     left = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "me"))
     await until(lambda: subscriptions._wakeups._count)
@@ -56,7 +56,7 @@ async def test_leaving_ends_the_pull_that_waits_and_the_next_one_stands_for_itse
     assert places(await back) == [1]
 
 
-async def test_leaving_ends_the_push_and_its_end_does_not_touch_the_one_that_came_after(node, subscriptions):
+async def test_leaving_ends_the_push_but_not_a_later_one(node, subscriptions):
     await subscriptions.create("all", None, "sub")
     async with aclosing(subscriptions.push("sub", "me")) as old:
         left = asyncio.create_task(anext(old, None))
@@ -71,38 +71,38 @@ async def test_leaving_ends_the_push_and_its_end_does_not_touch_the_one_that_cam
         assert (await subscriptions.stats("sub")).consumers == ["me"]
 
 
-async def test_what_a_consumer_was_about_to_get_when_it_left_goes_to_others(node, subscriptions, monkeypatch):
-    """It leaves while the rows of its leases are read."""
+async def test_events_leased_to_a_leaving_consumer_go_to_others(node, subscriptions, monkeypatch):
+    """The consumer leaves while the rows of its leases are being read."""
     await append(node)
     await subscriptions.create("all", None, "sub")
     await subscriptions.nack("sub", leases(await subscriptions.pull("sub")), delay_ms=0)
-    go_on, read = asyncio.Event(), subscriptions._context.read_applied
+    proceed, read = asyncio.Event(), subscriptions._context.read_applied
 
     async def slow(*arguments: Any) -> Any:
-        await go_on.wait()
+        await proceed.wait()
         return await read(*arguments)
 
     monkeypatch.setattr(subscriptions._context, "read_applied", slow)
     reading = asyncio.create_task(subscriptions.pull("sub"))
     await until(lambda: subscriptions._dispatchers["sub"].delivery.in_flight)
     await subscriptions.leave("sub", "default")
-    go_on.set()
+    proceed.set()
     assert await reading == []
     assert places(await subscriptions.pull("sub", 10, 0, "other")) == [1]
 
 
-# -- replays that a reset, or another replay, comes between ------------------------------------------
+# -- replays that are interrupted by a reset or a replay ---------------------------------------------
 
 
 async def parked_events(node: Any, subscriptions: Any, count: int) -> None:
-    """Events, all of which the subscription has parked."""
+    """Appends events, and parks all of them."""
     await append(node, count)
     await subscriptions.create("all", None, "sub", max_in_flight=10_000)
     await subscriptions.nack("sub", leases(await subscriptions.pull("sub", count)), "park")
 
 
 async def all_of(subscriptions: Any) -> list[int]:
-    """What comes until nothing more does, in whatever order."""
+    """Pulls and acks until no event is left, and returns the sorted positions."""
     found: list[int] = []
     while batch := await subscriptions.pull("sub", 100):
         found += places(batch)
@@ -150,7 +150,9 @@ async def test_a_reset_in_the_middle_of_a_replay_loses_none_of_it(node, subscrip
     assert await subscriptions.parked("sub") == []
 
 
-async def test_what_is_replayed_while_a_page_of_replays_is_read_comes_too(node, subscriptions, monkeypatch):
+async def test_events_replayed_while_a_page_of_replays_is_read_are_delivered_too(
+    node, subscriptions, monkeypatch
+):
     monkeypatch.setattr(dispatcher_module, "REPLAY_ROWS", 5)
     await parked_events(node, subscriptions, 20)
     await subscriptions.replay_parked("sub", 15)
@@ -174,12 +176,12 @@ async def test_a_pull_that_is_cancelled_while_it_reads_replays_loses_none(node, 
     await subscriptions.replay_parked("sub")
     asked = asyncio.Event()
 
-    async def for_ever(*_: Any) -> None:
+    async def never_returns(*_: Any) -> None:
         asked.set()
         await asyncio.Event().wait()
 
     with monkeypatch.context() as patch:
-        patch.setattr(subscriptions._context, "read_applied", for_ever)
+        patch.setattr(subscriptions._context, "read_applied", never_returns)
         pulling = asyncio.create_task(subscriptions.pull("sub"))
         await asked.wait()
         pulling.cancel()
@@ -188,10 +190,10 @@ async def test_a_pull_that_is_cancelled_while_it_reads_replays_loses_none(node, 
     assert await all_of(subscriptions) == [1, 2, 3]
 
 
-# -- what comes again --------------------------------------------------------------------------------
+# -- redelivery --------------------------------------------------------------------------------------
 
 
-async def test_what_comes_again_comes_in_batches_that_fit_memory(node, subscriptions, monkeypatch):
+async def test_redelivered_batches_are_limited_in_bytes(node, subscriptions, monkeypatch):
     monkeypatch.setattr(dispatcher_module, "AHEAD_BYTES", 10_000)
     await append(node, 8, size=3_000)
     await subscriptions.create("all", None, "sub", ordered=True)
@@ -205,12 +207,12 @@ async def test_what_comes_again_comes_in_batches_that_fit_memory(node, subscript
         assert sum(len(event.data_raw) for event in batch) <= 16_000
         await subscriptions.ack_leases("sub", leases(batch))
     stats = await subscriptions.stats("sub")
-    assert (stats.delivered, stats.redeliveries) == (18, 8)  # what was cut off never left
+    assert (stats.delivered, stats.redeliveries) == (18, 8)  # events cut from a batch were never delivered
     assert [at for batch in found for at in places(batch)] == list(range(1, 11))
     assert (await subscriptions.get("sub")).checkpoint == 10
 
 
-async def test_what_comes_again_and_was_deleted_meanwhile_is_settled_though_it_is_cut(
+async def test_deleted_events_are_settled_even_if_the_redelivered_batch_is_cut(
     node, subscriptions, monkeypatch
 ):
     monkeypatch.setattr(dispatcher_module, "AHEAD_BYTES", 10_000)
@@ -226,24 +228,24 @@ async def test_what_comes_again_and_was_deleted_meanwhile_is_settled_though_it_i
     assert (await subscriptions.get("sub")).checkpoint == 12
 
 
-# -- a call that fails does not concern the others ---------------------------------------------------
+# -- a call that fails does not affect the others ----------------------------------------------------
 
 
-async def test_a_pull_that_fails_leaves_those_that_wait_awake(node, subscriptions, monkeypatch):
-    """One is cancelled while it reads what was appended; the other waited for just that."""
+async def test_a_cancelled_pull_does_not_stall_other_waiting_pulls(node, subscriptions, monkeypatch):
+    """One pull is cancelled while it reads new events, and the other pull is waiting for that read."""
     await subscriptions.create("all", None, "sub", strategy="round_robin")
     standing = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "standing"))
     await until(lambda: subscriptions._wakeups._count)
-    pump = subscriptions._dispatchers["sub"]
-    read, reading = pump._source.next, asyncio.Event()
+    dispatcher = subscriptions._dispatchers["sub"]
+    read, reading = dispatcher._source.next, asyncio.Event()
 
     async def slow(count: int) -> Any:
-        monkeypatch.setattr(pump._source, "next", read)
+        monkeypatch.setattr(dispatcher._source, "next", read)
         await read(count)
         reading.set()
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(pump._source, "next", slow)
+    monkeypatch.setattr(dispatcher._source, "next", slow)
     going = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "going"))
     await reading.wait()
     going.cancel()
@@ -258,10 +260,10 @@ async def test_a_pull_that_fails_leaves_those_that_wait_awake(node, subscription
     ("meanwhile", "error", "comes"),
     [("reset", LeaseExpired, [2]), ("deleted and made again", NotFound, [1, 2])],
 )
-async def test_an_ack_by_event_settles_nothing_of_the_next_life(
+async def test_an_ack_by_event_settles_nothing_in_the_next_generation(
     node, subscriptions, monkeypatch, meanwhile, error, comes
 ):
-    """It looks up an event that is settled already while the subscription begins anew."""
+    """The subscription is reset or recreated while the ack looks up an event that is already settled."""
     await append(node, 2)
     await subscriptions.create("all", None, "sub")
     await subscriptions.ack_leases("sub", leases(await subscriptions.pull("sub", 1)))
@@ -284,7 +286,7 @@ async def test_an_ack_by_event_settles_nothing_of_the_next_life(
     assert places(await subscriptions.pull("sub")) == comes
 
 
-async def test_while_nothing_can_be_stored_a_consumer_that_waits_does_not_try_without_end(
+async def test_a_waiting_consumer_does_not_retry_in_a_busy_loop_while_the_disk_is_full(
     node, subscriptions, clock, monkeypatch
 ):
     await append(node)
@@ -303,21 +305,21 @@ async def test_while_nothing_can_be_stored_a_consumer_that_waits_does_not_try_wi
     with monkeypatch.context() as patch:
         patch.setattr(subscriptions._context, "submit", refused)
         clock.advance(1_000)
-        found = await subscriptions.pull("sub")  # its failure is to be stored
+        found = await subscriptions.pull("sub")  # the failed attempt must be stored
         waiting = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS))
-        pump = subscriptions._dispatchers["sub"]
-        await until(lambda: pump._calls.waiting)
-        pump._replicate()
+        dispatcher = subscriptions._dispatchers["sub"]
+        await until(lambda: dispatcher._calls.waiting)
+        dispatcher._replicate()
         for _ in range(1_000):
             await asyncio.sleep(0)
         assert tries <= 3
-    await until(lambda: subscriptions._context.memory.subscriptions["sub"].attempts)  # tried again by itself
+    await until(lambda: subscriptions._context.memory.subscriptions["sub"].attempts)  # retried automatically
     await subscriptions.ack_leases("sub", leases(found))
     await append(node)
     assert places(await waiting) == [2]
 
 
-async def test_a_stream_deleted_while_the_first_consumer_is_let_in_is_not_blocked(
+async def test_a_stream_deleted_while_the_first_consumer_joins_is_not_blocked(
     node, subscriptions, monkeypatch
 ):
     await append(node, 2)
@@ -339,7 +341,7 @@ async def test_a_stream_deleted_while_the_first_consumer_is_let_in_is_not_blocke
     assert places(await subscriptions.pull("sub")) == [3]
 
 
-async def test_a_consumer_that_comes_while_the_store_closes_is_told_so(node, subscriptions, monkeypatch):
+async def test_a_consumer_that_joins_while_the_store_closes_gets_an_error(node, subscriptions, monkeypatch):
     await subscriptions.create("all", None, "sub", ordered=True)
     read = subscriptions._context.read_applied
 
@@ -355,7 +357,7 @@ async def test_a_consumer_that_comes_while_the_store_closes_is_told_so(node, sub
 
 
 @pytest.mark.parametrize("made_again", [False, True])
-async def test_who_waits_is_told_that_the_store_was_dropped(node, subscriptions, made_again):
+async def test_waiting_calls_fail_when_the_store_is_dropped(node, subscriptions, made_again):
     await subscriptions.create("all", None, "pulled")
     await subscriptions.create("all", None, "pushed")
     pushed = subscriptions.push("pushed", "me")
@@ -370,12 +372,12 @@ async def test_who_waits_is_told_that_the_store_was_dropped(node, subscriptions,
     if made_again:
         await node.create_store("main")
     for call in (*waiting, subscriptions.pull("pulled"), subscriptions.list(), append_to(subscriptions)):
-        with pytest.raises(NotFound) as told:
+        with pytest.raises(NotFound) as caught:
             await call
-        assert told.value.facts == {"store": "main"}
+        assert caught.value.facts == {"store": "main"}
 
 
-async def test_a_push_that_is_closed_has_lost_its_consumer_at_once(node, subscriptions):
+async def test_closing_a_push_removes_its_consumer_at_once(node, subscriptions):
     await append(node)
     await subscriptions.create("all", None, "sub")
     async with aclosing(subscriptions.push("sub", "me")) as pushed:
@@ -383,10 +385,8 @@ async def test_a_push_that_is_closed_has_lost_its_consumer_at_once(node, subscri
     assert subscriptions._dispatchers["sub"].delivery.consumers.names == []
 
 
-async def test_one_that_led_in_another_term_when_it_was_asked_delivers_nothing(
-    node, subscriptions, monkeypatch
-):
-    """Whoever led meanwhile has delivered under the same leases."""
+async def test_a_pull_that_began_in_an_earlier_term_delivers_nothing(node, subscriptions, monkeypatch):
+    """Another leader may have delivered events under the same leases in the meantime."""
     await node.store("main").streams.append("s", -2, events(1))
     await subscriptions.create("all", None, "sub", ordered=True)
     context, terms = subscriptions._context, [7]
@@ -405,4 +405,4 @@ async def test_one_that_led_in_another_term_when_it_was_asked_delivers_nothing(
     monkeypatch.setattr(context, "read_applied", read_applied)
     assert len(await subscriptions.pull("sub")) == 1
     subscriptions.lead(leading=True)
-    assert not subscriptions._dispatchers, "what was leased when this node led before counts no more"
+    assert not subscriptions._dispatchers, "leases from an earlier term are discarded"

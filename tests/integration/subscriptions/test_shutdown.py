@@ -1,4 +1,4 @@
-"""What a subscription has stored when it matters, for one that waits and at the end, and what it says of itself."""
+"""When a subscription stores lazy acks, what happens to its leases on shutdown, and which lag it reports."""
 
 from __future__ import annotations
 
@@ -32,20 +32,20 @@ def subscriptions(node):
 @pytest.mark.parametrize("options", [{"strategy": "by_stream"}, {"strategy": "round_robin", "ordered": True}])
 @pytest.mark.parametrize("wait_ms", [0, LONG_MS])
 async def test_a_lazy_ack_is_stored_when_a_consumer_waits_for_it(node, subscriptions, options, wait_ms):
-    """Of a stream whose next event may go to another one only then."""
+    """The next event of a stream may go to another consumer only after the ack is stored."""
     await append(node, 2)
     await subscriptions.create("all", None, "sub", **LAZY, **options)
     found = await subscriptions.pull("sub", 1, 0, "one")
     assert await subscriptions.ack_leases("sub", leases(found)) == 0
     again = await subscriptions.pull("sub", 1, wait_ms, "two")
-    while not again:  # one that does not wait comes again
+    while not again:  # a pull that does not wait must be repeated
         await asyncio.sleep(0)
         again = await subscriptions.pull("sub", 1, wait_ms, "two")
     assert places(again) == [2]
     assert (await subscriptions.get("sub")).checkpoint == 1
 
 
-async def test_a_standby_that_asks_does_not_have_lazy_acks_stored(node, subscriptions):
+async def test_a_pull_by_a_standby_does_not_flush_lazy_acks(node, subscriptions):
     await append(node, 2)
     await subscriptions.create("all", None, "sub", **LAZY, ordered=True)
     await subscriptions.nack(
@@ -58,7 +58,7 @@ async def test_a_standby_that_asks_does_not_have_lazy_acks_stored(node, subscrip
     assert settling.requested is not None
 
 
-async def test_a_lazy_ack_is_stored_when_there_is_no_room_for_more(node, subscriptions, monkeypatch):
+async def test_a_lazy_ack_is_stored_when_the_delivery_window_is_full(node, subscriptions, monkeypatch):
     monkeypatch.setattr(delivery_module, "AHEAD_ITEMS", 2)
     await append(node, 10)
     await subscriptions.create("all", None, "sub", **LAZY, max_in_flight=1)
@@ -71,7 +71,7 @@ async def test_a_lazy_ack_is_stored_when_there_is_no_room_for_more(node, subscri
     assert 0 < (await subscriptions.get("sub")).checkpoint < 10
 
 
-async def test_a_lazy_ack_waits_while_nobody_is_kept_waiting_by_it(node, subscriptions):
+async def test_a_lazy_ack_is_deferred_while_it_blocks_no_consumer(node, subscriptions):
     await subscriptions.create("all", None, "sub", **LAZY, ordered=True)
     for _ in range(10):
         await append(node)
@@ -80,17 +80,16 @@ async def test_a_lazy_ack_waits_while_nobody_is_kept_waiting_by_it(node, subscri
     assert (await subscriptions.get("sub")).checkpoint == 0
 
 
-async def test_what_is_leased_when_a_store_closes_has_not_failed(tmp_path):
-    """However often: events that are out when a node ends unasked are recorded before they go out again."""
+async def test_leases_that_are_open_when_a_store_closes_do_not_count_as_failures(tmp_path):
+    """This holds for any number of clean shutdowns. Only a crash counts as a failed attempt."""
     async with opened(small(tmp_path)) as node:
         await append(node, 3)
         await node.store("main").subscriptions.create("all", None, "sub", max_retries=0)
     for _ in range(4):
         async with opened(small(tmp_path)) as node:
             subscriptions = node.store("main").subscriptions
-            assert places(await subscriptions.pull("sub", 10, 0, "one")) == [
-                1
-            ]  # alone, for it may be the last time
+            # The event is delivered alone, because this may be its last attempt.
+            assert places(await subscriptions.pull("sub", 10, 0, "one")) == [1]
             waiting = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "one"))
             await asyncio.sleep(0)
         with pytest.raises(ShuttingDown):
@@ -101,9 +100,7 @@ async def test_what_is_leased_when_a_store_closes_has_not_failed(tmp_path):
         assert await store.subscriptions.parked("sub") == []
 
 
-async def test_what_is_read_for_a_consumer_while_the_store_closes_is_not_handed_out(
-    node, subscriptions, monkeypatch
-):
+async def test_events_read_while_the_store_closes_are_not_delivered(node, subscriptions, monkeypatch):
     await append(node, 1)
     await subscriptions.create("all", None, "sub")
     await subscriptions.nack("sub", leases(await subscriptions.pull("sub")), delay_ms=0)
@@ -120,10 +117,10 @@ async def test_what_is_read_for_a_consumer_while_the_store_closes_is_not_handed_
 
 
 @pytest.mark.parametrize("stored", [False, True])
-async def test_where_nobody_consumes_stats_look_at_so_many_positions_a_call(
+async def test_stats_without_a_consumer_scan_a_limited_number_of_positions_per_call(
     node, subscriptions, monkeypatch, stored
 ):
-    """And metrics say what they found."""
+    """The metrics report the lag that the latest call found."""
     monkeypatch.setattr(subscriptions_module, "SCAN_LIMIT", 100)
     await append(node, 250)
     await subscriptions.create("event_payload", {"n": -1}, "sub")

@@ -1,4 +1,4 @@
-"""How long a consumer of a real node keeps its place: slow ones do, frozen ones and those that have ended do not."""
+"""Consumer timeouts on a real node: slow consumers stay active, while frozen and disconnected ones are removed."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ def later(subscriptions: Any, clock: Any, more_ms: int) -> None:
     subscriptions._dispatchers["sub"]._tick()
 
 
-async def test_the_turn_of_a_frozen_push_passes_to_the_standby(node, subscriptions, clock, caplog):
-    """Its connection takes bytes, but it settles nothing."""
+async def test_a_standby_takes_over_from_a_frozen_push(node, subscriptions, clock, caplog):
+    """The frozen consumer's connection still accepts bytes, but the consumer settles nothing."""
     caplog.set_level(logging.INFO, "shoal.store.subscriptions.dispatcher")
     await append(node)
     await subscriptions.create("all", None, "sub", ack_timeout_ms=20_000, consumer_timeout_ms=10_000)
@@ -47,7 +47,7 @@ async def test_the_turn_of_a_frozen_push_passes_to_the_standby(node, subscriptio
         more = asyncio.create_task(anext(frozen))
         standby = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "standby"))
         await until(lambda: len(subscriptions._dispatchers["sub"]._calls.waiting) == 2)
-        with pytest.raises(AlreadyExists):  # it is connected all the same
+        with pytest.raises(AlreadyExists):  # the consumer is still connected
             await anext(subscriptions.push("sub", "frozen"))
         later(subscriptions, clock, 20_000)
         later(subscriptions, clock, 9_999)
@@ -60,36 +60,42 @@ async def test_the_turn_of_a_frozen_push_passes_to_the_standby(node, subscriptio
         with pytest.raises(LeaseExpired):
             await subscriptions.ack_leases("sub", leases(batch))
         assert await subscriptions.pull("sub", 10, 0, "frozen") == []
-    told = [
+    messages = [
         record.getMessage()
         for record in caplog.records
         if record.name == "shoal.store.subscriptions.dispatcher"
     ]
     assert (
         len(
-            [text for text in told if "'frozen' has not acked s@0" in text and "raise ack_timeout_ms" in text]
+            [
+                text
+                for text in messages
+                if "'frozen' has not acked s@0" in text and "raise ack_timeout_ms" in text
+            ]
         )
         == 1
     )
-    assert len([text for text in told if "'standby' waits until the active consumer 'frozen'" in text]) == 1
+    assert (
+        len([text for text in messages if "'standby' waits until the active consumer 'frozen'" in text]) == 1
+    )
 
 
-async def test_a_consumer_whose_last_connection_ended_is_gone_at_once(node, subscriptions):
+async def test_a_consumer_whose_last_connection_ended_is_removed_at_once(node, subscriptions):
     await append(node, 2)
     await subscriptions.create("all", None, "sub")
-    attending = [asyncio.create_task(subscriptions.keep_alive("sub", "me", LONG_MS)) for _ in range(2)]
+    keep_alives = [asyncio.create_task(subscriptions.keep_alive("sub", "me", LONG_MS)) for _ in range(2)]
     assert places(await subscriptions.pull("sub", 1, 0, "me")) == [1]
     standby = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "next"))
     await until(lambda: subscriptions._dispatchers["sub"]._calls.waiting)
     assert await subscriptions.keep_alive("sub", "next", 0) == "me"
-    for task in attending:
+    for task in keep_alives:
         assert not standby.done()
         task.cancel()
         await asyncio.wait([task])
     assert places(await standby) == [1, 2]
 
 
-async def test_who_stops_waiting_and_has_nothing_is_gone_at_once(node, subscriptions):
+async def test_a_consumer_without_leases_that_stops_waiting_is_removed_at_once(node, subscriptions):
     await subscriptions.create("all", None, "sub")
     stopped = asyncio.create_task(subscriptions.pull("sub", 1, LONG_MS, "me"))
     await until(lambda: subscriptions._wakeups._count)
@@ -99,7 +105,7 @@ async def test_who_stops_waiting_and_has_nothing_is_gone_at_once(node, subscript
     assert places(await subscriptions.pull("sub", 10, 0, "next")) == [1]
 
 
-async def test_a_slow_push_goes_on_and_its_acks_count(node, subscriptions, clock):
+async def test_a_slow_push_continues_and_its_acks_count(node, subscriptions, clock):
     await append(node, 3)
     await subscriptions.create(
         "all", None, "sub", ack_timeout_ms=1_000, consumer_timeout_ms=10_000, max_retries=0
@@ -123,7 +129,7 @@ async def test_a_slow_push_goes_on_and_its_acks_count(node, subscriptions, clock
         assert (await subscriptions.stats("sub")).redeliveries == 0
 
 
-async def test_who_extends_is_heard_of_and_gets_more(node, subscriptions, clock):
+async def test_extending_a_lease_keeps_the_consumer_alive(node, subscriptions, clock):
     await append(node, 2)
     await subscriptions.create("all", None, "sub", ack_timeout_ms=1_000, consumer_timeout_ms=1_000)
     async with aclosing(subscriptions.push("sub", "me", 5)) as pushed:

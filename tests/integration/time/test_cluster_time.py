@@ -1,4 +1,4 @@
-"""Boards without internet get the time: from each other, and from `shoal cluster time --now` of a person."""
+"""Nodes without internet access get the time from each other, or from an operator's `shoal cluster time --now`."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ from tests.support.fixtures.cluster import Member, reef, until
 from tests.support.fixtures.http_node import Board, configured
 
 NEAR_US = 5_000_000
-"""What a busy machine may take."""
+"""The tolerance for delays on a busy machine."""
 
 
 class WrongClock(SystemClock):
-    """A machine's clock that is off, and of another quality."""
+    """A system clock with an offset and a given quality."""
 
     def __init__(self, off_us: int, quality: Quality) -> None:
         super().__init__()
@@ -51,49 +51,48 @@ def off_us(event: dict[str, Any]) -> int:
     return abs(int((at - datetime.now(UTC)).total_seconds() * 1_000_000))
 
 
-async def appended(board: Board) -> Any:
-    """An event that happens now, as it is read."""
-    sent = await board.append("s", 1)
-    return (await board.call("GET", f"/v1/streams/s/{sent.json['version']}")).json
+async def appended(node: Board) -> Any:
+    """Appends an event, and returns it as read back."""
+    sent = await node.append("s", 1)
+    return (await node.call("GET", f"/v1/streams/s/{sent.json['version']}")).json
 
 
-async def test_a_lone_board_is_told_the_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_time_of_a_single_node_can_be_set(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster_time, "kernel_synchronised", lambda: False)
-    means = Dependencies(clock=WrongClock(OFF_US, "unknown"))
-    async with Shoald(configured(tmp_path), means) as shoald, aiohttp.ClientSession() as session:
-        board = Board(shoald.urls[0], session)
+    dependencies = Dependencies(clock=WrongClock(OFF_US, "unknown"))
+    async with Shoald(configured(tmp_path), dependencies) as shoald, aiohttp.ClientSession() as session:
+        node = Board(shoald.urls[0], session)
 
         async def doctor() -> str:
-            command = ("doctor", "--url", board.url)
+            command = ("doctor", "--url", node.url)
             return (await asyncio.to_thread(CliRunner().invoke, main, command, catch_exceptions=False)).stdout
 
         async def shoal(*arguments: str) -> Any:
-            command = ("cluster", "time", "--url", board.url, *arguments)
+            command = ("cluster", "time", "--url", node.url, *arguments)
             result = await asyncio.to_thread(CliRunner().invoke, main, command, catch_exceptions=False)
             assert result.exit_code == 0, result.output
             return result
 
-        assert off_us(await appended(board)) > NEAR_US
+        assert off_us(await appended(node)) > NEAR_US
         assert "unknown" in (await shoal()).stdout
         assert "shoal cluster time --now" in await doctor()
         result = await shoal("--now")
         assert "told" in result.stdout
         assert "UTC" in result.stderr
         assert "compare it with another" in result.stderr
-        assert off_us(await appended(board)) < NEAR_US
+        assert off_us(await appended(node)) < NEAR_US
         assert "shoal cluster time --now" not in await doctor()
-        (told,) = json.loads((await shoal("--json")).stdout)["boards"]
-        assert (told["source"], told["ahead_ms"]) == ("told", 0)
-    async with Shoald(configured(tmp_path), means) as shoald, aiohttp.ClientSession() as session:
-        assert (
-            off_us(await appended(Board(shoald.urls[0], session))) < NEAR_US
-        )  # the machine did not start again
+        (reported,) = json.loads((await shoal("--json")).stdout)["boards"]
+        assert (reported["source"], reported["ahead_ms"]) == ("told", 0)
+    async with Shoald(configured(tmp_path), dependencies) as shoald, aiohttp.ClientSession() as session:
+        # The machine has not rebooted, so the time is still known.
+        assert off_us(await appended(Board(shoald.urls[0], session))) < NEAR_US
     monkeypatch.setattr("shoal.server.shoald.boot_id", lambda: "another")
-    async with Shoald(configured(tmp_path), means) as shoald:
+    async with Shoald(configured(tmp_path), dependencies) as shoald:
         assert shoald._node.clock.time_message().source == "unknown"
 
 
-def test_a_kept_time_that_is_damaged_is_passed_over(tmp_path: Path) -> None:
+def test_a_damaged_time_file_is_ignored(tmp_path: Path) -> None:
     known = KnownTime(5, "a", told=True, since_ms=7)
     keep_time(tmp_path, "boot", known)
     assert read_time(tmp_path, "boot") == known
@@ -105,15 +104,15 @@ def test_a_kept_time_that_is_damaged_is_passed_over(tmp_path: Path) -> None:
         assert read_time(tmp_path, "boot") is None
 
 
-async def test_times_that_cannot_be_now_are_refused(tmp_path: Path) -> None:
+async def test_implausible_and_malformed_times_are_refused(tmp_path: Path) -> None:
     async with Shoald(configured(tmp_path)) as shoald, aiohttp.ClientSession() as session:
-        board = Board(shoald.urls[0], session)
+        node = Board(shoald.urls[0], session)
         for wrong in ("1970-01-01T00:00:00Z", timestamp(4 * 10**15), "2027-01-01T00:00:00", "now", 5, None):
-            reply = await board.call("POST", "/v1/cluster/time", {"time": wrong})
+            reply = await node.call("POST", "/v1/cluster/time", {"time": wrong})
             assert (reply.status, reply.code, reply.json["pointer"]) == (400, "invalid-request", "/time")
 
 
-async def test_the_time_that_one_board_is_told_spreads(
+async def test_the_time_that_is_set_on_one_node_spreads_to_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with reef(tmp_path, monkeypatch) as made:
@@ -127,39 +126,41 @@ async def test_the_time_that_one_board_is_told_spreads(
         await until(lambda: first.node.node.clock.time_message().source == "peer")
         assert off_us(await appended(first.board)) < NEAR_US
         seen = await view(first)
-        assert {board["id"]: (board["source"], board["known_by"]) for board in seen["boards"]} == {
+        assert {node["id"]: (node["source"], node["known_by"]) for node in seen["boards"]} == {
             "n1": ("peer", "n2"),
             "n2": ("told", "n2"),
         }
         assert seen["apart_ms"] < 1_000
         late_us = off_us((await first.board.call("GET", "/v1/streams/s/0")).json)
-        sent = {"from_position": 1, "to_position": 1, "shift_us": late_us}  # any board takes it
+        sent = {"from_position": 1, "to_position": 1, "shift_us": late_us}  # any node accepts it
         assert (await second.board.call("POST", "/v1/corrections", sent)).status == 200
         for member in (second, first):
             await until(lambda member=member: member.node.node.store("main").corrections.all)  # type: ignore[misc]
             assert off_us((await member.board.call("GET", "/v1/streams/s/0")).json) < 10 * NEAR_US
 
 
-async def test_a_wrong_stretch_is_found_shown_corrected_and_taken_back(tmp_path: Path) -> None:
+async def test_a_range_with_wrong_times_is_found_and_corrected_and_the_correction_is_undone(
+    tmp_path: Path,
+) -> None:
     clock = FakeClock(int(time.time() * 1e6) // 86_400_000_000 * 86_400_000_000)
     async with (
         Shoald(configured(tmp_path), Dependencies(clock=clock)) as shoald,
         aiohttp.ClientSession() as session,
     ):
-        board = Board(shoald.urls[0], session)
+        node = Board(shoald.urls[0], session)
 
         async def shoal(*arguments: str, code: int = 0, stdin: str | None = None) -> Any:
-            command = ("cluster", "time", "--url", board.url, *arguments)
+            command = ("cluster", "time", "--url", node.url, *arguments)
             result = await asyncio.to_thread(CliRunner().invoke, main, command, input=stdin)
             assert result.exit_code == code, result.output
             return result
 
         now_us = clock.wall().epoch_us
-        await board.append("s", 1)
+        await node.append("s", 1)
         clock.set_wall(now_us - OFF_US)
-        await board.append("s", 2, 3)
+        await node.append("s", 2, 3)
         clock.set_wall(now_us)
-        await board.append("s", 4)
+        await node.append("s", 4)
         assert (
             "at positions 2 to 3 of store main are events that happen later than now"
             in (await shoal()).stdout
@@ -170,15 +171,15 @@ async def test_a_wrong_stretch_is_found_shown_corrected_and_taken_back(tmp_path:
         assert "events 2 to 3 of store main" in refused.stderr
         assert "--yes" in refused.stderr
         done = json.loads((await shoal(*wrong, "--yes", "--json")).stdout)
-        events = (await board.call("GET", "/v1/events")).json["events"]
+        events = (await node.call("GET", "/v1/events")).json["events"]
         assert [event.get("clock_time", event["timestamp"]) for event in events] == [timestamp(now_us)] * 4
         shown = (await shoal()).stdout
         assert f"correction {done['id']}: events 2 to 3 of store main by -400d" in shown
         assert "later than now" not in shown
         await shoal("--take-back", done["id"])
-        assert (await board.call("GET", "/v1/corrections")).json["corrections"] == []
+        assert (await node.call("GET", "/v1/corrections")).json["corrections"] == []
         await shoal("--from-position", "4", "--shift", "+1h30m", stdin="y\n")
-        assert off_us((await board.call("GET", "/v1/streams/s/3")).json) > NEAR_US
+        assert off_us((await node.call("GET", "/v1/streams/s/3")).json) > NEAR_US
         among = await shoal(
             "--events-of", f"{timestamp(now_us)}..{timestamp(now_us + 10**11)}", "--shift", "1d", code=2
         )
@@ -206,11 +207,11 @@ def test_shifts_are_read_as_they_are_shown(text: str, shift_us: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "0d", "400", "--1d", "1y6m", "d", "1d-2h"])
-def test_a_wrong_shift_is_told_right_ones(text: str) -> None:
+def test_an_invalid_shift_is_refused_with_examples(text: str) -> None:
     with pytest.raises(ValueError, match="-400d"):
         read_shift(text)
 
 
 async def view(member: Member) -> Any:
-    """What `GET /v1/cluster/time` says here."""
+    """The member's response to `GET /v1/cluster/time`."""
     return (await member.board.call("GET", "/v1/cluster/time")).json

@@ -1,4 +1,4 @@
-"""Events that a wrong clock has stamped get their right time later, wherever they are read."""
+"""The times of events that were stamped by a wrong clock can be corrected later, and every read shows the result."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from tests.support.fixtures.nodes import events, opened, small
 DAY_US = 86_400_000_000
 
 
-async def days(board: Board, path: str = "/v1/events", **asked: str) -> list[float]:
-    """When the events happened that a read finds, in days from the start."""
-    reply = await board.call("GET", f"{path}?" + "&".join(f"{name}={value}" for name, value in asked.items()))
+async def days(node: Board, path: str = "/v1/events", **asked: str) -> list[float]:
+    """The times of the events that a read returns, in days since the start."""
+    reply = await node.call("GET", f"{path}?" + "&".join(f"{name}={value}" for name, value in asked.items()))
     assert reply.status == 200, reply.body
     at_us = [event.get("clock_time", event["timestamp"]) for event in reply.json["events"]]
     return [_days(text) for text in at_us]
@@ -37,50 +37,50 @@ def _days(text: str) -> float:
     return (parse_timestamp(text, "") - START_US) / DAY_US
 
 
-async def test_a_stretch_gets_its_right_time_everywhere_and_back(tmp_path: Path) -> None:
+async def test_a_correction_applies_to_every_read_and_can_be_undone(tmp_path: Path) -> None:
     clock = FakeClock(START_US)
     config = configured(tmp_path)
     async with Shoald(config, Dependencies(clock=clock)) as shoald, aiohttp.ClientSession() as session:
-        board = Board(shoald.urls[0], session)
-        await board.append("s", 1)
+        node = Board(shoald.urls[0], session)
+        await node.append("s", 1)
         clock.set_wall(START_US + 400 * DAY_US)
-        await board.append("s", 2)
+        await node.append("s", 2)
         shoald._node._writer.commit()  # one event is in the database, the next one in memory
-        await board.append("other", 3)
+        await node.append("other", 3)
         clock.set_wall(START_US + DAY_US)
-        await board.append("s", 4)
-        before = (await board.call("GET", "/v1/events")).json["events"]
-        assert await days(board) == [0, 400, 400, 1]
+        await node.append("s", 4)
+        before = (await node.call("GET", "/v1/events")).json["events"]
+        assert await days(node) == [0, 400, 400, 1]
         sent = {"from_position": 2, "to_position": 3, "shift_us": -400 * DAY_US + 5 * DAY_US // 10, "id": "a"}
-        for _ in range(2):  # the same once more is the same
-            assert (await board.call("POST", "/v1/corrections", sent)).json == sent
-        assert await days(board) == [0, 0.5, 0.5, 1]
-        assert await days(board, "/v1/streams/s") == [0, 0.5, 1]
+        for _ in range(2):  # the request is idempotent
+            assert (await node.call("POST", "/v1/corrections", sent)).json == sent
+        assert await days(node) == [0, 0.5, 0.5, 1]
+        assert await days(node, "/v1/streams/s") == [0, 0.5, 1]
         span = {"since": str(START_US + DAY_US // 4), "until": str(START_US + DAY_US // 4 * 3)}
-        assert await days(board, **span) == [0.5, 0.5]
-        assert await days(board, since=str(START_US + 2 * DAY_US)) == []
-        after = (await board.call("GET", "/v1/events")).json["events"]
+        assert await days(node, **span) == [0.5, 0.5]
+        assert await days(node, since=str(START_US + 2 * DAY_US)) == []
+        after = (await node.call("GET", "/v1/events")).json["events"]
         for event in (*before, *after):
             event.pop("clock_time", None)
         assert before == after
     async with Shoald(config, Dependencies(clock=clock)) as shoald, aiohttp.ClientSession() as session:
-        board = Board(shoald.urls[0], session)
-        assert await days(board) == [0, 0.5, 0.5, 1]
+        node = Board(shoald.urls[0], session)
+        assert await days(node) == [0, 0.5, 0.5, 1]
         assert (await shoald._node.verify()).problems == []
-        assert (await board.call("GET", "/v1/corrections")).json == {"corrections": [sent]}
+        assert (await node.call("GET", "/v1/corrections")).json == {"corrections": [sent]}
         for _ in range(2):
-            assert (await board.call("DELETE", "/v1/corrections/a")).status == 204
-        assert await days(board) == [0, 400, 400, 1]
+            assert (await node.call("DELETE", "/v1/corrections/a")).status == 204
+        assert await days(node) == [0, 400, 400, 1]
 
 
-async def test_what_cannot_be_a_correction_is_refused(tmp_path: Path) -> None:
+async def test_an_invalid_correction_is_refused(tmp_path: Path) -> None:
     async with Shoald(configured(tmp_path)) as shoald, aiohttp.ClientSession() as session:
-        board = Board(shoald.urls[0], session)
-        await board.append("s", 1, 2, 3)
+        node = Board(shoald.urls[0], session)
+        await node.append("s", 1, 2, 3)
 
-        async def answer(**changed: Any) -> int:
+        async def status_of(**changed: Any) -> int:
             sent = {"from_position": 1, "to_position": 2, "shift_us": 5, **changed}
-            return (await board.call("POST", "/v1/corrections", sent)).status
+            return (await node.call("POST", "/v1/corrections", sent)).status
 
         for wrong in (
             {"from_position": 0},
@@ -91,11 +91,11 @@ async def test_what_cannot_be_a_correction_is_refused(tmp_path: Path) -> None:
             {"id": "a b"},
             {"more": 1},
         ):
-            assert await answer(**wrong) == 400, wrong
+            assert await status_of(**wrong) == 400, wrong
         for number in range(CORRECTIONS_MAX):
-            assert await answer(id=f"c{number}") == 200
-        assert await answer(id="c0", shift_us=6) == 400
-        assert await answer() == 400
+            assert await status_of(id=f"c{number}") == 200
+        assert await status_of(id="c0", shift_us=6) == 400
+        assert await status_of() == 400
 
 
 async def test_at_feature_level_1_a_correction_is_refused_before_it_is_proposed(
@@ -103,34 +103,34 @@ async def test_at_feature_level_1_a_correction_is_refused_before_it_is_proposed(
 ) -> None:
     monkeypatch.setattr(feature_level, "LATEST_LEVEL", 1)
     async with Shoald(configured(tmp_path)) as shoald, aiohttp.ClientSession() as session:
-        board = Board(shoald.urls[0], session)
-        await board.append("s", 1)
+        node = Board(shoald.urls[0], session)
+        await node.append("s", 1)
         index = shoald._node.info()["commit_index"]
         sent = {"from_position": 1, "to_position": 1, "shift_us": 5}
-        reply = await board.call("POST", "/v1/corrections", sent)
+        reply = await node.call("POST", "/v1/corrections", sent)
         assert (reply.status, "shoal cluster confirm" in reply.json["detail"]) == (400, True)
         assert shoald._node.info()["commit_index"] == index
-        assert await board.call("GET", "/v1/events")
+        assert await node.call("GET", "/v1/events")
 
 
-async def test_blocks_lead_to_corrected_times(tmp_path: Path) -> None:
+async def test_the_time_index_finds_events_by_their_corrected_times(tmp_path: Path) -> None:
     clock = FakeClock(START_US)
     async with (
         Shoald(configured(tmp_path), Dependencies(clock=clock)) as shoald,
         aiohttp.ClientSession() as session,
     ):
-        board = Board(shoald.urls[0], session)
+        node = Board(shoald.urls[0], session)
         for _ in range(3):
-            await board.append("s", *range(BLOCK))
+            await node.append("s", *range(BLOCK))
             clock.advance(DAY_US / 1000)
         shoald._node._writer.commit()
         first = BLOCK + BLOCK // 2
         store = shoald._node.store("main")
         await store.corrections.add(Correction("a", first, first + 9, -300 * DAY_US))
         await store.corrections.add(Correction("b", first, first + 4, -100 * DAY_US))
-        assert len(set(await days(board, until=str(START_US - 1), limit="100"))) == 2
-        assert len(await days(board, until=str(START_US - 350 * DAY_US), limit="100")) == 5
-        assert len(await days(board, since=str(START_US), limit="10000")) == 3 * BLOCK - 10
+        assert len(set(await days(node, until=str(START_US - 1), limit="100"))) == 2
+        assert len(await days(node, until=str(START_US - 350 * DAY_US), limit="100")) == 5
+        assert len(await days(node, since=str(START_US), limit="10000")) == 3 * BLOCK - 10
 
 
 async def test_backups_and_increments_have_corrections_and_consumers_get_the_right_time(

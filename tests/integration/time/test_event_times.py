@@ -1,4 +1,4 @@
-"""When events happened, as far as is known, whatever clocks have said meanwhile."""
+"""Events keep the best known time at which they happened, even if the clock was wrong before."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def appended(node: Node) -> Event:
     return await streams.read_event("s", (await streams.append("s", ANY_VERSION, events(1))).version)
 
 
-async def test_one_wrong_clock_moves_the_order_and_not_the_time_of_later_events(
+async def test_a_wrong_clock_affects_the_timestamps_but_not_the_clock_times_of_later_events(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "shoal.store")
@@ -36,8 +36,8 @@ async def test_one_wrong_clock_moves_the_order_and_not_the_time_of_later_events(
         assert wrong.clock_us == wrong.epoch_us >= START_US + 400 * DAY_US
         clock.set_wall(START_US)
         assert [(await appended(node)).clock_us for _ in range(2)] == [START_US] * 2
-    (said,) = (record.message for record in caplog.records if "clock_time" in record.message)
-    assert wrong.timestamp[:10] in said
+    (reported,) = (record.message for record in caplog.records if "clock_time" in record.message)
+    assert wrong.timestamp[:10] in reported
     clock = FakeClock(START_US + DAY_US, "rtc")  # after a restart, and not synchronised
     async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
         await appended(node)
@@ -49,25 +49,25 @@ async def test_one_wrong_clock_moves_the_order_and_not_the_time_of_later_events(
     assert [event.epoch_us - wrong.epoch_us for event in found] == [0, 1, 2, 3, 4]
 
 
-async def test_health_and_doctor_say_that_clocks_disagree(tmp_path: Path) -> None:
+async def test_health_and_doctor_report_that_clocks_disagree(tmp_path: Path) -> None:
     clock = FakeClock(START_US + 400 * DAY_US)
     async with (
         Shoald(configured(tmp_path), Dependencies(clock=clock)) as shoald,
         aiohttp.ClientSession() as session,
     ):
-        board = Board(shoald.urls[0], session)
+        node = Board(shoald.urls[0], session)
 
-        async def told() -> tuple[Any, list[str]]:
-            await board.append("s", 1)
-            health = (await board.call("GET", "/v1/health")).json
+        async def clock_health() -> tuple[Any, list[str]]:
+            await node.append("s", 1)
+            health = (await node.call("GET", "/v1/health")).json
             return health["clock"], [advice for *_, advice in event_times(health)]
 
-        assert await told() == ({"quality": "ntp", "disagreement": None}, [])
+        assert await clock_health() == ({"quality": "ntp", "disagreement": None}, [])
         clock.set_wall(START_US)
-        said, (advice,) = await told()
-        assert said == {"quality": "ntp", "disagreement": "order-ahead"}
+        reported, (advice,) = await clock_health()
+        assert reported == {"quality": "ntp", "disagreement": "order-ahead"}
         assert "clock_time" in advice
         clock.set_wall(START_US - 9 * DAY_US, "unknown")
-        said, (advice,) = await told()
-        assert said == {"quality": "unknown", "disagreement": "clock-not-believed"}
+        reported, (advice,) = await clock_health()
+        assert reported == {"quality": "unknown", "disagreement": "clock-not-believed"}
         assert "synchronised" in advice

@@ -1,4 +1,4 @@
-"""Times in files of feature level 1, after the level was raised, after a crash, in copies; and a changed byte."""
+"""Event times in files of feature level 1, after the level is raised, after a crash, in backups and when damaged."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ OLD = NewEvent("measured", 21.5, event_id="m-1", occurred_at="2015-05-01T00:00:0
 
 
 async def fill(node: Node, clock: FakeClock, hours: int = 20) -> None:
-    """Some thousand events, so many in each hour."""
+    """Appends 300 events in each hour."""
     for _ in range(hours):
         await node.store("main").streams.append("s", ANY_VERSION, events(300))
         clock.advance(HOUR_US / 1000)
 
 
 async def in_hour(node: Node, number: int) -> int:
-    """How many events are found that happened in an hour of `fill`."""
+    """The number of events that are found in one of the hours that `fill` wrote."""
     since = START_US + number * HOUR_US
     found = await node.store("main").streams.read_range("s", since, since + HOUR_US - 1)
     assert {event.clock_us for event in found} <= {since}
     return len(found)
 
 
-async def test_files_of_the_first_level_answer_too_and_what_is_new_comes_with_the_next(
+async def test_level_1_files_support_time_queries_and_occurred_at_requires_level_2(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feature_level, "LATEST_LEVEL", 1)
@@ -59,12 +59,12 @@ async def test_files_of_the_first_level_answer_too_and_what_is_new_comes_with_th
         increment = await back_up(node, tmp_path / "increment", whole)
         was = await everything(node)
     size = (tmp_path / "increment").stat().st_size
-    assert size < (tmp_path / "whole").stat().st_size / 10, "it has the new event only"
+    assert size < (tmp_path / "whole").stat().st_size / 10, "the increment has only the new event"
     async with opened(await restored([whole, increment], tmp_path / "new")) as again:
         assert await everything(again) == was
 
 
-async def test_a_killed_node_knows_what_senders_said(tmp_path: Path) -> None:
+async def test_occurred_at_survives_a_crash(tmp_path: Path) -> None:
     clock = FakeClock()
     async with opened(small(tmp_path / "a"), Dependencies(clock=clock)) as node:
         await node.store("main").streams.append("s", ANY_VERSION, [*events(2), OLD])
@@ -79,10 +79,10 @@ async def test_a_killed_node_knows_what_senders_said(tmp_path: Path) -> None:
         with pytest.raises(EventIdReused):
             await streams.append("s", ANY_VERSION, [NewEvent("measured", 21.5, event_id="m-1")])
         last = await streams.read_event("s", (await streams.append("s", ANY_VERSION, events(1))).version)
-        assert last.clock_us == START_US + 1000, "what a sender says is nobody's clock"
+        assert last.clock_us == START_US + 1000, "occurred_at must not affect the node's clock"
 
 
-async def test_a_correction_is_of_clocks_and_not_of_what_a_sender_said(tmp_path: Path) -> None:
+async def test_a_correction_does_not_change_occurred_at(tmp_path: Path) -> None:
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
         await store.streams.append("s", ANY_VERSION, [OLD, *events(BLOCK)])
@@ -100,7 +100,7 @@ async def test_a_correction_is_of_clocks_and_not_of_what_a_sender_said(tmp_path:
 
 
 @pytest.mark.parametrize(
-    ("change", "told"),
+    ("change", "expected"),
     [
         (
             "UPDATE event SET occurred_us = occurred_us + 1 WHERE occurred_us IS NOT NULL",
@@ -110,7 +110,7 @@ async def test_a_correction_is_of_clocks_and_not_of_what_a_sender_said(tmp_path:
         ("UPDATE clock_block SET highest_us = NULL", "time index does not agree"),
     ],
 )
-async def test_a_changed_time_is_found(tmp_path: Path, change: str, told: str) -> None:
+async def test_a_changed_time_is_found(tmp_path: Path, change: str, expected: str) -> None:
     async with opened(small(tmp_path)) as node:
         await node.store("main").streams.append("s", ANY_VERSION, [OLD, *events(BLOCK)])
         node._writer.commit()
@@ -119,4 +119,4 @@ async def test_a_changed_time_is_found(tmp_path: Path, change: str, told: str) -
             lambda: node._engine.stores["main"].db.connection.execute(change).close()
         )
         (problem,) = (await node.verify()).problems
-        assert told in problem.what
+        assert expected in problem.what

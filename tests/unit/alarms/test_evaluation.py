@@ -1,4 +1,4 @@
-"""When alarms fire and are over, and which notices wait."""
+"""When alarms fire and end, and which notices are queued."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from shoal.alarms.rules import AlarmRule, AwayCondition
 from shoal.alarms.state import MAX_WAITING, AlarmState, Notice
 
 
-def play(judge, steps):
-    """Observe (time, holds) and look at once. Returns the changes in the same form."""
+def play(evaluator, steps):
+    """Observes each (time, holds) pair and evaluates it immediately. Returns the changes in the same form."""
     changes = []
     for at_ms, holds in steps:
-        judge.observe(Observation("s", holds, "", at_ms))
-        changes += [(at_ms, change.holds) for change in judge.changes(at_ms)]
+        evaluator.observe(Observation("s", holds, "", at_ms))
+        changes += [(at_ms, change.holds) for change in evaluator.changes(at_ms)]
     return changes
 
 
@@ -25,47 +25,47 @@ def test_a_condition_must_hold_without_a_break():
 
 
 def test_an_observation_lasts_until_the_next():
-    judge = Evaluator(100, [])
-    assert play(judge, [(0, True)]) == []
-    assert [change.holds for change in judge.changes(100)] == [True]
+    evaluator = Evaluator(100, [])
+    assert play(evaluator, [(0, True)]) == []
+    assert [change.holds for change in evaluator.changes(100)] == [True]
 
 
-def test_a_spike_between_two_looks_fires_if_it_was_long_enough():
+def test_a_spike_between_two_evaluations_fires_if_it_was_long_enough():
     assert play(Evaluator(100, []), [(0, True), (100, False)]) == [(100, True), (100, False)]
 
 
 def test_a_hovering_value_is_reported_a_few_times_and_then_keeps_firing():
-    judge = Evaluator(0, [])
+    evaluator = Evaluator(0, [])
     day = [(minute * 60_000, minute % 10 == 0) for minute in range(1_440)]
-    assert [holds for _, holds in play(judge, day)] == [True, False] * 3 + [True]
+    assert [holds for _, holds in play(evaluator, day)] == [True, False] * 3 + [True]
     later = day[-1][0] + FORGET_MS
-    assert play(judge, [(later, False)] * 2) == [(later, False)]
-    assert play(judge, [(later, True), (later, False)]) == [(later, True), (later, False)]
+    assert play(evaluator, [(later, False)] * 2) == [(later, False)]
+    assert play(evaluator, [(later, True), (later, False)]) == [(later, True), (later, False)]
 
 
-def test_subjects_beyond_the_limit_fire_when_there_is_room():
-    judge = Evaluator(0, map(str, range(MAX_FIRING)))
-    assert play(judge, [(0, True)]) == []
-    judge.observe(Observation("0", holds=False, message="", at_ms=1))
-    assert [(change.subject, change.holds) for change in judge.changes(1)] == [("0", False), ("s", True)]
+def test_subjects_beyond_the_limit_fire_when_a_slot_is_free():
+    evaluator = Evaluator(0, map(str, range(MAX_FIRING)))
+    assert play(evaluator, [(0, True)]) == []
+    evaluator.observe(Observation("0", holds=False, message="", at_ms=1))
+    assert [(change.subject, change.holds) for change in evaluator.changes(1)] == [("0", False), ("s", True)]
 
 
 @given(
     st.lists(st.tuples(st.integers(0, FORGET_MS), st.booleans(), st.booleans())), st.sampled_from([0, 60_000])
 )
-def test_firing_and_over_alternate_whenever_the_judge_is_replaced(steps, for_ms):
-    judge, now_ms, fires = Evaluator(for_ms, []), 0, False
+def test_firing_and_over_alternate_even_if_the_evaluator_is_replaced(steps, for_ms):
+    evaluator, now_ms, fires = Evaluator(for_ms, []), 0, False
     for pause_ms, holds, restart in steps:
         now_ms += pause_ms
         if restart:
-            judge = Evaluator(for_ms, ["s"] * fires)
-        for _, change in play(judge, [(now_ms, holds)]):
+            evaluator = Evaluator(for_ms, ["s"] * fires)
+        for _, change in play(evaluator, [(now_ms, holds)]):
             assert change != fires
             fires = change
         assert fires or for_ms or not holds
 
 
-def test_a_dead_target_keeps_the_latest_notices_and_costs_others_none():
+def test_a_dead_target_keeps_the_latest_notices_and_other_targets_lose_none():
     state = AlarmState(AlarmRule(AwayCondition(), notify=("http://live", "http://dead")), 0, [0, 0])
     notices = [Notice(str(n), "over" if n % 2 else "firing", "s", "", "") for n in range(MAX_WAITING + 2)]
     for notice in notices:

@@ -1,4 +1,4 @@
-"""Which rules and targets are valid, and what is shown of them. Nothing here connects anywhere."""
+"""Which rules and targets are valid, and how their secrets are hidden. These tests open no connections."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The OpenAPI document against the routes it is made from, and against OpenAPI's own rules."""
+"""The OpenAPI document is checked against the routes that it is generated from, and against the rules of OpenAPI."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ OPERATIONS = [
 
 
 def references(value: Any) -> set[str]:
-    """All `$ref` inside a value."""
+    """All `$ref` targets inside a value."""
     if isinstance(value, dict):
         found = {value["$ref"]} if "$ref" in value else set()
         return found.union(*(references(inner) for inner in value.values()))
@@ -41,7 +41,7 @@ def test_no_two_routes_are_the_same() -> None:
     assert len(set(ids)) == len(ids)
 
 
-def test_every_reference_leads_somewhere() -> None:
+def test_every_reference_resolves() -> None:
     for reference in references(DOCUMENT):
         assert reference.removeprefix("#/components/schemas/") in DOCUMENT["components"]["schemas"]
 
@@ -54,14 +54,14 @@ def test_no_description_is_indented() -> None:
     assert not [text for text in texts if "\n " in text]
 
 
-def test_names_of_schemas_are_allowed_ones() -> None:
+def test_schema_names_are_valid() -> None:
     for name in DOCUMENT["components"]["schemas"]:
         assert re.fullmatch(r"[A-Za-z0-9._-]+", name)
 
 
 @pytest.mark.parametrize(("method", "path", "operation"), OPERATIONS, ids=lambda value: str(value)[:60])
-def test_each_operation_is_whole(method: str, path: str, operation: dict[str, Any]) -> None:
-    """All path parameters, no parameter twice, a success, the problems everybody may meet, and no others than ours."""
+def test_each_operation_is_complete(method: str, path: str, operation: dict[str, Any]) -> None:
+    """Each operation lists its parameters once, a success, the common errors, and only statuses that shoal uses."""
     parameters = [(each["in"], each["name"]) for each in operation["parameters"]]
     assert len(set(parameters)) == len(parameters)
     assert {name for place, name in parameters if place == "path"} == set(re.findall(r"\{(\w+)\}", path))
@@ -95,11 +95,11 @@ def test_limits_are_those_of_the_configuration() -> None:
     assert parameters["stream_id"]["schema"]["maxLength"] == 33
 
 
-def test_what_a_pull_and_a_replay_take_is_limited_as_configured() -> None:
-    """A pull has the default of a page, a replay has none: all."""
+def test_pull_and_replay_limits_follow_the_configuration() -> None:
+    """A pull defaults to the page size. A replay has no default limit, and replays all events."""
     document = json.loads(openapi.document(ROUTES, Limits(page_events=77)))
     count = document["components"]["schemas"]["SentPull"]["properties"]["count"]
-    assert count["default"] == 77  # more may be asked for: a page holds fewer then
+    assert count["default"] == 77  # a larger count is accepted, but the page is capped
     path = "/v1/subscriptions/{name}/parked/replay"
     limit = next(
         each["schema"] for each in document["paths"][path]["post"]["parameters"] if each["name"] == "limit"
@@ -108,7 +108,7 @@ def test_what_a_pull_and_a_replay_take_is_limited_as_configured() -> None:
     assert "default" not in limit
 
 
-def test_what_goes_on_without_an_end_is_negotiated_though_it_has_one_form() -> None:
+def test_a_push_documents_406_although_it_has_one_media_type() -> None:
     live = [operation for _, path, operation in OPERATIONS if path.endswith("/{name}/events")]
     assert live
     for operation in live:
@@ -116,7 +116,7 @@ def test_what_goes_on_without_an_end_is_negotiated_though_it_has_one_form() -> N
         assert "406" in operation["responses"]
 
 
-def test_parameters_say_what_the_code_checks() -> None:
+def test_parameter_schemas_match_what_the_code_checks() -> None:
     parameters = {
         each["name"]: each for each in DOCUMENT["paths"]["/v1/streams/{stream_id}"]["get"]["parameters"]
     }

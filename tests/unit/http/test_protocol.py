@@ -1,4 +1,4 @@
-"""The parts of HTTP that need no socket: problems, parameters, media types, routes, board levels."""
+"""The parts of HTTP that need no socket: problems, parameters, media types, routes and health levels."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_every_error_becomes_a_whole_problem_document(kind: type[ShoalError]) ->
     assert error.facts.items() <= document.items() or not all(error.facts.values())
 
 
-def test_facts_never_hide_what_every_document_says() -> None:
+def test_facts_never_override_the_standard_fields() -> None:
     document = problems.document(NotFound("gone", code="other", status=1, name="x"))
     assert (document["code"], document["status"], document["name"]) == ("not-found", 404, "x")
 
@@ -76,7 +76,7 @@ def test_a_fact_that_is_not_json_is_shown_as_text() -> None:
 @pytest.mark.parametrize(
     ("wait_ms", "header"), [(None, "1"), (1, "1"), (1000, "1"), (1001, "2"), (60_000, "60")]
 )
-def test_who_should_come_again_is_told_when(wait_ms: int | None, header: str) -> None:
+def test_a_retryable_error_has_a_retry_after_header(wait_ms: int | None, header: str) -> None:
     facts = {} if wait_ms is None else {"retry_after_ms": wait_ms}
     assert problems.respond(errors.TooBusy("busy", **facts)).headers["Retry-After"] == header
     assert "Retry-After" not in problems.respond(NotFound("no")).headers
@@ -144,7 +144,7 @@ def test_parameters_are_read(raw: str, expected: Query) -> None:
         ("&", ""),
     ],
 )
-def test_a_parameter_that_cannot_be_meant_is_refused_by_name(raw: str, pointer: str) -> None:
+def test_an_invalid_parameter_is_refused_by_name(raw: str, pointer: str) -> None:
     with pytest.raises(InvalidRequest) as refused:
         params.parse(Query, raw)
     assert refused.value.pointer.partition("/")[0] == pointer
@@ -203,14 +203,14 @@ def test_a_pointer_leads_to_the_field(text: str, pointer: str) -> None:
         ("application/x-ndjson;q=1", (*PLAIN, NDJSON), NDJSON),
     ],
 )
-def test_the_best_media_type_is_answered(accept: str | None, offers: tuple[str, ...], expected: str) -> None:
+def test_the_best_media_type_is_chosen(accept: str | None, offers: tuple[str, ...], expected: str) -> None:
     assert response_type(accept, offers) == expected
 
 
 @pytest.mark.parametrize(
     "accept", ["text/html", "application/json;q=0", "nonsense", "application/json;q=x", ", ,"]
 )
-def test_nothing_acceptable_is_refused(accept: str) -> None:
+def test_an_accept_header_without_a_supported_type_is_refused(accept: str) -> None:
     with pytest.raises(NotAcceptable):
         response_type(accept)
 
@@ -275,7 +275,7 @@ def test_a_path_finds_its_route_with_raw_ids(path: str, found: str, ids: dict[st
 
 
 @pytest.mark.parametrize("path", ["", "/", "/other", "/things/a/b", "/things/a/parts", "things"])
-def test_a_path_that_leads_nowhere_is_not_found(path: str) -> None:
+def test_an_unknown_path_is_not_found(path: str) -> None:
     with pytest.raises(NotFound):
         ROUTER.find("GET", path)
 
@@ -286,14 +286,14 @@ def test_a_wrong_method_names_the_right_ones() -> None:
     assert refused.value.allowed == ["GET", "HEAD", "PUT"]
 
 
-# --- the board
+# --- hardware health
 
 
 @pytest.mark.parametrize(
     ("value", "level"),
     [(0.0, "ok"), (0.69, "ok"), (0.7, "elevated"), (0.85, "critical"), (2.0, "critical")],
 )
-def test_levels_have_sharp_edges(value: float, level: str) -> None:
+def test_a_health_level_begins_exactly_at_its_threshold(value: float, level: str) -> None:
     assert level_of(value, 0.7, 0.85) == level
 
 
@@ -325,7 +325,7 @@ def test_health_is_as_bad_as_its_worst_part(tmp_path: Any) -> None:
         ),
     ],
 )
-def test_what_is_missing_is_named_with_the_place_where_it_belongs(
+def test_a_missing_value_is_named_with_the_place_where_it_belongs(
     decode: Callable[[], object], pointer: str, detail: str
 ) -> None:
     with pytest.raises(InvalidRequest) as refused:

@@ -1,4 +1,4 @@
-"""Metrics: what a scrape shows of telemetry events, of a node's own counters and of the kernel's."""
+"""Metrics: how a scrape shows telemetry events, the node's own counters and the kernel's counters."""
 
 from __future__ import annotations
 
@@ -134,13 +134,13 @@ def test_the_nodes_own_numbers_are_shown_with_the_store_as_label(metrics: Metric
 
 
 def test_numbers_of_a_subscription_have_its_store_and_its_name(metrics: Metrics) -> None:
-    """A name may hold colons, a store's cannot."""
+    """A subscription's name may contain colons, but a store's name cannot."""
     found = scrape(metrics)
     assert found["shoal_subscription_lag", (("store", "main"), ("subscription", "a:b"))] == 5
     assert found["shoal_subscription_delivered_total", (("store", "main"), ("subscription", "a"))] == 9
 
 
-def test_open_metrics_say_the_same(metrics: Metrics) -> None:
+def test_the_openmetrics_format_has_the_same_samples(metrics: Metrics) -> None:
     write("main", 3, 1)
     text, opened = scrape(metrics), scrape(metrics, open_metrics=True)
     assert {key: value for key, value in opened.items() if key[0].startswith("shoal_")} == {
@@ -148,7 +148,7 @@ def test_open_metrics_say_the_same(metrics: Metrics) -> None:
     }
 
 
-def test_without_names_no_store_and_no_subscription_is_told(metrics: Metrics) -> None:
+def test_without_names_no_store_or_subscription_is_revealed(metrics: Metrics) -> None:
     write("hidden", 3, 1)
     found = scrape(metrics, names=False)
     assert found["shoal_stores", ()] == 2
@@ -193,7 +193,7 @@ def test_bytes_written_grows_with_what_is_synced(tmp_path: Path) -> None:
     assert after - before in (0, *range(1_000_000, 1_200_000))  # 0 on a tmpfs
 
 
-def test_two_of_one_name_cannot_listen(metrics: Metrics) -> None:
+def test_two_collectors_with_the_same_name_cannot_be_attached(metrics: Metrics) -> None:
     with pytest.raises(AlreadyExists):
         Metrics().attach()
 

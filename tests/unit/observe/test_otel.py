@@ -1,4 +1,4 @@
-"""OpenTelemetry: what a collector would get, seen by the SDK's in-memory exporters."""
+"""What an OpenTelemetry collector would receive, checked with the SDK's in-memory exporters."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NOW_NS = 1_800_000_000_000_000_000
 
 
 class Collected:
-    """Everything in memory."""
+    """Collects spans and metrics in memory."""
 
     def __init__(self) -> None:
         self.exporter, self.reader = InMemorySpanExporter(), InMemoryMetricReader()
@@ -104,7 +104,7 @@ def test_every_declared_event_can_be_exported(collected: Collected) -> None:
         telemetry.emit(
             event, dict.fromkeys(declared.measurements, 1), dict.fromkeys(declared.metadata, ("x",))
         )
-    assert "test-otel" in telemetry._ids()  # one that fails is detached
+    assert "test-otel" in telemetry._ids()  # a handler that fails is detached
     starts = [event for event in telemetry.EVENTS if event[-1] == "start"]
     assert len(collected.exporter.get_finished_spans()) == len(telemetry.EVENTS) - len(starts)
 

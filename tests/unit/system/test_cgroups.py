@@ -1,4 +1,4 @@
-"""In a container the machine is as large as the container may be."""
+"""In a container, the limits of the cgroup replace the memory and processor count of the machine."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ MACHINE = Memory(8 * GB, 6 * GB)
 
 
 def machine(root: Path, own_groups: str, files: dict[str, str]) -> Path:
-    """A root directory with what the kernel shows; `files` are below /sys/fs/cgroup."""
+    """Builds a root directory with the kernel's files. `files` are relative to /sys/fs/cgroup."""
     shown = {"proc/self/cgroup": own_groups} | {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
     for name, text in shown.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
@@ -22,7 +22,7 @@ def machine(root: Path, own_groups: str, files: dict[str, str]) -> Path:
     return root
 
 
-def test_a_group_of_version_2(tmp_path: Path) -> None:
+def test_the_limits_of_cgroup_v2_are_read(tmp_path: Path) -> None:
     root = machine(
         tmp_path,
         "0::/\n",
@@ -37,7 +37,7 @@ def test_a_group_of_version_2(tmp_path: Path) -> None:
     assert limit_processors(4, root) == 2
 
 
-def test_a_group_of_version_1_that_is_told_its_path_outside(tmp_path: Path) -> None:
+def test_the_limits_of_cgroup_v1_are_read_although_its_path_is_that_of_the_host(tmp_path: Path) -> None:
     root = machine(
         tmp_path,
         "5:cpu,cpuacct:/docker/1f\n3:memory:/docker/1f\n0::/docker/1f\n",
@@ -76,7 +76,9 @@ def test_without_a_limit_the_machine_counts(tmp_path: Path, limit: str) -> None:
     assert limit_processors(4, tmp_path / "nowhere") == 4
 
 
-def test_health_is_judged_by_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_health_is_evaluated_against_the_cgroup_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(board_health, "limit_memory", lambda _: Memory(GB, GB // 10))
     memory = board_health.read_health(tmp_path, 0).memory
     assert (memory.total_bytes, memory.available_bytes, memory.level) == (GB, GB // 10, "critical")

@@ -1,4 +1,4 @@
-"""A machine is recognised by what no card carries; in a container by nothing."""
+"""A machine is identified by hardware serial numbers, which do not move with the card. A container has none."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def machine(root: Path, files: dict[str, str]) -> Path:
 
 
 def interface(root: Path, name: str, address: str, *, kind: str = "0", at: str = "pci0000:00") -> None:
-    """A network interface as /sys shows it; a virtual one is `at` no device."""
+    """Creates a network interface as /sys shows it. `at` is its device, and is empty for a virtual interface."""
     place = f"sys/class/net/{name}"
     machine(root, {f"{place}/address": f"{address}\n", f"{place}/addr_assign_type": f"{kind}\n"})
     if at:
@@ -45,19 +45,19 @@ def test_only_addresses_that_stay_with_the_machine_count(tmp_path: Path) -> None
     assert read_serials(tmp_path) == (UUID, "a4:bb:6d:00:00:01")
     interface(tmp_path, "wlan0", "a4:bb:6d:00:00:04", kind="3")
     assert read_serials(tmp_path) == (UUID,), (
-        "a dock may be the only one left, and that of another machine tomorrow"
+        "the remaining address may belong to a dock that moves to another machine"
     )
 
 
 @pytest.mark.parametrize(
     "text", ["", "00000000-0000-0000-0000-000000000000", "03000200-0400-0500-0006-000700080009"]
 )
-def test_what_many_machines_have_says_nothing(tmp_path: Path, text: str) -> None:
+def test_placeholder_uuids_are_ignored(tmp_path: Path, text: str) -> None:
     assert read_serials(machine(tmp_path, {"sys/class/dmi/id/product_uuid": text})) == ()
 
 
 @pytest.mark.parametrize("sign", [".dockerenv", "run/.containerenv", "namespace"])
-def test_a_container_has_none(tmp_path: Path, sign: str) -> None:
+def test_a_container_has_no_serial_numbers(tmp_path: Path, sign: str) -> None:
     namespace = tmp_path / "proc/self/ns/pid"
     machine(tmp_path, {"sys/class/dmi/id/product_uuid": UUID, "proc/self/ns/other": ""})
     namespace.symlink_to("pid:[4026531836]")
@@ -70,7 +70,7 @@ def test_a_container_has_none(tmp_path: Path, sign: str) -> None:
     assert read_serials(tmp_path) == ()
 
 
-def test_digests_tell_no_serial_number_and_differ_by_key() -> None:
+def test_digests_reveal_no_serial_number_and_differ_by_key() -> None:
     (one,), (other,) = digests((UUID,), b"one"), digests((UUID,), b"other")
     assert one == digests((UUID,), b"one")[0] != other
     assert UUID.encode() not in one

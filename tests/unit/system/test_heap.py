@@ -1,4 +1,4 @@
-"""A burst of large answers does not keep its memory."""
+"""Memory is returned to the system after a burst of large responses."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def burst(size):
     return kept
 if sys.argv[2] == "held":
     heap.limit_heap()
-bytearray(30 * 2**20)  # after which glibc takes blocks of this size from its heap, unless it was told not to
+bytearray(30 * 2**20)  # by default, glibc now takes blocks of up to this size from its heap
 before = resident_mb()
 kept = burst(int(sys.argv[1]))
 if sys.argv[2] == "held":
@@ -35,14 +35,14 @@ print(resident_mb() - before)
 
 
 def left_mb(size: int, how: str) -> int:
-    """What 100 MB in blocks of that size leave behind when they are not used any more."""
+    """The megabytes that stay resident after 100 MB in blocks of this size have been freed."""
     run = subprocess.run([sys.executable, "-c", BURST, str(size), how], capture_output=True, check=True)
     return int(run.stdout)
 
 
 @pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "mallopt"), reason="the C library is not glibc")
 @pytest.mark.parametrize("size", ABOVE_AND_BELOW)
-def test_what_large_blocks_took_goes_back_to_the_system(size: int) -> None:
+def test_the_memory_of_large_blocks_is_returned_to_the_system(size: int) -> None:
     assert left_mb(size, "held") < 10
     assert left_mb(size, "as usual") > 25
 
@@ -53,7 +53,7 @@ def test_without_glibc_nothing_happens(monkeypatch: pytest.MonkeyPatch) -> None:
     heap.trim_heap()
 
 
-async def test_pages_are_given_back_once_when_it_is_quiet(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_heap_is_trimmed_once_after_a_quiet_period(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(heap, "QUIET_S", 0.0)
     loop, trimmed = asyncio.get_running_loop(), asyncio.Event()
     times = []

@@ -1,4 +1,4 @@
-"""Taking an address: one that is missing is waited for, one that is taken is refused."""
+"""Binding an address succeeds if the machine does not have the address yet, and fails if the port is in use."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from shoal.system.listening import take_address
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux can take such an address")
 @pytest.mark.parametrize("host", ["192.0.2.4", "[2001:db8::4]"])
-async def test_an_address_that_is_not_there_yet_is_taken_and_said_once(host, caplog):
+async def test_an_address_that_does_not_exist_yet_is_bound_and_logged_once(host, caplog):
     caplog.set_level(logging.INFO)
     (taken,) = await take_address(f"{host}:0")
     with taken:
         taken.listen()
         assert taken.getsockname()[0] == host.strip("[]")
-    (said,) = caplog.messages
-    assert f"no address {host.strip('[]')} yet" in said
+    (message,) = caplog.messages
+    assert f"no address {host.strip('[]')} yet" in message
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "192.0.2.4"])
@@ -33,7 +33,7 @@ async def test_a_port_in_use_is_refused_at_once(host):
 
 
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
-async def test_all_addresses_of_ipv6_are_those_of_ipv4_too():
+async def test_the_ipv6_wildcard_address_accepts_ipv4_too():
     (taken,) = await take_address("[::]:0")
     with taken:
         taken.listen()

@@ -1,4 +1,4 @@
-"""A log says what changes, not what lasts."""
+"""The log reports changes, and suppresses lines that keep repeating."""
 
 from __future__ import annotations
 
@@ -14,48 +14,48 @@ from shoal.system.log_rate_limit import CALM_S, QUIET_S, REMEMBERED_MAX, LogRate
 
 
 class Log:
-    """Lines that were printed, with how many were left out before each."""
+    """Records the printed lines, each with the number of lines that were suppressed before it."""
 
     def __init__(self) -> None:
         self.now_s = 1000.0
         self.repeats: LogRateLimiter[str] = LogRateLimiter(lambda: self.now_s)
         self.printed: list[tuple[str, int]] = []
 
-    def say(self, line: str) -> None:
+    def emit(self, line: str) -> None:
         left_out = self.repeats.count(line, line)
         if left_out is not None:
             self.printed.append((line, left_out))
 
 
-def test_what_lasts_over_a_weekend_is_a_handful_of_lines_and_their_counts_add_up() -> None:
+def test_a_line_repeated_for_a_weekend_is_printed_a_few_times_with_counts() -> None:
     log = Log()
     seconds = 60 * 3600
     for second in range(seconds):
         log.now_s += 1
-        log.say(f"nobody at 10.0.0.7:{30_000 + second}")
+        log.emit(f"nobody at 10.0.0.7:{30_000 + second}")
     assert len(log.printed) == 15
     assert sum(1 + left_out for _, left_out in log.printed) <= seconds
     assert [left_out for _, left_out in log.printed[:5]] == [0, 0, 0, 59, 119]
 
 
-def test_other_lines_are_said_meanwhile_and_a_line_is_new_after_a_quiet_time() -> None:
+def test_other_lines_are_still_printed_and_a_quiet_period_resets_the_limit() -> None:
     log = Log()
     for _ in range(10):
-        log.say("down")
-    log.say("up")
+        log.emit("down")
+    log.emit("up")
     assert [line for line, _ in log.printed] == ["down", "down", "down", "up"]
     log.now_s += QUIET_S + 1
-    log.say("down")
+    log.emit("down")
     assert log.printed[-1] == ("down", 0)
 
 
-def test_the_last_that_was_left_out_is_said_when_it_is_calm() -> None:
-    """So the log ends with how it is."""
+def test_the_last_suppressed_line_is_printed_after_a_quiet_period() -> None:
+    """The log then ends with the current state."""
     log = Log()
     for second in range(20):
         log.now_s += 1
-        log.say(f"up {second}")
-        log.say(f"down {second}")
+        log.emit(f"up {second}")
+        log.emit(f"down {second}")
     assert log.repeats.leaves_out
     assert log.repeats.calm() == []
     log.now_s += CALM_S
@@ -64,24 +64,24 @@ def test_the_last_that_was_left_out_is_said_when_it_is_calm() -> None:
     assert log.repeats.calm() == []
 
 
-def test_names_with_numbers_are_names() -> None:
+def test_names_that_contain_digits_are_distinguished() -> None:
     log = Log()
     for name in ("n1", "board-2", "board-3", "8f3a"):
         for _ in range(3):
-            log.say(f"{name} leads")
+            log.emit(f"{name} leads")
     assert len(log.printed) == 12
-    log.say("n1 leads")
+    log.emit("n1 leads")
     assert len(log.printed) == 12
 
 
-def test_what_is_remembered_is_bounded() -> None:
+def test_the_number_of_remembered_lines_is_bounded() -> None:
     log = Log()
     for number in range(REMEMBERED_MAX + 50):
-        log.say("x" * number)
+        log.emit("x" * number)
     assert len(log.repeats._repeats) == REMEMBERED_MAX
 
 
-def test_the_log_leaves_out_repeated_lines_but_for_debugging(capfd) -> None:
+def test_the_handler_suppresses_repeated_lines_except_at_debug_level(capfd) -> None:
     handler = PrintingHandler()
     for level in (logging.WARNING, logging.DEBUG):
         for port in range(8):
@@ -92,7 +92,7 @@ def test_the_log_leaves_out_repeated_lines_but_for_debugging(capfd) -> None:
     ]  # fmt: skip
 
 
-def test_the_log_says_it_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_handler_prints_the_last_suppressed_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_rate_limit, "CALM_S", 0.05)
     monkeypatch.setattr(log_lines, "CALM_S", 0.05)
     reading, writing = os.pipe()
@@ -101,7 +101,7 @@ def test_the_log_says_it_too(monkeypatch: pytest.MonkeyPatch) -> None:
     for port in range(8):
         handler.handle(logging.LogRecord("n", logging.WARNING, "f", 1, "line %d", (port,), None))
     with os.fdopen(reading) as lines:
-        said = [lines.readline() for _ in range(4)]
+        printed = [lines.readline() for _ in range(4)]
         handler.close()
     os.close(writing)
-    assert said == ["line 0\n", "line 1\n", "line 2\n", "line 7 (4 more like this were left out)\n"]
+    assert printed == ["line 0\n", "line 1\n", "line 2\n", "line 7 (4 more like this were left out)\n"]

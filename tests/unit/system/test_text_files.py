@@ -1,4 +1,4 @@
-"""Files as people save them: read as what they are, or refused with the line, the cause and the remedy."""
+"""Text files in common encodings are read correctly, or refused with the line, the cause and the remedy."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ TEXT = 'place = "Küche"\nfloor = 2\n'
     ],
     ids=["as it is", "byte-order mark", "Windows line ends", "old Mac line ends", "mixed line ends"],
 )
-def test_marks_and_line_ends_are_no_content(raw: bytes) -> None:
+def test_byte_order_marks_and_line_endings_are_normalised(raw: bytes) -> None:
     assert read_text(raw) == TEXT
 
 
 @pytest.mark.parametrize(
-    ("raw", "said"),
+    ("raw", "message"),
     [
         (TEXT.encode("utf-16"), "line 1 is UTF-16: save the file as UTF-8"),
         (codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be"), "line 1 is UTF-16: save the file as UTF-8"),
@@ -41,13 +41,13 @@ def test_marks_and_line_ends_are_no_content(raw: bytes) -> None:
         (b"PK\x03\x04\x14\0", "line 1 is a spreadsheet or a zip archive: save the table as CSV"),
     ],
 )
-def test_anything_else_names_the_line_the_cause_and_the_remedy(raw: bytes, said: str) -> None:
+def test_other_encodings_are_refused_with_the_line_the_cause_and_the_remedy(raw: bytes, message: str) -> None:
     with pytest.raises(ValueError) as caught:
         read_text(raw)
-    assert str(caught.value).startswith(said)
+    assert str(caught.value).startswith(message)
 
 
-def test_what_need_not_be_text_loses_its_mark_only() -> None:
+def test_binary_content_loses_only_its_byte_order_mark() -> None:
     assert without_mark(codecs.BOM_UTF8 + b"\xfc\0\r\n") == b"\xfc\0\r\n"
     with pytest.raises(ValueError, match="UTF-16"):
         without_mark("secret".encode("utf-16"))
