@@ -1,6 +1,6 @@
-"""A cluster of Raft cores in one thread, for directed tests: time, messages and disks move when the test says so.
+"""A cluster of Raft cores in one thread for directed tests. The test controls time, messages and disks.
 
-A disk persists at once unless it is in `slow`; a message waits on the wire until `deliver`, unless its link is cut.
+A write is durable at once unless the disk is in `slow`. A message waits until `deliver`, unless its link is cut.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from shoal.raft.state import Own
 from tests.support.raft import transcript
 
 
-def member(name: str, *, voter: bool = True, witness: bool = False, life: int = 1) -> Member:
-    """A member; `life` counts how often its data directory was wiped."""
-    return Member(name, incarnation(name, life), voter=voter, witness=witness)
+def member(name: str, *, voter: bool = True, witness: bool = False, generation: int = 1) -> Member:
+    """Returns a member. `generation` increases each time its data directory is wiped."""
+    return Member(name, incarnation(name, generation), voter=voter, witness=witness)
 
 
-def incarnation(name: str, life: int = 1) -> bytes:
-    return f"{name}{life}".encode().ljust(16, b"-")
+def incarnation(name: str, generation: int = 1) -> bytes:
+    return f"{name}{generation}".encode().ljust(16, b"-")
 
 
 def configuration(voters: str, learners: str = "", witnesses: str = "") -> Configuration:
@@ -37,26 +37,26 @@ def configuration(voters: str, learners: str = "", witnesses: str = "") -> Confi
 
 @dataclass
 class Sent:
-    """A message on the wire."""
+    """A message in flight."""
 
     sender: str
     to: str
     message: Message
 
     def __str__(self) -> str:
-        return f"{self.sender} -> {self.to}  {transcript.say(self.message)}"
+        return f"{self.sender} -> {self.to}  {transcript.format_message(self.message)}"
 
 
 @dataclass
 class Journal:
-    """What a board's disk holds for ever."""
+    """The durable state on a board's disk."""
 
     entries: list[Entry] = field(default_factory=list)
     hard_state: HardState = field(default_factory=HardState)
     first_index: int = 1
     previous_term: int = 0
     configuration: tuple[int, Configuration] | None = None
-    """Of the entries that are gone."""
+    """The last configuration among the compacted entries, with its index."""
 
     def write(self, ready: Ready) -> None:
         self.hard_state = ready.hard_state or self.hard_state
@@ -73,7 +73,7 @@ class Journal:
         return self.entries[index - self.first_index :][:count] if index >= self.first_index else []
 
     def drop(self, first_index: int) -> None:
-        """Forget what is before."""
+        """Discard the entries before `first_index`."""
         gone = self.entries[: first_index - self.first_index]
         for entry in gone:
             if entry.kind == CONFIGURATION:
@@ -102,16 +102,16 @@ def founding(members: Configuration) -> Entry:
 
 
 def log_of(members: Configuration, terms: Iterable[int]) -> list[Entry]:
-    """A log with a configuration and then commands of the terms given."""
+    """Returns a log with a configuration followed by one command for each of the given terms."""
     rest = [Entry(index, term, NORMAL, f"{index}/{term}".encode()) for index, term in enumerate(terms, 2)]
     return [founding(members), *rest]
 
 
 class Board:
-    """One node, its disk and its state machine."""
+    """A simulated board with its disk, its Raft node and its state machine."""
 
-    def __init__(self, name: str, journal: Journal, applied: int = 1, life: int = 1) -> None:
-        self.name, self.journal, self.life = name, journal, life
+    def __init__(self, name: str, journal: Journal, applied: int = 1, generation: int = 1) -> None:
+        self.name, self.journal, self.generation = name, journal, generation
         self.node: RaftNode | None = None
         self.applied = applied
         self.commands: list[Entry] = []
@@ -122,7 +122,7 @@ class Board:
 
 
 class Cluster:
-    """Boards A, B, C ... and the wire between them."""
+    """Simulated boards named A, B, C and so on, and the network between them."""
 
     def __init__(
         self,
@@ -138,7 +138,7 @@ class Cluster:
         self.wire: list[Sent] = []
         self.cuts: set[tuple[str, str]] = set()
         self.slow: set[str] = set()
-        self.fetch_by_hand = False
+        self.manual_fetch = False
         self.transcript = transcript.Transcript()
         founders = members or configuration(names)
         self.boards: dict[str, Board] = {}
@@ -153,17 +153,17 @@ class Cluster:
         assert node is not None, f"{name} is down"
         return node
 
-    # -- life and death --------------------------------------------------------------------------
+    # -- starting and stopping -------------------------------------------------------------------
 
-    def stranger(self, name: str, life: int = 1) -> None:
-        """A board with an empty data directory, wiped `life - 1` times."""
-        self.boards[name] = Board(name, Journal(), applied=0, life=life)
+    def start_empty(self, name: str, generation: int = 1) -> None:
+        """Start a node with an empty data directory that has been wiped `generation - 1` times."""
+        self.boards[name] = Board(name, Journal(), applied=0, generation=generation)
         self.start(name)
 
     def start(self, name: str, cached_from: int | None = None) -> None:
-        """Start with what is on the disk."""
+        """Start a node from the state on its disk."""
         board = self.boards[name]
-        own = Own(name, incarnation(name, board.life))
+        own = Own(name, incarnation(name, board.generation))
         start = board.journal.start(board.applied, cached_from)
         board.node = RaftNode(
             own, start, board.journal.hard_state, random=Random(self.random.random()), now_ms=self.now_ms
@@ -171,7 +171,7 @@ class Cluster:
         self.work(name)
 
     def crash(self, name: str) -> None:
-        """Power off: what was not persisted is lost."""
+        """Cut the power, which loses everything that is not durable."""
         board = self.boards[name]
         board.node, board.pending, board.reads, board.fetches = None, None, [], []
         self.transcript.note(self.now_ms, f"{name} is down")
@@ -182,10 +182,10 @@ class Cluster:
         self.transcript.note(self.now_ms, f"{name} starts")
         self.start(name)
 
-    # -- work ------------------------------------------------------------------------------------
+    # -- the driver's work -----------------------------------------------------------------------
 
     def work(self, name: str) -> None:
-        """Carry out what the node is ready for, as its driver would."""
+        """Process the node's `Ready` batches, as the driver would."""
         board, node = self.boards[name], self[name]
         while (ready := node.ready()) is not None:
             self.send(name, ready.messages)
@@ -201,39 +201,39 @@ class Cluster:
                 board.pending = ready
                 if name not in self.slow:
                     self.persist(name)
-        self.transcript.see(self.now_ms, name, node)
-        while board.fetches and not self.fetch_by_hand:
+        self.transcript.record_state(self.now_ms, name, node)
+        while board.fetches and not self.manual_fetch:
             self.fetch(name)
 
     def persist(self, name: str) -> None:
-        """The write under way is done."""
+        """Complete the write that is in flight."""
         board = self.boards[name]
         ready, board.pending = board.pending, None
-        assert ready is not None, f"{name} writes nothing"
+        assert ready is not None, f"{name} has no write in flight"
         board.journal.write(ready)
         self.send(name, ready.after)
         self[name].advance(ready, self.now_ms)
         self.work(name)
 
     def fetch(self, name: str, count: int = 1000) -> None:
-        """Answer the node's first question to its journal."""
+        """Serve the node's oldest request for entries from its journal."""
         board = self.boards[name]
         to, index = board.fetches.pop(0)
         self[name].fetched(to, board.journal.from_index(index, count), self.now_ms)
         self.work(name)
 
     def compact(self, name: str, first_index: int) -> None:
-        """The board's journal forgets what is before."""
+        """Discard the journal entries before `first_index`."""
         self.boards[name].journal.drop(first_index)
         self[name].dropped(first_index)
 
-    # -- the wire --------------------------------------------------------------------------------
+    # -- the network -----------------------------------------------------------------------------
 
     def send(self, sender: str, messages: Iterable[tuple[str, Message]]) -> None:
         self.wire += [Sent(sender, to, message) for to, message in messages if (sender, to) not in self.cuts]
 
     def cut(self, *names: str) -> None:
-        """Nothing goes between these boards and the others, either way."""
+        """Partition these nodes from the others in both directions."""
         for name in names:
             for other in set(self.boards) - set(names):
                 self.cuts |= {(name, other), (other, name)}
@@ -245,29 +245,29 @@ class Cluster:
         self.cuts.clear()
 
     def waiting(self, kind: type | None = None, sender: str = "", to: str = "") -> list[Any]:
-        """Messages on the wire."""
+        """Returns the matching messages that are in flight."""
         return [s.message for s in self.wire if matches(s, kind, sender, to)]
 
     def take(self, kind: type | None = None, sender: str = "", to: str = "") -> list[Sent]:
-        """Take messages off the wire: to deliver them later, twice or never."""
+        """Remove messages from the network, so that the test can delay, duplicate or drop them."""
         taken = [s for s in self.wire if matches(s, kind, sender, to)]
         self.wire = [s for s in self.wire if not matches(s, kind, sender, to)]
         return taken
 
     def step(self, sent: Sent) -> None:
-        """Let one message arrive."""
+        """Deliver one message."""
         board = self.boards.get(sent.to)
         if board is not None and board.node is not None:
             self.transcript.arrives(self.now_ms, sent)
             board.node.step(sent.sender, sent.message, self.now_ms)
             self.work(sent.to)
 
-    def tell(self, to: str, sender: str, message: Message) -> None:
-        """Let a message arrive that nobody sent."""
+    def inject(self, to: str, sender: str, message: Message) -> None:
+        """Deliver a message that the test has made up."""
         self.step(Sent(sender, to, message))
 
     def deliver(self, kind: type | None = None, sender: str = "", to: str = "", rounds: int = 1000) -> None:
-        """Let messages arrive, and what they cause, until none is left that fits."""
+        """Deliver matching messages, including those sent in response, until none is left."""
         for _ in range(rounds):
             taken = self.take(kind, sender, to)
             if not taken:
@@ -278,17 +278,17 @@ class Cluster:
     # -- time ------------------------------------------------------------------------------------
 
     def wait(self, ms: int) -> None:
-        """Time passes, and nobody does anything."""
+        """Advance the clock without running any node."""
         self.now_ms += ms
 
     def due(self, name: str) -> None:
-        """Time passes to what the board has to do next, and it does it."""
+        """Advance the clock to the node's next deadline and let the node handle it."""
         self.now_ms = max(self.now_ms, self[name].deadline_ms())
         self[name].handle_deadline(self.now_ms)
         self.work(name)
 
     def run(self, ms: int) -> None:
-        """All boards live on; each message takes a millisecond."""
+        """Run all nodes for `ms` milliseconds. Each message takes one millisecond to arrive."""
         end_ms = self.now_ms + ms
         while self.now_ms < end_ms:
             for name, board in self.boards.items():
@@ -300,10 +300,10 @@ class Cluster:
             for sent in taken:
                 self.step(sent)
 
-    # -- what tests say most ---------------------------------------------------------------------
+    # -- common test steps -----------------------------------------------------------------------
 
     def elect(self, name: str) -> None:
-        """Let a board campaign, and win if it may."""
+        """Let a node campaign and deliver all messages of the election."""
         self.due(name)
         self.deliver()
 
@@ -322,7 +322,7 @@ class Cluster:
         self.work(name)
 
     def terms(self, name: str) -> list[int | None]:
-        """The terms of a board's log, from its first entry on."""
+        """Returns the term of each entry in a node's log."""
         log = self[name].log
         return [log.term_at(index) for index in range(log.first_index, log.last_index + 1)]
 
@@ -339,7 +339,7 @@ def matches(sent: Sent, kind: type | None, sender: str, to: str) -> bool:
 
 
 def led_by_a(names: str = "ABC", **more: Any) -> Cluster:
-    """A cluster with A as its leader, and everybody up to date."""
+    """Returns a cluster in which A is the leader and every member is up to date."""
     cluster = Cluster(names, **more)
     cluster.elect("A")
     cluster.due("A")

@@ -1,7 +1,7 @@
-"""Raft cores in one thread from one seed: a bad network, bad disks, clocks that differ, members that come and go.
+"""A deterministic simulation of Raft cores with network faults, disk faults, clock drift and membership changes.
 
-What must hold is checked at every step by `invariants.Laws`; `run` is a whole life: faults first, then everything is
-mended, and the cluster has to go on.
+`invariants.Invariants` checks safety at every step. The module `faults` drives a run: it injects faults, repairs
+them, and checks that the cluster makes progress.
 """
 
 from __future__ import annotations
@@ -22,33 +22,33 @@ from shoal.raft.node import RaftNode
 from shoal.raft.state import Own
 from tests.support.raft import transcript
 from tests.support.raft.cluster import Journal, configuration, founding, incarnation, member
-from tests.support.raft.invariants import Laws
+from tests.support.raft.invariants import Invariants
 
 SPARE = "XY"
 
 
 @dataclass
 class SimBoard:
-    """A board: what is on its disk, and the node that runs on it unless it is down."""
+    """A simulated board: the contents of its disk, and its node unless the board is down."""
 
     name: str
     journal: Journal
     rate: float = 1.0
     offset_ms: int = 0
-    life: int = 1
-    """Counts how often its data directory was wiped."""
+    generation: int = 1
+    """Increases each time the data directory is wiped."""
     node: RaftNode | None = None
     boot: int = 0
-    """Counts starts: what was begun before the last one comes to nothing."""
+    """The number of starts. Callbacks that were scheduled before the last start are dropped."""
     writing: Ready | None = None
     hung_until_ms: int = 0
     applied: int = 0
     synced: int = 0
-    """What the databases hold durably."""
-    taken: dict[tuple[int, int], bytes] = field(default_factory=dict)
+    """The last index that is durable in the databases."""
+    proposals: dict[tuple[int, int], bytes] = field(default_factory=dict)
     """Proposals that wait for their commit, by index and term."""
     reads: dict[int, int] = field(default_factory=dict)
-    """What each read must see at least."""
+    """The lowest index that each pending read may return."""
     wake_ms: int = -1
 
     def clock(self, now_ms: int) -> int:
@@ -56,7 +56,7 @@ class SimBoard:
 
 
 class Simulation:
-    """One life of a cluster."""
+    """One simulated run of a cluster."""
 
     def __init__(self, seed: int, trace: Callable[[str], None] | None = None) -> None:
         self.random = Random(seed)
@@ -65,13 +65,13 @@ class Simulation:
         self._events: list[tuple[int, int, Callable[[], None]]] = []
         self._order = count()
         self._ids = count(1)
-        self.laws = Laws()
+        self.laws = Invariants()
         self.cuts: set[tuple[str, str]] = set()
         self.loss = self.random.choice((0.0, 0.02, 0.15))
         self.twice = self.random.choice((0.0, 0.05))
         self.trip_ms = self.random.choice((15, 15, 150))
-        self.doom = self.random.choice((0.0, 0.3))
-        """How likely the power fails around the write of a term or vote: that is when promises are made."""
+        self.crash_probability = self.random.choice((0.0, 0.3))
+        """The probability of a power cut around the write of a term or vote, which safety depends on."""
         self.preferred_timeout_ms = self.random.choice((300, 300, 1_000))
         self.faulty = True
         names = self.random.choice(("ABC", "ABC", "ABCDE"))
@@ -99,7 +99,7 @@ class Simulation:
             self._trace(f"{self.now_ms:>6} {line}")
 
     def run_until(self, end_ms: int, done: Callable[[], bool] = lambda: False) -> bool:
-        """Let time pass; whether `done` came true."""
+        """Run events until `end_ms` or until `done` returns true, and return the result of `done`."""
         while self._events and self._events[0][0] <= end_ms:
             self.now_ms, _, do = heappop(self._events)
             do()
@@ -108,14 +108,14 @@ class Simulation:
         self.now_ms = end_ms
         return done()
 
-    # -- life and death --------------------------------------------------------------------------
+    # -- starting and stopping -------------------------------------------------------------------
 
     def start(self, board: SimBoard) -> None:
         if board.node is not None:
             return
         board.boot, board.wake_ms = board.boot + 1, -1
         board.applied = board.synced
-        own = Own(board.name, incarnation(board.name, board.life))
+        own = Own(board.name, incarnation(board.name, board.generation))
         random = Random(self.random.getrandbits(32))
         begin = board.journal.start(board.applied)
         board.node = RaftNode(
@@ -123,16 +123,16 @@ class Simulation:
         )
         board.node.set_preferred_timeout(self.preferred_timeout_ms)
         self.note(f"{board.name} starts: log to {board.journal.last_index}, applied {board.applied}")
-        self.pump(board)
+        self.process_ready(board)
 
     def crash(self, board: SimBoard) -> None:
-        """Power off: of the write under way some records are on the disk, from the first on, or none, or all."""
+        """Cut the power. Any prefix of the records in flight may have reached the disk."""
         if board.node is None:
             return
         if board.writing is not None:
             self._tear(board, board.writing)
         board.node, board.writing, board.hung_until_ms = None, None, 0
-        board.taken.clear()
+        board.proposals.clear()
         board.reads.clear()
         self.note(f"{board.name} is down")
 
@@ -147,30 +147,30 @@ class Simulation:
         board.journal.write(ready)
 
     def wipe(self, board: SimBoard) -> None:
-        """A new data directory: another member, who knows nothing."""
+        """Restart the node with an empty data directory, which makes it a new member."""
         self.crash(board)
-        board.journal, board.life, board.applied, board.synced = Journal(), board.life + 1, 0, 0
+        board.journal, board.generation, board.applied, board.synced = Journal(), board.generation + 1, 0, 0
         self.start(board)
 
     # -- the driver's work -----------------------------------------------------------------------
 
-    def pump(self, board: SimBoard) -> None:
+    def process_ready(self, board: SimBoard) -> None:
         node = board.node
         assert node is not None
         self.laws.poll(board.name, node, self.boards)
         while (ready := node.ready()) is not None:
-            self._carry_out(board, ready)
+            self._process(board, ready)
             self.laws.poll(board.name, node, self.boards)
         self._set_timer(board, node)
 
-    def _carry_out(self, board: SimBoard, ready: Ready) -> None:
+    def _process(self, board: SimBoard, ready: Ready) -> None:
         for to, message in ready.messages:
             self.send(board.name, to, message)
         if ready.must_persist:
             assert board.writing is None, "two writes at once"
             board.writing = ready
             self.later(board, self._disk_ms(board), lambda: self._persisted(board, ready))
-            if ready.hard_state and self.faulty and self.random.random() < self.doom:
+            if ready.hard_state and self.faulty and self.random.random() < self.crash_probability:
                 self.later(board, self.random.randrange(15), lambda: self.crash(board))
                 self.after(self.random.randrange(15, 60), lambda: self.start(board))
         for entry in ready.committed:
@@ -186,7 +186,7 @@ class Simulation:
             self.later(board, self.random.randrange(50, 800), lambda: self._install(board, source))
 
     def later(self, board: SimBoard, ms: float, do: Callable[[], None]) -> None:
-        """Something of this start of a board: nothing comes of it after a crash."""
+        """Schedule a callback that is dropped if the board crashes first."""
         boot = board.boot
 
         def resume() -> None:
@@ -206,14 +206,14 @@ class Simulation:
         for to, message in ready.after:
             self.send(board.name, to, message)
         board.node.advance(ready, board.clock(self.now_ms))
-        self.pump(board)
+        self.process_ready(board)
 
     def _apply(self, board: SimBoard, entry: Entry) -> None:
         self.laws.applied(board.name, board.journal, board.applied, entry)
         board.applied = entry.index
         if self.random.random() < 0.3:
             board.synced = entry.index
-        if board.taken.pop((entry.index, entry.term), None) == entry.data:
+        if board.proposals.pop((entry.index, entry.term), None) == entry.data:
             self.laws.acknowledged(entry)
         if entry.kind == Kind.CONFIGURATION:
             self.after(self.random.randrange(5_000), self._wipe_removed)
@@ -222,10 +222,10 @@ class Simulation:
         assert board.node is not None
         entries = board.journal.from_index(index, self.random.randrange(1, 50))
         board.node.fetched(to, entries, board.clock(self.now_ms))
-        self.pump(board)
+        self.process_ready(board)
 
     def _install(self, board: SimBoard, source: SimBoard) -> None:
-        """Take over a copy of the source's databases, and begin again with it (paper, figure 13)."""
+        """Install a snapshot of the source's databases and restart from it (paper, figure 13)."""
         index = source.synced
         if source.node is None or index <= board.applied:
             return
@@ -266,14 +266,14 @@ class Simulation:
         board.wake_ms = -1
         if node.deadline_ms() <= now_ms:
             node.handle_deadline(now_ms)
-        self.pump(board)
+        self.process_ready(board)
 
     def send(self, sender: str, to: str, message: Message) -> None:
         if to not in self.boards or (sender, to) in self.cuts:
             return
         lost = self.faulty and self.random.random() < self.loss
         if self._trace is not None:
-            self.note(f"{sender} -> {to}  {transcript.say(message)}{'  (lost)' if lost else ''}")
+            self.note(f"{sender} -> {to}  {transcript.format_message(message)}{'  (lost)' if lost else ''}")
         for _ in range(0 if lost else 2 if self.faulty and self.random.random() < self.twice else 1):
             slow = self.faulty and self.random.random() < 0.03
             delay_ms = self.random.randrange(3_000) if slow else self.random.randrange(1, self.trip_ms)
@@ -283,7 +283,7 @@ class Simulation:
         board = self.boards[to]
         if board.node is not None and (sender, to) not in self.cuts:
             board.node.step(sender, message, board.clock(self.now_ms))
-            self.pump(board)
+            self.process_ready(board)
 
     # -- clients ---------------------------------------------------------------------------------
 
@@ -300,8 +300,8 @@ class Simulation:
                 index = node.propose(data, board.clock(self.now_ms))
             except NotLeader:
                 continue
-            board.taken[index, node.term] = data
-            self.pump(board)
+            board.proposals[index, node.term] = data
+            self.process_ready(board)
 
     def read(self) -> None:
         board = self.random.choice(list(self.boards.values()))
@@ -309,7 +309,7 @@ class Simulation:
             number = next(self._ids)
             board.reads[number] = self.laws.acknowledged_to
             board.node.read_index(number, board.clock(self.now_ms))
-            self.pump(board)
+            self.process_ready(board)
 
     def change_members(self) -> None:
         for board, node in self.leaders():
@@ -319,31 +319,31 @@ class Simulation:
                 self.note(f"{board.name} does not change the members: {refusal}")
                 continue
             self.note(f"{board.name} changes the members: {transcript.members(node.configuration)}")
-            self.pump(board)
+            self.process_ready(board)
 
     def _next_members(self, before: Configuration) -> Configuration:
         voters = [m.node_id for m in before.members if m.voter]
         learners = [m.node_id for m in before.members if not m.voter]
-        strangers = [
+        non_members = [
             b
             for b in self.boards.values()
-            if b.name not in voters + learners and not self.laws.was_removed(b.name, b.life)
+            if b.name not in voters + learners and not self.laws.was_removed(b.name, b.generation)
         ]
         chance = self.random.random()
         if learners and chance < 0.5:
             return with_voter(before, self.random.choice(learners))
-        if strangers and (chance < 0.7 or len(voters) < 3):
-            new = self.random.choice(strangers)
-            return with_learner(before, member(new.name, life=new.life))
+        if non_members and (chance < 0.7 or len(voters) < 3):
+            new = self.random.choice(non_members)
+            return with_learner(before, member(new.name, generation=new.generation))
         full = [m.node_id for m in before.members if m.voter and not m.witness]
         leaving = learners if len(voters) < 3 or len(full) < 3 else voters + learners
         if not leaving:
-            raise ChangeRefused("nobody can be spared")
+            raise ChangeRefused("no member can be removed")
         return without(before, self.random.choice(leaving))
 
     def _wipe_removed(self) -> None:
-        """Boards that were removed, by the last committed word, get a new data directory."""
+        """Wipe the data directory of every member that the last committed configuration has removed."""
         for board in self.boards.values():
-            if self.laws.was_removed(board.name, board.life):
+            if self.laws.was_removed(board.name, board.generation):
                 self.note(f"{board.name} is wiped")
                 self.wipe(board)

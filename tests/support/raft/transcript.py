@@ -1,4 +1,4 @@
-"""Raft messages and states in words, for transcripts that people read and review."""
+"""Formats Raft messages and states as text for transcripts that people review."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from shoal.raft.messages import (
 from shoal.raft.node import RaftNode
 
 
-def entries_in_words(entries: list[Entry]) -> str:
+def format_entries(entries: list[Entry]) -> str:
     return ", ".join(f"{e.index}/{e.term} {Kind(e.kind).name.lower()}" for e in entries) or "nothing"
 
 
-def say(message: Message) -> str:  # noqa: PLR0911 - one for each message
-    """One line; index/term name an entry."""
+def format_message(message: Message) -> str:  # noqa: PLR0911 - one return for each message type
+    """Format a message as one line, in which an entry appears as index/term."""
     match message:
         case AskVote():
             what = "would you vote" if message.pre else "vote"
@@ -35,7 +35,7 @@ def say(message: Message) -> str:  # noqa: PLR0911 - one for each message
             return f"[{message.term}] {'would ' if message.pre else ''}{'yes' if message.granted else 'no'}"
         case Append():
             after = f"after {message.prev_index}/{message.prev_term}"
-            held = f"{entries_in_words(message.entries)}; {message.commit} committed"
+            held = f"{format_entries(message.entries)}; {message.commit} committed"
             return f"[{message.term}] {after}: {held}, round {message.read_round}"
         case Appended() if message.rejected:
             hint = f"{message.hint_index}/{message.hint_term}"
@@ -53,12 +53,12 @@ def say(message: Message) -> str:  # noqa: PLR0911 - one for each message
 
 
 def members(configuration: Configuration) -> str:
-    """Who votes, and in brackets who learns."""
+    """Format the members, with learners in parentheses."""
     return ", ".join(m.node_id if m.voter else f"({m.node_id})" for m in configuration.members) or "none"
 
 
 class Transcript:
-    """A conversation as it happened: arrivals, and what changed by them."""
+    """A record of delivered messages and of the state changes that they caused."""
 
     def __init__(self) -> None:
         self.lines: list[str] = []
@@ -70,8 +70,8 @@ class Transcript:
     def arrives(self, now_ms: int, sent: Any) -> None:
         self.lines.append(f"{now_ms:6} ms  {sent}")
 
-    def see(self, now_ms: int, name: str, node: RaftNode) -> None:
-        """Note a board's state where it is news."""
+    def record_state(self, now_ms: int, name: str, node: RaftNode) -> None:
+        """Record a node's state if it has changed."""
         log = node.log
         log_state = f"log {log.last_index}/{log.last_term} durable {log.durable} committed {log.commit}"
         state = f"{node.role} [{node.term}] of {node.leader or 'nobody'}; {log_state}"

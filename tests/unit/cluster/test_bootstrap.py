@@ -1,4 +1,4 @@
-"""Bootstrap: who asks, who promises, what is refused, and what a board says of its waiting."""
+"""Bootstrap: which node initiates it, which requests are granted or refused, and the status while a node waits."""
 
 from __future__ import annotations
 
@@ -45,43 +45,43 @@ def promised(name: str, *, begun: bool = False) -> Bootstrap:
     return Bootstrap(candidate(name), 3, Promise(MEMBERS, begun))
 
 
-class TestBeginning:
-    """All boards there, nothing lost."""
+class TestClusterFormation:
+    """All nodes are present and no message is lost."""
 
-    def test_all_begin_the_same_group(self) -> None:
+    def test_all_nodes_form_the_same_cluster(self) -> None:
         fleet = Fleet("c", "a", "b")
         fleet.meet_all()
         fleet.settle()
         assert fleet.groups() == [ALL] * 3
         assert len(fleet.begun) == 1
 
-    def test_nine_begin_too(self) -> None:
+    def test_nine_nodes_form_a_cluster(self) -> None:
         fleet = Fleet(*"abcdefghi")
         fleet.meet_all()
         fleet.settle()
         assert fleet.groups() == [list("abcdefghi")] * MEMBERS_MAX
 
-    def test_the_first_record_is_the_configuration_of_all_as_found_group_writes_it(self) -> None:
+    def test_the_first_record_is_the_configuration_with_all_members(self) -> None:
         kind, index, term, payload = configuration_record(Configuration(MEMBERS))
         assert (kind, index, term) == (Kind.CONFIGURATION, 1, 0)
         assert msgspec.msgpack.decode(payload, type=Configuration) == Configuration(MEMBERS)
 
-    def test_only_the_lowest_asks(self) -> None:
+    def test_only_the_node_with_the_lowest_name_requests_grants(self) -> None:
         assert waiting("a", 3, "b", "c").to_save == Promise(MEMBERS)
         other = waiting("b", 3, "a", "c")
         assert (other.to_save, other.ready(), other.deadline_ms) == (None, [], None)
 
-    def test_nothing_leaves_before_the_promise_is_durable(self) -> None:
+    def test_nothing_is_sent_before_the_promise_is_durable(self) -> None:
         machine = waiting("a", 3, "b", "c")
         assert machine.ready() == []
         promise = machine.to_save
         assert promise is not None
-        machine.saved(Promise(MEMBERS))  # an equal one is not the one that was taken
+        machine.saved(Promise(MEMBERS))  # An equal promise does not count: it must be the same object.
         assert machine.ready() == []
         machine.saved(promise)
         assert machine.ready() == [("b", AskGrant(MEMBERS)), ("c", AskGrant(MEMBERS))]
 
-    def test_a_group_has_not_begun_before_that_is_durable(self) -> None:
+    def test_a_cluster_begins_only_when_the_decision_is_durable(self) -> None:
         machine = promised("a")
         for name in "bc":
             machine.step(name, BootstrapGrant(members_hash(MEMBERS)), 0)
@@ -94,32 +94,32 @@ class TestBeginning:
 
 
 class TestGrants:
-    """When a board promises itself, and to whom."""
+    """When a node grants a request, and to which node."""
 
-    def asked(self, machine: Bootstrap, sender: str = "a", members: tuple = MEMBERS) -> object:  # type: ignore[type-arg] # of members
+    def asked(self, machine: Bootstrap, sender: str = "a", members: tuple = MEMBERS) -> object:  # type: ignore[type-arg] # a tuple of members
         machine.step(sender, AskGrant(members), 0)
         if machine.to_save is not None:
             machine.saved(machine.to_save)
-        ((to, answer),) = machine.ready()
+        ((to, response),) = machine.ready()
         assert to == sender
-        return answer
+        return response
 
-    def test_it_promises_itself_to_whom_it_knows(self) -> None:
+    def test_a_request_is_granted_if_all_members_are_known(self) -> None:
         assert self.asked(waiting("b", 3, "a", "c")) == BootstrapGrant(members_hash(MEMBERS))
 
-    def test_one_that_it_has_not_met_is_refused(self) -> None:
-        answer = self.asked(waiting("b", 3, "a"))
-        assert isinstance(answer, Refuse)
-        assert "waiting for 1 more" in answer.reason
+    def test_a_request_with_an_undiscovered_member_is_refused(self) -> None:
+        response = self.asked(waiting("b", 3, "a"))
+        assert isinstance(response, Refuse)
+        assert "waiting for 1 more" in response.reason
 
-    def test_another_list_than_the_promised_one_is_refused_for_ever(self) -> None:
+    def test_a_member_list_other_than_the_promised_one_is_always_refused(self) -> None:
         machine = promised("b")
         other = tuple(candidate(name).member() for name in "abd")
         assert self.asked(machine, "a", other) == Refuse("b has already promised to join another cluster")
         assert self.asked(machine) == BootstrapGrant(members_hash(MEMBERS))
 
     @pytest.mark.parametrize("change", ["incarnation", "key_hash", "voter", "witness"])
-    def test_a_member_that_is_not_as_it_was_met_is_refused(self, change: str) -> None:
+    def test_a_member_that_differs_from_the_discovered_one_is_refused(self, change: str) -> None:
         wrong = {"incarnation": b"other", "key_hash": b"other", "voter": False, "witness": True}
         for index in range(3):
             members = list(MEMBERS)
@@ -131,21 +131,21 @@ class TestGrants:
         assert self.asked(waiting("b", 3, "a", "c"), "a", members) == BootstrapGrant(members_hash(members))
 
     @pytest.mark.parametrize("members", [MEMBERS[:2], MEMBERS[::-1], (*MEMBERS, MEMBERS[2]), MEMBERS[1:]])
-    def test_a_list_that_is_not_all_in_order_is_refused(self, members: tuple) -> None:  # type: ignore[type-arg] # of members
+    def test_an_incomplete_or_unsorted_member_list_is_refused(self, members: tuple) -> None:  # type: ignore[type-arg] # a tuple of members
         assert isinstance(self.asked(waiting("b", 3, "a", "c"), "a", members), Refuse)
 
-    def test_only_the_lowest_is_promised_to(self) -> None:
+    def test_only_the_node_with_the_lowest_name_gets_a_grant(self) -> None:
         assert self.asked(waiting("b", 3, "a", "c"), "c") == Refuse("a has to start the cluster, not c")
 
-    def test_a_board_with_data_promises_nothing(self) -> None:
+    def test_a_node_with_data_promises_nothing(self) -> None:
         machine = Bootstrap(candidate("b", empty=False), 3)
         for name in "ac":
             machine.receive(candidate(name), 0)
-        answer = self.asked(machine)
-        assert isinstance(answer, Refuse)
-        assert "contains data" in answer.reason
+        response = self.asked(machine)
+        assert isinstance(response, Refuse)
+        assert "contains data" in response.reason
 
-    def test_one_of_an_earlier_incarnation_counts_no_more(self) -> None:
+    def test_a_candidate_of_an_earlier_incarnation_no_longer_counts(self) -> None:
         fleet = Fleet("a", "b", "c")
         fleet.meet_all()
         fleet.boards["c"].wipe("c")
@@ -157,9 +157,9 @@ class TestGrants:
 
 
 class TestInitiator:
-    """What the board that asks believes."""
+    """Which grants the initiating node accepts."""
 
-    def test_grants_of_other_lists_and_of_strangers_do_not_count(self) -> None:
+    def test_grants_for_other_lists_and_from_non_members_do_not_count(self) -> None:
         machine = promised("a")
         machine.step("b", BootstrapGrant(members_hash(MEMBERS)), 0)
         machine.step("b", BootstrapGrant(members_hash(MEMBERS)), 0)
@@ -168,13 +168,13 @@ class TestInitiator:
         machine.step("a", BootstrapGrant(members_hash(MEMBERS)), 0)
         assert machine.to_save is None
 
-    def test_no_other_board_begins_by_grants(self) -> None:
+    def test_only_the_initiator_begins_the_cluster_after_grants(self) -> None:
         machine = promised("b")
         for name in "ac":
             machine.step(name, BootstrapGrant(members_hash(MEMBERS)), 0)
         assert machine.to_save is None
 
-    def test_it_asks_again_at_the_deadline_whom_it_has_no_word_of(self) -> None:
+    def test_the_request_is_repeated_to_members_that_have_not_responded(self) -> None:
         machine = promised("a")
         machine.handle_deadline(5)
         assert [to for to, _ in machine.ready()] == ["b", "c"]
@@ -187,9 +187,9 @@ class TestInitiator:
 
 
 class TestBegin:
-    """Word of the beginning."""
+    """The `Begin` message, which announces that the cluster has formed."""
 
-    def test_it_is_believed_from_a_member_for_exactly_the_promised_list(self) -> None:
+    def test_begin_is_accepted_only_from_a_member_and_for_the_promised_list(self) -> None:
         for sender, members, begins in [
             ("a", MEMBERS, True),
             ("c", MEMBERS, True),
@@ -200,23 +200,23 @@ class TestBegin:
             machine.step(sender, Begin(members), 0)
             assert (machine.to_save is not None) is begins
 
-    def test_without_a_promise_it_is_nothing(self) -> None:
+    def test_begin_is_ignored_without_a_promise(self) -> None:
         machine = waiting("b", 3, "a", "c")
         machine.step("a", Begin(MEMBERS), 0)
         assert machine.to_save is None
 
-    def test_whoever_has_begun_tells_those_who_missed_it(self) -> None:
+    def test_a_node_that_has_begun_sends_begin_to_members_that_missed_it(self) -> None:
         machine = promised("c", begun=True)
         machine.step("b", BootstrapGrant(members_hash(MEMBERS)), 0)
         machine.step("a", AskGrant(MEMBERS), 0)
         assert machine.ready() == [("b", Begin(MEMBERS)), ("a", Begin(MEMBERS))]
 
-    def test_a_member_that_waits_asks_all_of_them(self) -> None:
+    def test_a_waiting_member_contacts_all_other_members(self) -> None:
         machine = promised("b")
         machine.handle_deadline(0)
         assert [to for to, _ in machine.ready()] == ["a", "c"]
 
-    def test_a_begun_one_has_no_deadline(self) -> None:
+    def test_a_node_that_has_begun_has_no_deadline(self) -> None:
         machine = promised("b", begun=True)
         assert (machine.deadline_ms, machine.begun) == (None, MEMBERS)
 
@@ -231,30 +231,30 @@ class TestBegin:
 
 
 class TestCounts:
-    """Too few, too many, others."""
+    """Too few nodes, too many nodes, and nodes of other clusters."""
 
-    def test_more_than_expected_begin_nothing_and_say_so(self) -> None:
+    def test_more_nodes_than_expected_form_no_cluster_and_report_why(self) -> None:
         fleet = Fleet("a", "b", "c", "d", expect=3)
         fleet.meet_all()
         fleet.settle()
         assert fleet.groups() == [[]] * 4
-        said = "4 of 3 nodes are known: a, b, c, d, more than bootstrap_expect, so no cluster is formed"
-        assert all(board.machine.status().startswith(said) for board in fleet.boards.values())
+        expected = "4 of 3 nodes are known: a, b, c, d, more than bootstrap_expect, so no cluster is formed"
+        assert all(node.machine.status().startswith(expected) for node in fleet.boards.values())
 
-    def test_it_asks_only_when_nobody_came_or_went_for_a_while(self) -> None:
+    def test_grants_are_requested_only_when_the_candidates_are_stable(self) -> None:
         machine = Bootstrap(candidate("a"), 3)
         for at_ms, name in ((0, "b"), (10, "c"), (20, "d")):
             machine.receive(candidate(name), at_ms)
         assert machine.deadline_ms is None
         machine.lost("d", 30)
-        machine.receive(candidate("c"), 500)  # the same once more is no news
+        machine.receive(candidate("c"), 500)  # Receiving the same candidate again is not a change.
         assert machine.deadline_ms == 30 + STABLE_MS
         machine.handle_deadline(29 + STABLE_MS)
         assert machine.to_save is None
         machine.handle_deadline(30 + STABLE_MS)
         assert machine.to_save == Promise(MEMBERS)
 
-    def test_one_too_many_that_leaves_is_forgotten(self) -> None:
+    def test_a_surplus_node_that_leaves_is_forgotten(self) -> None:
         machine = Bootstrap(candidate("b"), 3)
         for name in "acd":
             machine.receive(candidate(name), 0)
@@ -262,7 +262,7 @@ class TestCounts:
         machine.lost("b", 0)
         assert "waiting for a, the first by name, to start" in machine.status()
 
-    def test_the_cluster_id_tells_them_apart(self) -> None:
+    def test_only_nodes_with_the_same_cluster_id_count(self) -> None:
         machine = Bootstrap(candidate("b", cluster_id="reef"), 3)
         for name, cluster_id in (("a", "pond"), ("c", "reef"), ("d", ""), ("e", "pond")):
             machine.receive(candidate(name, cluster_id=cluster_id), 0)
@@ -273,7 +273,7 @@ class TestCounts:
         assert machine.to_save is not None
         assert [member.node_id for member in machine.to_save.members] == ["b", "c", "f"]
 
-    def test_where_a_cluster_is_no_new_one_begins(self) -> None:
+    def test_no_new_cluster_forms_where_one_exists(self) -> None:
         machine = waiting("a", 3, "b")
         machine.receive(candidate("c", empty=False, cluster_id="reef"), 0)
         machine.handle_deadline(STABLE_MS)
@@ -288,7 +288,7 @@ class TestCounts:
         machine.step("b", BootstrapGrant(members_hash(MEMBERS)), 0)
         assert machine.status() == "the cluster of a, b, c waits for c to agree"
 
-    def test_the_status_of_the_others(self) -> None:
+    def test_the_status_of_nodes_other_than_the_initiator(self) -> None:
         assert "waits for it to begin" in promised("b").status()
         assert promised("b", begun=True).status() == "the cluster of a, b, c has begun"
 
@@ -302,17 +302,17 @@ class TestCounts:
 
 
 class TestRestart:
-    """What a crash leaves."""
+    """The state after a crash."""
 
-    def test_a_promise_that_was_not_saved_never_left(self) -> None:
-        board = Board("a", 3)
+    def test_a_promise_that_was_not_saved_was_never_sent(self) -> None:
+        node = Board("a", 3)
         for name in "bc":
-            board.machine.receive(candidate(name), 0)
-        board.machine.handle_deadline(STABLE_MS)
-        assert board.machine.to_save is not None
-        board.crash()
-        assert board.saved is None
-        assert board.machine.ready() == []
+            node.machine.receive(candidate(name), 0)
+        node.machine.handle_deadline(STABLE_MS)
+        assert node.machine.to_save is not None
+        node.crash()
+        assert node.saved is None
+        assert node.machine.ready() == []
 
     def test_a_restarted_initiator_asks_for_the_very_same_list(self) -> None:
         own = candidate("a", addresses=("moved:1",))
@@ -325,7 +325,7 @@ class TestRestart:
         assert (machine.begun, machine.deadline_ms) == (None, None)
         assert "1 of 3 nodes are known: b" in machine.status()
 
-    def test_a_new_key_alone_does_not_free_a_board(self) -> None:
+    def test_a_new_key_alone_does_not_release_a_node_from_its_promise(self) -> None:
         own = msgspec.structs.replace(candidate("b"), key_hash=b"new")
         machine = Bootstrap(own, 3, Promise(MEMBERS))
         assert "b was wiped or replaced" in machine.status()
@@ -334,13 +334,13 @@ class TestRestart:
 class TestFile:
     """`bootstrap.json`."""
 
-    def test_it_comes_back(self, tmp_path: Path) -> None:
+    def test_a_saved_promise_is_loaded(self, tmp_path: Path) -> None:
         assert load_promise(tmp_path) is None
         for promise in (Promise(MEMBERS), Promise(MEMBERS, begun=True)):
             save_promise(tmp_path, promise)
             assert load_promise(tmp_path) == promise
 
-    def test_a_damaged_one_is_refused_in_words(self, tmp_path: Path) -> None:
+    def test_a_damaged_file_is_refused_with_the_remedy(self, tmp_path: Path) -> None:
         save_promise(tmp_path, Promise(MEMBERS))
         path = tmp_path / BOOTSTRAP_FILE
         whole = path.read_bytes()
@@ -354,7 +354,7 @@ class TestFile:
             with pytest.raises(StorageError, match="move its whole data directory aside"):
                 load_promise(tmp_path)
 
-    def test_the_bytes_are_on_the_disk_before_the_name_and_the_name_before_the_return(
+    def test_the_file_is_synced_before_the_rename_and_the_directory_after_it(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         calls: list[str] = []
@@ -374,7 +374,7 @@ class TestFile:
         assert calls == [f"fsync {BOOTSTRAP_FILE}.new", "replace", "fsync data"]
 
 
-def test_messages_come_back() -> None:
+def test_bootstrap_messages_survive_encoding_and_decoding() -> None:
     for message in (
         AskGrant(MEMBERS),
         Begin(MEMBERS),
@@ -401,5 +401,5 @@ def test_messages_come_back() -> None:
         Refuse("x" * MESSAGE_BYTES_MAX),
     ],
 )
-def test_what_no_board_would_send_is_nothing(message: object) -> None:
+def test_an_invalid_message_decodes_to_none(message: object) -> None:
     assert decode(encode(message)) is None  # type: ignore[arg-type] # wrong on purpose

@@ -1,4 +1,4 @@
-"""Both sides of a copy: whatever goes wrong, it goes on by itself or the node says so and ends."""
+"""Sending and receiving a copy of the databases: after a failure, the node retries or reports it and stops."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from shoal.testing.inline_worker import InlineWorker
 
 
 class Receiver:
-    """A node that lags, as far as copying knows it."""
+    """A fake lagging node with only the parts that `CatchUp` uses."""
 
     def __init__(self, make_importer: Callable[[], Any]) -> None:
         self.failures: list[BaseException] = []
@@ -51,14 +51,14 @@ def raising(error: Exception) -> Callable[[], Any]:
 
 
 @pytest.mark.parametrize("error", [apsw.SQLError("no such table"), ZeroDivisionError("a defect")])
-async def test_what_nobody_foresaw_ends_the_node_instead_of_the_copying(error: Exception) -> None:
+async def test_an_unexpected_error_stops_the_node_and_not_only_the_copy(error: Exception) -> None:
     receiver = Receiver(raising(error))
     receiver.copies.fetch("leader")
     await turns()
     assert receiver.failures == [error]
 
 
-async def test_after_a_full_disk_it_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_copy_is_retried_after_a_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(catch_up, "RETRY_S", 0)
     receiver = Receiver(raising(DiskFull("full")))
     for count in (1, 2):
@@ -67,7 +67,7 @@ async def test_after_a_full_disk_it_is_tried_again(monkeypatch: pytest.MonkeyPat
         assert (receiver.tries, receiver.failures) == (count, [])
 
 
-async def test_a_sender_whose_database_fails_says_so(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_sender_reports_a_database_failure(caplog: pytest.LogCaptureFixture) -> None:
     def breaks() -> None:
         raise apsw.IOError("disk I/O error")
 
@@ -77,14 +77,14 @@ async def test_a_sender_whose_database_fails_says_so(caplog: pytest.LogCaptureFi
         journal_only=SimpleNamespace(require_stores=breaks),
         means=SimpleNamespace(workers=lambda *_: InlineWorker(asyncio.get_running_loop())),
     )
-    copies = CatchUp(node, lambda node_id, word: sent.append((node_id, word)) or True, lambda: None)
+    copies = CatchUp(node, lambda node_id, message: sent.append((node_id, message)) or True, lambda: None)
     copies.receive("n2", AskCopy(7, b""))
     await turns()
     assert sent == [("n2", CopyEnded(7, "the sender failed: disk I/O error"))]
     assert "copying the databases to n2 failed" in caplog.text
 
 
-def test_after_a_large_snapshot_the_receiver_hears_more_before_it_gives_up() -> None:
-    """It would ask for the same one again and again."""
+def test_the_pause_after_a_large_chunk_is_shorter_than_the_receivers_timeout() -> None:
+    """Otherwise the receiver would time out and request the same data repeatedly."""
     assert catch_up.pause_s(catch_up.RATE_BYTES_S) == 1
     assert catch_up.pause_s(512 * 1024 * 1024) < catch_up.SILENCE_S

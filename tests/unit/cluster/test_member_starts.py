@@ -1,4 +1,4 @@
-"""Old copies of a member's card are recognised by the number of their start; nobody else is."""
+"""An old copy of a member's card is recognised by its start number, without false positives."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ def seen(
 
 
 def known(boot: int, run: bytes) -> MemberProcesses:
-    lives = MemberProcesses()
-    assert lives.remember(seen(boot, run))
-    return lives
+    processes = MemberProcesses()
+    assert processes.remember(seen(boot, run))
+    return processes
 
 
 @pytest.mark.parametrize("boot", [1, 4, 5])
@@ -42,7 +42,7 @@ def test_a_start_that_another_process_has_used_is_an_old_copy(boot: int) -> None
     assert (objection.reason, objection.number) == (FORGOTTEN, 5)
 
 
-def test_a_copy_that_was_started_by_itself_until_its_number_is_new_is_an_old_copy() -> None:
+def test_a_copy_that_restarted_offline_until_its_number_is_new_is_an_old_copy() -> None:
     alone = seen(7, b"d", starts=((4, b"z"), (5, b"b"), (6, b"c"), (7, b"d")))
     assert known(5, b"a").objection(alone) is not None
 
@@ -64,19 +64,19 @@ def test_a_copy_that_was_started_by_itself_until_its_number_is_new_is_an_old_cop
         "one after a start elsewhere",
         "one after many starts",
         "an earlier release",
-        "a board that was wiped",
-        "one that says so itself",
+        "a node that was wiped",
+        "one that reports its own data loss",
     ],
 )
-def test_nobody_else_is(other: PeerSeen) -> None:
+def test_other_processes_are_not_old_copies(other: PeerSeen) -> None:
     assert known(5, b"a").objection(other) is None
 
 
-def test_what_is_known_outlives_a_restart(tmp_path: Path) -> None:
-    lives = known(5, b"a")
-    assert not lives.remember(seen(5, b"a")), "it is no news"
-    assert not lives.remember(seen(0, b"")), "an earlier release says nothing"
-    save_record(tmp_path, StartsRecord(forgot=True, lives=lives.all()))
+def test_known_processes_survive_a_restart(tmp_path: Path) -> None:
+    processes = known(5, b"a")
+    assert not processes.remember(seen(5, b"a")), "the process is already known"
+    assert not processes.remember(seen(0, b"")), "an earlier release sends no start number"
+    save_record(tmp_path, StartsRecord(forgot=True, lives=processes.all()))
     record = load_record(tmp_path)
     assert record == StartsRecord(forgot=True, lives=(KnownProcess("n1", b"one", b"a", 5),))
     again = MemberProcesses()
@@ -85,7 +85,7 @@ def test_what_is_known_outlives_a_restart(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"{}x", b'{"format": 9}', b"[" * 10_000, b" " * 200_000])
-def test_a_file_that_is_not_as_it_was_written_is_passed_over(
+def test_a_damaged_file_is_ignored_with_a_warning(
     tmp_path: Path, content: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert load_record(tmp_path) == StartsRecord()

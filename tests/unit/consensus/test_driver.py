@@ -1,4 +1,4 @@
-"""The driver carries out what the core says in the order that makes an acknowledgement a promise. One rule a test."""
+"""The driver orders writes and sends so that every acknowledgement is durable. Each test covers one rule."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from shoal.testing.clock import FakeClock
 from tests.support.raft.cluster import Journal, configuration, incarnation, log_of
 
 
-class Board:
-    """A driver whose disk is done when the test says so. `did` is what happened, in order."""
+class FakeNode:
+    """A driver whose disk writes complete when the test decides. `actions` records what happened, in order."""
 
     def __init__(self, name: str = "A", voters: str = "ABC", terms: Iterable[int] = ()) -> None:
         journal = Journal(log_of(configuration(voters), terms), HardState(3))
         own = Own(name, incarnation(name))
         self.clock = FakeClock()
         core = RaftNode(own, journal.start(1), journal.hard_state, random=Random(1), now_ms=0)
-        self.did: list[tuple[Any, ...]] = []
+        self.actions: list[tuple[Any, ...]] = []
         self.jobs: list[tuple[Callable[[], object], Callable[[Any], None]]] = []
         self.error: BaseException | None = None
         self.failures: list[BaseException] = []
@@ -37,9 +37,9 @@ class Board:
             core, self, self, self.clock, own=own, give_reserve=lambda: None, failed=self.failures.append
         )
         self.driver.peers = SimpleNamespace(send=self.send)
-        self.driver.take = lambda entries: self.did.extend(("take", e.index) for e in entries)
+        self.driver.take = lambda entries: self.actions.extend(("take", e.index) for e in entries)
 
-    # -- the journal, its thread, the peers -------------------------------------------------------
+    # -- fake journal, worker and peers -----------------------------------------------------------
 
     def fits(self, size: int) -> bool:
         return True
@@ -47,20 +47,20 @@ class Board:
     def append_records(self, records: list[tuple[Kind, int, int, bytes]], *, use_reserve: bool) -> int:
         if self.error is not None:
             raise self.error
-        self.did += [("write", Kind(kind).name, index) for kind, index, _, _ in records]
+        self.actions += [("write", Kind(kind).name, index) for kind, index, _, _ in records]
         return 1_000
 
     def submit(self, job: Callable[[], object], done: Callable[[Any], None]) -> None:
         self.jobs.append((job, done))
 
     def send(self, node_id: str, message: Any, *, bulk: bool = False) -> bool:
-        self.did.append(("send", node_id, message))
+        self.actions.append(("send", node_id, message))
         return True
 
-    # -- what tests say ---------------------------------------------------------------------------
+    # -- test steps -------------------------------------------------------------------------------
 
     def disk(self) -> None:
-        """The jobs under way are done."""
+        """Complete the disk jobs that are in flight."""
         jobs, self.jobs = self.jobs, []
         for job, done in jobs:
             try:
@@ -74,13 +74,13 @@ class Board:
         await asyncio.sleep(0)
 
     def sent(self, kind: type) -> list[Any]:
-        return [what[2] for what in self.did if what[0] == "send" and isinstance(what[2], kind)]
+        return [action[2] for action in self.actions if action[0] == "send" and isinstance(action[2], kind)]
 
     def propose(self, data: bytes = b"x") -> None:
-        self.driver.propose(data, lambda outcome: self.did.append(("done", outcome)))
+        self.driver.propose(data, lambda outcome: self.actions.append(("done", outcome)))
 
     async def lead(self) -> int:
-        """Be elected by B, with everything durable; the no-op's index."""
+        """Win an election with B's vote, complete all writes, and return the index of the no-op."""
         self.clock.advance(5_000)
         self.driver._on_timer()
         await self.receive("B", Vote(self.driver.term + 1, granted=True, pre=True))
@@ -90,8 +90,8 @@ class Board:
         self.disk()
         return self.driver.core.log.last_index
 
-    async def hold(self, index: int, member: str = "B") -> None:
-        """A member says that it holds everything up to `index`."""
+    async def acknowledge(self, index: int, member: str = "B") -> None:
+        """Receive a member's acknowledgement of all entries up to `index`."""
         await self.receive(
             member, Appended(self.driver.term, index, 0, 1_000, incarnation=incarnation(member))
         )
@@ -103,66 +103,69 @@ def append(term: int, prev: tuple[int, int], *entries: tuple[int, int], commit: 
 
 
 async def test_what_promises_leaves_only_when_the_disk_is_done() -> None:
-    """Ready, step 3: an acknowledgement and a vote after the write that they speak of (paper, figure 2)."""
+    """Ready, step 3: an acknowledgement or a vote follows the write that it confirms (paper, figure 2)."""
     for message in (append(4, (1, 1), (2, 4)), AskVote(4, 9, 9, incarnation("B"))):
-        board = Board("B")
-        await board.receive("A", message)
-        assert board.did == []
-        assert len(board.jobs) == 1
-        board.disk()
-        *writes, promise = [what[0] for what in board.did]
+        node = FakeNode("B")
+        await node.receive("A", message)
+        assert node.actions == []
+        assert len(node.jobs) == 1
+        node.disk()
+        *writes, promise = [action[0] for action in node.actions]
         assert (set(writes), promise) == ({"write"}, "send")
-        assert board.sent(Appended if isinstance(message, Append) else Vote)[-1].term == 4
+        assert node.sent(Appended if isinstance(message, Append) else Vote)[-1].term == 4
 
 
 async def test_term_and_vote_are_written_before_the_entries_with_them() -> None:
-    """Paper, figure 2: both are on the disk, the hard state first, in one batch."""
-    board = Board("B")
-    await board.receive("A", append(4, (1, 1), (2, 4)))
-    board.disk()
-    assert [what[1:] for what in board.did if what[0] == "write"] == [("HARD_STATE", 0), ("NORMAL", 2)]
+    """Paper, figure 2: one batch writes the hard state first and then the entries."""
+    node = FakeNode("B")
+    await node.receive("A", append(4, (1, 1), (2, 4)))
+    node.disk()
+    assert [action[1:] for action in node.actions if action[0] == "write"] == [
+        ("HARD_STATE", 0),
+        ("NORMAL", 2),
+    ]
 
 
 async def test_entries_leave_while_the_leaders_disk_writes() -> None:
-    """Ready, step 1 (thesis 10.2.1): and nothing is committed by the leader's own copy before it is written."""
-    board = Board()
-    await board.hold(await board.lead())
-    board.did.clear()
-    board.propose()
-    assert [e.index for m in board.sent(Append) for e in m.entries] == [3]
-    assert "write" not in [what[0] for what in board.did]
+    """Ready, step 1 (thesis 10.2.1): replication does not wait for the leader's disk."""
+    node = FakeNode()
+    await node.acknowledge(await node.lead())
+    node.actions.clear()
+    node.propose()
+    assert [e.index for m in node.sent(Append) for e in m.entries] == [3]
+    assert "write" not in [action[0] for action in node.actions]
 
 
 async def test_a_proposal_is_done_when_it_is_committed_and_durable_here() -> None:
-    """Consensus.propose: neither the own disk nor a follower alone is enough."""
-    board = Board()
-    await board.hold(await board.lead())
-    board.did.clear()
-    board.propose()
-    board.disk()
-    assert ("done", Proposed(3, 4)) not in board.did
-    await board.hold(3)
-    assert ("done", Proposed(3, 4)) in board.did
-    board.did.clear()
-    board.propose()
-    await board.hold(4)
-    await board.hold(4, "C")
-    assert ("done", Proposed(4, 4)) not in board.did
-    board.disk()
-    assert ("done", Proposed(4, 4)) in board.did
+    """Consensus.propose: neither the leader's disk alone nor the followers alone are enough."""
+    node = FakeNode()
+    await node.acknowledge(await node.lead())
+    node.actions.clear()
+    node.propose()
+    node.disk()
+    assert ("done", Proposed(3, 4)) not in node.actions
+    await node.acknowledge(3)
+    assert ("done", Proposed(3, 4)) in node.actions
+    node.actions.clear()
+    node.propose()
+    await node.acknowledge(4)
+    await node.acknowledge(4, "C")
+    assert ("done", Proposed(4, 4)) not in node.actions
+    node.disk()
+    assert ("done", Proposed(4, 4)) in node.actions
 
 
 async def test_what_is_committed_is_handed_out_in_the_order_of_the_log() -> None:
-    """State-machine safety: own proposals and others' entries in one order."""
-    board = Board(terms=[3, 3])
-    assert await board.lead() == 4
-    board.propose()
-    board.propose()
-    board.disk()
-    board.disk()
-    assert [what for what in board.did if what[0] in ("take", "done")] == []
-    await board.hold(6)
-    order = [what for what in board.did if what[0] in ("take", "done")]
+    """State-machine safety: local proposals and the entries of other leaders are applied in one order."""
+    node = FakeNode(terms=[3, 3])
+    assert await node.lead() == 4
+    node.propose()
+    node.propose()
+    node.disk()
+    node.disk()
+    assert [action for action in node.actions if action[0] in ("take", "done")] == []
+    await node.acknowledge(6)
+    order = [action for action in node.actions if action[0] in ("take", "done")]
     assert order == [
         ("take", 2),
         ("take", 3),
@@ -172,169 +175,169 @@ async def test_what_is_committed_is_handed_out_in_the_order_of_the_log() -> None
     ]
 
 
-async def test_nothing_is_taken_before_what_was_committed_earlier_is_handed_out() -> None:
-    """A proposal in between would be decided ahead of it: found by `shoal lab` as boards that differ."""
-    board = Board(terms=[3, 3])
-    index = await board.lead()
-    held = Appended(board.driver.term, index, 0, 1_000, incarnation=incarnation("B"))
-    board.driver.receive("B", held)
-    assert board.driver.commit_index == index
-    assert not board.driver.serves
+async def test_no_proposal_is_accepted_before_earlier_commits_are_delivered() -> None:
+    """Such a proposal would be evaluated ahead of the committed entries, and the nodes would diverge."""
+    node = FakeNode(terms=[3, 3])
+    index = await node.lead()
+    held = Appended(node.driver.term, index, 0, 1_000, incarnation=incarnation("B"))
+    node.driver.receive("B", held)
+    assert node.driver.commit_index == index
+    assert not node.driver.serves
     await asyncio.sleep(0)
-    assert ("take", index) in board.did
-    assert board.driver.serves
+    assert ("take", index) in node.actions
+    assert node.driver.serves
 
 
 async def test_a_proposal_whose_place_another_leader_took_is_superseded() -> None:
-    """An index alone names no entry: with its term it does (paper 5.3)."""
-    board = Board()
-    await board.hold(await board.lead())
-    board.propose()
-    board.propose()
-    board.disk()
-    board.disk()
-    board.did.clear()
-    await board.receive("C", append(6, (2, 4), (3, 6), commit=3))
-    board.disk()
-    outcomes = [what[1] for what in board.did if what[0] == "done"]
+    """An entry is identified by its index and its term, not by its index alone (paper 5.3)."""
+    node = FakeNode()
+    await node.acknowledge(await node.lead())
+    node.propose()
+    node.propose()
+    node.disk()
+    node.disk()
+    node.actions.clear()
+    await node.receive("C", append(6, (2, 4), (3, 6), commit=3))
+    node.disk()
+    outcomes = [action[1] for action in node.actions if action[0] == "done"]
     assert [(type(outcome), outcome.term) for outcome in outcomes] == [(Superseded, 6), (Superseded, 6)]
-    assert ("take", 3) in board.did
+    assert ("take", 3) in node.actions
 
 
 async def test_a_disk_that_fails_ends_the_node_and_nothing_is_promised() -> None:
-    """After a failed sync nobody knows what is durable."""
-    board = Board("B")
-    board.error = OSError("I/O error")
-    await board.receive("A", append(4, (1, 1), (2, 4)))
-    board.disk()
-    assert board.did == []
-    assert board.failures == [board.error]
-    await board.receive("C", append(5, (1, 1)))
-    assert (board.did, board.jobs) == ([], [])
+    """After a failed sync, it is unknown which data is durable."""
+    node = FakeNode("B")
+    node.error = OSError("I/O error")
+    await node.receive("A", append(4, (1, 1), (2, 4)))
+    node.disk()
+    assert node.actions == []
+    assert node.failures == [node.error]
+    await node.receive("C", append(5, (1, 1)))
+    assert (node.actions, node.jobs) == ([], [])
 
 
 async def test_a_full_disk_promises_nothing_and_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The others go on; this one acknowledges as soon as it has room, and not before."""
+    """The other members continue. This member acknowledges the entry only when it has had space to write it."""
     later: list[Callable[[], None]] = []
-    board = Board("B")
-    board.error = DiskFull("no room")
-    await board.receive("A", append(4, (1, 1), (2, 4)))
-    monkeypatch.setattr(board.driver._loop, "call_later", lambda _, call, *a: later.append(lambda: call(*a)))
-    board.disk()
-    assert (board.did, board.failures, board.driver.disk_full) == ([], [], True)
-    board.error = None
+    node = FakeNode("B")
+    node.error = DiskFull("no room")
+    await node.receive("A", append(4, (1, 1), (2, 4)))
+    monkeypatch.setattr(node.driver._loop, "call_later", lambda _, call, *a: later.append(lambda: call(*a)))
+    node.disk()
+    assert (node.actions, node.failures, node.driver.disk_full) == ([], [], True)
+    node.error = None
     monkeypatch.undo()
     later[-1]()
-    board.disk()
-    assert board.sent(Appended)[-1].matched == 2
-    assert not board.driver.disk_full
+    node.disk()
+    assert node.sent(Appended)[-1].matched == 2
+    assert not node.driver.disk_full
 
 
-async def test_what_had_no_room_is_not_written_behind_the_beginning_alone(
+async def test_a_write_is_not_retried_while_the_node_becomes_the_sole_voter(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its indexes would stand in the log twice, the second time with entries of a term that is over."""
+    """The retry would write the same indexes twice, the second time with entries of an earlier term."""
     later: list[Callable[[], None]] = []
-    board = Board("B")
-    board.error = DiskFull("no room")
-    await board.receive("A", append(4, (1, 1), (2, 4)))
-    monkeypatch.setattr(board.driver._loop, "call_later", lambda _, call, *a: later.append(lambda: call(*a)))
-    board.disk()
-    board.error = None
+    node = FakeNode("B")
+    node.error = DiskFull("no room")
+    await node.receive("A", append(4, (1, 1), (2, 4)))
+    monkeypatch.setattr(node.driver._loop, "call_later", lambda _, call, *a: later.append(lambda: call(*a)))
+    node.disk()
+    node.error = None
     again = later.pop()
-    alone = asyncio.create_task(board.driver.become_sole_voter(Random(2)))
+    alone = asyncio.create_task(node.driver.become_sole_voter(Random(2)))
     await asyncio.sleep(0)
-    assert len(board.jobs) == 1
+    assert len(node.jobs) == 1
     again()
-    assert (len(board.jobs), len(later)) == (1, 1)
+    assert (len(node.jobs), len(later)) == (1, 1)
     alone.cancel()
-    board.driver._is_replacing_core = False
+    node.driver._is_replacing_core = False
     later.pop()()
-    assert len(board.jobs) == 2
+    assert len(node.jobs) == 2
 
 
 async def test_two_leaders_in_a_term_end_the_node() -> None:
-    """What the core asserts is not survived."""
-    board = Board()
-    await board.lead()
-    await board.receive("B", append(4, (1, 1)))
-    assert "both lead in term 4" in str(board.failures[0])
-    board.did.clear()
-    await board.receive("B", AskVote(9, 9, 9, incarnation("A"), transfer=True))
-    assert board.did == []
+    """A protocol violation that the core detects is fatal."""
+    node = FakeNode()
+    await node.lead()
+    await node.receive("B", append(4, (1, 1)))
+    assert "both lead in term 4" in str(node.failures[0])
+    node.actions.clear()
+    await node.receive("B", AskVote(9, 9, 9, incarnation("A"), transfer=True))
+    assert node.actions == []
 
 
-async def test_reads_of_one_turn_share_a_question_and_fail_without_a_leader() -> None:
-    """Thesis 6.4: one round for a batch."""
-    board = Board()
-    await board.hold(await board.lead())
-    board.did.clear()
-    reads = [asyncio.ensure_future(board.driver.read_index(confirmed=True)) for _ in range(3)]
+async def test_concurrent_reads_share_a_round_and_fail_without_a_leader() -> None:
+    """Thesis 6.4: one round of heartbeats serves a batch of reads."""
+    node = FakeNode()
+    await node.acknowledge(await node.lead())
+    node.actions.clear()
+    reads = [asyncio.ensure_future(node.driver.read_index(confirmed=True)) for _ in range(3)]
     for _ in range(3):
         await asyncio.sleep(0)
-    assert [m.read_round for m in board.sent(Append) if m.read_round] == [1, 1], (
-        "the others tell of the commit"
+    assert [m.read_round for m in node.sent(Append) if m.read_round] == [1, 1], (
+        "the other messages only announce the commit"
     )
     assert not any(read.done() for read in reads)
-    await board.receive("B", Appended(4, 2, 1, 1_000, incarnation=incarnation("B")))
+    await node.receive("B", Appended(4, 2, 1, 1_000, incarnation=incarnation("B")))
     assert await asyncio.gather(*reads) == [2, 2, 2]
-    read = asyncio.ensure_future(board.driver.read_index(confirmed=True))
+    read = asyncio.ensure_future(node.driver.read_index(confirmed=True))
     for _ in range(3):
         await asyncio.sleep(0)
-    await board.receive("B", append(9, (2, 4)))
+    await node.receive("B", append(9, (2, 4)))
     with pytest.raises(NoLeader):
         await read
 
 
-async def test_a_read_that_is_given_up_leaves_the_others_of_its_turn_alone() -> None:
-    board = Board()
-    await board.hold(await board.lead())
-    given_up, read = (asyncio.ensure_future(board.driver.read_index(confirmed=True)) for _ in range(2))
+async def test_a_cancelled_read_does_not_affect_the_others_in_its_batch() -> None:
+    node = FakeNode()
+    await node.acknowledge(await node.lead())
+    cancelled, read = (asyncio.ensure_future(node.driver.read_index(confirmed=True)) for _ in range(2))
     for _ in range(3):
         await asyncio.sleep(0)
-    given_up.cancel()
-    await board.receive("B", Appended(4, 2, 1, 1_000, incarnation=incarnation("B")))
+    cancelled.cancel()
+    await node.receive("B", Appended(4, 2, 1, 1_000, incarnation=incarnation("B")))
     assert await read == 2
-    assert given_up.cancelled()
+    assert cancelled.cancelled()
 
 
 async def test_no_read_waits_for_a_driver_that_has_stopped() -> None:
-    """Neither those asked before, nor those of the same turn, nor later ones."""
-    board = Board()
-    await board.hold(await board.lead())
-    reads = [asyncio.ensure_future(board.driver.read_index(confirmed=True))]
+    """This covers reads requested earlier, in the same loop iteration, and after the stop."""
+    node = FakeNode()
+    await node.acknowledge(await node.lead())
+    reads = [asyncio.ensure_future(node.driver.read_index(confirmed=True))]
     for _ in range(3):
         await asyncio.sleep(0)
-    reads.append(asyncio.ensure_future(board.driver.read_index(confirmed=True)))
+    reads.append(asyncio.ensure_future(node.driver.read_index(confirmed=True)))
     await asyncio.sleep(0)
-    board.driver.stop()
-    reads.append(asyncio.ensure_future(board.driver.read_index(confirmed=False)))
+    node.driver.stop()
+    reads.append(asyncio.ensure_future(node.driver.read_index(confirmed=False)))
     async with asyncio.timeout(5):
         outcomes = await asyncio.gather(*reads, return_exceptions=True)
     assert [type(outcome) for outcome in outcomes] == [NoLeader] * 3
 
 
-async def test_a_leader_without_room_hands_over_and_then_says_so() -> None:
-    """Another may have room; where none has, whoever appends is told, and leadership does not go round."""
-    board = Board()
-    board.fits = lambda size: False
+async def test_a_leader_with_a_full_disk_tries_one_transfer_and_then_reports_it() -> None:
+    """Another member may have space. If none takes over, the client gets the error and no transfer follows."""
+    node = FakeNode()
+    node.fits = lambda size: False
 
     def reserve_space(size: int, *, use_reserve: bool) -> None:
         raise DiskFull("full")
 
-    board.reserve_space = reserve_space
-    index = await board.lead()
-    await board.hold(index)
-    board.propose()
-    board.disk()
-    assert isinstance(board.did[-1][1], Superseded)
-    assert board.sent(TimeoutNow)
+    node.reserve_space = reserve_space
+    index = await node.lead()
+    await node.acknowledge(index)
+    node.propose()
+    node.disk()
+    assert isinstance(node.actions[-1][1], Superseded)
+    assert node.sent(TimeoutNow)
     for _ in range(6):
-        board.clock.advance(500)
-        await board.hold(index)
-        board.driver._on_timer()
-    assert board.driver.serves  # nobody took over
-    board.propose()
-    board.disk()
-    assert isinstance(board.did[-1][1], DiskFull)
-    assert len(board.sent(TimeoutNow)) == 1
+        node.clock.advance(500)
+        await node.acknowledge(index)
+        node.driver._on_timer()
+    assert node.driver.serves  # No member took over.
+    node.propose()
+    node.disk()
+    assert isinstance(node.actions[-1][1], DiskFull)
+    assert len(node.sent(TimeoutNow)) == 1

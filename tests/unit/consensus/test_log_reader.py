@@ -1,4 +1,4 @@
-"""Entries from the journal for who lacks many: each part once, and the log as it is."""
+"""Reading journal entries for a lagging member: each batch is read once and reflects the current log."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.fixtures.nodes import journal_in
 
 
 class Log:
-    """A journal that counts how often it is read from the beginning."""
+    """A journal that counts how often a new read is started."""
 
     def __init__(self, journal):
         self.journal = journal
@@ -35,17 +35,17 @@ def indexes(entries):
     return [entry.index for entry in entries]
 
 
-def test_parts_that_follow_each_other_are_one_reading(log):
+def test_consecutive_batches_share_one_journal_read(log):
     reader = LogReader(log)
     found = []
     while part := reader.read(len(found) + 1):
         assert len(part) <= 3
         found += part
     assert indexes(found) == list(range(1, 31))
-    assert log.reads == 2  # and the last one looked whether more has come
+    assert log.reads == 2  # The second read checked for new entries at the end.
 
 
-def test_another_part_is_read_from_where_it_begins(log):
+def test_a_batch_at_another_index_is_read_from_that_index(log):
     reader = LogReader(log)
     assert indexes(reader.read(1)) == [1, 2, 3]
     assert indexes(reader.read(20)) == [20, 21, 22]
@@ -53,24 +53,24 @@ def test_another_part_is_read_from_where_it_begins(log):
     assert indexes(reader.read(1)) == [1, 2, 3]
 
 
-def test_what_came_after_the_reading_began_is_there(log):
+def test_entries_appended_after_the_read_began_are_found(log):
     reader = LogReader(log)
     assert indexes(reader.read(28)) == [28, 29, 30]
     log.journal.append_records([(Kind.NORMAL, 31, 1, b"x")])
     assert indexes(reader.read(31)) == [31]
 
 
-def test_what_is_gone_is_not_there(log):
+def test_a_read_beyond_the_last_entry_is_empty(log):
     assert LogReader(log).read(31) == []
 
 
-def test_an_entry_larger_than_a_part_comes_alone(log):
+def test_an_entry_larger_than_a_batch_is_returned_alone(log):
     log.journal.append_records([(Kind.NORMAL, index, 1, b"x" * 500) for index in (31, 32)])
     reader = LogReader(log)
     assert [indexes(reader.read(index)) for index in (31, 32)] == [[31], [32]]
 
 
-def test_what_nobody_asks_for_any_more_is_let_go(log):
+def test_an_idle_read_is_released(log):
     reader = LogReader(log)
     reader.read(1)
     for _ in range(IDLE_TICKS_MAX):
@@ -84,8 +84,8 @@ def test_what_nobody_asks_for_any_more_is_let_go(log):
     assert log.reads == 2
 
 
-def test_a_segment_that_was_dropped_meanwhile_is_an_answer_and_no_failure(tmp_path, monkeypatch):
-    """The journal is shortened on its own thread between two parts: what is gone is asked for in another way."""
+def test_a_segment_dropped_during_a_read_gives_an_empty_batch(tmp_path, monkeypatch):
+    """Another thread compacts the journal between two batches. The member then needs a snapshot instead."""
     monkeypatch.setattr(log_io, "FETCH_BYTES", 100)
     journal = journal_in(tmp_path / "j", segment_bytes=8192)
     for index in range(1, 31):

@@ -1,4 +1,4 @@
-"""How long a member should be waited for: shoal.consensus.driver and the round trips it goes by."""
+"""The election timeout follows the measured disk sync times and network round trips."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from shoal.consensus.driver import FACTOR, FIRST_MS, SAMPLES, ResponseTime
 from shoal.peers.dialler import RTT_SAMPLES, RoundTrips
 
 
-def test_before_a_sync_is_measured_it_is_a_second() -> None:
+def test_the_timeout_has_its_default_before_a_sync_is_measured() -> None:
     assert ResponseTime().election_timeout_ms == FIRST_MS
 
 
@@ -27,7 +27,7 @@ def test_a_slow_disk_counts_as_long_as_it_is_slow() -> None:
     assert response_time.election_timeout_ms == FACTOR * 2
 
 
-def test_a_far_peer_counts_until_it_is_near_again() -> None:
+def test_a_slow_peer_counts_until_it_is_fast_again() -> None:
     response_time = ResponseTime()
     response_time.synced(2)
     response_time.trip_ms = 400
@@ -65,7 +65,7 @@ def test_one_stall_is_measured_once_however_long_it_is() -> None:
     assert trips.usual_ms() == 3_000
 
 
-def test_a_ping_that_went_with_its_connection_is_not_waited_for() -> None:
+def test_a_ping_lost_with_its_connection_is_not_waited_for() -> None:
     trips = RoundTrips()
     lost = trips.sent(0)
     trips.broken()

@@ -1,4 +1,4 @@
-"""Which segments of the journal go, and that nothing is asked for twice."""
+"""Which journal segments are dropped, and that no job is submitted twice."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from shoal.storage.engine.engine import Report
 from tests.support.fixtures.nodes import journal_in
 
 
-class Later:
-    """A thread whose jobs are done when the test says so."""
+class ManualWorker:
+    """A worker whose jobs run when the test decides."""
 
     def __init__(self):
         self.jobs = []
@@ -27,13 +27,13 @@ class Later:
             done(job())
 
 
-class Made:
+class Harness:
     def __init__(self, journal):
         self.journal = journal
         self.core = SimpleNamespace(is_witness=False, everywhere=0, log=SimpleNamespace(commit=0, durable=0))
         self.dropped = []
         self.core.dropped = self.dropped.append
-        self.journal_worker, self.helper = Later(), Later()
+        self.journal_worker, self.helper = ManualWorker(), ManualWorker()
         self.retention = JournalRetention(
             journal,
             SimpleNamespace(make_durable=lambda done: None),
@@ -54,54 +54,54 @@ class Made:
 
 
 @pytest.fixture
-def made(tmp_path):
+def harness(tmp_path):
     journal = journal_in(tmp_path / "j")
-    yield Made(journal)
+    yield Harness(journal)
     journal.close()
 
 
-def test_what_every_member_holds_goes(made):
-    made.fill(4)
-    made.core.everywhere = made.journal.last_index
-    made.committed(made.journal.last_index)
-    assert made.journal.segment_count == 1
-    assert made.dropped == [made.journal.first_index]
+def test_segments_that_every_member_holds_are_dropped(harness):
+    harness.fill(4)
+    harness.core.everywhere = harness.journal.last_index
+    harness.committed(harness.journal.last_index)
+    assert harness.journal.segment_count == 1
+    assert harness.dropped == [harness.journal.first_index]
 
 
-def test_what_the_databases_lack_stays(made):
-    made.fill(4)
-    made.core.everywhere = made.journal.last_index
-    made.committed(0)
-    assert made.journal.segment_count == 4
+def test_segments_that_the_databases_still_need_are_kept(harness):
+    harness.fill(4)
+    harness.core.everywhere = harness.journal.last_index
+    harness.committed(0)
+    assert harness.journal.segment_count == 4
 
 
-def test_for_who_lags_so_many_segments_are_kept_and_no_more(made):
-    """Else one segment too many would cost a copy of the databases who lacks but the last of them."""
-    made.fill(SEGMENTS_KEPT + 3)
-    made.committed(made.journal.last_index)
-    assert made.journal.segment_count == SEGMENTS_KEPT
+def test_a_limited_number_of_segments_is_kept_for_a_lagging_member(harness):
+    """Dropping them all at the limit would force a snapshot on a member that lacks only the last one."""
+    harness.fill(SEGMENTS_KEPT + 3)
+    harness.committed(harness.journal.last_index)
+    assert harness.journal.segment_count == SEGMENTS_KEPT
 
 
-def test_a_witness_keeps_all_that_somebody_lacks(made):
-    made.fill(SEGMENTS_KEPT + 3)
-    made.core.is_witness = True
-    made.core.log.commit = made.core.log.durable = made.journal.last_index
-    made.retention.shorten()
-    made.journal_worker.work()
-    assert made.journal.segment_count == SEGMENTS_KEPT + 3
+def test_a_witness_keeps_all_segments_that_a_member_lacks(harness):
+    harness.fill(SEGMENTS_KEPT + 3)
+    harness.core.is_witness = True
+    harness.core.log.commit = harness.core.log.durable = harness.journal.last_index
+    harness.retention.shorten()
+    harness.journal_worker.work()
+    assert harness.journal.segment_count == SEGMENTS_KEPT + 3
 
 
-def test_what_is_under_way_is_not_asked_for_again(made):
-    """A witness looks with each message."""
-    made.fill(3)
-    while not made.journal.needs_spare():
-        made.journal.append_records([(Kind.NORMAL, made.journal.last_index + 1, 1, b"x" * 1_000)])
-    made.core.is_witness = True
-    made.core.log.commit = made.core.log.durable = made.core.everywhere = made.journal.last_index
+def test_a_job_in_flight_is_not_submitted_again(harness):
+    """A witness checks its journal after every message."""
+    harness.fill(3)
+    while not harness.journal.needs_spare():
+        harness.journal.append_records([(Kind.NORMAL, harness.journal.last_index + 1, 1, b"x" * 1_000)])
+    harness.core.is_witness = True
+    harness.core.log.commit = harness.core.log.durable = harness.core.everywhere = harness.journal.last_index
     for _ in range(100):
-        made.retention.shorten()
-    assert (len(made.journal_worker.jobs), len(made.helper.jobs)) == (1, 1)
-    made.journal_worker.work()
-    made.helper.work()
-    made.retention.shorten()
-    assert (len(made.journal_worker.jobs), len(made.helper.jobs)) == (0, 1)
+        harness.retention.shorten()
+    assert (len(harness.journal_worker.jobs), len(harness.helper.jobs)) == (1, 1)
+    harness.journal_worker.work()
+    harness.helper.work()
+    harness.retention.shorten()
+    assert (len(harness.journal_worker.jobs), len(harness.helper.jobs)) == (0, 1)

@@ -1,4 +1,4 @@
-"""The time that boards tell each other: who is believed, and how it spreads."""
+"""The time that nodes share: which source is trusted, and how the time propagates."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ DAY_US = 86_400_000_000
 YEAR_US = 365 * DAY_US
 TRIP_MS = 20
 NEAR_US = 50_000
-"""What round trips may make of a time that is passed on."""
+"""The error that round trips may add to a forwarded time."""
 
 
-class Boards:
-    """Boards that ask each other for the time once a second, those that are `up`; each has its own monotonic clock."""
+class Nodes:
+    """Nodes with separate monotonic clocks. Those in `up` exchange their time once a second."""
 
     def __init__(self, **clocks: tuple[int, Quality]) -> None:
         self.machines = {
@@ -28,140 +28,140 @@ class Boards:
         }
         self.clocks = {name: SharedClock(machine, name) for name, machine in self.machines.items()}
         self.up = list(clocks)
-        self.apart: set[frozenset[str]] = set()
+        self.partitions: set[frozenset[str]] = set()
 
-    def pass_s(self, seconds: int) -> None:
+    def run_s(self, seconds: int) -> None:
         for _ in range(seconds):
             self._advance(1000 - TRIP_MS // 2)
-            said = {name: self.clocks[name].time_message() for name in self.up}
+            messages = {name: self.clocks[name].time_message() for name in self.up}
             self._advance(TRIP_MS // 2)
             for name in self.up:
                 for other in self.up:
-                    if other != name and frozenset((name, other)) not in self.apart:
-                        self.clocks[name].receive(other, said[other], TRIP_MS)
+                    if other != name and frozenset((name, other)) not in self.partitions:
+                        self.clocks[name].receive(other, messages[other], TRIP_MS)
 
     def _advance(self, ms: int) -> None:
         for machine in self.machines.values():
             machine.advance(ms)
 
     def restart(self, name: str, epoch_us: int = 0) -> None:
-        """The machine has lost its time, and the process what it knew."""
+        """Restart a node, which loses both the machine's time and the state of the process."""
         self.machines[name] = FakeClock(epoch_us, "unknown")
         self.clocks[name] = SharedClock(self.machines[name], name)
 
-    def off_us(self, name: str, right_us: int) -> int:
+    def error_us(self, name: str, right_us: int) -> int:
         return abs(self.clocks[name].wall().epoch_us - right_us)
 
     def source(self, name: str) -> str:
         return self.clocks[name].time_message().source
 
 
-def test_a_board_without_a_clock_takes_the_time_of_one_that_is_synchronised() -> None:
-    boards = Boards(a=(START_US, "ntp"), b=(0, "unknown"), c=(START_US - 9 * DAY_US, "rtc"))
-    assert boards.clocks["b"].wall() == (0, "unknown")
-    boards.pass_s(1)
+def test_a_node_without_a_clock_takes_the_time_of_a_synchronised_node() -> None:
+    nodes = Nodes(a=(START_US, "ntp"), b=(0, "unknown"), c=(START_US - 9 * DAY_US, "rtc"))
+    assert nodes.clocks["b"].wall() == (0, "unknown")
+    nodes.run_s(1)
     for name in ("b", "c"):
-        assert boards.off_us(name, START_US + 1_000_000) < NEAR_US
-        assert boards.clocks[name].wall().quality == "ntp"
-        assert boards.source(name) == "peer"
-    assert boards.clocks["a"].wall().epoch_us == START_US + 1_000_000
+        assert nodes.error_us(name, START_US + 1_000_000) < NEAR_US
+        assert nodes.clocks[name].wall().quality == "ntp"
+        assert nodes.source(name) == "peer"
+    assert nodes.clocks["a"].wall().epoch_us == START_US + 1_000_000
 
 
-def test_one_wrong_board_moves_nobody_while_most_synchronised_ones_agree() -> None:
+def test_one_wrong_clock_is_ignored_while_most_synchronised_clocks_agree() -> None:
     for wrong_us in (START_US + YEAR_US, START_US - 20 * DAY_US):
-        boards = Boards(
+        nodes = Nodes(
             a=(START_US, "ntp"),
             b=(wrong_us, "ntp"),
             c=(START_US + 500, "ntp"),
             d=(0, "unknown"),
             e=(0, "rtc"),
         )
-        boards.pass_s(30)
-        assert boards.off_us("d", START_US + 30_000_000) < NEAR_US
-        assert boards.off_us("e", START_US + 30_000_000) < NEAR_US
+        nodes.run_s(30)
+        assert nodes.error_us("d", START_US + 30_000_000) < NEAR_US
+        assert nodes.error_us("e", START_US + 30_000_000) < NEAR_US
 
 
-def test_who_gives_the_time_stays_the_same_while_others_agree() -> None:
-    boards = Boards(a=(START_US, "ntp"), b=(START_US, "ntp"), c=(START_US, "ntp"), d=(0, "unknown"))
+def test_the_time_source_stays_the_same_while_the_others_agree() -> None:
+    nodes = Nodes(a=(START_US, "ntp"), b=(START_US, "ntp"), c=(START_US, "ntp"), d=(0, "unknown"))
     taken: list[KnownTime] = []
-    boards.clocks["d"].on_new = taken.append
+    nodes.clocks["d"].on_new = taken.append
     for second in range(30):
-        for number, name in enumerate("abc"):  # each is the middle one in its turn
-            off_us = 3_000 * ((second + number) % 3)
-            boards.machines[name].set_wall(START_US + second * 1_000_000 + off_us)
-        boards.pass_s(1)
+        for number, name in enumerate("abc"):  # Each clock is the median in turn.
+            error_us = 3_000 * ((second + number) % 3)
+            nodes.machines[name].set_wall(START_US + second * 1_000_000 + error_us)
+        nodes.run_s(1)
     assert len(taken) == 1
-    boards.machines[taken[0].known_by].set_wall(START_US + DAY_US)
-    boards.pass_s(5)
+    nodes.machines[taken[0].known_by].set_wall(START_US + DAY_US)
+    nodes.run_s(5)
     assert [known.known_by == taken[0].known_by for known in taken] == [True, False]
-    assert boards.off_us("d", START_US + 35_000_000) < NEAR_US
+    assert nodes.error_us("d", START_US + 35_000_000) < NEAR_US
 
 
-def test_what_one_board_is_told_all_know_and_no_echo_moves_it() -> None:
-    boards = Boards(a=(0, "unknown"), b=(0, "unknown"), c=(START_US - DAY_US, "rtc"))
-    boards.pass_s(3)
-    assert boards.clocks["b"].wall() == (3_000_000, "unknown")
-    boards.clocks["b"].tell(START_US)
-    boards.pass_s(60)
-    assert boards.clocks["b"].wall().epoch_us == START_US + 60_000_000
-    assert [boards.source(name) for name in "abc"] == ["peer", "told", "peer"]
-    assert max(boards.off_us(name, START_US + 60_000_000) for name in "ac") < NEAR_US
-    assert {each.known_by for each in boards.clocks["a"].boards().values()} == {"b"}
+def test_a_time_set_on_one_node_reaches_all_and_its_echo_is_ignored() -> None:
+    nodes = Nodes(a=(0, "unknown"), b=(0, "unknown"), c=(START_US - DAY_US, "rtc"))
+    nodes.run_s(3)
+    assert nodes.clocks["b"].wall() == (3_000_000, "unknown")
+    nodes.clocks["b"].tell(START_US)
+    nodes.run_s(60)
+    assert nodes.clocks["b"].wall().epoch_us == START_US + 60_000_000
+    assert [nodes.source(name) for name in "abc"] == ["peer", "told", "peer"]
+    assert max(nodes.error_us(name, START_US + 60_000_000) for name in "ac") < NEAR_US
+    assert {each.known_by for each in nodes.clocks["a"].boards().values()} == {"b"}
 
 
-def test_a_board_that_was_told_the_time_gets_it_back_from_others_after_it_was_off() -> None:
-    boards = Boards(a=(0, "unknown"), b=(0, "unknown"))
-    boards.clocks["a"].tell(START_US)
-    boards.pass_s(5)
-    boards.restart("a")
-    boards.pass_s(5)
-    assert boards.off_us("a", START_US + 10_000_000) < NEAR_US
+def test_a_node_whose_time_was_set_recovers_it_from_peers_after_a_restart() -> None:
+    nodes = Nodes(a=(0, "unknown"), b=(0, "unknown"))
+    nodes.clocks["a"].tell(START_US)
+    nodes.run_s(5)
+    nodes.restart("a")
+    nodes.run_s(5)
+    assert nodes.error_us("a", START_US + 10_000_000) < NEAR_US
 
 
-def test_what_is_told_later_replaces_what_was_told_before_on_any_board() -> None:
-    boards = Boards(a=(0, "unknown"), b=(0, "unknown"), c=(0, "unknown"))
-    boards.clocks["a"].tell(START_US + YEAR_US)  # the laptop's clock was wrong
-    boards.pass_s(60)
-    boards.clocks["b"].tell(START_US)
-    boards.pass_s(10)
-    assert max(boards.off_us(name, START_US + 10_000_000) for name in "abc") < NEAR_US
-    clock = boards.clocks["c"]  # and the order of events on the board that may lead next goes with it
+def test_a_time_set_later_replaces_an_earlier_one_on_every_node() -> None:
+    nodes = Nodes(a=(0, "unknown"), b=(0, "unknown"), c=(0, "unknown"))
+    nodes.clocks["a"].tell(START_US + YEAR_US)  # The operator's clock was wrong.
+    nodes.run_s(60)
+    nodes.clocks["b"].tell(START_US)
+    nodes.run_s(10)
+    assert max(nodes.error_us(name, START_US + 10_000_000) for name in "abc") < NEAR_US
+    clock = nodes.clocks["c"]  # Event order also follows the new time on a possible next leader.
     assert (
         clock.event_time.stamp(clock.wall(), clock.monotonic_ms(), START_US).order_us == clock.wall().epoch_us
     )
 
 
-def test_synchronised_time_replaces_what_was_told_and_stays_when_it_is_lost() -> None:
-    boards = Boards(a=(0, "unknown"), b=(0, "unknown"), c=(0, "unknown"))
-    boards.clocks["a"].tell(START_US + DAY_US)
-    boards.pass_s(10)
-    boards.machines["b"].set_wall(START_US, "ntp")
-    boards.pass_s(10)
-    assert max(boards.off_us(name, START_US + 10_000_000) for name in "abc") < NEAR_US
-    boards.machines["b"].set_wall(7, "unknown")
-    boards.pass_s(3600)
-    assert max(boards.off_us(name, START_US + 3_610_000_000) for name in "abc") < NEAR_US
-    assert boards.source("b") == "held"
-    boards.restart("c")
-    boards.pass_s(2)
-    assert boards.off_us("c", START_US + 3_612_000_000) < NEAR_US
+def test_synchronised_time_replaces_a_manual_time_and_is_held_when_sync_is_lost() -> None:
+    nodes = Nodes(a=(0, "unknown"), b=(0, "unknown"), c=(0, "unknown"))
+    nodes.clocks["a"].tell(START_US + DAY_US)
+    nodes.run_s(10)
+    nodes.machines["b"].set_wall(START_US, "ntp")
+    nodes.run_s(10)
+    assert max(nodes.error_us(name, START_US + 10_000_000) for name in "abc") < NEAR_US
+    nodes.machines["b"].set_wall(7, "unknown")
+    nodes.run_s(3600)
+    assert max(nodes.error_us(name, START_US + 3_610_000_000) for name in "abc") < NEAR_US
+    assert nodes.source("b") == "held"
+    nodes.restart("c")
+    nodes.run_s(2)
+    assert nodes.error_us("c", START_US + 3_612_000_000) < NEAR_US
 
 
-def test_a_synchronised_board_that_is_gone_is_not_synchronised_for_ever_by_hearsay() -> None:
-    boards = Boards(a=(START_US, "ntp"), b=(0, "unknown"), c=(0, "unknown"), d=(0, "unknown"))
-    boards.apart = {frozenset("ac"), frozenset("ad"), frozenset("bd")}  # a chain
-    boards.pass_s(10)
-    assert [boards.clocks[name].time_message().hops for name in "abcd"] == [0, 1, 2, 3]
-    boards.up.remove("a")
-    boards.pass_s(10 * LIVE_MS // 1000)
-    assert all(boards.clocks[name].time_message().age_s * 1000 > LIVE_MS for name in "bcd")
-    boards.clocks["d"].tell(START_US + DAY_US)  # what is told now counts for more
-    boards.pass_s(5)
-    assert boards.off_us("b", START_US + DAY_US + 5_000_000) < NEAR_US
+def test_forwarded_time_ages_after_the_synchronised_node_is_gone() -> None:
+    nodes = Nodes(a=(START_US, "ntp"), b=(0, "unknown"), c=(0, "unknown"), d=(0, "unknown"))
+    nodes.partitions = {frozenset("ac"), frozenset("ad"), frozenset("bd")}  # The nodes form a chain.
+    nodes.run_s(10)
+    assert [nodes.clocks[name].time_message().hops for name in "abcd"] == [0, 1, 2, 3]
+    nodes.up.remove("a")
+    nodes.run_s(10 * LIVE_MS // 1000)
+    assert all(nodes.clocks[name].time_message().age_s * 1000 > LIVE_MS for name in "bcd")
+    nodes.clocks["d"].tell(START_US + DAY_US)  # A time that is set now takes precedence.
+    nodes.run_s(5)
+    assert nodes.error_us("b", START_US + DAY_US + 5_000_000) < NEAR_US
 
 
 @pytest.mark.parametrize(
-    ("word", "trip_ms"),
+    ("message", "trip_ms"),
     [
         (TimeMessage(START_US, "ntp", "b"), TRIP_MS_MAX + 1),
         (TimeMessage(START_US, "ntp", "b", hops=HOPS_MAX), 1),
@@ -174,14 +174,14 @@ def test_a_synchronised_board_that_is_gone_is_not_synchronised_for_ever_by_hears
         (TimeMessage(-1, "ntp", "b"), 1),
     ],
 )
-def test_what_cannot_be_right_is_not_taken(word: TimeMessage, trip_ms: int) -> None:
+def test_an_implausible_time_message_is_ignored(message: TimeMessage, trip_ms: int) -> None:
     clock = SharedClock(FakeClock(5, "unknown"), "a")
-    clock.receive("b", word, trip_ms)
+    clock.receive("b", message, trip_ms)
     assert clock.wall() == (5, "unknown")
     assert clock.boards()["a"].source == "unknown"
 
 
-def test_a_word_of_a_later_release_is_shown_as_unknown() -> None:
+def test_a_time_source_of_a_later_release_is_shown_as_unknown() -> None:
     clock = SharedClock(FakeClock(5, "unknown"), "a")
     clock.receive("b", TimeMessage(START_US, "atomic", "b"), 2)
     found = clock.boards()["b"]
@@ -189,7 +189,7 @@ def test_a_word_of_a_later_release_is_shown_as_unknown() -> None:
     assert clock.wall().epoch_us == START_US + 1000
 
 
-def test_a_person_is_not_believed_what_cannot_be_and_a_synchronised_clock_knows_better() -> None:
+def test_a_manual_time_is_refused_if_implausible_and_ignored_if_synchronised() -> None:
     machine = FakeClock(5, "unknown")
     clock = SharedClock(machine, "a")
     for wrong_us in (0, LAST_US + 1):
@@ -202,7 +202,7 @@ def test_a_person_is_not_believed_what_cannot_be_and_a_synchronised_clock_knows_
     assert clock.wall() == (START_US, "rtc")
 
 
-def test_whoever_looks_at_the_time_changes_nothing() -> None:
+def test_reading_the_time_status_changes_nothing() -> None:
     machine = FakeClock(START_US, "ntp")
     clock = SharedClock(machine, "a")
     assert clock.boards()["a"] == BoardTime(START_US, "ntp", "a")

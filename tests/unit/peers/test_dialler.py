@@ -1,4 +1,4 @@
-"""Connections that are kept to one other node."""
+"""The dialler, which maintains the connections to one peer."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from shoal.peers.dialler import Dialler
 from shoal.testing.clock import FakeClock
 
 
-async def test_a_node_that_moved_is_tried_at_once_where_it_is_now() -> None:
-    """Where it was nobody answers, not even to say no."""
+async def test_a_node_that_moved_is_dialled_at_once_at_its_new_address() -> None:
+    """Connection attempts to the old address hang, without even being refused."""
     tried: asyncio.Queue[str] = asyncio.Queue()
 
     async def connect(address: str, _node_id: str) -> Any:
         tried.put_nowait(address)
         await asyncio.Event().wait()
 
-    ignore: Any = lambda _: None  # noqa: E731 - nobody hears of it
+    ignore: Any = lambda _: None  # noqa: E731 - the test does not need these callbacks
     dialler = Dialler(
         "n2",
         ["10.0.0.2:1", "10.0.0.3:1"],

@@ -1,4 +1,4 @@
-"""Frames: a value that is too large for one goes on in the next, to those alone who may be sent such."""
+"""A value that is too large for one frame continues in the next, but only after the handshake."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_a_value_of_any_size_arrives_between_others(size: int, step: int) -> Non
     assert found == ["before", value, ControlMessage(value), "after"]
 
 
-def test_what_is_too_large_is_neither_sent_nor_taken() -> None:
+def test_an_oversized_value_is_neither_sent_nor_accepted() -> None:
     with pytest.raises(FrameError, match="at most 1000"):
         encode(bytes(1_000))
     endless = b"\0\0\0\x64\x04" + bytes(99)
@@ -36,13 +36,13 @@ def test_what_is_too_large_is_neither_sent_nor_taken() -> None:
             decoder.feed(endless)
 
 
-def test_who_has_not_said_hello_may_not_go_on() -> None:
+def test_continuation_frames_are_refused_before_the_handshake() -> None:
     with pytest.raises(FrameError, match="continues"):
         Decoder(50).feed(b"\0\0\0\x02\x04\0")
 
 
 @pytest.mark.parametrize("flags", [5, 7, 8])
-def test_flags_that_make_no_sense_are_refused(flags: int) -> None:
+def test_invalid_flags_are_refused(flags: int) -> None:
     with pytest.raises(FrameError, match="flags"):
         Decoder(100).feed(bytes((0, 0, 0, 2, flags, 0)))
     begun = Decoder(100)

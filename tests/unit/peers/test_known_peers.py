@@ -1,4 +1,4 @@
-"""What discovery keeps in files: where members were, how often boards had started; and the DNS of Kubernetes."""
+"""The files with peer addresses and boot counts, and discovery through Kubernetes DNS."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ TWO = (KnownPeer("a", ("a:1",), 3), KnownPeer("b", ("b:1", "[::1]:2")))
 class TestFile:
     """`peers.json`."""
 
-    def test_it_comes_back(self, tmp_path: Path) -> None:
+    def test_saved_peers_are_loaded(self, tmp_path: Path) -> None:
         assert load_peers(tmp_path) == ()
         save_peers(tmp_path, TWO)
         assert load_peers(tmp_path) == TWO
@@ -39,7 +39,7 @@ class TestFile:
     @pytest.mark.parametrize(
         "content", [b"", b"\xff", b"[" * 5000, b"{}", b'{"format": 2, "peers": []}', b" " * 1_000_001]
     )
-    def test_a_wrong_one_is_a_warning_and_written_over(
+    def test_a_damaged_file_causes_a_warning_and_is_overwritten(
         self, content: bytes, tmp_path: Path, caplog: pytest.LogCaptureFixture
     ) -> None:
         (tmp_path / PEERS_FILE).write_bytes(content)
@@ -52,7 +52,7 @@ class TestFile:
         (tmp_path / PEERS_FILE).mkdir()
         assert load_peers(tmp_path) == ()
 
-    def test_what_is_no_address_is_passed_over(self, tmp_path: Path) -> None:
+    def test_invalid_peers_are_skipped(self, tmp_path: Path) -> None:
         save_peers(tmp_path, (KnownPeer("x", ("nowhere",)), KnownPeer("", ("a:1",)), *TWO))
         assert load_peers(tmp_path) == TWO
 
@@ -60,7 +60,7 @@ class TestFile:
 class TestMemory:
     """`KnownPeers`."""
 
-    def test_it_is_bounded_and_the_oldest_goes_first(self) -> None:
+    def test_the_number_of_peers_is_bounded_and_the_oldest_is_evicted(self) -> None:
         known = KnownPeers()
         for number in range(PEERS_MAX):
             known.remember(f"n{number:03}", ("a:1",))
@@ -72,13 +72,13 @@ class TestMemory:
         assert len(found["n000"].addresses) == 8
         assert found["late"].addresses == ("x:1",)
 
-    def test_what_was_remembered_since_wins_over_the_file(self) -> None:
+    def test_newer_addresses_take_precedence_over_the_file(self) -> None:
         known = KnownPeers()
         known.remember("a", ("new:1",))
         known.restore(TWO)
         assert known.all() == (KnownPeer("a", ("new:1",)), TWO[1])
 
-    def test_boots_are_kept_of_members_and_only_grow(self) -> None:
+    def test_boot_counts_are_kept_only_for_members_and_only_grow(self) -> None:
         known = KnownPeers()
         assert not known.count_boot("a", 5)
         known.remember("a", ("a:1",))
@@ -87,30 +87,32 @@ class TestMemory:
         known.remember("a", ("b:1",))
         assert known.all() == (KnownPeer("a", ("b:1",), 5),)
 
-    def test_an_older_boot_is_not_heard_after_a_restart(self) -> None:
+    def test_a_beacon_of_an_older_boot_is_ignored_after_a_restart(self) -> None:
         peers = DiscoveredPeers("me", 1000)
         peers.expect_boots({"a": 5})
         assert peers.receive(Beacon("reef", "a", (), 4, 99), 0) is None
         assert peers.boot_of("a") == 5
         assert peers.receive(Beacon("reef", "a", (), 5, 1), 0) is not None
-        assert peers.receive(Beacon("reef", "a", (), 6, 1), 0) is None  # heard, and no news
+        assert peers.receive(Beacon("reef", "a", (), 6, 1), 0) is None  # Accepted, but the peer is not new.
         assert (peers.boot_of("a"), peers.boot_of("b")) == (6, 0)
 
 
 class TestBoots:
     """`next_boot`."""
 
-    def test_every_start_is_one_more(self, tmp_path: Path) -> None:
+    def test_every_start_increments_the_counter(self, tmp_path: Path) -> None:
         assert [next_boot(tmp_path / "new") for _ in range(3)] == [1, 2, 3]
 
     @pytest.mark.parametrize("content", [b"", b"many", b"-7", b"9" * 30])
-    def test_a_damaged_counter_begins_anew(
+    def test_a_damaged_counter_restarts_at_one(
         self, content: bytes, tmp_path: Path, caplog: pytest.LogCaptureFixture
     ) -> None:
         (tmp_path / BOOTS_FILE).write_bytes(content)
         assert [next_boot(tmp_path), next_boot(tmp_path)] == [1, 2]
 
-    def test_it_is_durable_before_it_is_used(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_the_counter_is_durable_before_it_is_used(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         def torn(_descriptor: int) -> None:
             raise OSError("the card is gone")
 
@@ -124,27 +126,27 @@ class TestBoots:
 class TestK8s:
     """The headless service's addresses."""
 
-    def asked(self, answers: list[Any]) -> K8s:
-        """A method whose DNS gives these answers, one after the other."""
+    def resolving(self, responses: list[Any]) -> K8s:
+        """Returns a discovery method whose DNS lookups give these responses in order."""
 
         async def resolve(host: str, port: int) -> list[tuple[Any, ...]]:
             assert (host, port) == ("shoal.default.svc", 4590)
-            answer = answers.pop(0)
-            if isinstance(answer, Exception):
-                raise answer
-            return [(2, 1, 6, "", (each, port)) for each in answer]
+            response = responses.pop(0)
+            if isinstance(response, Exception):
+                raise response
+            return [(2, 1, 6, "", (each, port)) for each in response]
 
         self.clock = FakeClock()
         return K8s("shoal.default.svc", 4590, self.clock, 350, resolve)
 
-    async def test_each_pod_once_v4_and_v6(self) -> None:
-        k8s = self.asked([["10.0.0.1", "10.0.0.2", "10.0.0.1", "fd00::1"]])
+    async def test_each_ipv4_and_ipv6_pod_address_is_listed_once(self) -> None:
+        k8s = self.resolving([["10.0.0.1", "10.0.0.2", "10.0.0.1", "fd00::1"]])
         assert k8s.addresses() == []
         assert await k8s.turn() == ""
         assert k8s.addresses() == ["10.0.0.1:4590", "10.0.0.2:4590", "[fd00::1]:4590"]
 
-    async def test_a_dns_that_is_away_loses_nobody_at_once(self) -> None:
-        k8s = self.asked([["10.0.0.1"], OSError("no such name"), UnicodeError("too long"), ["10.0.0.9"]])
+    async def test_addresses_are_kept_for_a_while_when_dns_fails(self) -> None:
+        k8s = self.resolving([["10.0.0.1"], OSError("no such name"), UnicodeError("too long"), ["10.0.0.9"]])
         await k8s.turn()
         self.clock.advance(350)
         assert "no address of shoal.default.svc: no such name" in await k8s.turn()
@@ -155,12 +157,12 @@ class TestK8s:
         assert await k8s.turn() == ""
         assert k8s.addresses() == ["10.0.0.9:4590"]
 
-    async def test_a_dns_with_thousands_is_bounded(self) -> None:
-        k8s = self.asked([[f"10.0.{number // 250}.{number % 250}" for number in range(5000)]])
+    async def test_the_number_of_addresses_from_dns_is_bounded(self) -> None:
+        k8s = self.resolving([[f"10.0.{number // 250}.{number % 250}" for number in range(5000)]])
         await k8s.turn()
         assert len(k8s.addresses()) == PODS_MAX
 
-    async def test_the_systems_resolver_answers(self, caplog: pytest.LogCaptureFixture) -> None:
+    async def test_the_system_resolver_is_used_by_default(self, caplog: pytest.LogCaptureFixture) -> None:
         caplog.set_level(logging.WARNING)
         k8s = K8s("localhost", 4590, FakeClock(), 350)
         assert await k8s.turn() == ""

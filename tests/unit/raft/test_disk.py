@@ -1,4 +1,4 @@
-"""Durability before promises, disks that hang, and the timeouts that follow from them. One rule a test."""
+"""Durability before acknowledgement, stalled disks, and election timeouts. Each test covers one rule."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from tests.support.raft.cluster import Cluster, configuration, led_by_a
 
 
 def test_a_follower_acknowledges_only_what_is_durable() -> None:
-    """Paper, figure 2: an acknowledged entry outlives the power."""
+    """Paper, figure 2: an acknowledged entry survives a power cut."""
     cluster = led_by_a()
     cluster.slow.add("B")
     index = cluster.propose("A")
     cluster.deliver(Append, to="B")
     assert cluster.waiting(Appended, "B") == []
-    cluster.due("A")  # a heartbeat is answered, with what is durable
+    cluster.due("A")  # The response to a heartbeat acknowledges only the durable entries.
     cluster.deliver(Append, to="B")
     assert [ack.matched for ack in cluster.waiting(Appended, "B")] == [index - 1]
     cluster.persist("B")
@@ -24,13 +24,13 @@ def test_a_follower_acknowledges_only_what_is_durable() -> None:
 
 
 def test_entries_replaced_while_they_were_written_do_not_become_durable() -> None:
-    """The write that ends is of entries that are no longer in the log."""
+    """The write that completes contains entries that are no longer in the log."""
     cluster = Cluster("ABCD", logs={"A": [2, 2], "D": [3]}, terms=dict.fromkeys("ABCD", 3))
     cluster.slow.add("B")
     old = cluster.boards["A"].journal.entries[1:]
     new = cluster.boards["D"].journal.entries[1:]
-    cluster.tell("B", "A", Append(3, 1, 1, old, 1, 0, 1_000))
-    cluster.tell("B", "D", Append(4, 1, 1, new, 1, 0, 1_000))
+    cluster.inject("B", "A", Append(3, 1, 1, old, 1, 0, 1_000))
+    cluster.inject("B", "D", Append(4, 1, 1, new, 1, 0, 1_000))
     cluster.persist("B")
     assert cluster["B"].log.durable == 1
     assert [ack.matched for ack in cluster.waiting(Appended, "B") if ack.term == 4] == []
@@ -41,10 +41,10 @@ def test_entries_replaced_while_they_were_written_do_not_become_durable() -> Non
 
 
 def test_entries_that_replace_durable_ones_are_not_durable_by_it() -> None:
-    """Paper, figure 2: what was durable at that index is another entry."""
+    """Paper, figure 2: the durable entry at that index is a different entry."""
     cluster = Cluster(logs={"A": [3], "B": [2, 2]}, terms={"B": 3})
     cluster.slow.add("B")
-    cluster.tell("B", "A", Append(3, 1, 1, cluster.boards["A"].journal.entries[1:], 2, 0, 1_000))
+    cluster.inject("B", "A", Append(3, 1, 1, cluster.boards["A"].journal.entries[1:], 2, 0, 1_000))
     assert (cluster["B"].log.durable, cluster["B"].log.commit) == (1, 2)
     assert (cluster.waiting(Appended), cluster.boards["B"].applied) == ([], 1)
     cluster.persist("B")
@@ -53,7 +53,7 @@ def test_entries_that_replace_durable_ones_are_not_durable_by_it() -> None:
 
 
 def test_a_leader_sends_entries_while_it_writes_them_and_counts_itself_after() -> None:
-    """Thesis 10.2.1: in parallel with its disk; but it is one of the quorum only when its own write is done."""
+    """Thesis 10.2.1: a leader replicates while it writes, and counts itself only when its write is done."""
     cluster = led_by_a()
     cluster.slow.add("A")
     cluster.cut("C")
@@ -67,7 +67,7 @@ def test_a_leader_sends_entries_while_it_writes_them_and_counts_itself_after() -
 
 
 def test_followers_may_commit_before_the_leaders_disk_is_done_and_it_applies_after() -> None:
-    """Thesis 10.2.1: committed without the leader's disk; applied only when durable in the own journal."""
+    """Thesis 10.2.1: an entry commits without the leader's disk, but the leader applies it after its write."""
     cluster = led_by_a()
     cluster.slow.add("A")
     index = cluster.propose("A")
@@ -82,21 +82,21 @@ def test_followers_may_commit_before_the_leaders_disk_is_done_and_it_applies_aft
 
 
 def test_a_follower_applies_only_what_is_durable_in_its_own_journal() -> None:
-    """Else its databases could be ahead of its journal after the power failed."""
+    """Otherwise its databases could be ahead of its journal after a power cut."""
     cluster = led_by_a()
     cluster.slow.add("B")
     index = cluster.propose("A")
     cluster.deliver()
     cluster.propose("A")
     cluster.deliver()
-    assert cluster["B"].log.commit == index, "the next entries say so"
+    assert cluster["B"].log.commit == index, "the next Append carries the commit index"
     assert cluster.boards["B"].applied == index - 1
     cluster.persist("B")
     assert cluster.boards["B"].applied == index
 
 
 def test_one_write_at_a_time_and_in_order() -> None:
-    """Ready: while one is not advanced no other has anything to persist; a wrong one is refused."""
+    """Only one Ready at a time has data to persist, and advancing a different Ready is refused."""
     cluster = led_by_a("A", members=configuration("A"))
     cluster.slow.add("A")
     cluster.propose("A")
@@ -110,8 +110,8 @@ def test_one_write_at_a_time_and_in_order() -> None:
         cluster["A"].advance(first, cluster.now_ms)
 
 
-def test_what_was_not_persisted_is_lost_with_the_power_and_comes_again() -> None:
-    """Paper 5.5: crashed followers get everything again."""
+def test_entries_lost_in_a_power_cut_are_sent_again() -> None:
+    """Paper 5.5: the leader retries until a crashed follower has every entry."""
     cluster = led_by_a()
     cluster.slow.add("B")
     index = cluster.propose("A")
@@ -125,7 +125,7 @@ def test_what_was_not_persisted_is_lost_with_the_power_and_comes_again() -> None
 
 
 def test_a_leader_whose_disk_hangs_hands_over() -> None:
-    """Heartbeats that do not wait for the disk must not keep a hung card in power."""
+    """Heartbeats do not wait for the disk, so they would otherwise keep a stalled leader in place."""
     cluster = led_by_a()
     cluster.slow.add("A")
     index = cluster.propose("A")
@@ -139,7 +139,7 @@ def test_a_leader_whose_disk_hangs_hands_over() -> None:
 
 
 def test_a_leader_whose_disk_hangs_and_who_has_no_successor_steps_down() -> None:
-    """Once, not in a loop until the disk is back."""
+    """The leader steps down once, and does not retry in a loop until the disk recovers."""
     cluster = led_by_a("ABW", members=configuration("AB", witnesses="W"))
     cluster.cut("B")
     cluster.run(900)
@@ -148,15 +148,15 @@ def test_a_leader_whose_disk_hangs_and_who_has_no_successor_steps_down() -> None
     calls = 0
     while cluster["A"].role == "leader":
         calls += 1
-        assert calls < 20, "it neither hands over nor steps down"
+        assert calls < 20, "the leader neither transfers leadership nor steps down"
         cluster.due("A")
         cluster.deliver()
     assert cluster["A"].stalled(cluster.now_ms)
-    assert (cluster["W"].term, cluster.waiting(TimeoutNow)) == (2, []), "a witness is no successor"
+    assert (cluster["W"].term, cluster.waiting(TimeoutNow)) == (2, []), "a witness is not a successor"
 
 
 def test_a_leader_whose_disk_hangs_and_whose_successor_does_not_take_over_steps_down() -> None:
-    """A transfer ends after an election timeout (thesis 3.10); its disk hangs still, so it cannot go on as before."""
+    """A transfer times out (thesis 3.10). The disk still hangs, so the leader cannot resume."""
     cluster = led_by_a()
     cluster.slow.add("A")
     cluster.propose("A")
@@ -171,7 +171,7 @@ def test_a_leader_whose_disk_hangs_and_whose_successor_does_not_take_over_steps_
 
 
 def test_one_that_is_alone_waits_for_its_disk() -> None:
-    """Nobody else could lead; and it does not wake for it again and again."""
+    """No other member could lead. The node must not busy-wait for the disk."""
     cluster = led_by_a("A", members=configuration("A"))
     cluster.slow.add("A")
     index = cluster.propose("A")
@@ -184,7 +184,7 @@ def test_one_that_is_alone_waits_for_its_disk() -> None:
 
 
 def test_one_whose_disk_hangs_does_not_campaign() -> None:
-    """It could not even vote for itself; nor does it when the leader asks it to."""
+    """It could not persist its own vote, so it also ignores TimeoutNow from the leader."""
     cluster = led_by_a()
     cluster.slow.add("B")
     cluster.propose("A")
@@ -194,7 +194,7 @@ def test_one_whose_disk_hangs_does_not_campaign() -> None:
     cluster.cuts.clear()
     cluster.due("B")
     assert cluster["B"].role == "follower"
-    cluster.tell("B", "A", TimeoutNow(2))
+    cluster.inject("B", "A", TimeoutNow(2))
     assert (cluster["B"].role, cluster["B"].term, cluster.wire) == ("follower", 2, [])
     cluster.persist("B")
     cluster.due("B")
@@ -202,7 +202,7 @@ def test_one_whose_disk_hangs_does_not_campaign() -> None:
 
 
 @pytest.mark.parametrize(
-    ("wishes", "agreed"),
+    ("preferred", "agreed"),
     [
         ({"A": 300, "B": 400, "C": 350}, 400),
         ({"A": 700, "B": 400, "C": 350}, 700),
@@ -210,11 +210,11 @@ def test_one_whose_disk_hangs_does_not_campaign() -> None:
         ({"A": 300, "B": 60_000, "C": 300}, TIMEOUT_MS_MAX),
     ],
 )
-def test_the_longest_timeout_that_anybody_needs_holds_for_all(wishes: dict[str, int], agreed: int) -> None:
-    """The longest of all, within 0.3 s to 5 s, which heartbeats carry."""
+def test_the_longest_timeout_that_anybody_needs_holds_for_all(preferred: dict[str, int], agreed: int) -> None:
+    """Heartbeats carry the longest preferred timeout, limited to between 0.3 s and 5 s."""
     cluster = led_by_a()
     assert [cluster[name].timeout_ms for name in "ABC"] == [1_000] * 3
-    for name, preferred_timeout_ms in wishes.items():
+    for name, preferred_timeout_ms in preferred.items():
         cluster[name].set_preferred_timeout(preferred_timeout_ms)
     cluster.run(3_000)
     assert [cluster[name].timeout_ms for name in "ABC"] == [agreed] * 3

@@ -1,4 +1,4 @@
-"""Conversations as they should be, word for word: tests/golden/*.txt. SHOAL_RECORD_GOLDEN=1 writes them anew."""
+"""Compares Raft message transcripts with tests/golden/*.txt. SHOAL_RECORD_GOLDEN=1 records them again."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def one_becomes_three() -> Cluster:
     cluster.elect("A")
     fresh(cluster)
     for name in "BC":
-        cluster.stranger(name)
+        cluster.start_empty(name)
         cluster.change("A", with_learner(cluster["A"].configuration, member(name)))
         for _ in range(2):
             cluster.due("A")
@@ -135,12 +135,13 @@ def reads_of_b(names: str) -> Cluster:
 
 
 def fresh(cluster: Cluster) -> Cluster:
-    """Leave out how it came so far."""
+    """Clear the transcript, so that it omits the setup."""
     cluster.transcript.lines.clear()
     return cluster
 
 
-SCENES = (
+# The docstring of each scenario is the first line of its golden file.
+SCENARIOS = (
     election_of_three,
     append,
     leader_dies,
@@ -153,16 +154,18 @@ SCENES = (
 )
 
 
-@pytest.mark.parametrize("scene", SCENES, ids=lambda scene: scene.__name__)
-def test_conversation(scene: Callable[[], Cluster]) -> None:
-    cluster = scene()
-    told = "\n".join([f"{scene.__doc__}", "", *cluster.transcript.lines, ""])
-    path = GOLDEN / f"{scene.__name__}.txt"
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
+def test_the_transcript_matches_its_golden_file(scenario: Callable[[], Cluster]) -> None:
+    cluster = scenario()
+    actual = "\n".join([f"{scenario.__doc__}", "", *cluster.transcript.lines, ""])
+    path = GOLDEN / f"{scenario.__name__}.txt"
     if os.environ.get("SHOAL_RECORD_GOLDEN"):
-        path.write_text(told, encoding="utf-8")
-    known = path.read_text(encoding="utf-8")
-    assert told == known, "\n".join(unified_diff(known.splitlines(), told.splitlines(), "known", "now"))
+        path.write_text(actual, encoding="utf-8")
+    expected = path.read_text(encoding="utf-8")
+    assert actual == expected, "\n".join(
+        unified_diff(expected.splitlines(), actual.splitlines(), "known", "now")
+    )
 
 
-def test_each_conversation_is_one_of_these() -> None:
-    assert {path.stem for path in GOLDEN.glob("*.txt")} == {scene.__name__ for scene in SCENES}
+def test_every_golden_file_has_a_scenario() -> None:
+    assert {path.stem for path in GOLDEN.glob("*.txt")} == {scenario.__name__ for scenario in SCENARIOS}

@@ -1,4 +1,4 @@
-"""The mark of a group's history, and the ids that stores derive from it."""
+"""The random mark that identifies a cluster's history, and the ids that stores derive from it."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_each_new_history_changes_the_ids_of_all_stores() -> None:
     assert len(ids) == 6
 
 
-def test_clusters_without_a_mark_are_told_apart_by_their_names() -> None:
+def test_clusters_without_a_mark_are_distinguished_by_their_names() -> None:
     assert history_id(Configuration(), "reef", 2) != history_id(Configuration(), "atoll", 2)
 
 
@@ -51,6 +51,6 @@ def test_a_new_history_keeps_the_retired_keys_and_one_mark() -> None:
     assert is_retired(twice, b"key-of-a")
 
 
-def test_a_mark_has_its_size() -> None:
+def test_a_mark_of_the_wrong_size_is_refused() -> None:
     with pytest.raises(ValueError, match="4 random bytes"):
         with_new_history(Configuration(), b"too many")

@@ -1,4 +1,4 @@
-"""Members come and go, one voter at a time (thesis 4.1 and 4.2, and the fix of 2015 to 4.1). One rule a test."""
+"""Membership changes, one voter at a time (thesis 4.1 and 4.2, and the fix of 2015). Each test covers one rule."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from shoal.raft.messages import Append, Appended, AskVote, TimeoutNow
 from tests.support.raft.cluster import Cluster, configuration, decode, incarnation, led_by_a, member
 
 
-def test_one_board_becomes_three() -> None:
-    """Thesis 4.2.1: each joins as a learner, catches up, and then votes."""
+def test_a_cluster_grows_from_one_member_to_three() -> None:
+    """Thesis 4.2.1: each new member joins as a learner, catches up, and then becomes a voter."""
     cluster = Cluster("A")
     cluster.elect("A")
     for name in "BC":
-        cluster.stranger(name)
+        cluster.start_empty(name)
         cluster.change("A", with_learner(cluster["A"].configuration, member(name)))
         cluster.run(1_000)
         cluster.change("A", with_voter(cluster["A"].configuration, name))
@@ -37,14 +37,14 @@ def test_one_board_becomes_three() -> None:
 
 
 def test_a_configuration_counts_from_when_it_is_appended() -> None:
-    """Thesis 4.1: committed or not, the last one in the log."""
+    """Thesis 4.1: the last configuration in the log is in force, whether or not it is committed."""
     cluster = led_by_a("ABC")
     cluster.cut("C")
     index = cluster.change("A", configuration("ABCD"))
     assert cluster["A"].configuration == configuration("ABCD")
     cluster.deliver()
     assert cluster["B"].configuration == configuration("ABCD")
-    assert cluster["A"].log.commit == index - 1, "two of four are no majority"
+    assert cluster["A"].log.commit == index - 1, "two of four are not a majority"
     cluster.heal()
     cluster["A"].unreachable("C", cluster.now_ms)
     cluster.due("A")
@@ -58,14 +58,14 @@ def test_a_removed_member_counts_no_longer_and_gets_nothing() -> None:
     index = cluster.change("A", without(cluster["A"].configuration, "D"))
     assert cluster.waiting(Append, to="D") == []
     cluster.take()
-    cluster.tell("A", "D", Appended(2, index, 0, 1_000, incarnation=incarnation("D")))
+    cluster.inject("A", "D", Appended(2, index, 0, 1_000, incarnation=incarnation("D")))
     assert cluster["A"].log.commit == index - 1
-    cluster.tell("A", "B", Appended(2, index, 0, 1_000, incarnation=incarnation("B")))
+    cluster.inject("A", "B", Appended(2, index, 0, 1_000, incarnation=incarnation("B")))
     assert cluster["A"].log.commit == index, "two of three"
 
 
 def test_a_configuration_that_is_truncated_counts_no_longer() -> None:
-    """Thesis 4.1: then the one before holds again, after a restart too."""
+    """Thesis 4.1: the previous configuration is in force again, also after a restart."""
     cluster = led_by_a()
     cluster.cut("A")
     cluster.change("A", configuration("ABCD"))
@@ -82,7 +82,7 @@ def test_a_configuration_that_is_truncated_counts_no_longer() -> None:
 
 
 def test_one_change_at_a_time() -> None:
-    """Thesis 4.1: while one is not committed there is no other."""
+    """Thesis 4.1: a change is refused while the previous change is not committed."""
     cluster = led_by_a()
     cluster.change("A", configuration("ABCD"))
     with pytest.raises(ChangeRefused, match="in progress"):
@@ -92,22 +92,22 @@ def test_one_change_at_a_time() -> None:
 
 
 def test_no_change_before_an_entry_of_the_own_term_is_committed() -> None:
-    """The fix of 2015 to thesis 4.1: else two leaders could each commit a change unknown to the other."""
+    """The fix of 2015 to thesis 4.1: otherwise two leaders could commit conflicting changes."""
     cluster = led_by_a("ABCD")
     cluster.cut("A")
-    cluster.change("A", configuration("ABCDE"))  # only on A; it loses leadership
+    cluster.change("A", configuration("ABCDE"))  # Only A has this entry, and A loses leadership.
     cluster.take()
     cluster.due("B")
     cluster.deliver(rounds=4)
     assert cluster["B"].role == "leader"
     with pytest.raises(ChangeRefused, match="just elected"):
-        cluster.change("B", configuration("BCD"))  # {B, C} would commit this, {A, D, E} that of A
+        cluster.change("B", configuration("BCD"))  # {B, C} could commit this, and {A, D, E} A's change.
     cluster.deliver()
     assert cluster.change("B", configuration("BCD")) > 0
 
 
 def test_a_leader_that_is_removed_leads_until_that_is_committed() -> None:
-    """Thesis 4.2.2: it does not count itself, and then it goes, and lets another follow at once."""
+    """Thesis 4.2.2: the leader does not count itself, and transfers leadership after the commit."""
     cluster = led_by_a()
     index = cluster.change("A", configuration("BC"))
     late = cluster.take(Append, to="C")
@@ -127,7 +127,7 @@ def test_a_leader_that_is_removed_leads_until_that_is_committed() -> None:
 
 
 def test_reads_of_a_removed_leader_fail() -> None:
-    """Nobody would answer them any more."""
+    """The reads would otherwise never complete."""
     cluster = led_by_a()
     cluster.change("A", configuration("BC"))
     for sent in cluster.take(Append):
@@ -141,7 +141,7 @@ def test_reads_of_a_removed_leader_fail() -> None:
 
 
 def test_a_learner_that_was_promoted_without_knowing_it_votes() -> None:
-    """Thesis 4.2.1: a server votes without regard to its own configuration; else {A, C} could never elect."""
+    """Thesis 4.2.1: a server votes regardless of its own configuration, or A and C could never elect a leader."""
     cluster = led_by_a("ABC", members=configuration("AB", "C"))
     cluster.change("A", configuration("ABC"))
     cluster.take(Append, to="C")
@@ -162,7 +162,7 @@ def test_learners_are_not_asked_for_votes() -> None:
     assert len(cluster.waiting(AskVote, to="B")) == 1
 
 
-def test_a_removed_member_that_knows_nothing_of_it_disturbs_nobody() -> None:
+def test_a_member_unaware_of_its_removal_does_not_disrupt_the_cluster() -> None:
     """Thesis 4.2.3."""
     cluster = led_by_a("ABCD")
     cluster.change("A", configuration("ABC"))
@@ -179,19 +179,19 @@ def test_only_a_leader_changes_members() -> None:
 
 
 def test_a_wiped_board_comes_back_as_a_learner_after_it_was_removed() -> None:
-    """What was known of its earlier life does not hold."""
+    """The leader must discard the replication progress of the previous incarnation."""
     cluster = led_by_a("ABCD", members=configuration("ABC", "D"))
     cluster.crash("D")
     before = cluster["A"].configuration
-    reborn = member("D", voter=False, life=2)
+    wiped = member("D", voter=False, generation=2)
     with pytest.raises(ChangeRefused, match="remove it first"):
-        with_learner(before, reborn)
+        with_learner(before, wiped)
     with pytest.raises(ChangeRefused, match="remove the old one first"):
-        cluster.change("A", Configuration((*before.members[:3], reborn)))
+        cluster.change("A", Configuration((*before.members[:3], wiped)))
     cluster.change("A", without(before, "D"))
     cluster.deliver()
-    cluster.stranger("D", life=2)
-    index = cluster.change("A", with_learner(cluster["A"].configuration, reborn))
+    cluster.start_empty("D", generation=2)
+    index = cluster.change("A", with_learner(cluster["A"].configuration, wiped))
     cluster.run(2_000)
     assert cluster["D"].log.commit == index
     assert decode(cluster.boards["D"].commands[0]) == before
@@ -231,7 +231,7 @@ def test_changes_that_are_allowed(after: Configuration) -> None:
 
 def test_a_members_addresses_change_and_nothing_else() -> None:
     before = configuration("AB", "C")
-    moved = structs.replace(member("C", witness=True, life=9), addresses=("10.0.0.3:7400",))
+    moved = structs.replace(member("C", witness=True, generation=9), addresses=("10.0.0.3:7400",))
     after = with_member(before, moved)
     assert after.members[:2] == before.members[:2]
     assert after.members[2] == structs.replace(before.members[2], addresses=("10.0.0.3:7400",))
@@ -241,14 +241,14 @@ def test_a_members_addresses_change_and_nothing_else() -> None:
         with_learner(before, member("C"))
 
 
-def test_who_is_promoted_stays_no_learner() -> None:
+def test_promotion_clears_the_stays_learner_flag() -> None:
     before = Configuration((member("A"), structs.replace(member("B"), voter=False, stays_learner=True)))
     after = with_voter(before, "B").members[1]
     assert (after.voter, after.stays_learner) == (True, False)
 
 
 def test_a_voter_becomes_a_learner_again() -> None:
-    """One that has forgotten entries; it is promoted when it has caught up."""
+    """A voter that has lost entries is demoted, and is promoted again when it has caught up."""
     cluster = led_by_a("ABC")
     cluster.cut("B")
     cluster.change("A", with_learner_again(cluster["A"].configuration, "B"))
@@ -257,7 +257,7 @@ def test_a_voter_becomes_a_learner_again() -> None:
     assert cluster["A"].log.commit == cluster["A"].log.last_index, "A and C are a quorum"
 
 
-def test_who_leaves_is_in_the_committed_configuration_until_the_end() -> None:
+def test_a_removed_member_stays_in_the_committed_configuration_until_the_commit() -> None:
     cluster = led_by_a("ABC")
     cluster.change("A", without(cluster["A"].configuration, "C"))
     log = cluster["A"].log

@@ -1,4 +1,4 @@
-"""What of the log is in memory, what comes from the journal, and what nobody needs any more."""
+"""Which log entries are cached in memory, which are fetched from the journal, and which can be compacted."""
 
 from __future__ import annotations
 
@@ -8,33 +8,33 @@ from tests.support.raft.cluster import Cluster, configuration, led_by_a, log_of
 
 
 def led_from_the_journal() -> Cluster:
-    """A leads, B lacks entries that only A's journal has, and what is fetched from it comes by hand."""
+    """Returns a cluster in which B lacks entries that are only in A's journal. The test serves each fetch."""
     cluster = Cluster(logs={"A": [1] * 30, "B": [1] * 3, "C": [1] * 30})
     cluster.crash("A")
     cluster.boards["A"].applied = 31
     cluster.start("A")
-    cluster.fetch_by_hand = True
+    cluster.manual_fetch = True
     cluster.elect("A")
     return cluster
 
 
 def test_entries_that_left_memory_come_from_the_journal() -> None:
-    """The journal holds the log; the core asks for what it needs."""
+    """The journal holds the log, and the core requests the entries that it needs."""
     cluster = led_from_the_journal()
     assert cluster.boards["A"].fetches == [("B", 5)]
     cluster.propose("A")
-    assert cluster.boards["A"].fetches == [("B", 5)], "one question at a time"
+    assert cluster.boards["A"].fetches == [("B", 5)], "only one fetch is in flight"
     cluster.fetch("A", 10)
     cluster.deliver()
     assert cluster["B"].log.last_index == 14
-    cluster.fetch_by_hand = False
+    cluster.manual_fetch = False
     cluster.fetch("A", 10)
     cluster.run(1_000)
     assert cluster["B"].log.commit == cluster["A"].log.commit == 33
 
 
 def test_entries_fetched_for_another_place_or_another_log_are_not_sent() -> None:
-    """The answer comes later; the member or the log may be elsewhere by then."""
+    """A fetch is asynchronous, so the member's progress or the log may have changed when it completes."""
     cluster = led_from_the_journal()
     cluster["A"].fetched("B", cluster.boards["A"].journal.from_index(9), cluster.now_ms)
     foreign = log_of(configuration("ABC"), [1] * 3 + [7] * 5)[4:]
@@ -44,8 +44,8 @@ def test_entries_fetched_for_another_place_or_another_log_are_not_sent() -> None
     assert cluster.waiting(Append, to="B") == []
 
 
-def test_a_journal_that_has_them_no_longer_makes_the_member_fall_behind() -> None:
-    """Rather than ask the journal for ever."""
+def test_a_member_is_behind_when_the_journal_no_longer_has_its_entries() -> None:
+    """The leader sends Behind instead of repeating the fetch indefinitely."""
     cluster = led_from_the_journal()
     cluster["A"].fetched("B", [], cluster.now_ms)
     cluster.boards["A"].fetches.clear()
@@ -55,8 +55,8 @@ def test_a_journal_that_has_them_no_longer_makes_the_member_fall_behind() -> Non
     assert len(cluster.waiting(Behind, to="B")) == 1
 
 
-def test_what_every_member_holds_is_in_no_memory() -> None:
-    """Boards are small: entries leave memory when nobody can need them there."""
+def test_entries_that_every_member_holds_are_evicted_from_memory() -> None:
+    """Boards have little memory, so entries are evicted as soon as no member needs them."""
     cluster = led_by_a("A", members=configuration("A"))
     for _ in range(20):
         cluster.propose("A", b"x" * 100)
@@ -64,8 +64,8 @@ def test_what_every_member_holds_is_in_no_memory() -> None:
     assert log.cached_from == log.last_index + 1
 
 
-def test_memory_holds_little_of_what_a_member_lacks() -> None:
-    """The rest is fetched from the journal when it comes back."""
+def test_the_cache_of_entries_that_a_member_lacks_is_bounded() -> None:
+    """The other entries are fetched from the journal when the member returns."""
     cluster = led_by_a("ABC")
     cluster.crash("C")
     for _ in range(20):
@@ -79,7 +79,7 @@ def test_memory_holds_little_of_what_a_member_lacks() -> None:
 
 
 def test_what_every_member_holds_is_known_everywhere() -> None:
-    """A witness may forget what every member with a state machine holds; not what a witness itself holds."""
+    """A witness may compact the entries that all full members hold. The progress of witnesses does not count."""
     cluster = led_by_a("ABW", members=configuration("AB", witnesses="W"))
     cluster.cut("W")
     index = cluster.propose("A")

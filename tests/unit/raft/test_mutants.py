@@ -1,4 +1,4 @@
-"""The list of mutants, and some of them tried; `make mutants` tries all."""
+"""Checks the list of Raft mutants and runs a sample of them. `make mutants` runs them all."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ FEW = (
 def test_a_mutant_applies_at_one_place_and_its_test_exists(mutant: Mutant) -> None:
     text = (PACKAGE / mutant.file).read_text()
     changed = mutant.applied(text)
-    assert changed is not None, f"`old` is {text.count(mutant.old)} times in {mutant.file}"
+    assert changed is not None, f"`old` occurs {text.count(mutant.old)} times in {mutant.file}"
     assert changed != text
     compile(changed, mutant.file, "exec")
     path, _, name = mutant.test_id.partition("::")
@@ -50,7 +50,7 @@ def test_any_mutants_are_killed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("code", "words", "verdict_begins"),
+    ("code", "output", "verdict_begins"),
     [
         (0, "1 passed", "survives"),
         (1, "/x/test_a.py:7: AssertionError: assert 1 == 2\n", ""),
@@ -62,13 +62,13 @@ def test_any_mutants_are_killed() -> None:
         (HUNG, "hung for 120 s", "is not killed by an assertion"),
     ],
 )
-def test_killed_is_only_what_an_assertion_kills(code: int, words: str, verdict_begins: str) -> None:
-    found = verdict(code, words)
+def test_only_a_failed_assertion_counts_as_a_kill(code: int, output: str, verdict_begins: str) -> None:
+    found = verdict(code, output)
     assert found.startswith(verdict_begins)
     assert bool(found) is bool(verdict_begins)
 
 
-def test_a_mutant_that_does_not_apply_or_survives_is_no_success() -> None:
+def test_a_mutant_that_does_not_apply_or_survives_is_a_failure() -> None:
     mutant = MUTANTS[0]
     outcomes = {mutant: "", MUTANTS[1]: "survives"}
     lines = list(table(outcomes))
@@ -87,7 +87,7 @@ def rules_table() -> Iterable[str]:
 
 
 def test_the_page_lists_every_rule_with_its_tests() -> None:
-    """`SHOAL_WRITE_DOCS=1 pytest tests/unit/raft/test_mutants.py` writes it anew."""
+    """`SHOAL_WRITE_DOCS=1 pytest tests/unit/raft/test_mutants.py` regenerates the table."""
     text = PAGE.read_text()
     before, _, rest = text.partition(_BEGIN)
     found, _, after = rest.partition(_END)

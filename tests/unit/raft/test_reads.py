@@ -1,4 +1,4 @@
-"""ReadIndex: reads that see all that was acknowledged before them (thesis 6.4). One rule a test."""
+"""ReadIndex: a read sees every write acknowledged before it (thesis 6.4). Each test covers one rule."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def test_a_read_is_served_when_a_quorum_confirms_the_leader() -> None:
 
 
 def test_an_acknowledgement_of_before_confirms_no_read() -> None:
-    """Thesis 6.4: the round must begin after the read; what is on its way already proves nothing."""
+    """Thesis 6.4: the round must begin after the read. A response that is already in flight proves nothing."""
     cluster = led_by_a()
     cluster.due("A")
     cluster.deliver(Append, rounds=1)
@@ -31,7 +31,7 @@ def test_an_acknowledgement_of_before_confirms_no_read() -> None:
 
 
 def test_reads_share_a_round_and_one_that_comes_later_waits_for_the_next() -> None:
-    """Thesis 6.4: one round for a batch of reads; none joins a round that has begun."""
+    """Thesis 6.4: one round serves a batch of reads, but a read cannot join a round that has begun."""
     cluster = led_by_a()
     cluster.read("A", 1)
     assert len(cluster.waiting(Append)) == 2
@@ -49,7 +49,7 @@ def test_reads_share_a_round_and_one_that_comes_later_waits_for_the_next() -> No
 
 
 def test_a_read_after_a_commit_sees_it() -> None:
-    """Linearizability: the index of a later round is not that of an earlier one."""
+    """Linearizability: a later round does not reuse the index of an earlier round."""
     cluster = led_by_a()
     cluster.read("A", 1)
     index = cluster.propose("A")
@@ -60,7 +60,7 @@ def test_a_read_after_a_commit_sees_it() -> None:
 
 
 def test_a_follower_asks_the_leader() -> None:
-    """Thesis 6.4, last paragraphs: the work of reading is the follower's, the index the leader's."""
+    """Thesis 6.4, last paragraphs: the follower serves the read at an index that the leader provides."""
     cluster = led_by_a()
     index = cluster.propose("A")
     cluster.deliver()
@@ -69,37 +69,37 @@ def test_a_follower_asks_the_leader() -> None:
     assert cluster["B"].log.commit < index
     cluster.deliver()
     assert cluster.boards["B"].reads == [ReadState(7, index)]
-    assert cluster["B"].log.commit == index, "it need not wait to be told"
+    assert cluster["B"].log.commit == index, "the response also advances the commit index"
 
 
 def test_an_answer_commits_no_further_than_what_was_compared() -> None:
-    """Paper, figure 2, AppendEntries 5: beyond it the own log may be another leader's."""
+    """Paper, figure 2, AppendEntries 5: later entries in the follower's log may come from another leader."""
     cluster = led_by_a()
     cluster.read("B", 1)
     [asked] = cluster.waiting(AskRead)
     cluster.take()
     index = cluster.propose("A")
     cluster.take()
-    cluster.tell("B", "A", ReadAt(2, asked.read_id, index))
+    cluster.inject("B", "A", ReadAt(2, asked.read_id, index))
     assert cluster.boards["B"].reads == [ReadState(1, index)]
     assert cluster["B"].log.commit == index - 1
 
 
 def test_an_answer_commits_nothing_that_was_compared_with_an_old_leader() -> None:
-    """Paper 5.3: B holds entries of A; C, which leads since, may lack them."""
+    """Paper 5.3: B holds entries from A, which the new leader C may lack."""
     cluster = Cluster(logs={"A": [2], "B": [2, 2, 2], "C": [2]}, terms=dict.fromkeys("ABC", 2))
-    cluster.tell("B", "A", Append(2, 4, 2, [], 1, 0, 1_000))
-    cluster.tell("B", "C", AskVote(3, 9, 9, incarnation("B"), transfer=True))
-    cluster.tell("B", "C", Behind(3, 3, 0, 1_000, 2))
+    cluster.inject("B", "A", Append(2, 4, 2, [], 1, 0, 1_000))
+    cluster.inject("B", "C", AskVote(3, 9, 9, incarnation("B"), transfer=True))
+    cluster.inject("B", "C", Behind(3, 3, 0, 1_000, 2))
     cluster.read("B", 1)
     [asked] = cluster.waiting(AskRead)
-    cluster.tell("B", "C", ReadAt(3, asked.read_id, 4))
+    cluster.inject("B", "C", ReadAt(3, asked.read_id, 4))
     assert cluster.boards["B"].reads == [ReadState(1, 4)]
     assert cluster["B"].log.commit < 3
 
 
 def test_the_round_that_a_follower_caused_brings_it_the_commit_index() -> None:
-    """It waits for the entry that was named; it need not wait for the next heartbeat."""
+    """The follower waits for the read index to commit, and should not have to wait for the next heartbeat."""
     cluster = led_by_a("ABCDE")
     index = cluster.propose("A")
     cluster.deliver()
@@ -109,8 +109,8 @@ def test_the_round_that_a_follower_caused_brings_it_the_commit_index() -> None:
     assert cluster["B"].log.commit == index
 
 
-def test_one_that_asks_confirms_the_leader_where_both_are_a_quorum() -> None:
-    """docs/design/raft.md: neither had voted in a later term when it asked, so no other leader existed."""
+def test_a_read_request_confirms_the_leader_if_both_form_a_quorum() -> None:
+    """docs/design/raft.md: neither member had voted in a later term, so no other leader existed."""
     cluster = led_by_a()
     cluster.cut("C")
     index = cluster["A"].log.commit
@@ -123,7 +123,7 @@ def test_one_that_asks_confirms_the_leader_where_both_are_a_quorum() -> None:
 
 
 def test_one_that_asks_is_not_enough_in_a_larger_cluster() -> None:
-    """Two of five: the other three may follow another."""
+    """Two of five are not a quorum: the other three may follow another leader."""
     cluster = led_by_a("ABCDE")
     cluster.cut("C", "D", "E")
     cluster.read("B", 7)
@@ -132,7 +132,7 @@ def test_one_that_asks_is_not_enough_in_a_larger_cluster() -> None:
 
 
 def test_a_learner_that_asks_confirms_nothing() -> None:
-    """Thesis 4.2.1: it has no vote that it could have kept."""
+    """Thesis 4.2.1: a learner has no vote, so it cannot prevent the election of another leader."""
     cluster = led_by_a("ABCD", members=configuration("ABC", "D"))
     cluster.cut("B", "C")
     cluster.read("D", 7)
@@ -141,37 +141,37 @@ def test_a_learner_that_asks_confirms_nothing() -> None:
 
 
 def test_a_wiped_board_that_asks_confirms_nothing() -> None:
-    """It may have voted in a later term and have forgotten it."""
+    """The member may have voted in a later term and lost that vote."""
     cluster = led_by_a()
-    for life, answered in ((2, False), (1, True)):
-        cluster.tell("A", "B", AskRead(2, 5, confirmed=True, incarnation=incarnation("B", life)))
-        assert (cluster.waiting(ReadAt) != []) is answered
+    for generation, responds in ((2, False), (1, True)):
+        cluster.inject("A", "B", AskRead(2, 5, confirmed=True, incarnation=incarnation("B", generation)))
+        assert (cluster.waiting(ReadAt) != []) is responds
 
 
 def test_a_leader_that_is_being_removed_does_not_count_itself_for_one_that_asks() -> None:
-    """Thesis 4.2.2: it leads on, but the quorum is that of the members without it."""
+    """Thesis 4.2.2: the leader continues to lead, but the quorum is that of the remaining members."""
     cluster = led_by_a()
     cluster.change("A", configuration("BC"))
     cluster.take()
-    cluster.tell("A", "B", AskRead(2, 5, confirmed=True, incarnation=incarnation("B")))
+    cluster.inject("A", "B", AskRead(2, 5, confirmed=True, incarnation=incarnation("B")))
     assert cluster.waiting(ReadAt) == []
 
 
-def test_a_new_leader_answers_nobody_before_an_entry_of_its_term_is_committed() -> None:
-    """Thesis 6.4, step 1: a quorum that follows it does not tell it what is committed."""
+def test_a_new_leader_serves_no_follower_read_before_its_first_commit() -> None:
+    """Thesis 6.4, step 1: confirmation by a quorum does not give the leader the commit index."""
     cluster = led_by_a()
     cluster.crash("A")
     cluster.due("B")
     cluster.deliver(rounds=4)
     assert (cluster["B"].role, cluster["B"].serves) == ("leader", False)
-    cluster.tell("B", "C", AskRead(3, 5, confirmed=True, incarnation=incarnation("C")))
+    cluster.inject("B", "C", AskRead(3, 5, confirmed=True, incarnation=incarnation("C")))
     assert cluster.waiting(ReadAt) == []
     cluster.deliver()
     assert cluster["B"].serves
 
 
 def test_a_leader_cut_off_serves_no_read() -> None:
-    """Thesis 6.4: another may lead by now; -1 when it knows that it does not lead any more."""
+    """Thesis 6.4: another member may be the leader by now. The read fails with -1 when A steps down."""
     cluster = led_by_a()
     cluster.cut("A")
     cluster.read("A", 7)
@@ -184,10 +184,10 @@ def test_a_leader_cut_off_serves_no_read() -> None:
 
 
 def test_a_new_leader_serves_no_read_before_an_entry_of_its_term_is_committed() -> None:
-    """Thesis 6.4, step 1: until then it does not know what is committed."""
+    """Thesis 6.4, step 1: until then, the leader does not know the commit index."""
     cluster = led_by_a()
     index = cluster.propose("A")
-    cluster.deliver()  # acknowledged by A; B and C do not know yet
+    cluster.deliver()  # A has committed the entry, but B and C do not know that yet.
     cluster.crash("A")
     cluster.due("B")
     cluster.deliver(rounds=4)
@@ -196,7 +196,7 @@ def test_a_new_leader_serves_no_read_before_an_entry_of_its_term_is_committed() 
     cluster.read("B", 1)
     cluster.read("B", 2, confirmed=False)
     for _ in range(3):
-        cluster.tell("B", "C", Appended(3, 0, 9, 1_000, incarnation=incarnation("C")))
+        cluster.inject("B", "C", Appended(3, 0, 9, 1_000, incarnation=incarnation("C")))
     assert cluster.boards["B"].reads == []
     cluster.deliver()
     assert {read.index for read in cluster.boards["B"].reads} == {index + 1}
@@ -204,7 +204,7 @@ def test_a_new_leader_serves_no_read_before_an_entry_of_its_term_is_committed() 
 
 
 def test_learners_confirm_nothing() -> None:
-    """Thesis 4.2.1 and 6.4: a quorum of the voters."""
+    """Thesis 4.2.1 and 6.4: only voters count towards the quorum."""
     cluster = led_by_a("ABCDE", members=configuration("ABC", "DE"))
     cluster.cut("B", "C")
     cluster.read("A")
@@ -213,7 +213,7 @@ def test_learners_confirm_nothing() -> None:
 
 
 def test_a_read_that_trusts_the_leader_needs_no_round() -> None:
-    """Consistency `leader`: what the leader believes, at once; by a follower too."""
+    """With consistency `leader`, a read uses the leader's commit index at once, also through a follower."""
     cluster = led_by_a()
     cluster.cut("C")
     cluster.read("A", 1, confirmed=False)
@@ -227,34 +227,34 @@ def test_a_read_that_trusts_the_leader_needs_no_round() -> None:
     )
 
 
-def test_who_does_not_lead_says_so() -> None:
-    """A follower that was asked by one with an older idea of who leads."""
+def test_a_follower_refuses_a_read_request() -> None:
+    """The sender has stale information about the leader."""
     cluster = led_by_a()
-    cluster.tell("B", "C", AskRead(2, 5, confirmed=True))
+    cluster.inject("B", "C", AskRead(2, 5, confirmed=True))
     assert cluster.waiting(ReadAt) == [ReadAt(2, 5, -1)]
 
 
 def test_a_question_of_an_old_term_is_answered() -> None:
-    """Paper 5.1: the one who asks would wait for ever."""
+    """Paper 5.1: otherwise the sender would wait indefinitely."""
     cluster = Cluster(terms={"A": 5})
-    cluster.tell("A", "B", AskRead(4, 5, confirmed=True))
+    cluster.inject("A", "B", AskRead(4, 5, confirmed=True))
     assert cluster.waiting(ReadAt) == [ReadAt(5, 5, -1)]
 
 
 def test_reads_fail_when_leadership_changes() -> None:
-    """Also when the same board leads again, in another term: the old question is not known there."""
+    """This also holds when the same node leads again in a later term, because it has dropped the request."""
     cluster = led_by_a()
     cluster.read("B", 1)
     cluster.read("C", 2)
     cluster.take()
-    cluster.tell("B", "C", Append(3, 1, 1, [], 1, 0, 1_000))
+    cluster.inject("B", "C", Append(3, 1, 1, [], 1, 0, 1_000))
     assert cluster.boards["B"].reads == [ReadState(1, -1)]
-    cluster.tell("C", "A", Append(4, 1, 1, [], 1, 0, 1_000))
+    cluster.inject("C", "A", Append(4, 1, 1, [], 1, 0, 1_000))
     assert cluster.boards["C"].reads == [ReadState(2, -1)]
 
 
-def test_reads_fail_at_once_when_the_leader_is_told_to_step_down() -> None:
-    """A driver whose disk failed calls it; whoever waits must not wait for the next message."""
+def test_reads_fail_at_once_when_the_leader_steps_down() -> None:
+    """The driver calls `step_down` when its disk fails. Pending reads must not wait for the next message."""
     cluster = led_by_a()
     cluster.read("A", 1)
     cluster["A"].step_down()
@@ -263,7 +263,7 @@ def test_reads_fail_at_once_when_the_leader_is_told_to_step_down() -> None:
 
 
 def test_a_question_that_is_lost_fails_after_a_while() -> None:
-    """A message may be lost without a sign; the reader asks again."""
+    """A message may be lost silently. The read fails so that the caller can retry."""
     cluster = led_by_a()
     cluster.read("B", 1)
     cluster.take()
@@ -274,7 +274,7 @@ def test_a_question_that_is_lost_fails_after_a_while() -> None:
 
 
 def test_a_learner_whose_leader_is_gone_fails_its_reads_too() -> None:
-    """It has no election to wait for."""
+    """A learner does not campaign, so no election would fail its reads."""
     cluster = led_by_a("ABC", members=configuration("AB", "C"))
     cluster.crash("A")
     cluster.crash("B")
@@ -285,7 +285,7 @@ def test_a_learner_whose_leader_is_gone_fails_its_reads_too() -> None:
 
 
 def test_an_answer_to_an_earlier_life_answers_nothing() -> None:
-    """Read ids begin anew with a process; an answer that was under way is of an older commit index."""
+    """Read ids restart with the process, and a response that was in flight carries an older commit index."""
     cluster = led_by_a()
     cluster.read("B", 1)
     cluster.deliver(AskRead)
@@ -304,14 +304,14 @@ def test_an_answer_to_an_earlier_life_answers_nothing() -> None:
 
 
 def test_an_answer_counts_once_and_from_the_leader_that_was_asked() -> None:
-    """Duplicates and others' answers are dropped."""
+    """Duplicates and responses from other members are dropped."""
     cluster = led_by_a()
     cluster.read("B", 1)
     [asked] = cluster.waiting(AskRead)
-    cluster.tell("B", "C", ReadAt(2, asked.read_id, 99))
+    cluster.inject("B", "C", ReadAt(2, asked.read_id, 99))
     assert cluster.boards["B"].reads == []
     for _ in range(2):
-        cluster.tell("B", "A", ReadAt(2, asked.read_id, 2))
+        cluster.inject("B", "A", ReadAt(2, asked.read_id, 2))
     assert cluster.boards["B"].reads == [ReadState(1, 2)]
 
 
@@ -326,7 +326,7 @@ def test_a_round_ends_when_the_members_become_fewer() -> None:
     assert cluster.boards["A"].reads[-1] == ReadState(2, 3)
 
 
-def test_one_that_is_alone_confirms_itself() -> None:
+def test_a_sole_voter_confirms_its_own_reads() -> None:
     """A quorum of one."""
     cluster = led_by_a("A", members=configuration("A"))
     cluster.read("A", 1)

@@ -1,4 +1,4 @@
-"""The log: what a follower takes in, what a leader commits, and how entries flow. One rule a test."""
+"""Log replication: what a follower accepts, what a leader commits, and flow control. Each test covers one rule."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.raft.cluster import Cluster, configuration, incarnation, led_
 
 
 def append(term: int, prev: tuple[int, int], *entries: tuple[int, int], commit: int = 1) -> Append:
-    """Of a leader; entries and what precedes them as (index, term)."""
+    """Returns a leader's Append. `prev` and the entries are given as (index, term)."""
     made = [Entry(index, of, NORMAL, f"{index}/{of}".encode()) for index, of in entries]
     return Append(term, *prev, made, commit, 0, 1_000)
 
@@ -28,10 +28,10 @@ def acks(cluster: Cluster, sender: str) -> list[Appended]:
 
 
 def test_entries_that_are_there_already_cut_off_nothing() -> None:
-    """Paper, figure 2, AppendEntries 3: only a conflict truncates; what follows may have been acknowledged."""
+    """Paper, figure 2, AppendEntries 3: only a conflict truncates, as later entries may be acknowledged."""
     cluster = Cluster(logs={"B": [2, 2, 2]})
-    cluster.tell("B", "A", append(2, (1, 1), (2, 2)))
-    cluster.tell("B", "A", append(2, (1, 1)))
+    cluster.inject("B", "A", append(2, (1, 1), (2, 2)))
+    cluster.inject("B", "A", append(2, (1, 1)))
     assert cluster.terms("B") == [1, 2, 2, 2]
     assert [e.term for e in cluster.boards["B"].journal.entries] == [1, 2, 2, 2]
 
@@ -39,70 +39,70 @@ def test_entries_that_are_there_already_cut_off_nothing() -> None:
 def test_an_entry_of_another_term_replaces_the_log_from_there_on() -> None:
     """Paper, figure 2, AppendEntries 3 and 4; on disk as in memory."""
     cluster = Cluster(logs={"B": [2, 2, 2, 2]})
-    cluster.tell("B", "A", append(3, (1, 1), (2, 2), (3, 3)))
+    cluster.inject("B", "A", append(3, (1, 1), (2, 2), (3, 3)))
     assert cluster.terms("B") == [1, 2, 3]
     assert [e.term for e in cluster.boards["B"].journal.entries] == [1, 2, 3]
     assert [a.matched for a in acks(cluster, "B")] == [3]
 
 
 def test_what_is_committed_is_never_replaced() -> None:
-    """State-machine safety (paper 5.4.3) is asserted: by entries, and by what precedes them."""
+    """State-machine safety (paper 5.4.3) is checked for the entries and for the entry that precedes them."""
     cluster = Cluster(logs={"B": [2, 2, 2]})
-    cluster.tell("B", "A", append(2, (4, 2), commit=3))
+    cluster.inject("B", "A", append(2, (4, 2), commit=3))
     assert cluster["B"].log.commit == 3
     for message in (append(3, (2, 2), (3, 3)), append(3, (3, 3), (4, 3)), append(3, (1, 1), (2, 3))):
         with pytest.raises(ProtocolViolation):
-            cluster.tell("B", "A", message)
+            cluster.inject("B", "A", message)
     assert cluster.terms("B") == [1, 2, 2, 2]
 
 
 def test_entries_with_a_hole_are_refused() -> None:
-    """A message that is no run of entries comes from a defect."""
+    """Only a bug can produce a message whose entries are not consecutive."""
     cluster = Cluster()
     with pytest.raises(ProtocolViolation, match="entry 4 arrived instead of 3"):
-        cluster.tell("B", "A", append(2, (1, 1), (2, 2), (4, 2)))
+        cluster.inject("B", "A", append(2, (1, 1), (2, 2), (4, 2)))
 
 
 def test_commit_reaches_no_further_than_what_was_compared() -> None:
-    """Paper, figure 2, AppendEntries 5: the last *new* entry; those behind it may be another leader's."""
+    """Paper, figure 2, AppendEntries 5: entries after the last new entry may come from another leader."""
     cluster = Cluster(logs={"B": [2, 2, 2]})
-    cluster.tell("B", "A", append(3, (1, 1), commit=4))
+    cluster.inject("B", "A", append(3, (1, 1), commit=4))
     assert cluster["B"].log.commit == 1
     assert cluster.boards["B"].commands == []
-    cluster.tell("B", "A", append(3, (1, 1), (2, 3), commit=4))
+    cluster.inject("B", "A", append(3, (1, 1), (2, 3), commit=4))
     assert cluster["B"].log.commit == 2
     cluster = Cluster(logs={"B": [2, 2, 2]})
-    cluster.tell("B", "A", append(3, (1, 1), (2, 2), commit=4))
+    cluster.inject("B", "A", append(3, (1, 1), (2, 2), commit=4))
     assert (cluster["B"].log.commit, cluster.boards["B"].applied) == (2, 2)
 
 
 def test_an_acknowledgement_reaches_no_further_than_what_was_compared() -> None:
-    """Paper 5.3: entries of an old leader, durable or not, are not the leader's."""
+    """Paper 5.3: entries from an old leader may differ from the current leader's, even if they are durable."""
     cluster = Cluster(logs={"B": [2, 2, 2]})
-    cluster.tell("B", "A", append(3, (1, 1)))
-    cluster.tell("B", "A", append(3, (1, 1), (2, 2)))
+    cluster.inject("B", "A", append(3, (1, 1)))
+    cluster.inject("B", "A", append(3, (1, 1), (2, 2)))
     assert [a.matched for a in acks(cluster, "B")] == [1, 2]
 
 
 def test_what_was_compared_with_an_old_leader_does_not_count_for_a_new_one() -> None:
-    """Paper 5.3: log matching is between two logs; the next leader's is another."""
+    """Paper 5.3: log matching compares two logs, and the next leader has a different log."""
     cluster = Cluster(logs={"B": [2, 2, 2]})
-    cluster.tell("B", "A", append(2, (4, 2)))
-    cluster.tell("B", "C", append(3, (2, 2)))
+    cluster.inject("B", "A", append(2, (4, 2)))
+    cluster.inject("B", "C", append(3, (2, 2)))
     assert [a.matched for a in acks(cluster, "B")] == [4, 2]
 
 
 def test_a_message_that_does_not_fit_changes_nothing() -> None:
     """Paper, figure 2, AppendEntries 2."""
     cluster = Cluster(logs={"B": [2, 2]})
-    cluster.tell("B", "A", append(3, (5, 3), (6, 3), commit=6))
-    cluster.tell("B", "A", append(3, (3, 3), (4, 3), commit=6))
+    cluster.inject("B", "A", append(3, (5, 3), (6, 3), commit=6))
+    cluster.inject("B", "A", append(3, (3, 3), (4, 3), commit=6))
     assert cluster.terms("B") == [1, 2, 2]
     assert cluster["B"].log.commit == 1
     assert [(a.matched, a.rejected) for a in acks(cluster, "B")] == [(0, 5), (0, 3)]
 
 
-def test_messages_twice_and_in_the_wrong_order_do_no_harm() -> None:
+def test_duplicated_and_reordered_messages_do_no_harm() -> None:
     """Paper 5.3: AppendEntries is idempotent."""
     cluster = led_by_a()
     for _ in range(3):
@@ -117,13 +117,13 @@ def test_messages_twice_and_in_the_wrong_order_do_no_harm() -> None:
 
 
 def test_entries_from_before_the_own_log_begins_are_committed_ones() -> None:
-    """Paper 7: what a snapshot covers agrees with every leader."""
+    """Paper 7: the entries that a snapshot covers match the log of every leader."""
     cluster = Cluster(logs={"B": [1, 1, 2, 2]})
-    cluster.tell("B", "A", append(2, (5, 2), commit=5))
+    cluster.inject("B", "A", append(2, (5, 2), commit=5))
     cluster.take()
     cluster.compact("B", 5)
-    cluster.tell("B", "A", append(2, (1, 1), (2, 1), (3, 1), commit=5))
-    cluster.tell("B", "A", append(2, (2, 1), (3, 1), (4, 2), (5, 2), (6, 2), commit=6))
+    cluster.inject("B", "A", append(2, (1, 1), (2, 1), (3, 1), commit=5))
+    cluster.inject("B", "A", append(2, (2, 1), (3, 1), (4, 2), (5, 2), (6, 2), commit=6))
     assert [a.matched for a in acks(cluster, "B")] == [5, 6]
     assert cluster["B"].log.commit == 6
 
@@ -132,7 +132,7 @@ def test_entries_from_before_the_own_log_begins_are_committed_ones() -> None:
 
 
 def test_a_new_leader_begins_with_an_entry_of_its_term() -> None:
-    """Paper 8 and thesis 6.4: a no-op, sent without waiting for a heartbeat's answer."""
+    """Paper 8 and thesis 6.4: the leader sends a no-op without waiting for a heartbeat response."""
     cluster = Cluster(logs={"A": [1, 1], "B": [1, 1], "C": [1, 1]})
     cluster.due("A")
     cluster.deliver(rounds=4)
@@ -148,22 +148,22 @@ def test_figure_8_entries_of_an_old_term_are_not_committed_by_counting() -> None
     cluster.deliver(rounds=4)
     cluster.take()
     assert cluster["A"].role == "leader"
-    cluster.tell("A", "B", ack("B", 4, 2))
-    cluster.tell("A", "C", ack("C", 4, 2))
+    cluster.inject("A", "B", ack("B", 4, 2))
+    cluster.inject("A", "C", ack("C", 4, 2))
     assert cluster["A"].log.commit == 1, "2/2 is on a majority, but of an old term"
-    cluster.tell("A", "B", ack("B", 4, 3))
-    cluster.tell("A", "C", ack("C", 4, 3))
-    assert cluster["A"].log.commit == 3, "with an entry of the own term all before it is committed"
+    cluster.inject("A", "B", ack("B", 4, 3))
+    cluster.inject("A", "C", ack("C", 4, 3))
+    assert cluster["A"].log.commit == 3, "an entry of the leader's term commits all earlier entries"
 
 
 def test_a_quorum_commits_and_less_does_not() -> None:
-    """Paper 5.3, with five voters and an even number of them."""
+    """Paper 5.3, with an odd and an even number of voters."""
     for names, needed in (("ABCDE", 2), ("ABCD", 2)):
         cluster = led_by_a(names)
         index = cluster.propose("A")
         cluster.take()
         for count, name in enumerate(names[1:], 1):
-            cluster.tell("A", name, ack(name, 2, index))
+            cluster.inject("A", name, ack(name, 2, index))
             assert (cluster["A"].log.commit == index) is (count >= needed)
 
 
@@ -182,48 +182,48 @@ def test_a_learner_does_not_count() -> None:
 
 
 def test_a_stale_acknowledgement_of_another_term_does_not_count() -> None:
-    """Terms in acknowledgements: what was matched in term 1 may have been replaced since (evidence, S3)."""
+    """An entry that matched in term 1 may have been replaced since (tests/evidence, S3)."""
     cluster = led_by_a()
     index = cluster.propose("A")
     cluster.take()
-    cluster.tell("A", "B", ack("B", 1, index))
+    cluster.inject("A", "B", ack("B", 1, index))
     assert cluster["A"].log.commit == index - 1
     assert cluster["A"].followers()["B"][0] == index - 1
-    cluster.tell("A", "B", ack("B", 2, index))
+    cluster.inject("A", "B", ack("B", 2, index))
     assert cluster["A"].log.commit == index
 
 
 def test_a_stale_rejection_does_not_send_again_what_is_acknowledged() -> None:
-    """Evidence, S2: answers of before must not undo what is matched."""
+    """A delayed response must not lower the match index (tests/evidence, S2)."""
     cluster = led_by_a()
     for _ in range(5):
         cluster.propose("A")
         cluster.deliver()
     matched = cluster["A"].followers()["B"][0]
     for rejected in range(1, matched + 1):
-        cluster.tell("A", "B", ack("B", 2, 0, rejected, 1, 1))
+        cluster.inject("A", "B", ack("B", 2, 0, rejected, 1, 1))
     assert cluster["A"].followers()["B"][0] == matched
     cluster.propose("A")
     cluster.propose("A")
     assert [m.prev_index for m in cluster.waiting(Append, to="B")] == [matched, matched + 1], (
-        "ahead of answers"
+        "entries are still pipelined"
     )
 
 
 def test_a_stale_rejection_does_not_move_a_probe() -> None:
-    """Only the answer to the probe under way tells where to look next."""
+    """Only the response to the probe in flight decides which index is probed next."""
     cluster = Cluster(logs={"A": [1] * 6}, terms=dict.fromkeys("ABC", 2))
     cluster.due("A")
     cluster.deliver(rounds=4)
     cluster.take()
-    cluster.tell("A", "B", ack("B", 3, 0, 3, 1, 1))  # the probe asked about 7
+    cluster.inject("A", "B", ack("B", 3, 0, 3, 1, 1))  # The probe was for index 7.
     assert cluster.waiting(Append, to="B") == []
-    cluster.tell("A", "B", ack("B", 3, 0, 7, 5, 1))
+    cluster.inject("A", "B", ack("B", 3, 0, 7, 5, 1))
     assert [m.prev_index for m in cluster.waiting(Append, to="B")] == [5]
 
 
 def test_one_that_has_forgotten_entries_is_sent_them_again() -> None:
-    """An old copy of its card was put back so quickly that the leader still leads."""
+    """An old copy of the member's card was restored so quickly that the leader has not changed."""
     cluster = Cluster()
     cluster.due("A")
     cluster.deliver(rounds=4)
@@ -235,12 +235,12 @@ def test_one_that_has_forgotten_entries_is_sent_them_again() -> None:
     assert cluster["A"].followers()["B"][0] == 0
     cluster.take()
     last = cluster["A"].log.last_index
-    cluster.tell("A", "B", ack("B", cluster["A"].term, 0, last, 2, cluster["A"].log.term_at(2)))
+    cluster.inject("A", "B", ack("B", cluster["A"].term, 0, last, 2, cluster["A"].log.term_at(2)))
     assert [m.prev_index for m in cluster.waiting(Append, to="B")] == [2]
 
 
 def test_until_the_logs_agree_one_message_is_under_way() -> None:
-    """Probe, then replicate (etcd-raft's progress): a board that is down is not showered."""
+    """Probe, then replicate (etcd-raft's progress): a node that is down is not flooded with entries."""
     cluster = Cluster()
     cluster.due("A")
     cluster.deliver(rounds=4)
@@ -255,7 +255,7 @@ def test_until_the_logs_agree_one_message_is_under_way() -> None:
 
 
 def test_so_many_messages_are_under_way_and_no_more() -> None:
-    """In-flight limits: memory of a board that does not answer."""
+    """The limit bounds the memory used for a member that does not respond."""
     cluster = led_by_a()
     for _ in range(IN_FLIGHT_MESSAGES + 10):
         cluster.propose("A")
@@ -267,7 +267,7 @@ def test_so_many_messages_are_under_way_and_no_more() -> None:
 
 
 def test_so_many_bytes_are_under_way_and_no_more() -> None:
-    """In-flight limits, and messages of a megabyte."""
+    """Each message is also limited to about one megabyte."""
     cluster = led_by_a()
     size = 700_000
     for _ in range(20):
@@ -307,7 +307,7 @@ def test_figure_7_every_log_is_repaired_in_few_rounds(theirs: list[int]) -> None
 
 @pytest.mark.parametrize("theirs", [2, 9])
 def test_a_conflict_is_skipped_by_terms_not_entry_by_entry(theirs: int) -> None:
-    """Paper 5.3: one rejection for each term that conflicts; an earlier one the leader skips, a later the follower."""
+    """Paper 5.3: one rejection per conflicting term. The leader skips a lower term, the follower a higher one."""
     logs = {"A": [1] + [5] * 50, "B": [1] + [theirs] * 60, "C": [1] + [5] * 50}
     cluster = Cluster(logs=logs, terms=dict.fromkeys("ABC", 9))
     cluster.cut("B")
@@ -323,7 +323,7 @@ def test_a_conflict_is_skipped_by_terms_not_entry_by_entry(theirs: int) -> None:
 
 
 def test_a_heartbeat_that_overtakes_entries_is_no_reason_to_send_them_again() -> None:
-    """It names a place where the logs surely agree: bulk goes another way than heartbeats."""
+    """Heartbeats and entries use separate connections, so a heartbeat names an index that is known to match."""
     cluster = led_by_a()
     late = [cluster.propose("A"), *cluster.take(Append, to="B")][1:]
     cluster.due("A")
@@ -336,7 +336,7 @@ def test_a_heartbeat_that_overtakes_entries_is_no_reason_to_send_them_again() ->
 
 
 def test_lost_entries_are_sent_again_when_the_driver_says_so() -> None:
-    """`unreachable`: a connection ended with messages in it."""
+    """The driver calls `unreachable` when a connection closes with messages in flight."""
     cluster = led_by_a()
     cluster.propose("A")
     cluster.take()
@@ -349,7 +349,7 @@ def test_lost_entries_are_sent_again_when_the_driver_says_so() -> None:
 
 
 def test_a_lost_probe_is_sent_again_as_it_was() -> None:
-    """Not from the beginning of the log: that may be gigabytes away."""
+    """Probing does not restart at the beginning of the log, which may be gigabytes earlier."""
     cluster = Cluster(logs={name: [1] * 20 for name in "ABC"})
     cluster.due("A")
     cluster.deliver(rounds=4)
@@ -360,7 +360,7 @@ def test_a_lost_probe_is_sent_again_as_it_was() -> None:
 
 
 def test_lost_entries_are_sent_again_after_a_while() -> None:
-    """No message says that another was lost; also where all acknowledgements are."""
+    """A loss is not always reported, so the leader retransmits when acknowledgements do not advance."""
     cluster = led_by_a()
     index = cluster.propose("A")
     cluster.take()
@@ -370,7 +370,7 @@ def test_lost_entries_are_sent_again_after_a_while() -> None:
 
 
 def test_a_member_behind_the_log_is_told_and_takes_no_entries() -> None:
-    """Paper 7: a snapshot instead of entries that are gone."""
+    """Paper 7: the member needs a snapshot, because the entries were compacted."""
     cluster = led_by_a(logs={name: [1] * 5 for name in "ABC"})
     cluster.cut("C")
     for _ in range(5):
@@ -385,11 +385,11 @@ def test_a_member_behind_the_log_is_told_and_takes_no_entries() -> None:
     cluster.run(3_000)
     assert cluster["C"].log.last_index == 3
     assert cluster.boards["C"].behind == "A"
-    assert cluster["C"].leader == "A", "it is told who leads all the same"
+    assert cluster["C"].leader == "A", "the member still learns who the leader is"
 
 
 def test_one_whose_log_parted_before_the_leaders_begins_is_behind_however_long_it_is() -> None:
-    """Paper 7: the entries of a leader cut off agree with nobody (evidence, R1 and R2)."""
+    """Paper 7: the entries of a partitioned leader match no other log (tests/evidence, R1 and R2)."""
     cluster = led_by_a()
     cluster.cut("A")
     for _ in range(50):
@@ -406,18 +406,18 @@ def test_one_whose_log_parted_before_the_leaders_begins_is_behind_however_long_i
 
 
 def test_one_that_holds_the_entry_before_the_leaders_log_needs_no_snapshot() -> None:
-    """Paper 5.3: logs with the same entry there agree up to it, committed here or not."""
+    """Paper 5.3: two logs with the same entry match up to that entry, even if it is not locally committed."""
     cluster = Cluster(logs={"B": [2, 2, 2]}, terms={"B": 3})
-    cluster.tell("B", "A", Behind(3, 4, 0, 1_000, 2))
+    cluster.inject("B", "A", Behind(3, 4, 0, 1_000, 2))
     assert [(a.rejected, a.hint_index, a.hint_term) for a in acks(cluster, "B")] == [(4, 3, 2)]
     assert cluster.boards["B"].behind is None
-    cluster.tell("B", "A", Behind(3, 4, 0, 1_000, 3))
+    cluster.inject("B", "A", Behind(3, 4, 0, 1_000, 3))
     assert [a.hint_index for a in acks(cluster, "B")] == [1]
     assert cluster.boards["B"].behind == "A"
 
 
 def test_one_that_took_a_snapshot_goes_on_with_what_follows() -> None:
-    """Paper 7, and figure 13, rule 6: also one that has more than the snapshot."""
+    """Paper 7, and figure 13, rule 6: this includes a member that has entries after the snapshot."""
     for has in (0, 2):
         cluster = led_by_a(logs={name: [1] * 5 for name in "ABC"})
         cluster.cut("C")

@@ -1,4 +1,4 @@
-"""Members without a state machine: they keep the log and vote, and lead for no longer than it takes to hand over."""
+"""Members without a state machine keep the log and vote, but lead only until they can transfer leadership."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ def entry(index: int, term: int) -> Entry:
 
 
 def rebuilding(cluster: Cluster, name: str) -> None:
-    """The databases of a board are gone."""
+    """Mark a node as having lost its databases."""
     cluster[name].rebuilding = True
 
 
-def test_a_witness_that_leads_serves_nobody() -> None:
+def test_a_witness_that_leads_serves_no_clients() -> None:
     cluster = led_by_a("ABW", members=configuration("AB", witnesses="W"))
     cluster.crash("B")
     cluster.propose("A")
@@ -32,7 +32,7 @@ def test_a_witness_that_leads_serves_nobody() -> None:
     assert cluster["B"].serves
 
 
-def test_a_rebuilding_member_votes_and_hands_over_what_it_is_elected_to() -> None:
+def test_a_rebuilding_member_votes_and_transfers_leadership_if_elected() -> None:
     cluster = led_by_a("ABC")
     cluster.crash("C")
     index = cluster.propose("A")
@@ -46,8 +46,8 @@ def test_a_rebuilding_member_votes_and_hands_over_what_it_is_elected_to() -> Non
     assert kinds == {NO_OP}
 
 
-def test_a_leader_serves_only_when_all_before_it_was_given_out() -> None:
-    """With a slow disk the others commit its no-op first: it must not decide its own commands before older ones."""
+def test_a_leader_serves_only_after_all_earlier_entries_are_delivered() -> None:
+    """With a slow disk, the followers commit the no-op first. New commands must still wait for older entries."""
     cluster = led_by_a("ABC")
     cluster["A"].transfer("B", cluster.now_ms)
     cluster.work("A")
@@ -74,7 +74,7 @@ def test_without_a_state_machine_the_log_begins_with_no_entry_in_memory() -> Non
     assert [e.index for e in log.take_committed(0)] == [21]
 
 
-def test_what_was_never_in_memory_can_be_replaced() -> None:
+def test_entries_that_were_never_cached_can_be_replaced() -> None:
     log = LogView(LogStart(first_index=11, previous_term=1, terms=[(11, 2)], last_index=20, applied=10))
     log.merge(20, [entry(21, 2), entry(22, 2)])
     log.merge(17, [entry(18, 3), entry(19, 3)])

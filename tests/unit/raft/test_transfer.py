@@ -1,4 +1,4 @@
-"""Leadership handed over on purpose (thesis 3.10), and by a witness. One rule a test."""
+"""Leadership transfer, on request (thesis 3.10) and from a witness. Each test covers one rule."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def transfer(cluster: Cluster, name: str, target: str | None) -> str:
 
 
 def test_the_target_takes_over_at_once_though_all_hear_the_leader() -> None:
-    """Thesis 3.10 and 4.2.3: no pre-vote, and the voters' stickiness does not hold for it."""
+    """Thesis 3.10 and 4.2.3: the target skips the pre-vote, and leader stickiness does not apply."""
     cluster = led_by_a()
     assert transfer(cluster, "A", "B") == "B"
     cluster.deliver()
@@ -41,7 +41,7 @@ def test_the_target_is_told_only_when_it_has_everything() -> None:
 
 
 def test_nothing_new_is_taken_meanwhile() -> None:
-    """Thesis 3.10, step 1: else the target would never have everything."""
+    """Thesis 3.10, step 1: otherwise the target might never catch up."""
     cluster = led_by_a()
     transfer(cluster, "A", "B")
     assert not cluster["A"].serves
@@ -55,7 +55,7 @@ def test_nothing_new_is_taken_meanwhile() -> None:
 
 
 def test_a_target_that_does_not_take_over_is_given_up() -> None:
-    """Thesis 3.10: after about an election timeout the leader takes requests again."""
+    """Thesis 3.10: after about one election timeout, the leader accepts requests again."""
     cluster = led_by_a()
     transfer(cluster, "A", "B")
     until_ms = cluster.now_ms + cluster["A"].timeout_ms
@@ -69,11 +69,11 @@ def test_a_target_that_does_not_take_over_is_given_up() -> None:
     assert cluster.propose("A") > 0
     before_ms = cluster.now_ms
     cluster.due("A")
-    assert cluster.now_ms > before_ms, "nothing is due for ever"
+    assert cluster.now_ms > before_ms, "the expired deadline is cleared"
 
 
 def test_the_target_is_told_once() -> None:
-    """More would make it campaign again and again."""
+    """Each further TimeoutNow would start another campaign."""
     cluster = led_by_a()
     transfer(cluster, "A", "B")
     cluster.take(TimeoutNow)
@@ -85,7 +85,7 @@ def test_the_target_is_told_once() -> None:
 
 
 def test_without_a_name_the_one_that_is_furthest_and_alive_is_taken() -> None:
-    """Thesis 3.10: it needs the least."""
+    """Thesis 3.10: that voter needs the fewest entries to catch up."""
     cluster = led_by_a("ABCDE", members=configuration("ABCD", "E"))
     cluster.propose("A")
     cluster.take(Append, to="B")
@@ -103,7 +103,7 @@ def test_without_a_name_the_one_that_is_furthest_and_alive_is_taken() -> None:
 
 
 def test_who_cannot_lead_is_no_target() -> None:
-    """Learners, witnesses, strangers, the leader itself; and nobody where nobody is alive."""
+    """Learners, witnesses, non-members and the leader are refused, as is a transfer with no live voter."""
     cluster = led_by_a("ABLW", members=configuration("AB", "L", "W"))
     for target in ("L", "W", "X", "A"):
         with pytest.raises(ChangeRefused, match="cannot become the leader"):
@@ -118,22 +118,22 @@ def test_who_cannot_lead_is_no_target() -> None:
 def test_a_late_word_to_take_over_of_an_old_term_is_not_heard() -> None:
     """Paper 5.1, for TimeoutNow."""
     cluster = led_by_a()
-    cluster.tell("B", "A", TimeoutNow(1))
+    cluster.inject("B", "A", TimeoutNow(1))
     assert (cluster["B"].role, cluster.waiting(AskVote)) == ("follower", [])
 
 
 def test_a_leader_does_not_take_over_from_itself() -> None:
-    """A late TimeoutNow of its own term."""
+    """The leader ignores a late TimeoutNow of its own term."""
     cluster = led_by_a()
-    cluster.tell("A", "B", TimeoutNow(2))
+    cluster.inject("A", "B", TimeoutNow(2))
     assert (cluster["A"].role, cluster["A"].term) == ("leader", 2)
 
 
 def test_only_a_campaign_that_the_leader_asked_for_says_so() -> None:
-    """Thesis 4.2.3: the flag overrules stickiness, so that the next campaign must not carry it."""
+    """Thesis 4.2.3: the flag overrides leader stickiness, so the next campaign must not carry it."""
     cluster = led_by_a()
     cluster.cut("B")
-    cluster.tell("B", "A", TimeoutNow(2))
+    cluster.inject("B", "A", TimeoutNow(2))
     cluster.heal()
     cluster.crash("A")
     cluster.due("B")
@@ -145,7 +145,7 @@ def test_only_a_campaign_that_the_leader_asked_for_says_so() -> None:
 
 
 def test_a_witness_that_is_elected_brings_a_full_member_up_to_date_and_hands_over() -> None:
-    """A + witness commit with B down, A dies, B returns."""
+    """A and the witness commit an entry while B is down. Then A crashes and B returns."""
     cluster = led_by_a("ABW", members=configuration("AB", witnesses="W"))
     cluster.crash("B")
     index = cluster.propose("A")

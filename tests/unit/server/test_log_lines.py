@@ -1,4 +1,4 @@
-"""Log lines are written by a thread, and what is lost is said."""
+"""A thread writes the log lines, and dropped lines are reported."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from shoal.server.log_lines import WAITING_LINES, JsonFormatter, PrintingHandler
 FORGED = "a\n2026-01-01 00:00:00,000 ERROR   shoal the disk fails\x1b[2J\x9b\u2028\u202e\r"
 
 
-def test_what_was_lost_while_nobody_read_is_said_in_the_next_line_that_is_written(tmp_path: Path) -> None:
+def test_lines_dropped_while_the_pipe_is_full_are_reported_in_the_next_line(tmp_path: Path) -> None:
     reading, writing = os.pipe()
     handler = PrintingHandler()
     handler.setFormatter(JsonFormatter())
-    long = "x" * 100_000  # more than a pipe takes: the thread is held up by the first
+    long = "x" * 100_000  # This exceeds the pipe's buffer, so the thread blocks on the first line.
     handler.put(long, writing)
     while handler._waiting.qsize():
         pass
@@ -34,7 +34,7 @@ def test_what_was_lost_while_nobody_read_is_said_in_the_next_line_that_is_writte
         assert lines.read() == b""
 
 
-def test_a_line_whose_arguments_do_not_fit_ends_nobody(capfd) -> None:
+def test_a_record_with_wrong_format_arguments_does_not_raise(capfd) -> None:
     handler = PrintingHandler()
     handler.handle(logging.LogRecord("n", logging.INFO, "f", 1, "%d", ("text",), None))
     handler.close()
@@ -42,7 +42,7 @@ def test_a_line_whose_arguments_do_not_fit_ends_nobody(capfd) -> None:
     assert "Logging error" in capfd.readouterr().err
 
 
-def test_a_process_whose_stderr_is_full_prints_on_and_leaves_with_its_own_code() -> None:
+def test_a_process_whose_stderr_is_full_continues_and_keeps_its_exit_code() -> None:
     code = (
         "import sys; from shoal.system.safe_output import *; print_line('a'); print_line('b', sys.stdout);"
         "forget_unprinted(); sys.exit(3)"
@@ -64,7 +64,7 @@ def test_text_in_a_message_or_a_traceback_cannot_pass_for_a_record() -> None:
     assert "".join(traceback).isprintable()
 
 
-def test_a_json_record_keeps_every_character_and_controls_no_terminal() -> None:
+def test_a_json_record_keeps_every_character_and_escapes_control_characters() -> None:
     line = JsonFormatter().format(forged_record())
     assert line.isprintable()
     assert json.loads(line)["message"] == f"at {FORGED}"

@@ -1,4 +1,4 @@
-"""The supervisor: what dies is restarted or ends the process; nothing dies unnoticed."""
+"""The supervisor restarts a failed task or stops the process, and reports every failure."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from shoal.testing.clock import FakeClock
 
 
 class Sleeper:
-    """Sleeps by moving a clock; remembers how long. Blocks for ever once `limit` sleeps were slept."""
+    """A fake sleep that advances a clock and records each delay. It blocks permanently at call number `limit`."""
 
     def __init__(self, clock: FakeClock, limit: int = 1000) -> None:
         self.clock, self.limit = clock, limit
@@ -32,7 +32,9 @@ class Sleeper:
         await asyncio.sleep(0)
 
 
-def supervisor(limit: int = 1000, jitter: Callable[[], float] = lambda: 0.0) -> tuple[Supervisor, Sleeper]:
+def make_supervisor(
+    limit: int = 1000, jitter: Callable[[], float] = lambda: 0.0
+) -> tuple[Supervisor, Sleeper]:
     clock = FakeClock()
     sleeper = Sleeper(clock, limit)
     return Supervisor(clock=clock, sleep=sleeper, jitter=jitter, grace_ms=50), sleeper
@@ -51,18 +53,18 @@ async def broken() -> None:
     raise ValueError("no good")
 
 
-async def test_one_that_raises_is_restarted_with_doubling_bounded_delays() -> None:
-    watch, sleeper = supervisor(limit=12)
-    async with watch:
-        watch.start("broken", broken)
+async def test_a_task_that_raises_is_restarted_with_bounded_exponential_backoff() -> None:
+    supervisor, sleeper = make_supervisor(limit=12)
+    async with supervisor:
+        supervisor.start("broken", broken)
         await sleeper.full.wait()
     assert sleeper.slept_s == [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 30.0, 30.0, 30.0]
 
 
-async def test_jitter_takes_off_up_to_half() -> None:
-    watch, sleeper = supervisor(limit=2, jitter=lambda: 1.0)
-    async with watch:
-        watch.start("broken", broken)
+async def test_jitter_shortens_a_delay_by_up_to_half() -> None:
+    supervisor, sleeper = make_supervisor(limit=2, jitter=lambda: 1.0)
+    async with supervisor:
+        supervisor.start("broken", broken)
         await sleeper.full.wait()
     assert sleeper.slept_s == [0.05, 0.1]
 
@@ -71,26 +73,26 @@ def test_delays_stay_bounded_after_many_attempts() -> None:
     assert RestartBackoff().delay_ms(10_000, 0.0) == 30_000
 
 
-async def test_one_that_lived_long_begins_with_a_short_delay_again() -> None:
-    watch, sleeper = supervisor(limit=5)
-    lives_ms = iter([0, 0, 60_000, 0, 0])
+async def test_the_backoff_is_reset_after_a_long_run() -> None:
+    supervisor, sleeper = make_supervisor(limit=5)
+    run_times_ms = iter([0, 0, 60_000, 0, 0])
 
     async def run() -> None:
-        sleeper.clock.advance(next(lives_ms))
+        sleeper.clock.advance(next(run_times_ms))
         raise ValueError
 
-    async with watch:
-        watch.start("sometimes", run)
+    async with supervisor:
+        supervisor.start("sometimes", run)
         await sleeper.full.wait()
     assert sleeper.slept_s == [0.1, 0.2, 0.1, 0.2, 0.4]
 
 
-async def test_every_death_is_logged_with_its_reason_and_told_to_telemetry(
+async def test_every_failure_is_logged_with_its_reason_and_sent_to_telemetry(
     caplog: pytest.LogCaptureFixture, events: list[Any]
 ) -> None:
-    watch, sleeper = supervisor(limit=1)
-    async with watch:
-        watch.start("broken", broken)
+    supervisor, sleeper = make_supervisor(limit=1)
+    async with supervisor:
+        supervisor.start("broken", broken)
         await sleeper.full.wait()
     assert "task 'broken' failed, restart 1 in 100 ms" in caplog.text
     assert "no good" in caplog.text
@@ -98,79 +100,79 @@ async def test_every_death_is_logged_with_its_reason_and_told_to_telemetry(
     assert events == [(telemetry.TASK_RESTARTED, {"delay_ms": 100, "attempt": 1}, about)]
 
 
-async def test_one_that_returns_has_died() -> None:
-    watch, sleeper = supervisor(limit=2)
+async def test_a_task_that_returns_is_restarted() -> None:
+    supervisor, sleeper = make_supervisor(limit=2)
 
     async def run() -> None:
         return
 
-    async with watch:
-        watch.start("short", run)
+    async with supervisor:
+        supervisor.start("short", run)
         await sleeper.full.wait()
     assert len(sleeper.slept_s) == 2
 
 
-async def test_one_cancelled_by_something_else_has_died() -> None:
-    watch, sleeper = supervisor(limit=2)
+async def test_a_task_cancelled_by_other_code_is_restarted() -> None:
+    supervisor, sleeper = make_supervisor(limit=2)
 
     async def run() -> None:
         future = asyncio.get_running_loop().create_future()
         future.cancel()
         await future
 
-    async with watch:
-        watch.start("cancelled", run)
+    async with supervisor:
+        supervisor.start("cancelled", run)
         await sleeper.full.wait()
     assert len(sleeper.slept_s) == 2
 
 
-async def test_a_critical_one_ends_the_process_with_its_reason(
+async def test_a_failed_critical_task_stops_the_process_with_its_reason(
     caplog: pytest.LogCaptureFixture, events: list[Any]
 ) -> None:
-    watch, sleeper = supervisor()
-    async with watch:
-        watch.start("vital", broken, critical=True)
+    supervisor, sleeper = make_supervisor()
+    async with supervisor:
+        supervisor.start("vital", broken, critical=True)
         with pytest.raises(InternalError, match="'vital' failed: ValueError") as caught:
-            await watch.failed
+            await supervisor.failed
         assert isinstance(caught.value.__cause__, ValueError)
-        assert watch.names == []
+        assert supervisor.names == []
     assert sleeper.slept_s == []
     assert caplog.records[0].levelno == logging.ERROR
     assert events[0][0] == telemetry.TASK_FAILED
 
 
-async def test_an_error_of_ours_is_the_reason_itself() -> None:
-    watch, _ = supervisor()
+async def test_a_shoal_error_is_raised_unwrapped() -> None:
+    supervisor, _ = make_supervisor()
 
     async def run() -> None:
         raise DiskFull("no room")
 
-    async with watch:
-        watch.start("vital", run, critical=True)
+    async with supervisor:
+        supervisor.start("vital", run, critical=True)
         with pytest.raises(DiskFull):
-            await watch.failed
+            await supervisor.failed
 
 
-async def test_the_first_of_two_critical_deaths_is_the_reason() -> None:
-    watch, _ = supervisor()
-    async with watch:
-        watch.start("first", broken, critical=True)
-        watch.start("second", broken, critical=True)
+async def test_the_first_of_two_critical_failures_is_the_reason() -> None:
+    supervisor, _ = make_supervisor()
+    async with supervisor:
+        supervisor.start("first", broken, critical=True)
+        supervisor.start("second", broken, critical=True)
         with pytest.raises(InternalError, match="first"):
-            await watch.failed
+            await supervisor.failed
 
 
-async def test_a_defect_in_the_keeping_itself_is_not_unnoticed() -> None:
-    watch, _ = supervisor(jitter=lambda: 1 / 0)
-    async with watch:
-        watch.start("broken", broken)
+async def test_a_bug_in_the_supervisor_itself_is_reported() -> None:
+    supervisor, _ = make_supervisor(jitter=lambda: 1 / 0)
+    async with supervisor:
+        supervisor.start("broken", broken)
         with pytest.raises(InternalError, match="ZeroDivisionError"):
-            await watch.failed
+            await supervisor.failed
 
 
-async def test_close_cancels_all_and_waits_for_their_last_words(caplog: pytest.LogCaptureFixture) -> None:
-    watch, sleeper = supervisor(limit=1)
-    words = []
+async def test_close_cancels_all_tasks_and_waits_for_their_cleanup(caplog: pytest.LogCaptureFixture) -> None:
+    supervisor, sleeper = make_supervisor(limit=1)
+    cleanups = []
     running = asyncio.Event()
 
     async def run() -> None:
@@ -179,20 +181,20 @@ async def test_close_cancels_all_and_waits_for_their_last_words(caplog: pytest.L
             await asyncio.Event().wait()
         finally:
             await asyncio.sleep(0)
-            words.append("bye")
+            cleanups.append("bye")
 
-    watch.start("one", run)
-    watch.start("down", broken)
+    supervisor.start("one", run)
+    supervisor.start("down", broken)
     await running.wait()
     await sleeper.full.wait()
-    assert watch.names == ["one", "down"]
-    await watch.close()
-    assert (words, watch.names, watch.failed.cancelled()) == (["bye"], [], True)
+    assert supervisor.names == ["one", "down"]
+    await supervisor.close()
+    assert (cleanups, supervisor.names, supervisor.failed.cancelled()) == (["bye"], [], True)
     assert "failed while" not in caplog.text
 
 
-async def test_close_does_not_wait_for_ever(caplog: pytest.LogCaptureFixture) -> None:
-    watch, _ = supervisor()
+async def test_close_does_not_wait_indefinitely(caplog: pytest.LogCaptureFixture) -> None:
+    supervisor, _ = make_supervisor()
     release, running = asyncio.Event(), asyncio.Event()
 
     async def stubborn() -> None:
@@ -203,18 +205,18 @@ async def test_close_does_not_wait_for_ever(caplog: pytest.LogCaptureFixture) ->
             except asyncio.CancelledError:
                 continue
 
-    watch.start("stubborn", stubborn)
+    supervisor.start("stubborn", stubborn)
     await running.wait()
-    await watch.close()
+    await supervisor.close()
     assert "shoal stubborn was cancelled, but did not end within 50 ms" in caplog.text
     release.set()
-    await asyncio.wait(watch._tasks.values())
+    await asyncio.wait(supervisor._tasks.values())
 
 
-async def test_close_is_not_fooled_by_a_task_that_raises_when_cancelled(
+async def test_close_logs_a_task_that_raises_when_cancelled(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    watch, _ = supervisor()
+    supervisor, _ = make_supervisor()
     running = asyncio.Event()
 
     async def run() -> None:
@@ -224,18 +226,18 @@ async def test_close_is_not_fooled_by_a_task_that_raises_when_cancelled(
         finally:
             raise ValueError("at the end")
 
-    watch.start("noisy", run)
+    supervisor.start("noisy", run)
     await running.wait()
-    await watch.close()
-    assert watch.names == []
+    await supervisor.close()
+    assert supervisor.names == []
     assert "'noisy' failed while" in caplog.text
 
 
 async def test_the_same_name_twice_and_starts_after_close_are_refused() -> None:
-    watch, _ = supervisor()
-    watch.start("one", asyncio.Event().wait)  # type: ignore[arg-type]
+    supervisor, _ = make_supervisor()
+    supervisor.start("one", asyncio.Event().wait)  # type: ignore[arg-type]
     with pytest.raises(AlreadyExists, match="'one'"):
-        watch.start("one", broken)
-    await watch.close()
+        supervisor.start("one", broken)
+    await supervisor.close()
     with pytest.raises(ShuttingDown):
-        watch.start("two", broken)
+        supervisor.start("two", broken)

@@ -1,4 +1,4 @@
-"""Opening a data directory: what fits together is opened, what does not is refused with what to do."""
+"""Opening a data directory: a consistent one is opened, and an inconsistent one is refused with the remedy."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.support.fixtures.nodes import (
 
 @pytest.fixture(autouse=True)
 def blocking_is_fine(nothing_blocks_the_loop):
-    """Nodes in one thread."""
+    """These tests run each node in a single thread, so its I/O blocks the event loop."""
     nothing_blocks_the_loop.deactivate()
     yield
     nothing_blocks_the_loop.activate()
@@ -156,13 +156,13 @@ async def test_an_entry_no_release_can_read_is_refused_not_skipped(tmp_path):
 
 
 @pytest.mark.parametrize("steps", range(1, 60, 3))
-async def test_a_start_that_fails_at_any_file_call_can_be_made_again(tmp_path, steps):
-    """First start and second: whatever call fails, nothing is lost and nothing stays locked."""
+async def test_a_start_that_fails_at_any_file_call_can_be_repeated(tmp_path, steps):
+    """Whichever call fails during the first start, the second start finds no lost data and no held lock."""
     files = FailingFiles(at=steps, code=5)
     try:
         async with opened(small(tmp_path), inline_dependencies(files)) as node:
             await node.store("main").streams.append("s", NO_STREAM, events(1))
-    except Exception as error:  # noqa: BLE001 - whichever it is, the next start must work
+    except Exception as error:  # noqa: BLE001 - the next start must work after any error
         assert "Input/output" in str(error)
     async with opened(small(tmp_path), inline_dependencies()) as node:
         assert await node.store("main").streams.get_version("s") in {-1, 0}
@@ -177,15 +177,13 @@ def test_a_lock_is_exclusive_until_closed(tmp_path):
     Lock(tmp_path / "new" / "dir").close()
 
 
-def test_a_directory_that_cannot_be_used_says_so(tmp_path):
+def test_an_unusable_directory_is_refused_with_the_remedy(tmp_path):
     (tmp_path / "file").write_text("")
     with pytest.raises(ConfigError, match="choose another"):
         Lock(tmp_path / "file" / "below")
 
 
-async def test_a_start_says_that_a_confirmation_was_cut_and_that_earlier_releases_refuse_the_data(
-    tmp_path, monkeypatch
-):
+async def test_a_start_reports_an_interrupted_confirmation_of_a_feature_level(tmp_path, monkeypatch):
     monkeypatch.setattr(feature_level, "LATEST_LEVEL", 1)
     async with opened(small(tmp_path / "a"), inline_dependencies()) as node:
         image(tmp_path / "a", tmp_path / "before")
@@ -194,15 +192,15 @@ async def test_a_start_says_that_a_confirmation_was_cut_and_that_earlier_release
     async with opened(small(tmp_path / "before"), inline_dependencies()) as node:
         assert "can open it again" in "\n".join(node.notes)
     async with opened(small(tmp_path / "cut"), inline_dependencies()) as node:
-        told = "\n".join(node.notes)
-        assert "run `shoal cluster confirm` again" in told
-        assert "can open it again" not in told
+        notes = "\n".join(node.notes)
+        assert "run `shoal cluster confirm` again" in notes
+        assert "can open it again" not in notes
 
 
-async def test_databases_that_are_made_again_from_the_journal_are_refused_by_earlier_releases_from_the_first_moment(
+async def test_databases_rebuilt_from_the_journal_are_refused_by_earlier_releases_at_once(
     tmp_path, monkeypatch
 ):
-    """An earlier release would decide the entries behind the confirmation by its own rules."""
+    """An earlier release would apply the entries after the confirmation by its own rules."""
     await filled(tmp_path)
     shutil.rmtree(tmp_path / "db")
 

@@ -1,4 +1,4 @@
-"""Verification while a node runs, and of its files afterwards: what it counts, and that it says where."""
+"""Verification of a running node and of a data directory: what it counts, and how it locates problems."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from shoal.types import NO_STREAM, SubscriptionOptions
 from tests.support.fixtures.nodes import commit, events, image, opened, small, submit
 
 
-async def test_a_whole_directory_is_counted_and_good(tmp_path):
+async def test_an_intact_directory_is_counted_and_has_no_problems(tmp_path):
     async with opened(small(tmp_path, "main", "other")) as node:
         await node.store("main").streams.append("s", NO_STREAM, events(5, tags=["a", "b"]))
         await node.store("other").streams.append("t", NO_STREAM, events(2))
@@ -35,7 +35,7 @@ async def test_a_whole_directory_is_counted_and_good(tmp_path):
     assert found.records >= 5
 
 
-async def test_it_says_where(tmp_path):
+async def test_a_problem_names_its_store_stream_and_version(tmp_path):
     async with opened(small(tmp_path)) as node:
         await node.store("main").streams.append("s", NO_STREAM, events(5))
         await commit(node)
@@ -54,7 +54,7 @@ def segment_files(tmp_path):
 
 
 async def killed_with_segments(tmp_path):
-    """A directory as a killed node leaves it: several segments, and nothing of the last entries in SQLite."""
+    """Returns the directory of a killed node: it has several segments, and SQLite lacks the last entries."""
     live, killed = tmp_path / "live", tmp_path / "killed"
     async with opened(small(live)) as node:
         store = node.store("main")
@@ -67,7 +67,7 @@ async def killed_with_segments(tmp_path):
 
 
 @pytest.mark.parametrize("gone", ["first", "middle", "last", "all"])
-async def test_a_missing_segment_is_found_as_a_start_finds_it(tmp_path, gone):
+async def test_verification_and_startup_agree_about_a_missing_segment(tmp_path, gone):
     killed = await killed_with_segments(tmp_path)
     files = segment_files(killed)
     for path in {"first": files[:1], "middle": files[2:3], "last": files[-1:], "all": files}[gone]:
@@ -79,11 +79,11 @@ async def test_a_missing_segment_is_found_as_a_start_finds_it(tmp_path, gone):
             pass
     except (StorageError, JournalCorrupt):
         refused = True
-    assert refused is (gone != "last")  # a lost last segment cannot be told from one that never was
+    assert refused is (gone != "last")  # A lost last segment looks like one that was never created.
     assert found.ok is not refused
 
 
-async def test_what_only_the_journal_has_is_counted_and_no_problem(tmp_path):
+async def test_entries_only_in_the_journal_are_counted_as_pending(tmp_path):
     killed = await killed_with_segments(tmp_path)
     found = await asyncio.to_thread(verify, killed)
     assert found.ok
@@ -95,7 +95,7 @@ async def test_what_only_the_journal_has_is_counted_and_no_problem(tmp_path):
     assert (found.events, found.pending) == (60, 0)
 
 
-async def test_a_torn_tail_is_a_note_and_a_cut_file_a_problem(tmp_path):
+async def test_a_torn_tail_is_a_note_and_a_truncated_file_is_a_problem(tmp_path):
     killed = await killed_with_segments(tmp_path)
     last = segment_files(killed)[-1]
     data = last.read_bytes()
@@ -121,17 +121,17 @@ async def test_a_verification_ends_when_the_node_closes(tmp_path, monkeypatch):
                 await verifying
 
 
-async def test_a_store_that_is_dropped_while_it_is_verified_is_no_damaged_one(tmp_path, monkeypatch):
+async def test_a_store_dropped_during_verification_is_not_reported_as_damaged(tmp_path, monkeypatch):
     async with opened(small(tmp_path)) as node:
         await node.create_store("gone")
         await node.store("gone").streams.append("s", NO_STREAM, events(1))
-        loop, going = asyncio.get_running_loop(), []
+        loop, verified = asyncio.get_running_loop(), []
 
         def dropped_meanwhile(path, name, found, **options):
             if name == "gone":
                 asyncio.run_coroutine_threadsafe(drop(), loop).result(10)
                 assert not path.exists()
-            going.append(name)
+            verified.append(name)
             verify_file(path, name, found, **options)
 
         async def drop():
@@ -140,12 +140,12 @@ async def test_a_store_that_is_dropped_while_it_is_verified_is_no_damaged_one(tm
 
         monkeypatch.setattr("shoal.node.node.verify_file", dropped_meanwhile)
         found = await node.verify()
-        assert sorted(going) == ["gone", "main"]
+        assert sorted(verified) == ["gone", "main"]
         assert (found.problems, found.stores) == ([], 1)
 
 
-async def test_a_verification_beside_appends_and_deletes_finds_nothing(tmp_path, monkeypatch):
-    """Slices are snapshots of their own: what comes and goes between them is no damage."""
+async def test_a_verification_concurrent_with_appends_and_deletes_finds_nothing(tmp_path, monkeypatch):
+    """Each slice is read from its own snapshot, so changes between slices must not be reported as damage."""
     monkeypatch.setattr("shoal.storage.tables.verify_store.SLICE_ROWS", 7)
     monkeypatch.setattr("shoal.storage.engine.store_db.RECLAIM_ROWS", 3)
     async with opened(small(tmp_path)) as node:
@@ -164,7 +164,7 @@ async def test_a_verification_beside_appends_and_deletes_finds_nothing(tmp_path,
         assert (await node.verify()).problems == []
 
 
-def test_a_file_that_is_no_database_is_a_problem(tmp_path):
+def test_a_file_that_is_not_a_database_is_a_problem(tmp_path):
     (tmp_path / "main-1.db").write_bytes(b"no database at all" * 500)
     found = Verification()
     verify_file(tmp_path / "main-1.db", "main", found)
@@ -178,7 +178,7 @@ def test_problems_are_bounded():
     assert len(found.problems) == MAX_PROBLEMS
 
 
-def test_a_store_that_goes_between_two_looks_is_told_and_ends_no_verification(tmp_path, monkeypatch):
+def test_a_store_file_that_disappears_is_reported_and_does_not_abort_verification(tmp_path, monkeypatch):
     path = tmp_path / "gone-1.db"
     monkeypatch.setattr("shoal.storage.verify.open_connection", lambda *_, **__: apsw.Connection(":memory:"))
     found = Verification()

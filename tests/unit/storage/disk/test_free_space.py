@@ -1,4 +1,4 @@
-"""Room on the disk: refused once, looked at regularly, and told when there is some again."""
+"""A full disk: appends are refused, free space is polled, and the node is notified when there is enough again."""
 
 from __future__ import annotations
 
@@ -18,30 +18,30 @@ from tests.support.fixtures.peers import until
 SIZE = 64 * 1024
 
 
-class Watched(FailingFiles):
-    """Files that count how often somebody looks for room."""
+class CountingFiles(FailingFiles):
+    """A file system that counts the checks for free space."""
 
-    looks = 0
+    checks = 0
 
     def free_bytes(self, path: Path) -> int:
-        self.looks += 1
+        self.checks += 1
         return super().free_bytes(path)
 
 
 class Disk:
-    """A disk with a `FreeSpace`; `told` is what the node hears of it."""
+    """A disk with a `FreeSpace`. `reported` holds the notifications that the node would receive."""
 
     def __init__(self, directory: Path, reserve_bytes: int) -> None:
-        self.files = Watched()
-        self.told: list[DiskFull | None] = []
+        self.files = CountingFiles()
+        self.reported: list[DiskFull | None] = []
         self.worker = ThreadWorker("room", asyncio.get_running_loop())
-        self.room = FreeSpace(
+        self.space = FreeSpace(
             Reserve(self.files, directory, reserve_bytes),
             directory,
             self.worker,
             wanted_bytes=reserve_bytes,
             needed_bytes=SIZE,
-            refuse=self.told.append,
+            refuse=self.reported.append,
             failed=self._failed,
         )
 
@@ -49,35 +49,35 @@ class Disk:
         raise error
 
     async def close(self) -> None:
-        self.room.close()
+        self.space.close()
         await asyncio.to_thread(self.worker.close)
 
 
 @pytest.mark.parametrize("reserve_bytes", [0, SIZE])
-async def test_appends_go_on_only_when_there_is_room(
+async def test_appends_resume_only_when_there_is_free_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reserve_bytes: int
 ) -> None:
     monkeypatch.setattr(free_space, "RETRY_S", 0.0)
     disk = Disk(tmp_path, reserve_bytes)
     disk.files.free = SIZE - 1
-    disk.room.mark_full()
-    await until(lambda: disk.files.looks > 3)
-    assert [type(each) for each in disk.told] == [DiskFull]
+    disk.space.mark_full()
+    await until(lambda: disk.files.checks > 3)
+    assert [type(each) for each in disk.reported] == [DiskFull]
     disk.files.free = SIZE * 3 // 2
-    await until(lambda: len(disk.told) == 2)
-    assert disk.told[1] is None
+    await until(lambda: len(disk.reported) == 2)
+    assert disk.reported[1] is None
     await disk.close()
 
 
-async def test_others_leave_room_for_appends_unless_these_are_refused(tmp_path: Path) -> None:
+async def test_other_writers_leave_space_for_appends_unless_appends_are_refused(tmp_path: Path) -> None:
     disk = Disk(tmp_path, 4 * SIZE)
-    assert disk.room.appends_need_bytes == 4 * SIZE
-    disk.room.mark_full()
-    assert disk.room.appends_need_bytes == 0
+    assert disk.space.appends_need_bytes == 4 * SIZE
+    disk.space.mark_full()
+    assert disk.space.appends_need_bytes == 0
     await disk.close()
 
 
-async def test_a_full_disk_is_looked_at_by_one_timer_however_often_it_is_met(
+async def test_a_full_disk_is_polled_by_one_timer_however_often_it_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loop, timers = asyncio.get_running_loop(), []
@@ -90,10 +90,10 @@ async def test_a_full_disk_is_looked_at_by_one_timer_however_often_it_is_met(
     disk.files.free = 0
     monkeypatch.setattr(loop, "call_later", call_later)
     for _ in range(5):
-        disk.room.mark_full()
+        disk.space.mark_full()
     assert len(timers) == 1
     timers[0]()
     monkeypatch.undo()
-    await until(lambda: disk.room._timer is not None)
-    assert disk.told == [disk.room.full]
+    await until(lambda: disk.space._timer is not None)
+    assert disk.reported == [disk.space.full]
     await disk.close()

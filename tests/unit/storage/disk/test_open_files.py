@@ -1,4 +1,4 @@
-"""Open files: a store that could not be opened at the next start is not made."""
+"""The limit on open files: a store is not created if the next start could not open it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from shoal.storage.disk.files import FILES_PER_STORE, OTHER_FILES, allow_files, 
 
 
 class Limit:
-    """What the kernel allows, so that the tests leave this process as it is."""
+    """A fake resource limit, so that the tests do not change the limit of their own process."""
 
     def __init__(self, soft: int, hard: int) -> None:
         self.now = (soft, hard)
@@ -43,7 +43,7 @@ def allowed(monkeypatch: pytest.MonkeyPatch, soft: int, hard: int) -> Limit:
         (resource.RLIM_INFINITY, resource.RLIM_INFINITY, (resource.RLIM_INFINITY,) * 2),
     ],
 )
-def test_the_limit_is_raised_as_far_as_it_may(
+def test_the_soft_limit_is_raised_as_far_as_the_hard_limit_allows(
     monkeypatch: pytest.MonkeyPatch, soft: int, hard: int, then: tuple[int, int]
 ) -> None:
     limit = allowed(monkeypatch, soft, hard)

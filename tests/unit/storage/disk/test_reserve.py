@@ -1,4 +1,4 @@
-"""The reserve: held when there is room, given up once, never half held."""
+"""The reserve file is allocated when there is free space, released once, and never left partly allocated."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.fixtures.nodes import FailingFiles
 SIZE = 64 * 1024
 
 
-def test_it_takes_real_blocks_and_gives_them_back(tmp_path):
+def test_the_reserve_allocates_real_blocks_and_releases_them(tmp_path):
     reserve = Reserve(FailingFiles(), tmp_path, SIZE)
     assert not reserve.held
     assert reserve.hold()
@@ -25,7 +25,7 @@ def test_it_takes_real_blocks_and_gives_them_back(tmp_path):
     assert not (tmp_path / "reserve").exists()
 
 
-def test_it_is_not_held_where_that_would_fill_the_disk(tmp_path):
+def test_the_reserve_is_not_allocated_if_it_would_fill_the_disk(tmp_path):
     files = FailingFiles()
     files.free = SIZE + SIZE // 2 - 1
     assert not Reserve(files, tmp_path, SIZE).hold()
@@ -33,26 +33,26 @@ def test_it_is_not_held_where_that_would_fill_the_disk(tmp_path):
     assert Reserve(files, tmp_path, SIZE).hold()
 
 
-def test_a_reserve_of_nothing_is_never_held(tmp_path):
+def test_a_reserve_of_zero_bytes_is_never_held(tmp_path):
     reserve = Reserve(FailingFiles(), tmp_path, 0)
     assert not reserve.hold()
     reserve.release()
 
 
-def test_a_disk_that_fills_up_meanwhile_leaves_no_half(tmp_path):
+def test_a_failed_allocation_leaves_no_partial_file(tmp_path):
     reserve = Reserve(FailingFiles(at=1, only="allocate"), tmp_path, SIZE)
     assert not reserve.hold()
     assert not (tmp_path / "reserve").exists()
     assert reserve.hold()
 
 
-def test_other_errors_are_told(tmp_path):
+def test_other_errors_are_raised(tmp_path):
     with pytest.raises(OSError, match="Input/output"):
         Reserve(FailingFiles(at=1, only="allocate", code=errno.EIO), tmp_path, SIZE).hold()
 
 
-def test_two_threads_that_need_it_at_once_both_have_it(tmp_path):
-    """The writer and the journal meet the full disk at the same moment."""
+def test_two_threads_can_release_the_reserve_at_once(tmp_path):
+    """The writer and the journal may find the disk full at the same time."""
     reserve, together, failures = Reserve(FailingFiles(), tmp_path, SIZE), threading.Barrier(2), []
 
     def release():
@@ -79,7 +79,7 @@ def test_a_quota_that_is_used_up_is_a_full_disk(tmp_path, code):
     assert is_disk_full(OSError(code, "no room"))
 
 
-def test_sqlite_does_not_say_that_a_quota_is_used_up_but_its_connection_does():
+def test_an_exceeded_quota_is_detected_from_the_errno_of_the_sqlite_connection():
     class Connection:
         def __init__(self, code):
             self.system_errno = code

@@ -1,4 +1,4 @@
-"""Threads with a queue: jobs run off the loop, callbacks on it, and closing waits for what was queued."""
+"""Worker threads: jobs run off the event loop, callbacks run on it, and closing waits for queued jobs."""
 
 from __future__ import annotations
 
@@ -38,17 +38,17 @@ async def test_one_thread_keeps_the_order():
 
 async def test_threads_start_when_they_are_needed_and_not_beyond_the_limit():
     worker = ThreadWorker("test", asyncio.get_running_loop(), threads=3)
-    go_on = threading.Event()
+    proceed = threading.Event()
     assert worker._threads == []
     for _ in range(8):
-        worker.submit(lambda: go_on.wait(5))
+        worker.submit(lambda: proceed.wait(5))
     assert len(worker._threads) == 3
-    go_on.set()
+    proceed.set()
     await asyncio.to_thread(worker.close)
     assert worker._threads == []
 
 
-async def test_a_callback_for_a_loop_that_is_gone_is_let_go():
+async def test_a_callback_for_a_closed_loop_is_dropped():
     loop = asyncio.new_event_loop()
     worker = ThreadWorker("test", loop)
     loop.close()
@@ -56,16 +56,16 @@ async def test_a_callback_for_a_loop_that_is_gone_is_let_go():
     await asyncio.to_thread(worker.close)
 
 
-async def test_whoever_waits_no_more_is_not_told():
-    """Else the loop would log an error for each job whose caller has gone."""
-    told = []
-    asyncio.get_running_loop().set_exception_handler(lambda _loop, context: told.append(context))
+async def test_the_result_of_a_cancelled_job_is_discarded():
+    """Otherwise the loop would log an error for each job whose caller was cancelled."""
+    errors = []
+    asyncio.get_running_loop().set_exception_handler(lambda _loop, context: errors.append(context))
     worker = ThreadWorker("test", asyncio.get_running_loop())
-    go_on = threading.Event()
-    waiting = asyncio.ensure_future(run_job(worker, lambda: go_on.wait(5)))
+    proceed = threading.Event()
+    waiting = asyncio.ensure_future(run_job(worker, lambda: proceed.wait(5)))
     await asyncio.sleep(0)
     waiting.cancel()
-    go_on.set()
+    proceed.set()
     assert await run_job(worker, lambda: 1) == 1
-    assert told == []
+    assert errors == []
     await asyncio.to_thread(worker.close)

@@ -1,4 +1,4 @@
-"""The engine: several databases, each with its own last applied entry, brought together by replay."""
+"""The engine has several databases, each with its own last applied entry. Replay brings them to the same entry."""
 
 from __future__ import annotations
 
@@ -71,8 +71,8 @@ def subscribe(store):
     return CreateSubscription(store, "mail", definition, SubscriptionOptions(), [])
 
 
-LIFE = 21
-"""Of the subscription that entry 2 makes: the event time after that of the append before it."""
+GENERATION = 21
+"""The generation of the subscription in entry 2: the next event time after the append that precedes it."""
 
 CORRECTION = Correction("c", 2, 3, 5)
 REVOKED, GOOD = make_token("admin")[1], make_token("read", streams=["a-*"])[1]
@@ -83,7 +83,10 @@ LOG = [
     record(3, append("missing", "s"), ChangeTokens([REVOKED, GOOD], [])),
     record(4, DropStore("b")),
     record(
-        5, append("b", "s"), append("a", "t"), Settle("a", "mail", LIFE, 2, [4], [Parked(3, "s", "why", 2)])
+        5,
+        append("b", "s"),
+        append("a", "t"),
+        Settle("a", "mail", GENERATION, 2, [4], [Parked(3, "s", "why", 2)]),
     ),
     record(6, CreateStore("b"), ChangeTokens([REVOKED], [REVOKED.id]), CorrectTimes("a", CORRECTION)),
     record(7, append("b", "u")),
@@ -92,7 +95,7 @@ LOG = [
 TOKENS = SharedTokens(6, (GOOD,), (REVOKED.id,))
 
 
-def told(made):
+def stream_versions(made):
     return {
         name: [
             (info.stream_id, info.version)
@@ -102,7 +105,7 @@ def told(made):
     }
 
 
-WHOLE = {"a": [("s", 2), ("t", 0)], "b": [("u", 0)]}
+ALL_STREAMS = {"a": [("s", 2), ("t", 0)], "b": [("u", 0)]}
 
 
 def subscribed(made):
@@ -119,7 +122,7 @@ SUBSCRIBED = {("a", "mail", 2, (4,), 1)}
 def test_a_log_replays_to_its_end(tmp_path):
     made = engine(tmp_path / "db")
     assert made.replay(LOG) == 7
-    assert told(made) == WHOLE
+    assert stream_versions(made) == ALL_STREAMS
     report = made.commit()
     assert (report.index, report.positions, report.durable_index) == (7, {"a": 4, "b": 1}, 0)
     assert made.make_durable().durable_index == 7
@@ -128,14 +131,14 @@ def test_a_log_replays_to_its_end(tmp_path):
     made.close()
     again = engine(tmp_path / "db")
     assert (again.oldest_applied, again.newest_applied) == (7, 7)
-    assert told(again) == WHOLE
+    assert stream_versions(again) == ALL_STREAMS
     again.close()
 
 
 @pytest.mark.parametrize("first", range(len(LOG) + 1))
 @pytest.mark.parametrize("which", ["all", "stores", "catalog", "a"])
-def test_replay_brings_databases_together_that_were_committed_apart(tmp_path, first, which):
-    """A power cut between two commits leaves them at different entries; none is applied twice, none is left out."""
+def test_replay_aligns_databases_that_were_committed_at_different_entries(tmp_path, first, which):
+    """A power cut between two commits leaves the databases at different entries. Each entry applies once."""
     made = engine(tmp_path / "db")
     made.replay(LOG[:first])
     if which in {"all", "stores"}:
@@ -149,7 +152,7 @@ def test_replay_brings_databases_together_that_were_committed_apart(tmp_path, fi
     again = engine(tmp_path / "db")
     again.replay(each for each in LOG if each.index > again.oldest_applied)
     again.commit()
-    assert told(again) == WHOLE
+    assert stream_versions(again) == ALL_STREAMS
     assert subscribed(again) == SUBSCRIBED
     assert again.shared_tokens == TOKENS
     assert again.stores["a"].state.corrections == (CORRECTION,)
@@ -176,8 +179,8 @@ def decided(name, stream, version, position):
     return StoreChanges(name, [change], StoreState(position, position))
 
 
-def test_entries_applied_together_are_as_if_each_came_alone(tmp_path):
-    """Also where a store is made, dropped and made again between them."""
+def test_applying_entries_in_a_batch_equals_applying_them_one_by_one(tmp_path):
+    """This also holds when a store is created, dropped and created again within the batch."""
     entries = [
         ApplyEntry(1, 1, [], [CreateStore("a"), CreateStore("b")], 1),
         ApplyEntry(2, 1, [decided("a", "s", 0, 1), decided("b", "s", 0, 1)], [], 1),
@@ -190,7 +193,7 @@ def test_entries_applied_together_are_as_if_each_came_alone(tmp_path):
     together.apply(entries)
     for entry in entries:
         alone.apply([entry])
-    assert told(together) == told(alone) == {"a": [("s", 1), ("t", 0)], "b": [("u", 0)]}
+    assert stream_versions(together) == stream_versions(alone) == {"a": [("s", 1), ("t", 0)], "b": [("u", 0)]}
     assert together.commit() == alone.commit() == Report(6, {"a": 3, "b": 1}, 0)
     together.close()
     alone.close()
@@ -199,7 +202,7 @@ def test_entries_applied_together_are_as_if_each_came_alone(tmp_path):
 @pytest.mark.parametrize("committed", range(len(LOG) + 1))
 @pytest.mark.parametrize("commit_rows", [1, 1_000])
 def test_a_rollback_and_replay_come_to_the_same_state(tmp_path, committed, commit_rows):
-    """As when the disk was full: stores made, dropped and made again since the last commit included."""
+    """A full disk causes such a rollback. It includes stores created and dropped since the last commit."""
     made = engine(tmp_path / "db")
     made.replay(LOG[:committed])
     made.commit()
@@ -208,7 +211,7 @@ def test_a_rollback_and_replay_come_to_the_same_state(tmp_path, committed, commi
     made._settings = structs.replace(SETTINGS, commit_rows=commit_rows)
     assert made.oldest_applied == made.applied_index
     made.replay(each for each in LOG if each.index > made.oldest_applied)
-    assert told(made) == WHOLE
+    assert stream_versions(made) == ALL_STREAMS
     assert subscribed(made) == SUBSCRIBED
     assert made.shared_tokens == TOKENS
     assert made.stores["a"].state.corrections == (CORRECTION,)
@@ -222,19 +225,19 @@ def test_commits_are_due_by_rows_or_bytes(tmp_path):
     made.replay([record(1, CreateStore("a"))])
     assert not made.commit_due
     made.replay([record(2, append("a", "s", 3))])
-    assert made.oldest_applied == 2  # replay commits by itself
+    assert made.oldest_applied == 2  # Replay commits automatically.
     made.replay([record(3, subscribe("a"))])
     state = made.stores["a"].state
     known = made.stores["a"].subscription("mail")
     made._apply_changes(made.stores["a"], [SubscriptionChanged(known)], state)
     assert not made.commit_due
     made._apply_changes(made.stores["a"], [SubscriptionDeleted("mail")], state)
-    assert made.commit_due  # each counts as a row, whatever it writes
+    assert made.commit_due  # Each change counts as one row, whatever it writes.
     made.close()
 
 
 def large(part, number):
-    """An event or snapshot of which one part is large."""
+    """Returns a command for an event or snapshot in which the given part is large."""
     if part == "snapshot":
         return SaveSnapshot("a", "s", number, b"1" * 9_000)
     fields = {"data": b"1", part: ["t" * 9_000] if part == "tags" else b"1" * 9_000}
@@ -242,8 +245,8 @@ def large(part, number):
 
 
 @pytest.mark.parametrize("part", ["data", "metadata", "tags", "snapshot"])
-def test_whatever_is_large_makes_a_commit_due(tmp_path, part):
-    """What waits for a commit is in memory: with metadata that counts nowhere, a few hundred events exhaust it."""
+def test_any_large_part_of_a_command_makes_a_commit_due(tmp_path, part):
+    """Uncommitted data is held in memory. If metadata were not counted, a few hundred events could exhaust it."""
     settings = Settings(commit_rows=1_000, commit_bytes=10_000, cache_bytes=1 << 20, wal_limit_bytes=1 << 24)
     made = engine(tmp_path / "db", settings)
     made.replay([record(1, CreateStore("a"))])
@@ -266,7 +269,7 @@ def test_another_identity_is_refused(tmp_path):
         engine(tmp_path / "db", identity=Identity("cluster", "node", b"j" * 16))
 
 
-def test_a_wal_that_grew_is_moved_into_the_file_and_cut(tmp_path):
+def test_a_large_wal_is_checkpointed_and_truncated(tmp_path):
     settings = Settings(commit_rows=10**6, commit_bytes=1 << 30, cache_bytes=1 << 20, wal_limit_bytes=1 << 16)
     made = engine(tmp_path / "db", settings)
     made.replay([record(1, CreateStore("a")), record(2, append("a", "s", 2_000))])
@@ -292,7 +295,7 @@ def test_what_counts_as_a_full_disk(error, full):
 
 
 def test_a_dropped_store_keeps_its_file_until_the_drop_is_durable(tmp_path):
-    """A power cut before would bring the store back, and the journal may no longer hold what was in it."""
+    """An earlier power cut would bring the store back, and the journal may no longer have its events."""
     made = engine(tmp_path / "db")
     made.replay(LOG[:3])
     assert made.make_durable().durable_index == 3
@@ -300,7 +303,7 @@ def test_a_dropped_store_keeps_its_file_until_the_drop_is_durable(tmp_path):
     pin.execute("BEGIN")
     list(pin.execute("SELECT * FROM store"))
     made.replay(LOG[3:5])
-    assert made.make_durable().durable_index == 3, "so far the journal may be shortened"
+    assert made.make_durable().durable_index == 3, "the journal may be compacted only up to here"
     assert (tmp_path / "db" / "b-1.db").exists()
     pin.execute("ROLLBACK")
     pin.close()
@@ -310,8 +313,8 @@ def test_a_dropped_store_keeps_its_file_until_the_drop_is_durable(tmp_path):
     made.close()
 
 
-def test_a_dropped_store_that_somebody_still_reads_loses_its_files(tmp_path, monkeypatch):
-    """The reader's end takes away what is beside the file, at any moment."""
+def test_the_files_of_a_dropped_store_are_removed_while_a_reader_is_open(tmp_path, monkeypatch):
+    """Closing the reader removes the -wal and -shm files, which can happen at any time."""
     made = engine(tmp_path / "db")
     made.replay(LOG[:3])
     made.commit()
@@ -339,25 +342,25 @@ def test_a_drop_that_is_rolled_back_removes_nothing(tmp_path):
     made.replay(LOG[3:4])
     made.rollback()
     made.commit()
-    assert told(made) == {"a": [("s", 2)], "b": [("s", 0)]}
+    assert stream_versions(made) == {"a": [("s", 2)], "b": [("s", 0)]}
     assert (tmp_path / "db" / "b-1.db").exists()
     made.close()
 
 
-def test_a_store_that_was_made_anew_and_is_rolled_back_is_the_one_before(tmp_path):
+def test_a_rollback_of_a_recreated_store_restores_the_previous_store(tmp_path):
     made = engine(tmp_path / "db")
     made.replay(LOG[:3])
     made.commit()
     made.replay([record(4, DropStore("b")), record(5, CreateStore("b")), record(6, append("b", "u"))])
     made.rollback()
-    assert told(made) == {"a": [("s", 2)], "b": [("s", 0)]}
+    assert stream_versions(made) == {"a": [("s", 2)], "b": [("s", 0)]}
     assert made.stores["b"].db.path == made.path_of("b")
     made.replay(LOG[3:])
-    assert told(made) == WHOLE
+    assert stream_versions(made) == ALL_STREAMS
     made.close()
 
 
-def test_entries_are_not_passed_over(tmp_path):
+def test_a_gap_in_the_replayed_entries_is_refused(tmp_path):
     made = engine(tmp_path / "db")
     with pytest.raises(StorageError, match="lacks entry 3"):
         made.replay([*LOG[:2], *LOG[3:]])
@@ -393,7 +396,7 @@ def schemas(made):
 def test_files_belong_to_the_level_in_force_and_are_refused_by_releases_that_do_not_know_it(
     tmp_path, committed
 ):
-    """Wherever the power was cut: the rest is applied at the next start."""
+    """Wherever the power is cut, the remaining entries are applied at the next start."""
     made = engine(tmp_path / "db")
     made.replay(LEVELS[:committed])
     assert schemas(made) == SCHEMAS[2 if committed >= 4 else 1]
@@ -425,8 +428,8 @@ def test_a_store_that_was_not_marked_before_a_power_cut_is_marked_at_the_start(t
     reopened.close()
 
 
-def test_files_stay_refused_after_a_power_cut_though_they_are_read_while_they_are_marked(tmp_path):
-    """A backup reads the catalogue for long, and SQLite's checkpoint may sync nothing meanwhile."""
+def test_a_raised_file_level_survives_a_power_cut_despite_an_open_reader(tmp_path):
+    """A backup reads the catalogue for a long time, and SQLite's checkpoint may sync nothing meanwhile."""
     live = tmp_path / "live"
     live.mkdir()
     disk = PowerCutDisk(live)
@@ -450,7 +453,7 @@ def test_files_stay_refused_after_a_power_cut_though_they_are_read_while_they_ar
         catalog.close()
 
 
-def test_an_entry_finds_the_tables_of_its_level_though_it_is_applied_together_with_the_confirmation(tmp_path):
+def test_an_entry_batched_with_a_level_confirmation_finds_the_tables_of_its_level(tmp_path):
     made = engine(tmp_path / "db")
     made.replay(LEVELS[:3])
     store = made.stores["a"]

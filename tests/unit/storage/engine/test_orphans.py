@@ -1,4 +1,4 @@
-"""A start removes files of stores that the catalogue does not know, also from the own directory of a store."""
+"""Startup removes store files that are not in the catalogue, also from a store's separate directory."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ async def start_and_stop(config: Config) -> None:
         pass
 
 
-async def board(directory: Path) -> tuple[Config, Path]:
-    """A stopped board whose store has a directory of its own, and the file of that store."""
+async def stopped_node(directory: Path) -> tuple[Config, Path]:
+    """Returns the configuration of a stopped node whose store has its own directory, and the store's file."""
     config, own = small(directory / "data"), directory / "own"
     config = structs.replace(config, stores=tuple(structs.replace(s, data_dir=own) for s in config.stores))
     await start_and_stop(config)
@@ -25,9 +25,9 @@ async def board(directory: Path) -> tuple[Config, Path]:
     return config, file
 
 
-async def test_its_own_strays_are_removed_and_files_of_another_board_stay(tmp_path: Path) -> None:
-    config, file = await board(tmp_path / "a")
-    _, foreign = await board(tmp_path / "b")
+async def test_orphaned_files_are_removed_and_files_of_another_node_stay(tmp_path: Path) -> None:
+    config, file = await stopped_node(tmp_path / "a")
+    _, foreign = await stopped_node(tmp_path / "b")
     shutil.copy(file, file.with_name("main-98.db"))
     shutil.copy(foreign, file.with_name("main-99.db"))
     await start_and_stop(config)

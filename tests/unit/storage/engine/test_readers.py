@@ -1,4 +1,4 @@
-"""Readers: one snapshot per read, connections that come back, errors that say what to do."""
+"""Readers: each read sees one snapshot, connections are reused, and errors name the remedy."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.fixtures.nodes import commit, events, opened, small
 
 
 async def test_all_statements_of_a_read_see_the_same_commit(tmp_path):
-    """A page is chosen by one statement and fetched by another; rows that go in between would end it too early."""
+    """One statement selects a page and another fetches it. Rows deleted in between would end the page early."""
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
         await store.streams.append("s", NO_STREAM, events(3))
@@ -57,7 +57,7 @@ async def test_a_reading_connection_cannot_write(tmp_path):
             await node.store("main")._context.reader.run(lambda c: c.execute("DELETE FROM event"))
 
 
-async def test_damage_is_told_to_the_node_and_to_the_caller(tmp_path):
+async def test_corruption_is_reported_to_the_node_and_to_the_caller(tmp_path):
     def damaged(_connection):
         raise apsw.CorruptError("malformed")
 
@@ -67,7 +67,7 @@ async def test_damage_is_told_to_the_node_and_to_the_caller(tmp_path):
         assert isinstance(node.failed.exception(), DatabaseCorrupt)
 
 
-async def test_reads_of_a_dropped_store_say_so(tmp_path):
+async def test_reads_of_a_dropped_store_raise_not_found(tmp_path):
     async with opened(small(tmp_path)) as node:
         reader = (await node.create_store("extra"))._context.reader
         await node.drop_store("extra")
@@ -75,7 +75,7 @@ async def test_reads_of_a_dropped_store_say_so(tmp_path):
             await reader.run_on_writer(lambda connection: connection.execute("SELECT 1").fetchall())
 
 
-async def test_reads_of_a_closed_store_say_so_also_those_under_way(tmp_path):
+async def test_reads_of_a_closed_store_raise_shutting_down_even_in_flight(tmp_path):
     def interrupted(_connection):
         reader.close()
         raise apsw.CantOpenError("the files are closed")
@@ -91,7 +91,7 @@ async def test_reads_of_a_closed_store_say_so_also_those_under_way(tmp_path):
 
 @pytest.mark.parametrize("method", ["run", "run_on_writer"])
 async def test_a_read_that_is_cancelled_between_two_statements_ends(tmp_path, method):
-    """SQLite forgets an interrupt that comes while no statement runs."""
+    """SQLite ignores an interrupt that arrives while no statement is running."""
     endless = "WITH RECURSIVE n(x) AS (VALUES (1) UNION ALL SELECT x + 1 FROM n) SELECT max(x) FROM n"
     loop, begun, cancelled, ended = (
         asyncio.get_running_loop(),

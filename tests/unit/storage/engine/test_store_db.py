@@ -1,4 +1,4 @@
-"""A store's file: rows, tags, counts, chains and digests go in together, are rolled back together, and agree."""
+"""A store's database: rows, tags, counts, chains and digests are written and rolled back together."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def counts(store) -> dict[str, int]:
 
 
 @pytest.mark.parametrize("count", [1, 31, 32, 33, 256, 600])
-def test_batches_of_every_size_go_in_whole(store, count):
+def test_batches_of_every_size_are_stored_completely(store, count):
     store.apply([appended("s", 0, 1, count)], StoreState(count, 1_000))
     store.commit(5, 1)
     assert queries.head(store.connection, "s") == Head(count - 1)
@@ -82,7 +82,7 @@ def test_batches_of_every_size_go_in_whole(store, count):
     assert (store.db.applied_index, store.state) == (5, StoreState(count, 1_000))
 
 
-def test_neighbouring_appends_are_one_and_order_is_kept(store):
+def test_adjacent_appends_are_merged_and_keep_their_order(store):
     changes = [
         appended("a", 0, 1, 2), appended("b", 0, 3, 1), appended("a", 2, 4, 1),
         StreamDeleted("a", Head(2, 3)),
@@ -95,7 +95,7 @@ def test_neighbouring_appends_are_one_and_order_is_kept(store):
     assert problems(store) == []
 
 
-def test_appends_of_several_entries_go_in_together_each_with_its_own_clock_reading(store):
+def test_batched_appends_of_several_entries_keep_their_own_clock_readings(store):
     changes = [
         appended("a", 0, 1, 2),
         appended("a", 2, 3, 1, reading_us=1_000),
@@ -104,11 +104,11 @@ def test_appends_of_several_entries_go_in_together_each_with_its_own_clock_readi
     store.apply(changes, StoreState(4, 1_000))
     store.commit(3, 1)
     readings = store.connection.execute("SELECT reading_us FROM event ORDER BY position").fetchall()
-    assert readings == [(900,), (900,), (None,), (77,)]  # None: the clock's reading is the event's time
+    assert readings == [(900,), (900,), (None,), (77,)]  # None means that the reading equals the event time.
     assert problems(store) == []
 
 
-def test_when_an_event_happened_is_what_its_clock_said_unless_no_right_clock_says_so(store):
+def test_an_event_happened_at_its_clock_reading_unless_that_is_implausible(store):
     readings = (0, FIRST_US - 1, FIRST_US, LAST_US, LAST_US + 1)
     for n, reading_us in enumerate(readings):
         store.apply([appended("a", n, n + 1, 1, reading_us=reading_us)], StoreState(n + 1, 1_000))
@@ -118,19 +118,19 @@ def test_when_an_event_happened_is_what_its_clock_said_unless_no_right_clock_say
     assert store.last_event_us == 1_000
 
 
-def test_a_head_kept_back_is_written_for_whoever_reads_here(store):
+def test_a_buffered_head_is_flushed_before_a_read_on_the_same_connection(store):
     store.apply([appended("s", 0, 1, 3)], StoreState(3, 1_000))
     assert queries.head(store.connection, "s") == Head(2)
     store.apply([appended("s", 3, 4, 3)], StoreState(6, 1_000))
     assert queries.head(store.connection, "s") == Head(5)
 
 
-def test_a_rollback_takes_back_rows_names_counts_and_the_applied_index(store):
+def test_a_rollback_restores_rows_names_counts_and_the_applied_index(store):
     store.apply([appended("s", 0, 1, 3)], StoreState(3, 1_000))
     store.commit(7, 1)
     store.apply([appended("s", 3, 4, 3), appended("new", 0, 7, 1, b'["w"]', "f")], StoreState(7, 1_001))
     store.flush()
-    store.db.applied_index = 99  # a COMMIT that failed had set it already
+    store.db.applied_index = 99  # Simulate a failed COMMIT that had already set the index.
     store.rollback()
     assert store.db.applied_index == 7
     assert store.state == StoreState(3, 1_000)
@@ -153,7 +153,7 @@ def test_a_transaction_that_sqlite_ended_itself_can_be_rolled_back_and_closed(tm
     store.close()
 
 
-def test_snapshots_are_replaced_and_go_with_their_stream(store):
+def test_snapshots_are_replaced_and_are_deleted_with_their_stream(store):
     def saved(version, data):
         return SnapshotSaved(SaveSnapshot("main", "s", version, data), 5)
 
@@ -173,7 +173,7 @@ def test_snapshots_are_replaced_and_go_with_their_stream(store):
     assert problems(store) == []
 
 
-def test_rows_of_a_tombstone_are_removed_at_leisure_with_their_counts(store, monkeypatch):
+def test_rows_of_a_tombstone_are_removed_in_steps_with_their_counts(store, monkeypatch):
     monkeypatch.setattr("shoal.storage.engine.store_db.RECLAIM_ROWS", 2)
     store.apply([appended("gone", 0, 1, 5), appended("kept", 0, 6, 1)], StoreState(6, 1_000))
     store.apply([StreamDeleted("gone", Head(4, 5, tombstoned=True))], StoreState(6, 1_000))
@@ -183,7 +183,7 @@ def test_rows_of_a_tombstone_are_removed_at_leisure_with_their_counts(store, mon
         store.commit(rounds, 1)
         assert problems(store) == []
         rounds += 1
-    assert rounds == 3  # two of rows after those that went with the delete, one that finds nothing to do
+    assert rounds == 3  # Two rounds remove the rows that the delete left, and the third finds none.
     assert counts(store) == {"e": 1, "t": 1, "u": 1}
     assert store.connection.execute("SELECT count(*) FROM event").fetchone() == (1,)
 
@@ -194,8 +194,8 @@ def deleted(
     return StreamDeleted(stream, Head(version, version + 1, deletion=Deletion(epoch_us, total, known_from)))
 
 
-def tidy(store, state: StoreState) -> None:
-    """Remove all that nobody needs; after each step everything is right."""
+def reclaim_all(store, state: StoreState) -> None:
+    """Reclaim all deleted rows, and verify the store after each step."""
     store.apply([], state)
     while store.reclaiming:
         store.reclaim()
@@ -208,13 +208,13 @@ def ids_of(store, stream: str, *event_ids: str) -> dict[str, int]:
     return {event_id: stored.version for event_id, stored in found.items()}
 
 
-def test_a_deleted_stream_leaves_its_ids_and_where_its_chain_goes_on(store, monkeypatch):
+def test_a_deleted_stream_keeps_its_ids_and_the_end_of_its_hash_chain(store, monkeypatch):
     monkeypatch.setattr("shoal.storage.engine.store_db.RECLAIM_ROWS", 2)
     state = StoreState(6, 1_000, 5)
     store.apply([appended("s", 0, 1, 5), appended("kept", 0, 6, 1), deleted("s", 4, 5)], state)
     before = ids_of(store, "s", "s-0", "s-4", "s-5")
     assert before == {"s-0": 0, "s-4": 4}
-    tidy(store, state)
+    reclaim_all(store, state)
     assert store.connection.execute("SELECT count(*) FROM event").fetchone() == (1,)
     assert ids_of(store, "s", "s-0", "s-4", "s-5") == before
     assert counts(store) == {"e": 1, "t": 1, "u": 1}
@@ -229,64 +229,64 @@ def test_a_deleted_stream_leaves_its_ids_and_where_its_chain_goes_on(store, monk
 
 @pytest.mark.parametrize("removed", [True, False], ids=["removed", "still there"])
 @pytest.mark.parametrize("level", [1, 2], ids="deleted at level {}".format)
-def test_an_id_of_a_deleted_event_goes_to_a_new_one(store, removed, level, monkeypatch):
-    """Whether the old one has been removed yet or not. Those of level 1 never are."""
+def test_the_id_of_a_deleted_event_can_be_reused(store, removed, level, monkeypatch):
+    """This holds whether or not the old row was reclaimed. Rows deleted at feature level 1 are never reclaimed."""
     monkeypatch.setattr("shoal.storage.engine.store_db.RECLAIM_ROWS", 1)
     head = Head(4, 5, deletion=Deletion(1_000, 5, 0) if level > 1 else None)
     state = StoreState(5, 1_000, 5)
     store.apply([appended("s", 0, 1, 5), StreamDeleted("s", head)], state)
     if removed:
-        tidy(store, state)
+        reclaim_all(store, state)
     row = ("s", 5, 6, "s-2", "e", 1_001, b"anew", None, None, None, b'["t"]', 1_001, None)
-    anew = RowsAppended([row], [True], [("s", structs.replace(head, version=5))], 1_001, [("s", "s-2")])
-    store.apply([anew], StoreState(6, 1_001, 5))
+    reused = RowsAppended([row], [True], [("s", structs.replace(head, version=5))], 1_001, [("s", "s-2")])
+    store.apply([reused], StoreState(6, 1_001, 5))
     store.commit(2, 1)
     assert problems(store) == []
     assert ids_of(store, "s", "s-1", "s-2") == {"s-1": 1, "s-2": 5}
-    tidy(store, StoreState(6, 1_001, 5))
+    reclaim_all(store, StoreState(6, 1_001, 5))
     assert ids_of(store, "s", "s-1", "s-2") == {"s-1": 1, "s-2": 5}
 
 
-def test_long_ids_take_no_more_room_than_short_ones(store):
+def test_long_ids_take_no_more_space_than_short_ones(store):
     change = appended("s", 0, 1, 1)
     change.rows[0] = (*change.rows[0][:3], "x" * 200, *change.rows[0][4:])
     state = StoreState(1, 1_000, 1)
     store.apply([change, deleted("s", 0, 1)], state)
-    tidy(store, state)
+    reclaim_all(store, state)
     assert ids_of(store, "s", "x" * 200, "x" * 199) == {"x" * 200: 0}
     assert store.connection.execute("SELECT max(length(event_id)) FROM deleted_id").fetchone() == (16,)
 
 
-def test_forgotten_ids_are_removed_after_the_next_deletion(store, monkeypatch):
+def test_expired_ids_are_removed_after_the_next_deletion(store, monkeypatch):
     monkeypatch.setattr("shoal.storage.tables.deletions_db.FORGET_IDS", 2)
     state = StoreState(5, 1_000, 5)
     store.apply([appended("old", 0, 1, 5), deleted("old", 4, 5)], state)
-    tidy(store, state)
+    reclaim_all(store, state)
     later = StoreState(6, 1_000 + KNOWN_US, 6)
     store.apply([appended("new", 0, 6, 1), deleted("new", 0, 6, later.epoch_us)], later)
-    tidy(store, later)
+    reclaim_all(store, later)
     assert store.connection.execute("SELECT count(*) FROM deleted_id").fetchone() == (1,)
     assert ids_of(store, "new", "new-0") == {"new-0": 0}
 
 
-def test_a_stream_deleted_for_ever_leaves_no_ids(store):
+def test_a_permanently_deleted_stream_leaves_no_ids(store):
     state = StoreState(5, 1_000, 5)
     store.apply([appended("s", 0, 1, 5), deleted("s", 4, 5)], state)
-    tidy(store, state)
+    reclaim_all(store, state)
     store.apply([StreamDeleted("s", Head(4, 5, tombstoned=True))], state)
-    tidy(store, state)
+    reclaim_all(store, state)
     for table in ("deletion", "deleted_id", "event", "reclaim"):
         assert store.connection.execute(f"SELECT count(*) FROM {table}").fetchone() == (0,)
 
 
 def test_a_small_stream_is_removed_with_its_delete(store):
-    """Commits that do nothing else would wear the flash out."""
+    """Separate commits only for reclaiming rows would wear out the flash memory."""
     store.apply([appended("s", 0, 1, 5), deleted("s", 4, 5)], StoreState(5, 1_000, 5))
     assert not store.reclaiming
     assert store.connection.execute("SELECT count(*) FROM event").fetchone() == (0,)
 
 
-def test_it_goes_on_reclaiming_after_a_restart(tmp_path, monkeypatch):
+def test_reclaiming_continues_after_a_restart(tmp_path, monkeypatch):
     monkeypatch.setattr("shoal.storage.engine.store_db.RECLAIM_ROWS", 2)
     store = StoreDb(tmp_path / "main-1.db", cache_bytes=1 << 20)
     store.apply(
@@ -299,7 +299,7 @@ def test_it_goes_on_reclaiming_after_a_restart(tmp_path, monkeypatch):
     again.close()
 
 
-def test_the_caches_of_names_are_bounded_and_right(store, monkeypatch):
+def test_the_name_caches_are_bounded_and_correct(store, monkeypatch):
     monkeypatch.setattr("shoal.storage.engine.store_db._CACHED_NAMES", 3)
     position = 1
     for turn in range(3):
@@ -313,7 +313,7 @@ def test_the_caches_of_names_are_bounded_and_right(store, monkeypatch):
     assert set(counts(store).values()) == {3}
 
 
-def test_a_changed_table_of_what_was_applied_is_not_believed(tmp_path):
+def test_a_modified_meta_table_is_detected_as_corruption(tmp_path):
     store = StoreDb(tmp_path / "main-1.db", cache_bytes=1 << 20)
     store.apply([appended("s", 0, 1, 3)], StoreState(3, 1_000))
     store.commit(7, 1)

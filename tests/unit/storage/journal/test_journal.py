@@ -1,4 +1,4 @@
-"""The journal: rotation, spare, dropping, torn tails, and every call of the file system that can fail."""
+"""The journal: rotation, the spare segment, compaction, torn tails, and failures of every file system call."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.fixtures.nodes import SEGMENT, FailingFiles, entries, entry, 
 
 KIB = b"k" * 1024
 NEARLY_FULL = 55
-"""Entries of a KiB that leave a segment no room for one of 8 KB."""
+"""The number of 1 KiB entries after which a segment has no space for an entry of 8 KB."""
 
 
 def fill(journal, count: int, payload: bytes = KIB, start: int | None = None) -> None:
@@ -23,7 +23,7 @@ def fill(journal, count: int, payload: bytes = KIB, start: int | None = None) ->
         journal.append_records([entry(index, payload)])
 
 
-def test_entries_are_there_again(tmp_path):
+def test_entries_are_read_back_after_reopening(tmp_path):
     journal = journal_in(tmp_path / "j")
     journal.append_records([entry(1, b"one"), entry(2, b"two")])
     journal.append_records([(Kind.NO_OP, 3, 2, b"")])
@@ -44,7 +44,7 @@ def test_an_append_returns_only_when_it_is_synced(tmp_path):
     journal.close()
 
 
-def test_it_rotates_and_each_segment_is_enough_to_start_from(tmp_path):
+def test_the_journal_rotates_and_can_be_opened_from_its_last_segment_alone(tmp_path):
     journal = journal_in(tmp_path / "j")
     configuration = Configuration((Member("node", b"i" * 16),))
     state = HardState(7, "node")
@@ -80,7 +80,7 @@ def test_an_entry_larger_than_a_segment_gets_one_of_its_own(tmp_path):
 
 
 @pytest.mark.parametrize("rotated", [False, True])
-def test_a_record_that_is_not_later_replaces_the_tail(tmp_path, rotated):
+def test_a_record_with_an_existing_index_replaces_the_tail(tmp_path, rotated):
     journal = journal_in(tmp_path / "j")
     fill(journal, 70 if rotated else 5)
     journal.append_records([entry(3, b"new", term=2)])
@@ -114,7 +114,7 @@ def test_the_current_segment_is_never_dropped(tmp_path):
 
 
 def test_segments_are_dropped_one_durable_step_after_the_other(tmp_path):
-    """Two unlinks that a power cut may reorder would leave a gap, and a gap is refused."""
+    """A power cut could reorder two unlinks and leave a gap, and a journal with a gap is refused."""
     files = FailingFiles()
     journal = journal_in(tmp_path / "j", files)
     fill(journal, 200)
@@ -140,7 +140,7 @@ def test_the_spare_is_used(tmp_path):
     journal.close()
 
 
-def test_a_spare_left_half_made_is_used_all_the_same(tmp_path):
+def test_a_partly_written_spare_is_still_used(tmp_path):
     journal = journal_in(tmp_path / "j")
     (tmp_path / "j" / "spare").write_bytes(b"junk")
     fill(journal, 100)
@@ -151,7 +151,7 @@ def test_a_spare_left_half_made_is_used_all_the_same(tmp_path):
 
 
 def test_a_torn_batch_is_cut_and_reported(tmp_path):
-    """Whatever part of the last batch is missing, the batches before are there, and appending goes on."""
+    """Whichever part of the last batch is missing, the earlier batches survive and appends continue."""
     journal = journal_in(tmp_path / "j")
     journal.append_records([entry(1, b"kept")])
     end = HEADER_BYTES + journal.stats.bytes_appended
@@ -210,7 +210,7 @@ def test_a_damaged_header_is_refused(tmp_path):
     journal_in(tmp_path / "j").close()
 
 
-def test_a_cut_end_of_an_older_segment_is_refused(tmp_path):
+def test_a_truncated_older_segment_is_refused(tmp_path):
     journal = journal_in(tmp_path / "j")
     fill(journal, 70)
     journal.close()
@@ -221,13 +221,13 @@ def test_a_cut_end_of_an_older_segment_is_refused(tmp_path):
         journal_in(tmp_path / "j")
 
 
-def test_no_journal_is_made_beside_a_database(tmp_path):
+def test_no_journal_is_created_for_an_existing_database(tmp_path):
     with pytest.raises(StorageError, match="journal is missing"):
         journal_in(tmp_path / "j", may_create=False)
 
 
-def test_a_read_beside_appends_and_drops_misses_nothing(tmp_path):
-    """The writer's thread replays while the journal's appends and drops: it reads what there was when it began."""
+def test_a_read_concurrent_with_appends_and_drops_misses_nothing(tmp_path):
+    """Replay runs while another thread appends and drops. It reads the entries that existed when it began."""
     journal = journal_in(tmp_path / "j")
     fill(journal, 200)
     real = journal._files.read
@@ -242,7 +242,7 @@ def test_a_read_beside_appends_and_drops_misses_nothing(tmp_path):
     journal._files.read = read
     found = [index for index, _ in entries(journal, after=60)]
     assert found == list(range(61, 201))
-    # The next two batches, read while they were written: of the first only zeros, the second whole.
+    # Simulate reading two batches while they are written: the first is still zeros, the second is complete.
     end, size = journal._segments[-1].end, record_bytes(8)
     later, _ = encode_record(Kind.NORMAL, 202, 1, b"2" * 8, synced_to=end + size, chain=0, salt=journal._salt)
     with segments(tmp_path / "j")[-1].open("r+b") as file:
@@ -255,7 +255,7 @@ def test_a_read_beside_appends_and_drops_misses_nothing(tmp_path):
 # ---------------------------------------------------------------------------------------- a full disk
 
 
-def test_without_room_for_another_segment_appends_are_refused_until_there_is(tmp_path):
+def test_appends_are_refused_until_there_is_space_for_another_segment(tmp_path):
     files = FailingFiles()
     journal = journal_in(tmp_path / "j", files, floor=1000)
     fill(journal, NEARLY_FULL)
@@ -270,7 +270,7 @@ def test_without_room_for_another_segment_appends_are_refused_until_there_is(tmp
     journal.close()
 
 
-def test_what_frees_space_may_use_what_is_left(tmp_path):
+def test_a_write_that_frees_space_may_use_the_reserve(tmp_path):
     files = FailingFiles()
     journal = journal_in(tmp_path / "j", files, floor=1000)
     fill(journal, NEARLY_FULL)
@@ -310,7 +310,7 @@ def calls_of_a_rotation(tmp_path, *, spare: bool) -> list[str]:
 @pytest.mark.parametrize("spare", [False, True])
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
 def test_every_file_call_of_a_rotation_may_fail(tmp_path, spare, code):
-    """No room is DiskFull with nothing half done, or an OSError that ends the node; what was durable stays so."""
+    """A failure is a clean DiskFull or an OSError that stops the node. Durable entries survive both."""
     calls = calls_of_a_rotation(tmp_path, spare=spare)
     assert {"write", "sync_data", "replace", "sync_dir"} <= set(calls)
     for number, name in enumerate(calls, start=1):
@@ -365,7 +365,7 @@ def test_the_names_of_journal_and_segments_are_durable(tmp_path):
     assert tmp_path / "j" in synced
 
 
-def test_whoever_wants_few_entries_does_not_read_all_segments(tmp_path):
+def test_reading_a_few_entries_does_not_read_all_segments(tmp_path):
     files = FailingFiles(only="read")
     journal = journal_in(tmp_path, files)
     for index in range(1, 9):

@@ -1,4 +1,4 @@
-"""The journal begins anew after a raft_snapshot, or keeps what follows its entry; it knows the terms of entries."""
+"""After a Raft snapshot, the journal is reset or keeps the later entries. It also tracks the term of each entry."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SMALL = 8 * 1024
 
 
 def filled(directory, terms=(1, 1, 2, 2, 5), **more):
-    """Entries of those terms, several segments of them, and a vote."""
+    """Returns a journal of several segments with a vote and entries of the given terms."""
     journal = journal_in(directory, segment_bytes=SMALL, **more)
     vote = msgspec.msgpack.encode(HardState(7, "me"))
     journal.append_records([(Kind.HARD_STATE, 0, 7, vote)])
@@ -27,19 +27,19 @@ def filled(directory, terms=(1, 1, 2, 2, 5), **more):
     return journal
 
 
-def told(journal):
+def terms_by_index(journal):
     return {index: journal.term_at(index) for index in range(-1, journal.last_index + 2)}
 
 
-def test_the_terms_are_known_of_what_is_here_and_of_the_entry_before(tmp_path):
+def test_terms_are_known_for_all_entries_and_for_the_entry_before_them(tmp_path):
     journal = filled(tmp_path / "j")
     wanted = {-1: None, 0: 0, 1: 1, 2: 1, 3: 2, 4: 2, 5: 5, 6: None}
-    assert told(journal) == wanted
+    assert terms_by_index(journal) == wanted
     journal.close()
     journal = journal_in(tmp_path / "j", segment_bytes=SMALL)
-    assert told(journal) == wanted
+    assert terms_by_index(journal) == wanted
     journal.append_records([entry(4, term=6)])
-    assert told(journal) == {-1: None, 0: 0, 1: 1, 2: 1, 3: 2, 4: 6, 5: None}
+    assert terms_by_index(journal) == {-1: None, 0: 0, 1: 1, 2: 1, 3: 2, 4: 6, 5: None}
     assert journal.drop_through(2)
     first = journal.first_index
     assert first > 1
@@ -51,7 +51,7 @@ def test_the_terms_are_known_of_what_is_here_and_of_the_entry_before(tmp_path):
 @given(st.lists(st.tuples(st.integers(1, 12), st.integers(0, 2)), max_size=20))
 @settings(max_examples=60)
 def test_the_terms_are_those_of_the_entries_read(tmp_path_factory, changes):
-    """After appends, replaced tails and a start."""
+    """The terms stay correct after appends, replaced tails and a restart."""
     directory = tmp_path_factory.mktemp("journal") / "j"
     journal = journal_in(directory)
     term = 1
@@ -75,7 +75,7 @@ def test_it_begins_after_an_entry_that_it_does_not_have(tmp_path, index, term):
         assert (journal.first_index, journal.last_index, journal.last_term) == (index + 1, index, term)
         assert (journal.hard_state, journal.configuration) == (HardState(7, "me"), OTHERS)
         assert journal.configuration_index == 2
-        assert told(journal) == {**dict.fromkeys(range(-1, index)), index: term, index + 1: None}
+        assert terms_by_index(journal) == {**dict.fromkeys(range(-1, index)), index: term, index + 1: None}
         assert entries(journal) == []
         journal.close()
         journal = journal_in(tmp_path / "j", segment_bytes=SMALL)
@@ -98,7 +98,7 @@ def test_entries_after_one_of_the_same_term_stay(tmp_path):
     journal.close()
 
 
-def test_doing_it_again_changes_nothing(tmp_path):
+def test_a_reset_is_idempotent(tmp_path):
     journal = filled(tmp_path / "j")
     for _ in range(3):
         journal.reset_to(9, 3, OTHERS, 2)
@@ -109,8 +109,8 @@ def test_doing_it_again_changes_nothing(tmp_path):
     journal.close()
 
 
-def test_every_file_call_may_fail_and_the_next_start_goes_on(tmp_path):
-    """Whatever fails, a start finds the log as it was or begun anew, and the vote."""
+def test_every_file_call_of_a_reset_may_fail_and_the_next_start_recovers(tmp_path):
+    """After any failure, the next start finds the vote and either the old log or the reset log."""
     wanted = {((1, 5), 5): 0, ((10, 9), 3): 0}
     for at in range(1, 40):
         directory = tmp_path / f"j{at}"
@@ -137,7 +137,7 @@ def test_every_file_call_may_fail_and_the_next_start_goes_on(tmp_path):
     assert all(wanted.values()), wanted
 
 
-def test_without_room_nothing_is_changed(tmp_path):
+def test_a_reset_on_a_full_disk_changes_nothing(tmp_path):
     files = FailingFiles()
     journal = filled(tmp_path / "j", files=files)
     files.free = 0

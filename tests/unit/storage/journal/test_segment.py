@@ -1,4 +1,4 @@
-"""The bytes of a segment: what was written is read, and a damaged one is judged torn or corrupt."""
+"""The segment format: records are read back as written, and damage is classified as a torn tail or corruption."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def head(**changes: object) -> SegmentHead:
 
 
 def segment(batches: list[list[tuple[Kind, int, int, bytes]]]) -> tuple[bytes, list[int]]:
-    """A segment of these batches, and where each begins (and the last ends)."""
+    """Returns a segment with these batches, and the offset of each batch followed by the end offset."""
     data, salt = encode_head(head())
     chain, starts = salt, [len(data)]
     for batch in batches:
@@ -78,7 +78,7 @@ def test_what_was_written_is_read(batches, allocated):
 
 @given(batches)
 def test_zeros_at_the_end_may_be_left_out(batches):
-    """File systems that keep no zeros give them back as a hole."""
+    """A file system may store trailing zeros as a hole instead of writing them."""
     data, _ = segment(batches)
     stripped = data.rstrip(b"\0").ljust(HEADER_BYTES, b"\0")
     assert scan(stripped, last=True) == scan(data.ljust(SIZE, b"\0"), last=True)
@@ -90,7 +90,7 @@ def test_zeros_at_the_end_may_be_left_out(batches):
     u64,
     st.text(max_size=20),
 )
-def test_a_header_comes_back(members, first, term, vote):
+def test_a_header_survives_encoding_and_decoding(members, first, term, vote):
     configuration = Configuration(tuple(Member(*member) for member in members))
     made = head(first_index=first, hard_state=HardState(term, vote), configuration=configuration)
     block, checksum = encode_head(made)
@@ -105,13 +105,13 @@ def test_every_damaged_byte_of_a_header_is_refused():
         damaged = bytearray(block)
         damaged[at] ^= 0x10
         if 10 <= at < 12:
-            continue  # two bytes kept for later
+            continue  # These two bytes are reserved.
         with pytest.raises(SegmentError):
             decode_head(bytes(damaged))
 
 
 @pytest.mark.parametrize("data", [b"", b"SHOALSEG", bytes(HEADER_BYTES), b"\xff" * HEADER_BYTES])
-def test_what_is_no_header_is_refused(data):
+def test_an_invalid_header_is_refused(data):
     with pytest.raises(SegmentError):
         decode_head(data)
 
@@ -130,7 +130,7 @@ def test_a_configuration_that_does_not_fit_is_refused():
 
 
 def test_every_truncation_is_cut_at_a_record():
-    """Bytes of the last batch are missing: it is torn, never corrupt; whole records before them stay."""
+    """A truncated last batch is torn, never corrupt. The complete records before the cut are kept."""
     data, starts = segment(BATCHES)
     for length in range(starts[-2], starts[-1]):
         found = scan(data[:length].ljust(SIZE, b"\0"), last=True)
@@ -140,7 +140,7 @@ def test_every_truncation_is_cut_at_a_record():
 
 
 @given(st.binary(min_size=1, max_size=300), st.integers(0, 60))
-def test_garbage_behind_the_last_batch_is_torn(garbage, gap):
+def test_garbage_after_the_last_batch_is_a_torn_tail(garbage, gap):
     data, starts = segment(BATCHES)
     tail = bytes(gap // 8 * 8) + garbage
     found = scan((data + tail).ljust(SIZE, b"\0"), last=True)
@@ -149,7 +149,7 @@ def test_garbage_behind_the_last_batch_is_torn(garbage, gap):
 
 
 def test_a_flipped_byte_is_corruption_below_synced_to_and_torn_above():
-    """Every byte: damage to what a later batch says was durable is never skipped."""
+    """Damage to any byte that a later batch records as durable is never skipped."""
     data, starts = segment(BATCHES)
     padding = {at for batch, start in zip(BATCHES, starts, strict=False) for at in _padding(batch, start)}
     for at in range(HEADER_BYTES, len(data)):
@@ -176,7 +176,7 @@ def _padding(batch: list[tuple[Kind, int, int, bytes]], start: int) -> list[int]
     return found
 
 
-def test_in_a_segment_that_another_follows_any_damage_is_corruption():
+def test_any_damage_in_an_older_segment_is_corruption():
     data, starts = segment(BATCHES)
     for at in (starts[0] + 3, starts[1] + 60, starts[2] + 9, len(data) - 12):
         damaged = bytearray(data)
@@ -185,8 +185,8 @@ def test_in_a_segment_that_another_follows_any_damage_is_corruption():
         assert found.corrupt_at is not None
 
 
-def test_a_record_out_of_its_order_is_no_record():
-    """The chain: a whole, valid record in another's place is not accepted."""
+def test_a_record_out_of_order_is_corruption():
+    """The checksum chain rejects a valid record that is in the position of another record."""
     data, starts = segment([BATCHES[1], BATCHES[1], BATCHES[2]])
     moved = data[: starts[0]] + data[starts[1] : starts[2]] + data[starts[0] : starts[1]] + data[starts[2] :]
     found = scan(moved.ljust(SIZE, b"\0"), last=True)
@@ -195,7 +195,7 @@ def test_a_record_out_of_its_order_is_no_record():
 
 
 def test_a_payload_that_looks_like_a_record_proves_nothing():
-    """Whoever can only append events cannot make a torn tail look corrupt: the salt is not known to them."""
+    """A client that can only append events cannot make a torn tail look corrupt, because it lacks the salt."""
     forged, _ = encode_record(Kind.NORMAL, 9, 1, b"forged", synced_to=2**40, chain=0, salt=0)
     data, starts = segment([BATCHES[0], [(Kind.NORMAL, 2, 1, forged * 3)]])
     assert forged.startswith(RECORD_MAGIC)

@@ -1,4 +1,4 @@
-"""Queries: each is an index range, whatever the size of the store; nothing is scanned or sorted needlessly."""
+"""Every query reads a range of an index, whatever the size of the store, and avoids needless scans and sorts."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ EVENTS = 600
 
 @pytest.fixture(scope="module")
 def connection(tmp_path_factory):
-    """Events of 20 streams, 3 types, 4 tags; without statistics, as on a board."""
+    """A store with 20 streams, 3 types and 4 tags. As in production, SQLite has no statistics for it."""
     connection = open_connection(tmp_path_factory.mktemp("q") / "main-1.db", cache_bytes=1 << 20)
     migrate(connection, STORE_MIGRATIONS, "main")
     connection.execute("BEGIN")
@@ -49,7 +49,7 @@ def connection(tmp_path_factory):
 
 
 class Explained:
-    """A connection that explains what it is asked before it runs it."""
+    """A connection that records the query plan of each statement before running it."""
 
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
@@ -70,7 +70,7 @@ def selection(**fields):
     return EventFilter(**fields)
 
 
-ASKED = {
+QUERIES = {
     "head": lambda c, d: queries.head(c, "s1"),
     "stored_ids": lambda c, d: queries.stored_ids(c, "s1", [bytes(16), "x"]),
     "stream_rows": lambda c, d: queries.stream_rows(c, "s1", 3, 9, bounds(d)),
@@ -105,24 +105,25 @@ ASKED = {
     "latest snapshot": lambda c, d: queries.snapshots(c, "s1", 4, True),
 }
 WALKS_ITS_INDEX_IN_ORDER = {"streams", "streams like"}
-"""They begin at the first name and stop at their limit: a walk along the index is what they are."""
+"""These queries start at the first name and stop at their limit, so an index scan is the right plan."""
 
 
 @pytest.mark.parametrize("direction", ["forward", "backward"])
-@pytest.mark.parametrize("name", ASKED)
+@pytest.mark.parametrize("name", QUERIES)
 def test_every_query_is_an_index_range(connection, name, direction):
     explained = Explained(connection)
-    ASKED[name](explained, direction)
+    QUERIES[name](explained, direction)
     assert explained.plans
     for step in explained.plans:
         assert "TEMP B-TREE" not in step or name in {"query", "types", "any tag"}, step
         if step.startswith("SCAN"):
-            is_short = " VIRTUAL TABLE" in step or "CONSTANT ROW" in step  # positions asked for, corrections
+            # These scans cover only the requested positions or the time corrections.
+            is_short = " VIRTUAL TABLE" in step or "CONSTANT ROW" in step
             assert is_short or (name in WALKS_ITS_INDEX_IN_ORDER and "USING INDEX" in step), step
 
 
 def test_the_events_of_a_union_are_fetched_by_position_without_sorting_rows(connection):
-    """Only up to a page of numbers is ever sorted."""
+    """At most one page of positions is sorted."""
     explained = Explained(connection)
     queries.event_rows(explained, selection(types=("x", "y")), bounds())
     assert [step for step in explained.plans if "TEMP B-TREE" in step] == [] or all(
@@ -130,7 +131,7 @@ def test_the_events_of_a_union_are_fetched_by_position_without_sorting_rows(conn
     )
 
 
-def rows_by_hand(chosen: EventFilter, at: Bounds) -> list[int]:
+def expected_positions(chosen: EventFilter, at: Bounds) -> list[int]:
     found = []
     for position in range(at.low, at.high + 1):
         n = position - 1
@@ -175,30 +176,32 @@ filters = st.builds(
     st.sampled_from(["forward", "backward"]),
     st.integers(1, 30),
 )
-def test_what_is_selected_is_what_the_filter_says(connection, chosen, low, width, direction, limit):
+def test_the_selected_events_are_those_that_match_the_filter(
+    connection, chosen, low, width, direction, limit
+):
     at = Bounds(low, min(low + width, EVENTS), direction, limit, 1 << 20)
     rows, reached = queries.event_rows(connection, chosen, at)
-    expected = rows_by_hand(chosen, at)
+    expected = expected_positions(chosen, at)
     assert [row[2] for row in rows] == expected
     end = at.high if direction == "forward" else at.low
     assert reached == (end if len(expected) < limit else expected[-1])
 
 
-def test_a_page_ends_at_its_bytes_and_says_where(connection):
+def test_a_page_ends_at_its_byte_limit_and_returns_the_position_reached(connection):
     at = Bounds(1, EVENTS, "forward", 100, 180)
     rows, reached = queries.event_rows(connection, selection(system=True), at)
     assert ([row[2] for row in rows], reached) == ([1, 2, 3], 3)
 
 
-def test_a_pattern_looks_at_a_bounded_number_of_rows(connection, monkeypatch):
+def test_a_pattern_scans_a_bounded_number_of_rows(connection, monkeypatch):
     monkeypatch.setattr(queries, "SCAN_ROWS", 50)
     for direction, through in (("forward", 149), ("backward", 451)):
         at = bounds(direction)
         assert queries.event_rows(connection, selection(stream_pattern="nothing*"), at) == ([], through)
 
 
-def test_the_first_version_past_a_position_or_the_next_one(connection):
-    """A tail of a long stream that begins now must not read all of it again."""
+def test_version_after_returns_the_first_version_past_a_position(connection):
+    """Tailing a long stream from the current position must not read the whole stream."""
     last = EVENTS // STREAMS
     assert queries.version_after(connection, "s1", 0) == 0
     assert queries.version_after(connection, "s1", 2) == 1
@@ -208,7 +211,7 @@ def test_the_first_version_past_a_position_or_the_next_one(connection):
 
 
 @given(st.text("ab*?[]^-!", max_size=6), st.text("ab*?[]^-!", max_size=6))
-def test_globs_mean_what_our_wildcards_mean(connection, pattern, text):
+def test_sqlite_globs_match_the_same_text_as_wildcards(connection, pattern, text):
     matched = connection.execute("SELECT ? GLOB ?", (text, queries.glob(pattern))).fetchone()[0]
     assert bool(matched) == compile_wildcard(pattern)(text)
     literal = connection.execute("SELECT ? GLOB ?", (text, queries.glob_literal(pattern))).fetchone()[0]
@@ -219,7 +222,7 @@ def test_globs_mean_what_our_wildcards_mean(connection, pattern, text):
 
 
 class Searched:
-    """A connection that notes up to which position each statement looked."""
+    """A connection that records the highest position that each statement searches."""
 
     def __init__(self, connection):
         self.connection = connection
@@ -252,7 +255,9 @@ HIDDEN = st.dictionaries(
 
 
 @given(ITEMS, st.integers(1, EVENTS), st.integers(1, 2 * EVENTS), HIDDEN, st.sampled_from([1, 7, 4_096]))
-def test_the_first_match_is_the_first_of_all(connection, items, low, high, hidden, first_range):
+def test_first_match_returns_the_matching_event_with_the_lowest_position(
+    connection, items, low, high, hidden, first_range
+):
     matches = compile_query(Query(tuple(items)))
     first = None
     for position in range(low, min(high, EVENTS) + 1):
@@ -272,7 +277,7 @@ def test_the_same_item_many_times_costs_what_it_costs_once(connection):
     assert searched(connection, *items * 32) == searched(connection, *items)
 
 
-def test_a_match_at_once_spares_looking_for_those_of_other_items(connection, monkeypatch):
+def test_an_early_match_narrows_the_search_for_the_other_items(connection, monkeypatch):
     monkeypatch.setattr(queries, "FIRST_RANGE", 8)
     at_2, at_1, at_3 = QueryItem(("y",)), QueryItem((), ("a", "b", "c", "d")), QueryItem(("z",))
     assert searched(connection, at_3, at_2, at_1, at_3) == [8, 2, 1]
@@ -292,7 +297,7 @@ def test_an_item_may_have_more_tags_than_sqlite_joins_tables(connection):
             assert queries.first_match(connection, query, 1, EVENTS).position == 9
             rows, reached = queries.event_rows(connection, EventFilter(query=query), bounds(low=1))
             assert ([row[2] for row in rows], reached) == ([9], bounds().high)
-        connection.execute("UPDATE type SET events = 1 WHERE name = 'z'")  # the type leads now
+        connection.execute("UPDATE type SET events = 1 WHERE name = 'z'")  # Now the type is rarest.
         assert queries.first_match(connection, query, 1, EVENTS).position == 9
     finally:
         connection.execute("ROLLBACK")

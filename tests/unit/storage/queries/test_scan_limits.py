@@ -1,4 +1,4 @@
-"""The work of a series and of a page of related events is limited, and a sample still covers the whole time."""
+"""Series and pages of related events do a limited amount of work, and a sample covers the whole time range."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def time_of(position: int) -> int:
 
 @pytest.fixture(scope="module", params=SCHEMAS, ids="level {}".format)
 def file(request: pytest.FixtureRequest) -> Iterator[apsw.Connection]:
-    """Three streams in turn. Every hundredth event is a summary, and `n` is the position."""
+    """Events rotate through three streams. Every hundredth event is a summary, and `n` is the position."""
     with closing(apsw.Connection(":memory:")) as connection:
         migrate(connection, STORE_MIGRATIONS, "main", SCHEMAS[request.param].store)
         streams = [(name, EVENTS // 3 - 1) for name in ("a", "b", "$c")]
@@ -86,17 +86,17 @@ def test_a_sample_covers_the_whole_time_despite_a_burst_and_has_the_newest_event
     assert counted(found) <= 600
 
 
-def test_a_sample_ends_with_the_newest_event_that_the_caller_may_see_in_its_time(file):
+def test_a_sample_ends_with_the_newest_visible_event_in_its_time_range(file):
     found = queries.series(file, VIEW._replace(scope=Scope(("a",))), ALL._replace(until_us=time_of(11_013)))
     assert (found.sampled, last(found)) == (True, 11_011)
 
 
-def test_a_short_time_is_exact_with_clock_blocks_and_found_without_them(file):
+def test_a_short_time_range_is_exact_with_clock_blocks_and_sampled_without_them(file):
     found = queries.series(file, VIEW, ALL._replace(since_us=time_of(5_002), until_us=time_of(5_061)))
     assert (found.sampled, counted(found)) == (not has_times(file), 40)
 
 
-def test_positions_before_too_many_stretches_are_not_lost(file, monkeypatch):
+def test_no_positions_are_lost_when_there_are_too_many_ranges(file, monkeypatch):
     monkeypatch.setattr(series_candidates, "MAX_RANGES", 0)
     assert counted(queries.series(file, VIEW, ALL._replace(event_type="summary"))) == 80
 
@@ -126,7 +126,7 @@ def test_deleted_rows_that_are_still_in_the_file_are_not_counted(file, deletion)
         assert counted(queries.series(copy, VIEW, ALL._replace(event_type="summary"))) == 40
 
 
-def test_a_sample_has_all_boards_that_append_in_turn():
+def test_a_sample_includes_every_device_of_several_that_append_in_turn():
     assert {key % 3 for key in spread([range(3_000)], [1], 100)} == {0, 1, 2}
 
 
@@ -162,7 +162,7 @@ async def test_many_charts_at_once_take_few_readers(tmp_path: Path):
         assert reader.reads - before == 6
 
 
-async def test_a_board_that_is_too_slow_for_all_events_answers_from_a_sample(tmp_path, monkeypatch):
+async def test_a_node_that_is_too_slow_for_all_events_responds_with_a_sample(tmp_path, monkeypatch):
     def too_slow_for_all(*arguments) -> Series:
         found = series_db.series(*arguments)
         if not found.sampled:

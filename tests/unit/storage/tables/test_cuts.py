@@ -1,4 +1,4 @@
-"""The beginning of a stream is removed: what the file keeps of it, in copies and after a replay too."""
+"""Removing the beginning of a stream: the state of the database afterwards, in copies, and after a replay."""
 
 from __future__ import annotations
 
@@ -16,88 +16,88 @@ from shoal.storage.tables.verify_store import StoreVerifier, Verification
 from tests.support.fixtures.transfers import MEMBERS, RECEIVER, Board, append, chunks, copy, feed, fill
 
 
-def board(path: Path) -> Board:
-    """A store at the latest level, with a stream `long` of 20 events."""
-    made = Board(path)
-    fill(made)
-    made.configure(msgspec.structs.replace(MEMBERS, feature_level=LATEST_LEVEL))
-    made.apply(append("main", "long", 20, own=True))
-    return made
+def filled_node(path: Path) -> Board:
+    """Returns a node with a store at the latest feature level and a stream `long` of 20 events."""
+    node = Board(path)
+    fill(node)
+    node.configure(msgspec.structs.replace(MEMBERS, feature_level=LATEST_LEVEL))
+    node.apply(append("main", "long", 20, own=True))
+    return node
 
 
-def cut(made: Board, before_version: int, stream_id: str = "long") -> CutStream:
+def cut(node: Board, before_version: int, stream_id: str = "long") -> CutStream:
     """The command that a leader would propose."""
-    connection = made.engine.stores["main"].connection
+    connection = node.engine.stores["main"].connection
     found = removable(connection, stream_id, 0, before_version - 1)
     return CutStream("main", stream_id, before_version, found.removed)
 
 
-def problems(made: Board) -> list[str]:
-    """What a verification finds."""
-    made.engine.commit()
+def problems(node: Board) -> list[str]:
+    """Returns the problems that a verification finds."""
+    node.engine.commit()
     found = Verification()
-    StoreVerifier(made.engine.stores["main"].db.connection, "main", found, lambda: None).verify(
+    StoreVerifier(node.engine.stores["main"].db.connection, "main", found, lambda: None).verify(
         structure=True
     )
     return [problem.what for problem in found.problems]
 
 
 @pytest.mark.parametrize("step", [3, 2_000])
-def test_rows_go_in_steps_and_every_step_verifies(
+def test_rows_are_removed_in_steps_and_every_step_verifies(
     tmp_path: Path, step: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store_db, "RECLAIM_ROWS", step)
-    with closing(board(tmp_path / "one")) as made:
-        store = made.engine.stores["main"]
-        made.apply(cut(made, 12))
+    with closing(filled_node(tmp_path / "one")) as node:
+        store = node.engine.stores["main"]
+        node.apply(cut(node, 12))
         left = []
         while store.reclaiming:
-            assert problems(made) == []
+            assert problems(node) == []
             left.append(
                 store.connection.execute("SELECT count(*) FROM event WHERE position > 30").fetchone()[0]
             )
-        assert problems(made) == []
+        assert problems(node) == []
         assert left == sorted(left, reverse=True)
         stream = "SELECT id FROM stream WHERE name = 'long'"
         versions = f"SELECT min(version), max(version), count(*) FROM event WHERE stream = ({stream})"
         assert store.connection.execute(versions).fetchone() == (12, 19, 8)
-        made.apply(append("main", "long", 2))
-        made.apply(cut(made, 15))
-        assert problems(made) == []
+        node.apply(append("main", "long", 2))
+        node.apply(cut(node, 15))
+        assert problems(node) == []
 
 
-def test_a_changed_mark_of_what_was_removed_is_found(tmp_path: Path) -> None:
-    with closing(board(tmp_path / "one")) as made:
-        made.apply(cut(made, 12))
-        assert problems(made) == []
-        made.engine.stores["main"].connection.execute("UPDATE removed SET position = 1 WHERE kind = 'type'")
-        assert set(problems(made)) == {"the last removed position is not what was stored"}
+def test_a_modified_last_removed_position_is_detected(tmp_path: Path) -> None:
+    with closing(filled_node(tmp_path / "one")) as node:
+        node.apply(cut(node, 12))
+        assert problems(node) == []
+        node.engine.stores["main"].connection.execute("UPDATE removed SET position = 1 WHERE kind = 'type'")
+        assert set(problems(node)) == {"the last removed position is not what was stored"}
 
 
 def test_a_replay_comes_to_the_same_rows(tmp_path: Path) -> None:
-    with closing(board(tmp_path / "one")) as made:
-        made.engine.commit()
-        head = made.engine.stores["main"].state.position
-        made.apply(cut(made, 5), append("main", "long", 3))
-        made.apply(cut(made, 9))
-        made.engine.rollback()
-        assert made.engine.stores["main"].state.position == head
-        made.catch_up()
-        again = made.rows()
+    with closing(filled_node(tmp_path / "one")) as node:
+        node.engine.commit()
+        head = node.engine.stores["main"].state.position
+        node.apply(cut(node, 5), append("main", "long", 3))
+        node.apply(cut(node, 9))
+        node.engine.rollback()
+        assert node.engine.stores["main"].state.position == head
+        node.catch_up()
+        again = node.rows()
     with closing(Board(tmp_path / "one")) as opened:
         assert opened.rows() == again
         assert problems(opened) == []
 
 
-def test_a_copy_holds_the_same_also_of_events_that_were_sent_before(tmp_path: Path) -> None:
-    with closing(board(tmp_path / "source")) as source:
+def test_a_copy_omits_events_that_were_removed_after_they_were_sent(tmp_path: Path) -> None:
+    with closing(filled_node(tmp_path / "source")) as source:
         source.apply(cut(source, 5))
         source.engine.commit()
         with closing(Board(tmp_path / "target", RECEIVER)) as target:
             importer = target.importer()
             feed(importer, chunks(source, between=lambda: source.apply(cut(source, 12))))
             target.close_databases()
-            importer.finish(target.journal)  # it verifies every row
+            importer.finish(target.journal)  # This verifies every row.
         with closing(Board(tmp_path / "target", RECEIVER)) as again:
             assert again.rows() == source.rows()
             assert len(again.rows()["main"]["deleted_id"]) == 12
@@ -105,15 +105,15 @@ def test_a_copy_holds_the_same_also_of_events_that_were_sent_before(tmp_path: Pa
             copy(source, other)
 
 
-def test_what_was_parked_of_removed_events_goes_with_them(tmp_path: Path) -> None:
-    with closing(board(tmp_path / "one")) as made:
-        store = made.engine.stores["main"]
+def test_parked_events_are_removed_when_their_events_are_removed(tmp_path: Path) -> None:
+    with closing(filled_node(tmp_path / "one")) as node:
+        store = node.engine.stores["main"]
         first = store.state.position - 19
         life = store.subscription("mail").life
         parked = [Parked(first + 1, "long", "why", 1), Parked(first + 15, "long", "why", 1)]
         before = store.parked_counts["mail"]
-        made.apply(Settle("main", "mail", life, 2, [], parked))
+        node.apply(Settle("main", "mail", life, 2, [], parked))
         assert store.parked_counts["mail"] == before + 2
-        made.apply(cut(made, 12))
+        node.apply(cut(node, 12))
         assert store.parked_counts["mail"] == before + 1
-        assert problems(made) == []
+        assert problems(node) == []

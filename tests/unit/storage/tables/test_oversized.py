@@ -1,4 +1,4 @@
-"""What no database row can hold: not taken any more, and where a journal has it, everything else goes on."""
+"""Events too large for a database row are refused. One that is already in a journal does not block the replay."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ ROW = 10_000
 LARGE = b'"' + b"x" * ROW + b'"'
 
 
-def test_limits_count_as_far_as_a_row_holds_it() -> None:
+def test_configured_limits_are_capped_at_what_a_row_can_hold() -> None:
     asked = Limits(body_bytes=2**30, event_bytes=2**30)
     assert storable(asked) == Limits(body_bytes=MOST_BYTES, event_bytes=MOST_BYTES)
     assert storable(Limits()) == Limits()
@@ -62,10 +62,10 @@ def append(number: int, **fields: object) -> Append:
     return Append("a", [Write("s", ANY_VERSION, [event])])
 
 
-def test_a_journal_with_what_no_row_can_hold_is_applied_and_its_payload_is_in_a_file(
+def test_an_oversized_journal_entry_is_applied_with_its_payload_in_a_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Twice, since the power may go before what was applied is committed."""
+    """The log is replayed twice, because a power cut may come before the applied entries are committed."""
     for module in (engine_module, oversized):
         monkeypatch.setattr(module, "ROW_BYTES", ROW)
     log = [
@@ -96,7 +96,7 @@ def test_a_journal_with_what_no_row_can_hold_is_applied_and_its_payload_is_in_a_
         made.close()
 
 
-async def test_a_board_refuses_what_is_larger_than_its_limits_say_that_it_can_store(
+async def test_a_node_refuses_data_larger_than_a_row_despite_higher_limits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(oversized, "MOST_BYTES", ROW)

@@ -1,4 +1,4 @@
-"""Subscriptions in a store's file: written once per commit, parked events at once, both exactly as decided."""
+"""Subscriptions in a store's database: their state is written once per commit, and parked events at once."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ STATE = StoreState(20, 1_000)
 
 @pytest.fixture
 def store(tmp_path):
-    """Events 1 to 10 of stream s, 11 to 20 of t; subscriptions a and b."""
+    """A store with events 1 to 10 in stream s, events 11 to 20 in stream t, and subscriptions a and b."""
     made = store_at(tmp_path / "main-1.db")
     made.apply([appended("s", 1, 10), appended("t", 11, 10), changed("a"), changed("b")], STATE)
     yield made
-    with suppress(apsw.ConnectionClosedError):  # some tests open it again
+    with suppress(apsw.ConnectionClosedError):  # Some tests have already closed the store.
         made.close()
 
 
@@ -56,13 +56,13 @@ def positions(store, name="a"):
 
 
 def counted(store):
-    """The counts kept, held against the table."""
+    """Returns the cached counts of parked events, after checking them against the table."""
     table = dict(store.connection.execute("SELECT subscription, count(*) FROM parked GROUP BY subscription"))
     assert store.parked_counts == table
     return store.parked_counts
 
 
-def test_a_subscription_is_stored_whole_and_legibly(store, tmp_path):
+def test_a_subscription_is_stored_completely_in_readable_columns(store, tmp_path):
     options = SubscriptionOptions(max_retries=3, retention_hold_max_ms=77)
     state = subscription("w", 4, settled=(6, 9), attempts=((5, 2),), options=options, start_from=4)
     store.apply([changed("w", state)], STATE)
@@ -95,7 +95,7 @@ def test_a_busy_subscription_is_written_once_per_commit(store):
     assert store.db.connection.total_changes() == before + 1
 
 
-def test_a_rollback_takes_back_states_parked_rows_and_counts(store):
+def test_a_rollback_restores_states_parked_rows_and_counts(store):
     store.apply([changed("a", park=[parked(3)])], STATE)
     store.commit(1, 1)
     store.apply(
@@ -118,7 +118,7 @@ def test_a_rollback_takes_back_states_parked_rows_and_counts(store):
     assert problems(store) == []
 
 
-def test_parked_events_are_written_at_once_replaced_and_taken_out(store):
+def test_parked_events_are_written_at_once_replaced_and_removed(store):
     store.apply([changed("a", park=[parked(3), parked(5), parked(12, "t")])], STATE)
     (direct,) = store.db.connection.execute("SELECT count(*) FROM parked")
     assert direct == (3,)
@@ -133,7 +133,7 @@ def test_parked_events_are_written_at_once_replaced_and_taken_out(store):
     assert problems(store) == []
 
 
-def test_what_a_change_forgets_takes_out_puts_in_and_replays_comes_in_this_order(store):
+def test_a_change_forgets_unparks_parks_and_replays_in_this_order(store):
     store.apply([changed("a", park=[parked(n) for n in (2, 4, 6, 8)])], STATE)
     store.apply(
         [
@@ -155,7 +155,7 @@ def test_what_a_change_forgets_takes_out_puts_in_and_replays_comes_in_this_order
     assert problems(store) == []
 
 
-def test_a_deleted_subscription_takes_what_it_parked_and_may_come_again(store):
+def test_a_deleted_subscription_loses_its_parked_events_and_can_be_recreated(store):
     store.apply([changed("a", park=[parked(3)]), changed("b", park=[parked(3)])], STATE)
     store.commit(1, 1)
     store.apply([changed("a", subscription("a", 9)), SubscriptionDeleted("a")], STATE)
@@ -174,7 +174,7 @@ def test_a_deleted_stream_leaves_nothing_parked_in_any_subscription(store, hard)
     )
     store.apply([StreamDeleted("s", Head(9, 10, tombstoned=hard))], STATE)
     assert (counted(store), positions(store)) == ({"a": 1}, [12])
-    # Settled before the delete, decided after it: nobody could look at them, or replay them.
+    # These were parked before the delete but applied after it, so they could not be read or replayed.
     store.apply([changed("b", park=[parked(5), parked(13, "t"), parked(14), parked(99)])], STATE)
     assert (counted(store), positions(store, "b")) == ({"a": 1, "b": 1}, [13])
     store.commit(1, 1)
@@ -197,12 +197,12 @@ def test_counts_are_known_after_a_restart(store, tmp_path):
         "name = CAST(x'61ff' AS TEXT)", "options = 7", "digest = x''",
     ],
 )  # fmt: skip
-@pytest.mark.parametrize("told", [False, True])
-def test_a_changed_subscription_is_not_believed(store, tmp_path, change, told):
-    """Also where its digest is right: what does not decode is no subscription."""
+@pytest.mark.parametrize("valid_digest", [False, True])
+def test_a_modified_subscription_is_detected_as_corruption(store, tmp_path, change, valid_digest):
+    """A row that cannot be decoded is refused even if its digest is correct."""
     store.commit(1, 1)
     store.db.connection.execute(f"UPDATE subscription SET {change} WHERE name = 'a'")
-    if told and not change.startswith(("digest", "checkpoint", "name")):
+    if valid_digest and not change.startswith(("digest", "checkpoint", "name")):
         redigest(store.db.connection)
     store.close()
     with pytest.raises(DatabaseCorrupt, match=r"subscription .*is not what was stored"):
@@ -219,7 +219,7 @@ def redigest(connection):
 
 @pytest.fixture
 def full(store):
-    """Of a: 2, 4, ... 20 parked, every second of them replayed."""
+    """Subscription a has parked the even positions from 2 to 20, and is replaying every second one."""
     even = [parked(n, "s" if n <= 10 else "t") for n in range(2, 21, 2)]
     store.apply([changed("a", park=even, replay=[4, 8, 12, 16, 20]), changed("b", park=[parked(3)])], STATE)
     return store.connection
@@ -234,7 +234,7 @@ def test_parked_rows_come_in_order_by_count_and_by_bytes(full):
     assert found(6, 3) == ([8, 10, 12], True)
     assert found(18, 3) == ([20], False)
     assert found(20, 3) == ([], False)
-    assert found(0, 9, 15) == ([2, 4], True)  # each has nine bytes with its names
+    assert found(0, 9, 15) == ([2, 4], True)  # Each event has nine bytes, including its names.
     assert found(0, 9, 0) == ([2], True)
     (second,), _ = queries.parked_rows(full, "a", 2, 1, 99)
     event, *rest = second
@@ -244,13 +244,13 @@ def test_parked_rows_come_in_order_by_count_and_by_bytes(full):
     )
 
 
-def test_no_parked_row_is_given_whose_event_cannot_be_read(full, store):
+def test_a_parked_row_is_omitted_if_its_event_cannot_be_read(full, store):
     store.apply([StreamDeleted("t", Head(9, 10))], STATE)
     full.execute("INSERT INTO parked VALUES ('a', 13, 't', '', 1, 0, x'')")
     assert positions(store) == [2, 4, 6, 8, 10]
 
 
-def test_parked_positions_those_replayed_and_counts(full):
+def test_queries_return_parked_positions_replaying_events_and_counts(full):
     assert queries.parked_positions(full, "a", 2, 3) == [6, 10, 14]
     assert queries.replaying(full, "a", 4, 2) == [(8, "s", 2), (12, "t", 2)]
     assert (queries.parked_count(full, "a"), queries.parked_count(full, "none")) == (10, 0)
@@ -290,8 +290,8 @@ changes = st.one_of(
 
 
 @given(st.lists(changes, max_size=25))
-def test_the_tables_are_what_plain_dicts_say(history):
-    """Whatever is committed, rolled back and written in between; t's later half stays readable."""
+def test_the_tables_match_a_model_of_plain_dicts(history):
+    """This holds for any order of commits, rollbacks and flushes. The second half of stream t stays readable."""
     with tempfile.TemporaryDirectory() as directory:
         store = store_at(Path(directory) / "main-1.db")
         store.apply([appended("s", 1, 10), appended("t", 11, 10)], STATE)
@@ -323,7 +323,7 @@ def test_the_tables_are_what_plain_dicts_say(history):
         (subscription("w", 5, settled=(6, 9, 20)), None),
     ],
 )
-def test_verification_counts_subscriptions_and_names_what_no_settling_comes_to(store, state, problem):
+def test_verification_counts_subscriptions_and_reports_impossible_positions(store, state, problem):
     store.apply([changed("w", state)], STATE)
     store.commit(1, 1)
     assert verified(store).subscriptions == 3
@@ -334,7 +334,7 @@ def test_verification_counts_subscriptions_and_names_what_no_settling_comes_to(s
     ("state", "problem"),
     [("c", "there is no such subscription"), ("a", "there is no such event: the head says 20")],
 )
-def test_verification_names_parked_events_of_nobody_and_of_no_event(store, state, problem):
+def test_verification_reports_parked_rows_without_a_subscription_or_an_event(store, state, problem):
     store.commit(1, 1)
     fields = (state, 3 if state == "c" else 21, "s", "why", 1, 0)
     store.db.connection.execute("INSERT INTO parked VALUES (?,?,?,?,?,?,?)", stored(fields))
@@ -361,7 +361,7 @@ CHANGES = [
 
 
 @pytest.mark.parametrize(("table", "column", "value"), CHANGES)
-def test_verification_finds_a_change_in_every_column_and_says_where(store, table, column, value):
+def test_verification_finds_and_locates_a_change_in_every_column(store, table, column, value):
     state = subscription("a", 4, settled=(7,), attempts=((8, 1),))
     store.apply([changed("a", state, park=[parked(3)])], STATE)
     store.commit(1, 1)
@@ -415,14 +415,14 @@ def test_every_subscription_query_is_an_index_range(full):
             plans.extend(row[3] for row in full.execute(f"EXPLAIN QUERY PLAN {sql}", arguments))
             return full.execute(sql, arguments)
 
-    asked = Explained()
-    queries.parked_rows(asked, "a", 3, 9, 99)
-    queries.parked_positions(asked, "a", 3, 9)
-    queries.replaying(asked, "a", 3, 9)
+    explained = Explained()
+    queries.parked_rows(explained, "a", 3, 9, 99)
+    queries.parked_positions(explained, "a", 3, 9)
+    queries.replaying(explained, "a", 3, 9)
     assert any("parked_replaying" in step for step in plans)
-    queries.parked_count(asked, "a")
-    queries.parked_streams(asked, "a")
-    queries.events_at(asked, [4, 2], 99)
+    queries.parked_count(explained, "a")
+    queries.parked_streams(explained, "a")
+    queries.events_at(explained, [4, 2], 99)
     for step in plans:
         assert "TEMP B-TREE" not in step, step
         assert not step.startswith("SCAN") or " VIRTUAL TABLE" in step, step

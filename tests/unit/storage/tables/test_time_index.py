@@ -1,4 +1,4 @@
-"""Questions about time: what they find, and how little of the store they look at."""
+"""Queries by time: which events they find, and how little of the store they scan."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ EVENTS = 16 * BLOCK + 100
 
 
 def happened_us(position: int) -> int:
-    """One event a second; for some minutes a clock was a year ahead, once it was set back by an hour."""
+    """One event per second. The clock is a year ahead for five minutes, and is later set back by an hour."""
     second = position - (3_600 if position > 9_000 else 0) + (31_536_000 if 4_000 < position <= 4_300 else 0)
     return FIRST_US + second * SECOND_US
 
 
 def filled(path: Path, schema: int) -> apsw.Connection:
-    """A store's file with two streams in turn, and two types."""
+    """Returns a store's database with events of two types that alternate between two streams."""
     connection = open_connection(path, cache_bytes=1 << 20)
     migrate(connection, STORE_MIGRATIONS, path.name, schema)
     connection.execute("BEGIN")
@@ -51,7 +51,7 @@ def filled(path: Path, schema: int) -> apsw.Connection:
 
 
 class Files(NamedTuple):
-    """The same events: all blocks known, only the latest, and a file of feature level 1."""
+    """The same events with a complete time index, with only the latest blocks indexed, and at feature level 1."""
 
     known: apsw.Connection
     begun: apsw.Connection
@@ -71,7 +71,7 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Files]:
 
 
 def pages(read: Any, low: int, high: int, direction: str, limit: int) -> tuple[list[int], int]:
-    """Positions found from page to page, and how many pages it took."""
+    """Read all pages, and return the positions found and the number of pages."""
     found: list[int] = []
     count = 0
     while low <= high:
@@ -82,20 +82,22 @@ def pages(read: Any, low: int, high: int, direction: str, limit: int) -> tuple[l
     return found, count
 
 
-moments = st.integers(-10, EVENTS + 10).map(lambda second: FIRST_US + second * SECOND_US) | st.just(
+timestamps = st.integers(-10, EVENTS + 10).map(lambda second: FIRST_US + second * SECOND_US) | st.just(
     happened_us(4_100)
 )
 
 
 @given(
     which=st.sampled_from(Files._fields),
-    span=st.tuples(moments, moments).map(lambda both: Span(*sorted(both))),
+    span=st.tuples(timestamps, timestamps).map(lambda both: Span(*sorted(both))),
     within=st.tuples(st.integers(1, EVENTS), st.integers(1, EVENTS)).map(sorted),
     direction=st.sampled_from(["forward", "backward"]),
     limit=st.sampled_from([100, 700, 10_000]),
     types=st.sampled_from([(), ("b",)]),
 )
-def test_what_is_found_is_what_happened_then(files, which, span, within, direction, limit, types):
+def test_a_read_by_time_finds_exactly_the_events_in_the_range(
+    files, which, span, within, direction, limit, types
+):
     low, high = within
     wanted = [
         position
@@ -114,12 +116,14 @@ def test_what_is_found_is_what_happened_then(files, which, span, within, directi
 
 @given(
     which=st.sampled_from(Files._fields),
-    span=st.tuples(moments, moments).map(lambda both: Span(*sorted(both))),
+    span=st.tuples(timestamps, timestamps).map(lambda both: Span(*sorted(both))),
     within=st.tuples(st.integers(0, EVENTS // 2), st.integers(0, EVENTS // 2)).map(sorted),
     direction=st.sampled_from(["forward", "backward"]),
     limit=st.sampled_from([100, 10_000]),
 )
-def test_what_is_found_in_a_stream_is_what_happened_then(files, which, span, within, direction, limit):
+def test_a_stream_read_by_time_finds_exactly_the_events_in_the_range(
+    files, which, span, within, direction, limit
+):
     low, high = within
     wanted = [
         version
@@ -145,24 +149,26 @@ def test_pages_end_even_if_versions_beyond_the_head_are_asked_for(files):
 
 
 @pytest.mark.parametrize("backward", [False, True])
-def test_only_blocks_where_the_time_can_be_are_looked_at(files, backward):
+def test_only_blocks_that_may_overlap_the_time_range_are_scanned(files, backward):
     hour = Span(happened_us(7_000), happened_us(7_600))
-    looked = list(candidate_ranges(files.known, hour, 1, EVENTS, backward=backward))
-    blocks = {place // BLOCK for low, high, _ in looked for place in range(low, high + 1)}
-    # Where it was that time, twice since the clock was set back; in 3, 4 and 8 clocks jumped; 16 is not full yet.
+    scanned = list(candidate_ranges(files.known, hour, 1, EVENTS, backward=backward))
+    blocks = {place // BLOCK for low, high, _ in scanned for place in range(low, high + 1)}
+    # The range occurs twice, as the clock was set back. Blocks 3, 4 and 8 have clock jumps, and 16 is not full.
     assert blocks == {6, 7, 10} | {3, 4, 8} | {16}
-    assert looked == sorted(looked, reverse=backward)
+    assert scanned == sorted(scanned, reverse=backward)
 
 
-def test_blocks_that_lie_in_the_time_as_a_whole_are_one_range(files):
+def test_adjacent_blocks_entirely_within_the_time_range_are_merged(files):
     span = Span(happened_us(1), happened_us(9_000))
     whole = [
-        stretch for stretch in candidate_ranges(files.known, span, 1, EVENTS, backward=False) if stretch.whole
+        candidate
+        for candidate in candidate_ranges(files.known, span, 1, EVENTS, backward=False)
+        if candidate.whole
     ]
     assert [(low // BLOCK, high // BLOCK) for low, high, _ in whole] == [(0, 2), (5, 11)]
 
 
-def test_a_page_looks_at_so_many_events_of_which_nothing_is_known(files, monkeypatch):
+def test_a_page_scans_a_limited_number_of_unindexed_events(files, monkeypatch):
     monkeypatch.setattr(time_index, "SCAN_POSITIONS", 1_000)
     selection = EventFilter(until=FIRST_US)
     found, count = pages(lambda at: queries.event_rows(files.first, selection, at), 1, EVENTS, "forward", 10)
@@ -171,7 +177,7 @@ def test_a_page_looks_at_so_many_events_of_which_nothing_is_known(files, monkeyp
     assert (found, count) == ([], 1)
 
 
-def test_older_blocks_are_added_little_by_little_and_new_ones_once_they_are_full(tmp_path):
+def test_older_blocks_are_indexed_in_steps_and_new_ones_when_they_are_full(tmp_path):
     connection = filled(tmp_path / "s.db", 4)
     assert lacks_blocks(connection, EVENTS)
     known = "SELECT min(block), max(block), count(*) FROM clock_block"

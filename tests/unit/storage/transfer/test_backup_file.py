@@ -1,4 +1,4 @@
-"""The form of backup files: what is damaged, foreign or out of order is refused with the name of what is wrong."""
+"""The backup file format: damaged, unrelated or misordered files are refused with an error that names the fault."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ STORES = (StoreAt("main", 2, 40, b"m" * 16), StoreAt("other", 3))
 
 
 def written(path: Path, since: BackupFile | None = None, *, chunks: int = 3, made_us: int = 1) -> BackupFile:
-    """A backup whose chunks are no more than that."""
+    """Write a backup file whose chunks are placeholders."""
     writer = BackupWriter()
     base = (b"", "") if since is None else (since.digest, since.path.name)
     parts = [writer.head(BackupHead("1.0", made_us, "history", *base))]
@@ -82,7 +82,7 @@ class TestChain:
         first = written(tmp_path / "1", whole)
         return [whole, first, written(tmp_path / "2", first)]
 
-    def test_a_whole_backup_with_its_increments_is_taken(self, files):
+    def test_a_full_backup_with_its_increments_is_accepted(self, files):
         require_chain(files)
         require_chain(files[:1])
 
@@ -96,13 +96,13 @@ class TestChain:
         ):
             require_chain(files[1:])
 
-    def test_the_right_order_is_told(self, files, tmp_path):
+    def test_the_error_names_the_correct_order(self, files, tmp_path):
         with pytest.raises(InvalidRequest, match=f"{tmp_path}/2 continues {tmp_path}/1: name it right after"):
             require_chain([files[0], files[2], files[1]])
         with pytest.raises(InvalidRequest, match=f"{tmp_path}/1 continues {tmp_path}/0: name it right after"):
             require_chain([files[1], files[0]])
 
-    def test_a_second_whole_backup_is_refused(self, files, tmp_path):
+    def test_a_second_full_backup_is_refused(self, files, tmp_path):
         other = written(tmp_path / "other", made_us=2)
         with pytest.raises(InvalidRequest, match=f"{tmp_path}/other is a whole backup, and only the first"):
             require_chain([files[0], other])
@@ -115,7 +115,7 @@ class TestChain:
 
 
 class TestSince:
-    def test_it_comes_back_as_it_was_sent(self):
+    def test_since_survives_encoding_and_decoding(self):
         since = Since("history", b"d" * 32, "monday é.shoal", 9, STORES)
         assert decode_since(encode_since(since)) == since
 
@@ -125,7 +125,7 @@ class TestSince:
         assert len(text) <= SINCE_CHARACTERS
         assert set(decode_since(text).stores) == set(stores)
 
-    def test_of_too_many_stores_the_largest_are_continued(self):
+    def test_only_the_largest_stores_are_kept_if_there_are_too_many(self):
         stores = tuple(StoreAt("s" * 60 + str(n), n, n, b"m" * 16) for n in range(1000))
         text = encode_since(Since("history", b"d" * 32, "name", 9, stores))
         kept = decode_since(text).stores
@@ -134,6 +134,6 @@ class TestSince:
         assert len(kept) > 30
 
     @pytest.mark.parametrize("text", ["", "monday.shoal", "AAAA", "é", "A" * 5])
-    def test_anything_else_is_refused(self, text):
+    def test_invalid_text_is_refused(self, text):
         with pytest.raises(InvalidRequest, match="leave it out for a whole backup"):
             decode_since(text)

@@ -1,4 +1,4 @@
-"""A copy for another board of streams that are deleted while it is made."""
+"""Copying the databases to another node while streams are being deleted."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from shoal.types import ANY_VERSION
 from tests.support.fixtures.transfers import MEMBERS, RECEIVER, Board, append, chunks, feed, fill
 
 
-def test_events_that_were_sent_before_they_were_deleted_leave_their_ids_or_come_anew(tmp_path: Path) -> None:
-    """Those of `s1` are of two lives, of which the first ended at feature level 1; two of `s0` are stored anew."""
+def test_events_deleted_after_they_were_sent_leave_their_ids_or_are_sent_again(tmp_path: Path) -> None:
+    """Stream `s1` was already deleted once at feature level 1. Two events of `s0` are appended again."""
     with closing(Board(tmp_path / "source")) as source:
         fill(source)
         source.configure(structs.replace(MEMBERS, feature_level=LATEST_LEVEL))
@@ -30,7 +30,7 @@ def test_events_that_were_sent_before_they_were_deleted_leave_their_ids_or_come_
             importer = target.importer()
             feed(importer, chunks(source, between=between))
             target.close_databases()
-            importer.finish(target.journal)  # it verifies every row
+            importer.finish(target.journal)  # This verifies every row.
         with closing(Board(tmp_path / "target", RECEIVER)) as again:
             assert again.rows() == source.rows()
             assert len(again.rows()["main"]["deleted_id"]) == 3 + 6

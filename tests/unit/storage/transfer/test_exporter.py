@@ -1,4 +1,4 @@
-"""What a sender of databases gives, by itself: when it ends, and what an anonymous one keeps to itself."""
+"""The exporter of a node's databases: when it aborts, what an anonymous export omits, and its cursor."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from tests.support.fixtures.transfers import MEMBERS, Board, fill
 
 @pytest.fixture
 def source(tmp_path):
-    board = Board(tmp_path / "source", own=tmp_path / "own")
-    fill(board)
-    board.engine.commit()
-    yield board
-    board.close()
+    node = Board(tmp_path / "source", own=tmp_path / "own")
+    fill(node)
+    node.engine.commit()
+    yield node
+    node.close()
 
 
 def test_a_level_that_is_confirmed_meanwhile_ends_the_transfer(source):
-    """The tables would not be those that the manifest told of."""
+    """The tables would no longer match the manifest."""
     exporter = Exporter(source.engine)
     exporter.begin(None)
     assert list(exporter.events())
@@ -38,7 +38,7 @@ def test_a_level_that_is_confirmed_meanwhile_ends_the_transfer(source):
     exporter.close()
 
 
-def test_an_anonymous_one_says_nothing_of_cluster_and_members(source):
+def test_an_anonymous_export_omits_the_cluster_and_its_members(source):
     exporter = Exporter(source.engine, anonymous=True)
     exporter.begin(None)
     sent = list(exporter.events())
@@ -51,12 +51,12 @@ def test_an_anonymous_one_says_nothing_of_cluster_and_members(source):
     assert (manifest.cluster_id, manifest.node_id) == ("", "")
     assert manifest.configuration == state.configuration
     assert (state.configuration.members, state.configuration.feature_level) == ((), MEMBERS.feature_level)
-    told = b"".join(sent)
+    exported = b"".join(sent)
     for secret in (IDENTITY.incarnation, IDENTITY.cluster_id.encode(), b"receiver"):
-        assert secret not in told
+        assert secret not in exported
 
 
-def test_its_cursor_is_where_the_next_one_goes_on(source):
+def test_the_next_export_resumes_from_the_cursor(source):
     first = Exporter(source.engine)
     first.begin(None)
     list(first.events())

@@ -1,4 +1,4 @@
-"""A raft_snapshot from one board to another: what is copied is what was there, nothing else and nothing less."""
+"""Sending a Raft snapshot from one node to another: the copy equals the source exactly."""
 
 from __future__ import annotations
 
@@ -39,10 +39,10 @@ from tests.support.fixtures.transfers import (
 
 @pytest.fixture
 def source(tmp_path):
-    board = Board(tmp_path / "source", own=tmp_path / "source-own")
-    fill(board)
-    yield board
-    board.close()
+    node = Board(tmp_path / "source", own=tmp_path / "source-own")
+    fill(node)
+    yield node
+    node.close()
 
 
 @pytest.fixture
@@ -56,22 +56,22 @@ def make_target(tmp_path):
 
     (tmp_path / "target-own").mkdir()
     yield make
-    for board in made:
-        board.close()
+    for node in made:
+        node.close()
 
 
-def found_in(board):
-    """What verification says of the directory and of the store that lies elsewhere."""
-    board.engine.commit()
-    path = board.engine.path_of("own")
-    board.close()
-    whole = verify(board.places.data_dir)
+def verify_node(node):
+    """Verify the data directory and the store that has a directory of its own."""
+    node.engine.commit()
+    path = node.engine.path_of("own")
+    node.close()
+    whole = verify(node.places.data_dir)
     whole.problems = [problem for problem in whole.problems if "data_dir of its own" not in problem.what]
     verify_file(path, "own", whole)
     return whole
 
 
-def test_the_copy_is_what_was_there_and_goes_on_as_it_does(source, make_target, tmp_path):
+def test_the_copy_equals_the_source_and_stays_equal_after_more_entries(source, make_target, tmp_path):
     target = make_target()
     target.vote(7, "me")
     assert copy(source, target) == (source.engine.applied_index, 1)
@@ -96,13 +96,13 @@ def test_the_copy_is_what_was_there_and_goes_on_as_it_does(source, make_target, 
     source.apply(*more)
     again.apply(*more)
     assert again.rows() == source.rows()
-    verification = found_in(again)
+    verification = verify_node(again)
     assert verification.problems == []
     assert (verification.stores, verification.streams) == (3, 9)
 
 
-def test_what_was_there_before_is_gone(source, make_target, tmp_path):
-    """Old generation, old journal, and the old file of the store with a directory of its own."""
+def test_an_install_removes_the_previous_data(source, make_target, tmp_path):
+    """This includes the old generation, the old journal, and the old file of a store in its own directory."""
     target = make_target()
     target.apply(CreateStore("gone"), CreateStore("own"))
     target.apply(append("gone", "s", 3))
@@ -124,11 +124,11 @@ def test_a_second_copy_replaces_the_first(source, make_target, times):
         target = make_target()
     assert target.engine.directory.name == f"g{times + 1}"
     assert target.rows() == source.rows()
-    assert found_in(target).problems == []
+    assert verify_node(target).problems == []
 
 
-def test_what_happens_between_the_parts_is_in_the_copy(source, make_target):
-    """Events, a new store, a dropped one, one made again, a stream deleted for ever after its events were sent."""
+def test_changes_between_the_phases_of_a_transfer_are_in_the_copy(source, make_target):
+    """The changes are appends, stores that are created, dropped or recreated, and a hard delete of a stream."""
 
     def between():
         source.apply(DropStore("other"), CreateStore("late"))
@@ -147,11 +147,11 @@ def test_what_happens_between_the_parts_is_in_the_copy(source, make_target):
     again = make_target()
     assert sorted(again.engine.stores) == ["late", "main", "own"]
     assert again.rows() == source.rows()
-    assert found_in(again).problems == []
+    assert verify_node(again).problems == []
 
 
-def test_the_writer_goes_on_while_the_rest_is_read(source, make_target):
-    """What is committed after `hold` is not in the copy, in no store."""
+def test_the_writer_continues_while_the_rest_is_read(source, make_target):
+    """Nothing that is committed after `hold` is in the copy, in any store."""
     exporter = Exporter(source.engine)
     target = make_target()
     importer = target.importer()
@@ -192,7 +192,7 @@ def test_a_wal_that_grows_too_long_ends_the_transfer(tmp_path, make_target):
     source.close()
 
 
-# -- going on ------------------------------------------------------------------------------------
+# -- resuming ------------------------------------------------------------------------------------
 
 
 def sent_events(sent):
@@ -200,7 +200,7 @@ def sent_events(sent):
 
 
 @pytest.mark.parametrize("crash", [False, True])
-def test_a_transfer_goes_on_where_it_was(source, make_target, crash):
+def test_a_transfer_resumes_from_its_cursor(source, make_target, crash):
     for _ in range(20):
         source.apply(append("main", "s0", 30, size=300))
     source.engine.commit()
@@ -232,7 +232,7 @@ def test_a_store_that_was_dropped_meanwhile_is_not_missed_after_a_crash(source, 
     assert set(target.importer()._incoming.stores) == kept != set()
 
 
-def test_another_sender_goes_on_if_it_has_the_same_events(source, make_target, tmp_path):
+def test_another_sender_resumes_only_if_it_has_the_same_events(source, make_target, tmp_path):
     target = make_target()
     importer = target.importer()
     sent = list(chunks(source))
@@ -244,11 +244,8 @@ def test_another_sender_goes_on_if_it_has_the_same_events(source, make_target, t
         other.apply(append("main", f"o{n}", 7))
     other.engine.commit()
     exporter = Exporter(other.engine)
-    assert [store.after for store in exporter.begin(cursor).stores] == [
-        0,
-        0,
-        12,
-    ]  # the last store has no events there
+    # The last store has no events on the other sender.
+    assert [store.after for store in exporter.begin(cursor).stores] == [0, 0, 12]
     exporter.close()
     exporter = Exporter(source.engine)
     assert {store.after for store in exporter.begin(cursor).stores} > {0}
@@ -261,7 +258,7 @@ def test_another_sender_goes_on_if_it_has_the_same_events(source, make_target, t
     other.close()
 
 
-def test_what_is_not_wanted_any_more_can_be_removed(source, make_target):
+def test_an_abandoned_transfer_is_removed(source, make_target):
     target = make_target()
     importer = target.importer()
     feed(importer, chunks(source))
@@ -275,13 +272,13 @@ def test_what_is_not_wanted_any_more_can_be_removed(source, make_target):
 
 
 def shared(source, target, *, term=1):
-    """The target has the source's log up to where its own goes on."""
+    """Copy the source's log entries into the target's journal with the given term."""
     for record in source.journal.read(0):
         target.add(record.payload, record.kind, term)
 
 
 def test_entries_that_follow_the_snapshot_stay(source, make_target):
-    """Fig. 13, rule 6: the journal has its entry with the same term."""
+    """Paper, figure 13, rule 6: the journal has the snapshot's last entry with the same term."""
     target = make_target()
     shared(source, target)
     target.add(proposal(99, append("main", "kept")), term=2)
@@ -290,11 +287,11 @@ def test_entries_that_follow_the_snapshot_stay(source, make_target):
     target.journal.close()
     again = make_target()
     assert again.journal.last_term == 2
-    assert again.engine.applied_index == index  # what follows waits for the leader's word
+    assert again.engine.applied_index == index  # The next entry is not yet known to be committed.
     assert [record.index for record in again.journal.read(index)] == [index + 1]
 
 
-def test_entries_of_another_term_go(source, make_target):
+def test_entries_of_another_term_are_discarded(source, make_target):
     target = make_target()
     shared(source, target, term=2)
     target.add(proposal(99, append("main", "junk")), term=2)
@@ -312,7 +309,7 @@ def test_entries_of_another_term_go(source, make_target):
     assert again.rows() == source.rows()
 
 
-def test_one_older_than_the_journals_beginning_is_refused(source, make_target):
+def test_a_snapshot_older_than_the_journals_first_entry_is_refused(source, make_target):
     target = make_target()
     importer = target.importer()
     feed(importer, chunks(source))
@@ -324,7 +321,7 @@ def test_one_older_than_the_journals_beginning_is_refused(source, make_target):
 # -- refusals ------------------------------------------------------------------------------------
 
 
-def test_too_little_room_is_told_at_the_beginning(source, make_target):
+def test_insufficient_space_is_reported_at_the_first_chunk(source, make_target):
     files = FailingFiles()
     target = make_target(files=files)
     files.free = 1_000_000
@@ -339,10 +336,8 @@ def test_too_little_room_is_told_at_the_beginning(source, make_target):
     assert importer.complete
 
 
-def test_a_disk_that_is_full_in_the_middle_is_told_though_sqlite_has_undone_all_by_itself(
-    source, make_target, monkeypatch
-):
-    """Then undoing it once more is the error, and the full disk what came before it."""
+def test_a_full_disk_is_reported_even_if_sqlite_has_already_rolled_back(source, make_target, monkeypatch):
+    """The second rollback then raises its own error, whose context is the full disk."""
     importer = make_target().importer()
 
     def full(*_):
@@ -379,7 +374,7 @@ def test_a_wrong_cursor_is_refused(source):
 
 
 def test_a_changed_event_is_found_and_the_copy_removed(source, make_target):
-    """The leader's own file is damaged: the chain says so, and what is here stays."""
+    """The leader's file is damaged. The hash chain reveals the damage, and the receiver keeps its data."""
     target = make_target()
     target.apply(CreateStore("mine"))
     before = target.rows()
@@ -393,7 +388,7 @@ def test_a_changed_event_is_found_and_the_copy_removed(source, make_target):
     assert target.rows() == before
 
 
-def test_a_full_disk_in_the_end_leaves_what_was(source, make_target):
+def test_a_full_disk_during_the_install_keeps_the_previous_data(source, make_target):
     files = FailingFiles()
     target = make_target(files=files)
     importer = target.importer()
@@ -421,8 +416,8 @@ def test_no_file_of_the_generation_in_use_is_touched_before_the_end(source, make
     assert (target.places.root / "CURRENT").read_text() == "g1"
 
 
-async def test_a_running_node_sends_it_and_goes_on(tmp_path, make_target):
-    """Threads as on a board: the event loop and the writer are not held up, and nothing answered before is missing."""
+async def test_a_running_node_sends_a_snapshot_and_continues_to_serve(tmp_path, make_target):
+    """With real threads, the export blocks neither the loop nor the writer, and has every acknowledged event."""
     async with opened(small(tmp_path / "node")) as node:
         main = node.store("main")
         await main.streams.append("s", NO_STREAM, events(50))
@@ -452,7 +447,7 @@ async def test_a_running_node_sends_it_and_goes_on(tmp_path, make_target):
     assert (found.problems, found.events, found.streams) == ([], 53, 2)
 
 
-def test_a_state_that_is_not_committed_is_not_held(source):
+def test_holding_an_uncommitted_state_is_refused(source):
     exporter = Exporter(source.engine)
     exporter.begin(None)
     source.apply(append("main", "s0"))
@@ -461,7 +456,7 @@ def test_a_state_that_is_not_committed_is_not_held(source):
     exporter.close()
 
 
-def test_verification_of_an_install_that_was_cut_says_so(source, make_target, monkeypatch):
+def test_verification_reports_an_interrupted_install(source, make_target, monkeypatch):
     target = make_target()
     monkeypatch.setattr(importer_module, "complete", lambda *_: None)
     copy(source, target)
@@ -477,7 +472,7 @@ def test_verification_of_an_install_that_was_cut_says_so(source, make_target, mo
     assert again.rows() == source.rows()
 
 
-def test_a_rebuilding_board_is_whole_when_a_copy_that_was_cut_is_installed(source, make_target, monkeypatch):
+def test_a_rebuild_ends_when_an_interrupted_install_is_completed(source, make_target, monkeypatch):
     target = make_target()
     mark_diverged(target.files, target.engine.directory)
     target.close()
@@ -491,7 +486,7 @@ def test_a_rebuilding_board_is_whole_when_a_copy_that_was_cut_is_installed(sourc
     assert again.rows() == source.rows()
 
 
-def test_a_damaged_word_of_an_install_is_refused(make_target):
+def test_a_damaged_install_marker_is_refused(make_target):
     target = make_target()
     target.close()
     (target.places.root / "INSTALL").write_bytes(b"\xc1")
