@@ -1,7 +1,7 @@
-"""The makers of stores: every test here runs against each of them.
+"""Fixtures that run every test in this folder against each implementation of a store.
 
-All tests share one server with its node, since starting one takes longer than most tests; each test gets a
-store of its own in it, new and empty, and dropped afterwards. `test_reopening.py` opens its own nodes.
+All tests share one server, because starting a server takes longer than most tests. Each test gets a new, empty
+store, which is dropped afterwards. `test_reopening.py` opens its own nodes.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
 from shoal.types import Limits
 
-Maker = Callable[[Shoald, str], Store]
+StoreFactory = Callable[[Shoald, str], Store]
 
 names = (f"contract-{number}" for number in count())
 
@@ -33,12 +33,12 @@ PAGED_IN_SOAK = (
     *("test_append", "test_skip_known", "test_event_ids", "test_limits", "test_payloads", "test_deleting"),
     *("test_settling", "test_consumers", "test_matching"),
 )
-"""Modules that read little: `make soak` runs them with small pages, `make test` without."""
+"""Modules that read few events. Only `make soak` runs them with small pages."""
 
 
-@pytest.hookimpl(tryfirst=True)  # before pytest chooses by marks
+@pytest.hookimpl(tryfirst=True)  # This hook must run before pytest selects tests by their marks.
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """One event loop for all tests of this folder: the server's."""
+    """Runs all tests of this folder on the server's event loop."""
     here = __file__.rpartition("/")[0]
     for item in items:
         if str(item.path).startswith(here):
@@ -49,14 +49,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
 async def shoald(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Shoald]:
-    """A whole server on loopback."""
+    """A complete server on loopback."""
     async with Shoald(_config(tmp_path_factory.mktemp("contract"), Limits())) as running:
         yield running
 
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
-async def cramped(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Shoald]:
-    """A server whose pages hold less than most callers ask for."""
+async def small_page_shoald(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Shoald]:
+    """A server whose pages have fewer events than most callers request."""
     async with Shoald(_config(tmp_path_factory.mktemp("cramped"), Limits(page_events=10))) as running:
         yield running
 
@@ -73,17 +73,17 @@ def _config(data_dir: Path, limits: Limits) -> Config:
 
 
 def embedded(shoald: Shoald, name: str) -> Store:
-    """What `shoal.open` gives: calls in this process."""
+    """An embedded store, as `shoal.open` returns it."""
     return shoald._node.store(name)
 
 
 def http(shoald: Shoald, name: str) -> Store:
-    """Over HTTP, from one address."""
+    """A remote store that uses HTTP with one address."""
     return shoal.connect(*shoald.urls, store=name)
 
 
-class Ticking(FakeClock):
-    """A clock that has gone on whenever somebody looks at it."""
+class TickingClock(FakeClock):
+    """A fake clock that advances each time it is read."""
 
     def wall(self) -> WallReading:
         self.advance(1)
@@ -92,38 +92,48 @@ class Ticking(FakeClock):
 
 def memory(_shoald: Shoald, name: str) -> Any:
     """The fake of `shoal.testing`, which has no subscriptions."""
-    return MemoryStore(name, Ticking())
+    return MemoryStore(name, TickingClock())
 
 
 def small_pages(shoald: Shoald, name: str) -> Store:
-    """Over HTTP, from a server whose pages are small."""
+    """A remote store on a server whose pages are small."""
     return http(shoald, name)
 
 
-MAKERS: tuple[Maker, ...] = (embedded, http, small_pages)
+FACTORIES: tuple[StoreFactory, ...] = (embedded, http, small_pages)
 
 
-@pytest_asyncio.fixture(params=MAKERS, ids=lambda maker: maker.__name__, loop_scope="session")
-async def store(request: pytest.FixtureRequest, shoald: Shoald, cramped: Shoald) -> AsyncIterator[Store]:
+@pytest_asyncio.fixture(params=FACTORIES, ids=lambda factory: factory.__name__, loop_scope="session")
+async def store(
+    request: pytest.FixtureRequest, shoald: Shoald, small_page_shoald: Shoald
+) -> AsyncIterator[Store]:
     """An empty store."""
-    async with _made(request.param, cramped if request.param is small_pages else shoald) as made:
+    async with _new_store(
+        request.param, small_page_shoald if request.param is small_pages else shoald
+    ) as made:
         yield made
 
 
-@pytest_asyncio.fixture(params=(*MAKERS, memory), ids=lambda maker: maker.__name__, loop_scope="session")
-async def any_store(request: pytest.FixtureRequest, shoald: Shoald, cramped: Shoald) -> AsyncIterator[Store]:
-    """An empty store, also a fake one."""
-    async with _made(request.param, cramped if request.param is small_pages else shoald) as made:
+@pytest_asyncio.fixture(
+    params=(*FACTORIES, memory), ids=lambda factory: factory.__name__, loop_scope="session"
+)
+async def any_store(
+    request: pytest.FixtureRequest, shoald: Shoald, small_page_shoald: Shoald
+) -> AsyncIterator[Store]:
+    """An empty store of each implementation, including the in-memory fake."""
+    async with _new_store(
+        request.param, small_page_shoald if request.param is small_pages else shoald
+    ) as made:
         yield made
 
 
 @asynccontextmanager
-async def _made(maker: Maker, shoald: Shoald) -> AsyncIterator[Store]:
+async def _new_store(factory: StoreFactory, shoald: Shoald) -> AsyncIterator[Store]:
     name = next(names)
     await shoald._node.create_store(name)
-    made = maker(shoald, name)
+    made = factory(shoald, name)
     async with AsyncExitStack() as stack:
         stack.push_async_callback(shoald._node.drop_store, name)
-        if maker is not embedded:
+        if factory is not embedded:
             await stack.enter_async_context(made)
         yield made

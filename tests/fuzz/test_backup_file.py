@@ -1,4 +1,4 @@
-"""Backup files with anything in them: refused in words that help, or what they say."""
+"""A backup file with arbitrary content is either read correctly or refused with a helpful message."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def path(tmp_path_factory) -> Path:
 
 
 def read(path: Path, content: bytes) -> None:
-    """The file is refused, or all of it can be read."""
+    """Checks that the file is either refused or completely readable."""
     path.write_bytes(content)
     try:
         found = BackupFile(path)
@@ -53,7 +53,7 @@ stores = st.builds(StoreAt, st.text(max_size=9), st.integers(0, 9), st.integers(
 
 
 @given(st.lists(st.binary(min_size=1, max_size=30)), st.lists(stores, max_size=3).map(tuple))
-def test_a_right_file_is_read_as_it_was_written(path, chunks, stores):
+def test_a_valid_file_is_read_as_it_was_written(path, chunks, stores):
     writer = BackupWriter()
     head, foot = BackupHead("1", 2, "h"), Foot(3, stores)
     parts = [writer.head(head), *map(writer.chunk, chunks), writer.foot(foot)]
@@ -63,6 +63,6 @@ def test_a_right_file_is_read_as_it_was_written(path, chunks, stores):
 
 
 @given(st.text(max_size=60))
-def test_any_text_is_no_backup_to_continue(text):
+def test_arbitrary_text_is_refused_as_the_base_of_an_incremental_backup(text):
     with pytest.raises(InvalidRequest, match="since"):
         decode_since(text)

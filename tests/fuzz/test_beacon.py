@@ -27,26 +27,28 @@ def test_noise_is_never_a_beacon(datagram: bytes) -> None:
 
 
 @given(st.binary(max_size=1100))
-def test_signed_noise_is_a_beacon_that_can_be_sent_or_nothing(body: bytes) -> None:
+def test_signed_noise_is_ignored_or_decodes_to_a_valid_beacon(body: bytes) -> None:
     beacon = decode(MAGIC + hmac.digest(SECRET, MAGIC + body, "sha256") + body, SECRET)
     assert beacon is None or decode(encode(beacon, SECRET), SECRET) == beacon
 
 
 @given(beacons)
-def test_every_beacon_that_can_be_sent_comes_back(beacon: Beacon) -> None:
+def test_every_encodable_beacon_round_trips(beacon: Beacon) -> None:
     try:
         datagram = encode(beacon, SECRET)
     except ValueError:
-        return  # eight long addresses in many-byte characters do not fit
+        return  # Eight long addresses with multibyte characters do not fit in a datagram.
     assert decode(datagram, SECRET) == beacon
 
 
 @given(st.lists(beacons, max_size=40), st.integers(0, 1000))
-def test_hearing_everything_again_in_any_order_changes_nothing(heard: list[Beacon], later_ms: int) -> None:
+def test_receiving_all_beacons_again_in_reverse_changes_nothing(
+    received: list[Beacon], later_ms: int
+) -> None:
     peers = DiscoveredPeers("me", 10_000)
-    for beacon in heard:
+    for beacon in received:
         peers.receive(beacon, 0)
     before = peers.alive(later_ms)
-    for beacon in reversed(heard):
+    for beacon in reversed(received):
         assert peers.receive(beacon, later_ms) is None
     assert peers.alive(later_ms) == before

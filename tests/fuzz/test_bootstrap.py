@@ -23,7 +23,7 @@ nearly = st.tuples(st.sampled_from(["ask", "begin", "grant", "refuse"]), members
 
 
 @given(st.binary(max_size=300) | (trees | nearly).map(msgspec.msgpack.encode))
-def test_any_bytes_are_a_message_that_can_be_handled_or_nothing(body: bytes) -> None:
+def test_any_bytes_are_ignored_or_decode_to_a_message_that_can_be_handled(body: bytes) -> None:
     message = decode(body)
     if message is None:
         return
@@ -44,4 +44,4 @@ def test_any_file_is_refused(content: bytes) -> None:
             load_promise(Path(folder))
         except StorageError:
             return
-        raise AssertionError("noise was taken for a promise")
+        raise AssertionError("random bytes were accepted as a promise")

@@ -1,4 +1,4 @@
-"""Any bytes whatever into the CBOR reader: refused as InvalidRequest, or read as cbor2 reads them."""
+"""The CBOR reader either refuses arbitrary bytes with InvalidRequest or decodes them as cbor2 does."""
 
 from __future__ import annotations
 
@@ -55,23 +55,25 @@ def read(raw: bytes) -> tuple[bool, Any]:
 @given(DOCUMENTS)
 @example(b"\xa2\x61a\x00\x61a\x01")
 @example(b"\x9b\xff\xff\xff\xff\xff\xff\xff\xff")
-def test_what_is_read_is_what_cbor2_reads(raw: bytes) -> None:
-    taken, value = read(raw)
-    if taken:
+def test_accepted_documents_decode_as_in_cbor2(raw: bytes) -> None:
+    accepted, value = read(raw)
+    if accepted:
         assert value == cbor2.loads(raw)
         assert read(cbor2.dumps(value)) == (True, value)
 
 
 @given(VALUES)
-def test_what_cbor2_writes_of_the_subset_is_read(value: Any) -> None:
+def test_supported_values_encoded_by_cbor2_are_decoded(value: Any) -> None:
     assert decode_cbor(cbor2.dumps(value), Limits()) == value
     assert decode_cbor(cbor2.dumps(value, canonical=True), Limits()) == value
 
 
 @given(VALUES, st.data())
-def test_cut_or_changed_documents_do_no_harm(value: Any, data: st.DataObject) -> None:
+def test_truncated_documents_are_refused_and_corrupted_ones_do_not_crash(
+    value: Any, data: st.DataObject
+) -> None:
     raw = bytearray(cbor2.dumps(value))
-    place = data.draw(st.integers(0, len(raw) - 1))
-    assert not read(bytes(raw[:place]))[0]
-    raw[place] = data.draw(st.integers(0, 255))
+    offset = data.draw(st.integers(0, len(raw) - 1))
+    assert not read(bytes(raw[:offset]))[0]
+    raw[offset] = data.draw(st.integers(0, 255))
     read(bytes(raw))

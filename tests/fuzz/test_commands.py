@@ -1,4 +1,4 @@
-"""Entries of the journal: any bytes decode or are refused, and what is encoded comes back."""
+"""Journal entries: arbitrary bytes are decoded or refused, and every proposal survives a round trip."""
 
 from __future__ import annotations
 
@@ -140,7 +140,7 @@ plain = st.recursive(
 
 
 @given(proposals)
-def test_what_is_encoded_comes_back(proposal):
+def test_a_proposal_round_trips(proposal):
     assert decode(encode(proposal)) == proposal
     assert decode(memoryview(encode(proposal))) == proposal
 
@@ -175,7 +175,7 @@ def test_fields_of_any_kind_decode_or_are_refused(tag, fields):
 
 
 @given(st.builds(Lease, u53, u53, u53, u53))
-def test_a_lease_comes_back(lease):
+def test_a_lease_round_trips(lease):
     assert read_lease(lease.token) == lease
 
 
@@ -185,24 +185,23 @@ def test_any_value_is_a_lease_or_refused(value):
         assert isinstance(read_lease(value), Lease)
 
 
-def test_nesting_without_end_is_refused():
+def test_very_deep_nesting_is_refused():
     for opening in (b"\x91", b"\x81\x00", b"\xdc\xff\xff"):
         with contextlib.suppress(CodecError):
             decode(b"\1" + opening * 100_000)
-            raise AssertionError("that is no proposal")
+            raise AssertionError("the nested data was decoded as a proposal")
 
 
 @given(proposals)
 def test_an_entry_of_a_later_release_is_named(proposal):
     data = b"\2" + encode(proposal)[1:]
-    with contextlib.suppress(CodecError):
+    with pytest.raises(CodecError, match="has codec version 2, this release reads 1"):
         decode(data)
-        raise AssertionError("that is another codec")
 
 
 @given(st.builds(Proposal, u53, u53, st.lists(commands | on_subscriptions, min_size=1, max_size=2)), plain)
-def test_a_field_of_a_later_release_refuses_the_entry_wherever_it_stands(proposal, field):
-    """To skip it, as the first release does, would decide another command than the leader did."""
+def test_an_entry_with_a_field_of_a_later_release_is_refused_at_any_level(proposal, field):
+    """A node that skipped the field, as the first release does, would apply a different command than the leader."""
     for place in range(len(proposal.commands)):
         whole = msgspec.msgpack.decode(encode(proposal)[1:])
         command = whole[2][place]

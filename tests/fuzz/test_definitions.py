@@ -1,4 +1,4 @@
-"""Any value whatever as a definition, an option or a name of a subscription: taken, or refused as InvalidRequest."""
+"""An arbitrary value as a subscription's definition, option or name is accepted or refused with InvalidRequest."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LIMITS = Limits(depth=5, selector_bytes=200)
 TYPES = ["stream", "all", "event_type", "event_pattern", "event_payload", "tags"]
 OPERATORS = ["$gt", "$gte", "$lt", "$lte", "$ne", "$in", "$exists", "$other", "$"]
 NO_REPR = 10**4301
-LONGEST_NEGATIVE = -(10**4299)  # Python writes it, and no reader of JSON here reads it
+LONGEST_NEGATIVE = -(10**4299)  # Python can format this number, but the JSON readers cannot parse it.
 HARD = [NO_REPR, LONGEST_NEGATIVE]
 
 ANYTHING = st.recursive(
@@ -59,7 +59,7 @@ def nested(levels: int) -> Any:
 @example("event_payload", nested(199), None)
 @example("tags", nested(100_000), None)
 @example(nested(100_000), None, nested(100_000))
-def test_any_definition_is_made_or_refused(type: Any, selector: Any, start_from: Any) -> None:  # noqa: A002
+def test_any_definition_is_accepted_or_refused(type: Any, selector: Any, start_from: Any) -> None:  # noqa: A002
     try:
         made = make_definition(type, selector, start_from, LIMITS)
     except InvalidRequest as error:
@@ -82,7 +82,7 @@ def test_any_definition_is_made_or_refused(type: Any, selector: Any, start_from:
 )
 @example({"backoff_ms": nested(100_000), NO_REPR: 1})
 @example({NO_REPR: 1})
-def test_any_options_are_made_or_refused(fields: Any) -> None:
+def test_any_options_are_accepted_or_refused(fields: Any) -> None:
     try:
         made = make_options(fields)
     except InvalidRequest:
@@ -91,7 +91,7 @@ def test_any_options_are_made_or_refused(fields: Any) -> None:
 
 
 @given(ANYTHING)
-def test_any_name_is_taken_or_refused(name: Any) -> None:
+def test_any_name_is_accepted_or_refused(name: Any) -> None:
     try:
         assert check_subscription_name(name, LIMITS) == name
     except InvalidRequest as error:

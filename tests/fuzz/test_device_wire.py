@@ -33,7 +33,7 @@ def test_decoders_raise_only_invalid_request(beginning, rest):
             decode(beginning + rest)
 
 
-def test_a_batch_that_is_cut_or_has_a_flipped_bit_is_refused():
+def test_a_batch_that_is_truncated_or_has_a_flipped_bit_is_refused():
     good = batch([b"one", b"two", b"three"], first=2)
     assert [record.payload for record in wire.decode_batch(good).records] == [b"two", b"three"]
     flipped = [(int.from_bytes(good) ^ 1 << bit).to_bytes(len(good)) for bit in range(8 * len(good))]

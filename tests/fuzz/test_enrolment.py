@@ -1,4 +1,4 @@
-"""Who has no certificate yet may say anything to who enrols; and whoever answers a board, to the board."""
+"""In enrolment, both the signer and the applicant must handle arbitrary input from the other side."""
 
 from __future__ import annotations
 
@@ -39,10 +39,10 @@ values = st.recursive(
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=4), inner, max_size=3),
     max_leaves=12,
 )
-words = st.sampled_from([Offer(1, b"ca", b"v"), Join(b"s", "n", b"r"), Enrolled(b"c"), Denied("a", "b")])
+messages = st.sampled_from([Offer(1, b"ca", b"v"), Join(b"s", "n", b"r"), Enrolled(b"c"), Denied("a", "b")])
 
 
-def heard(data: bytes, kind: Any) -> Any:
+def parse(data: bytes, kind: Any) -> Any:
     async def run() -> Any:
         reader = asyncio.StreamReader()
         reader.feed_data(data)
@@ -53,31 +53,33 @@ def heard(data: bytes, kind: Any) -> Any:
 
 
 @given(st.binary(max_size=300) | values.map(encode) | values.map(lambda value: encode(ControlMessage(value))))
-def test_noise_is_no_word(data: bytes) -> None:
+def test_noise_is_refused_or_decodes_to_a_valid_message(data: bytes) -> None:
     for kind in (Offer, Join, Enrolled | Denied):
         try:
-            word = heard(data, kind)
+            message = parse(data, kind)
         except FrameError:
             continue
-        assert heard(encode(ControlMessage(pack(word))), kind) == word
+        assert parse(encode(ControlMessage(pack(message))), kind) == message
 
 
-@given(words, st.data())
-def test_a_word_that_was_damaged_on_the_way_is_another_word_or_none(word: Any, data: st.DataObject) -> None:
-    frame = bytearray(encode(ControlMessage(pack(word))))
-    place = data.draw(st.integers(0, len(frame) - 1))
-    frame[place] ^= data.draw(st.integers(1, 255))
+@given(messages, st.data())
+def test_a_corrupted_message_is_refused_or_decodes_to_a_different_message(
+    message: Any, data: st.DataObject
+) -> None:
+    frame = bytearray(encode(ControlMessage(pack(message))))
+    offset = data.draw(st.integers(0, len(frame) - 1))
+    frame[offset] ^= data.draw(st.integers(1, 255))
     with contextlib.suppress(FrameError):
-        heard(bytes(frame), type(word))
+        assert parse(bytes(frame), type(message)) != message
 
 
-@given(words)
-def test_every_word_comes_back(word: Any) -> None:
-    assert heard(encode(ControlMessage(pack(word))), type(word)) == word
+@given(messages)
+def test_every_message_round_trips(message: Any) -> None:
+    assert parse(encode(ControlMessage(pack(message))), type(message)) == message
 
 
 def damaged(pem: bytes) -> st.SearchStrategy[bytes]:
-    """Bytes like these, and any others."""
+    """Generates corrupted copies of `pem`, and arbitrary bytes."""
     return st.binary(max_size=200) | st.tuples(st.integers(0, len(pem) - 1), st.binary(max_size=4)).map(
         lambda where: pem[: where[0]] + where[1] + pem[where[0] + len(where[1]) :]
     )
@@ -87,7 +89,7 @@ def damaged(pem: bytes) -> st.SearchStrategy[bytes]:
 def test_certificates_and_requests_are_read_or_refused(
     ca_pem: bytes, certificate: bytes, request: bytes
 ) -> None:
-    for look in (
+    for call in (
         lambda: roots(ca_pem),
         lambda: cluster_of(ca_pem),
         lambda: fingerprint(ca_pem),
@@ -98,11 +100,11 @@ def test_certificates_and_requests_are_read_or_refused(
         lambda: sign(AUTHORITY, request, "reef", "board"),
     ):
         with contextlib.suppress(CertificateError):
-            look()
+            call()
 
 
 @given(st.integers(), st.binary(max_size=100) | damaged(AUTHORITY.certificate), st.binary(max_size=80))
-def test_no_offer_is_believed_that_the_authority_did_not_sign(
+def test_an_offer_that_the_authority_did_not_sign_is_refused(
     version: int, ca_pem: bytes, voucher: bytes
 ) -> None:
     offer = Offer(version, ca_pem, voucher)
@@ -110,11 +112,11 @@ def test_no_offer_is_believed_that_the_authority_did_not_sign(
         _check_offer(offer, fingerprint(AUTHORITY.certificate), CERTIFICATE)
     except CertificateError:
         return
-    raise AssertionError("believed")
+    raise AssertionError("the unsigned offer was trusted")
 
 
 @given(damaged(CERTIFICATE))
-def test_no_certificate_is_kept_that_was_not_asked_for(certificate: bytes) -> None:
+def test_only_the_requested_certificate_is_accepted(certificate: bytes) -> None:
     request = _Request("board", subject_of(CERTIFICATE).key_hash, REQUEST)
     try:
         _check_given(certificate, AUTHORITY.certificate, request)
@@ -123,7 +125,7 @@ def test_no_certificate_is_kept_that_was_not_asked_for(certificate: bytes) -> No
     assert subject_of(certificate) == subject_of(CERTIFICATE)
 
 
-def test_a_certificate_of_another_authority_is_not_kept() -> None:
+def test_a_certificate_from_another_authority_is_refused() -> None:
     forged = sign(make_ca("reef"), REQUEST, "reef", "board")
     request = _Request("board", subject_of(CERTIFICATE).key_hash, REQUEST)
     _check_given(CERTIFICATE, AUTHORITY.certificate, request)
@@ -132,14 +134,14 @@ def test_a_certificate_of_another_authority_is_not_kept() -> None:
 
 
 @given(st.text(max_size=120) | st.text(max_size=120).map(lambda text: f"shoaljoin-1-{text}"))
-def test_no_text_is_a_token_by_chance(text: str) -> None:
+def test_arbitrary_text_is_refused_as_a_token(text: str) -> None:
     try:
         read_token(text)
     except ConfigError:
         return
-    raise AssertionError("a token")
+    raise AssertionError("arbitrary text was accepted as a token")
 
 
 @given(st.binary(min_size=32, max_size=32), st.binary(min_size=16, max_size=16))
-def test_every_token_comes_back(pinned: bytes, secret: bytes) -> None:
+def test_every_token_round_trips(pinned: bytes, secret: bytes) -> None:
     assert read_token(write_token(TokenText(pinned, secret))) == TokenText(pinned, secret)

@@ -1,4 +1,4 @@
-"""Any body, path, query and header: the board answers with what it promises, and never with a defect."""
+"""For any body, path, query and header, the node sends a documented response and never an internal error."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ class NoTokens:
 
 
 class Client:
-    """Calls a service over loopback from code that is not asynchronous, as Hypothesis wants it."""
+    """Calls a service over loopback from synchronous code, which Hypothesis requires."""
 
     def __init__(self) -> None:
         self.runner = asyncio.Runner()
@@ -101,8 +101,8 @@ class Client:
     ) -> tuple[int, bytes]:
         url = URL(self.url + path, encoded=True)
         sent = {name.replace("_", "-"): value for name, value in headers.items()}
-        async with self.session.request(method, url, data=body, headers=sent) as answer:
-            return answer.status, await answer.read()
+        async with self.session.request(method, url, data=body, headers=sent) as response:
+            return response.status, await response.read()
 
     def close(self) -> None:
         async def end() -> None:
@@ -126,8 +126,8 @@ def encoded(value: Any, media: str) -> bytes:
     return json.dumps(value, default=lambda raw: raw.hex()).encode("utf-8", "surrogatepass")
 
 
-def sound(status: int, body: bytes) -> bool:
-    """A success, or a problem document that is not about a defect."""
+def is_valid_response(status: int, body: bytes) -> bool:
+    """Whether the response is a success, or a problem document with a status below 500."""
     if status < 300:
         return True
     problem = json.loads(body)
@@ -136,27 +136,27 @@ def sound(status: int, body: bytes) -> bool:
 
 @given(TARGETS, BODIES, MEDIA)
 @settings(max_examples=in_soak(400))
-def test_any_value_as_body_is_taken_or_refused(
+def test_any_value_as_body_is_accepted_or_refused(
     client: Client, target: tuple[str, str], value: Any, media: str
 ) -> None:
     head = client.node.store("main").head
     status, body = client.call(*target, encoded(value, media), Content_Type=media)
-    assert sound(status, body), (status, body)
+    assert is_valid_response(status, body), (status, body)
     if status >= 300:
         assert client.node.store("main").head == head
 
 
 @given(TARGETS, st.binary(max_size=200), MEDIA)
 @settings(max_examples=in_soak(200))
-def test_any_bytes_as_body_are_taken_or_refused(
+def test_any_bytes_as_body_are_accepted_or_refused(
     client: Client, target: tuple[str, str], raw: bytes, media: str
 ) -> None:
-    assert sound(*client.call(*target, raw, Content_Type=media))
+    assert is_valid_response(*client.call(*target, raw, Content_Type=media))
 
 
 @given(st.data(), TARGETS, MEDIA)
 @settings(max_examples=in_soak(200))
-def test_a_sound_body_with_a_few_bytes_changed_is_taken_or_refused(
+def test_a_valid_body_with_a_few_bytes_changed_is_accepted_or_refused(
     client: Client, data: st.DataObject, target: tuple[str, str], media: str
 ) -> None:
     event = {"event_type": "t", "data": {"a": [1, "ü", None]}, "tags": ["x"], "metadata": {"m": 1}}
@@ -166,7 +166,7 @@ def test_a_sound_body_with_a_few_bytes_changed_is_taken_or_refused(
     raw = bytearray(encoded(value, media))
     for _ in range(data.draw(st.integers(1, 3))):
         raw[data.draw(st.integers(0, len(raw) - 1))] = data.draw(st.integers(0, 255))
-    assert sound(*client.call(*target, bytes(raw), Content_Type=media))
+    assert is_valid_response(*client.call(*target, bytes(raw), Content_Type=media))
 
 
 PATH = st.text(st.sampled_from("abc/%.?&=~$*012FfüÄ-_ "), max_size=20)
@@ -174,11 +174,11 @@ PATH = st.text(st.sampled_from("abc/%.?&=~$*012FfüÄ-_ "), max_size=20)
 
 @given(st.sampled_from(["GET", "POST", "PUT", "DELETE", "HEAD"]), PATH)
 @settings(max_examples=in_soak(400))
-def test_any_path_and_query_is_answered(client: Client, method: str, rest: str) -> None:
+def test_any_path_and_query_gets_a_valid_response(client: Client, method: str, rest: str) -> None:
     path = "/v1/streams/" + rest.replace(" ", "%20").replace("ü", "%C3%BC").replace("Ä", "%C3")
     sent = b"[]" if method in {"POST", "PUT"} else None
     status, body = client.call(method, path, sent, Content_Type="application/json")
-    assert method == "HEAD" or sound(status, body)
+    assert method == "HEAD" or is_valid_response(status, body)
 
 
 NAMES = [
@@ -201,4 +201,5 @@ HEADERS = st.dictionaries(
 def test_any_header_is_understood_or_refused(client: Client, method: str, headers: dict[str, str]) -> None:
     sent = {"Content_Type": "application/json"} | headers
     status, body = client.call(method, "/v1/streams/s", b"[]" if method == "POST" else None, **sent)
-    assert (status, body) == (304, b"") or sound(status, body)  # `If-None-Match: *` finds the stream there
+    # `If-None-Match: *` gives 304 if the stream exists.
+    assert (status, body) == (304, b"") or is_valid_response(status, body)

@@ -1,4 +1,4 @@
-"""A journal's files with any damage: opened as they were, cut at a torn tail, or refused; never anything else."""
+"""A damaged journal is opened unchanged, truncated at a torn tail, or refused. No other outcome is allowed."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ batches = st.lists(st.lists(st.binary(max_size=400), min_size=1, max_size=3), mi
 
 @settings(max_examples=150)
 @given(st.data(), batches)
-def test_damage_is_never_taken_for_something_else(tmp_path_factory, data, batches):
-    """What is found is a beginning of what was written, and lacks at most the last batch."""
+def test_damage_never_produces_entries_that_were_not_written(tmp_path_factory, data, batches):
+    """The recovered entries are a prefix of the written ones, and at most the last batch is missing."""
     directory = tmp_path_factory.mktemp("journal") / "j"
     journal = journal_in(directory, segment_bytes=SMALL)
     written: list[tuple[int, bytes]] = []
@@ -55,16 +55,15 @@ def test_damage_is_never_taken_for_something_else(tmp_path_factory, data, batche
     found = entries(again)
     again.close()
     if path == segments(directory)[-1] and kind in {"cut", "zero", "garbage"} and at < used - 1:
-        assert (
-            found == written[: len(found)]
-        )  # damage may reach over several batches to the end: no proof is left
+        # Damage that extends to the end can erase several batches without leaving evidence.
+        assert found == written[: len(found)]
     else:
         assert found == written[: len(found)]
         assert len(found) >= durable
 
 
 @given(st.binary(max_size=300), st.booleans())
-def test_any_bytes_behind_a_header_are_scanned_or_refused(tail, last):
+def test_any_bytes_after_a_header_are_scanned_or_refused(tail, last):
     found = scan((BLOCK + tail).ljust(SEGMENT, b"\0"), last=last)
     assert found.end >= HEADER_BYTES
 
@@ -73,4 +72,4 @@ def test_any_bytes_behind_a_header_are_scanned_or_refused(tail, last):
 def test_any_bytes_are_a_segment_or_refused(data):
     with contextlib.suppress(SegmentError):
         scan(data, last=True)
-        raise AssertionError("nobody makes a header by chance")
+        raise AssertionError("random bytes were accepted as a segment header")

@@ -1,4 +1,4 @@
-"""Any bytes whatever into the JSON reader: refused as InvalidRequest, or read as a second reader reads them."""
+"""The JSON reader either refuses arbitrary bytes with InvalidRequest or decodes them as a second reader does."""
 
 from __future__ import annotations
 
@@ -50,11 +50,11 @@ DOCUMENTS = st.binary(max_size=40) | (st.lists(PIECES, max_size=12).map("".join)
 
 
 class Refused(Exception):
-    """The second reader does not take it."""
+    """The second reader refuses the document."""
 
 
 def second_reader(raw: bytes) -> Any:
-    """What the standard library reads, with everything refused that a strict reader must refuse."""
+    """Decodes with the standard library, and refuses everything that a strict reader must refuse."""
 
     def members(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         if len(pairs) != len(dict(pairs)):
@@ -123,7 +123,7 @@ ANYTHING = st.recursive(
         st.complex_numbers(),
         st.uuids(),
         st.sampled_from([object(), "\ud800"]),
-        st.none().map(lambda _: 10**4301),  # has no repr
+        st.none().map(lambda _: 10**4301),  # This number is too long for repr().
     ),
     lambda inner: (
         st.lists(inner, max_size=3)
@@ -135,7 +135,7 @@ ANYTHING = st.recursive(
 
 
 @given(ANYTHING)
-def test_any_python_value_is_refused_or_comes_back_the_same_twice(value: Any) -> None:
+def test_any_python_value_is_refused_or_has_a_stable_encoding(value: Any) -> None:
     try:
         raw, content_type = encode_value(value, LIMITS)
     except InvalidRequest:
@@ -176,7 +176,7 @@ EVENTS = st.builds(
 @example([NewEvent("t", {"a": 1}), NewEvent("t", {"a": "\ud800"})])
 @example([NewEvent("t", {"a": 1}), NewEvent("", {"a": 1})])
 @example([NewEvent("t", {"a": 1}), NewEvent("t", {"a": "x" * LIMITS.event_bytes})])
-def test_events_prepared_together_are_as_if_each_came_alone(events: list[NewEvent]) -> None:
+def test_preparing_a_batch_equals_preparing_each_event_separately(events: list[NewEvent]) -> None:
     def outcome(batch: list[NewEvent], first: int) -> Any:
         try:
             prepared = prepare_all(batch, LIMITS, EventIds(now_ms=lambda: 0))

@@ -1,4 +1,4 @@
-"""What nodes say to each other: each message comes back as it was, and nothing else is taken for one."""
+"""Messages between nodes survive a round trip, and other input is refused."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ MESSAGES = [
 
 
 @pytest.mark.parametrize("message", MESSAGES)
-def test_a_message_comes_back_as_it_was(message):
+def test_a_message_round_trips(message):
     assert decode_message(encode_message(message)) == message
 
 
-def test_no_two_kinds_have_one_tag():
+def test_every_message_type_has_a_unique_tag():
     kinds = AnyMessage.__args__
     assert len({msgspec.inspect.type_info(kind).tag for kind in kinds}) == len(kinds)
 
@@ -51,7 +51,7 @@ def test_anything_else_is_refused(value):
 
 
 @given(st.sampled_from(MESSAGES), st.data())
-def test_what_was_changed_on_the_way_is_a_message_or_refused(message, data):
+def test_a_corrupted_message_is_decoded_or_refused(message, data):
     raw = bytearray(encode_message(message))
     raw[data.draw(st.integers(0, len(raw) - 1))] = data.draw(st.integers(0, 255))
     try:
@@ -60,11 +60,11 @@ def test_what_was_changed_on_the_way_is_a_message_or_refused(message, data):
         assert "not a message of the cluster protocol" in str(error)
 
 
-def test_deep_facts_are_refused():
+def test_deeply_nested_error_facts_are_refused():
     deep = b"\x95\x15\x01\x02\xa1c\xa1d" + b"\x81\xa1k" * 100_000 + b"\xc0"
     with pytest.raises(FrameError):
         decode_message(deep)
 
 
-def test_a_vote_is_no_append():
+def test_a_vote_request_is_not_decoded_as_an_append():
     assert not isinstance(decode_message(encode_message(AskVote(1, 2, 1, b"i" * 16))), Append)

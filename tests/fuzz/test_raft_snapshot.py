@@ -1,4 +1,4 @@
-"""Chunks with any damage, in any order: refused with words that help, and the state in use stays."""
+"""Damaged or reordered snapshot chunks are refused with a helpful message, and the current state is unchanged."""
 
 from __future__ import annotations
 
@@ -48,10 +48,10 @@ def sent(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def target(tmp_path_factory):
-    board = Board(tmp_path_factory.mktemp("target"), RECEIVER, own=tmp_path_factory.mktemp("own"))
-    board.apply(CreateStore("mine"))
-    yield board
-    board.close()
+    replica = Board(tmp_path_factory.mktemp("target"), RECEIVER, own=tmp_path_factory.mktemp("own"))
+    replica.apply(CreateStore("mine"))
+    yield replica
+    replica.close()
 
 
 @given(st.binary(max_size=200))
@@ -70,7 +70,7 @@ def test_any_bytes_are_a_cursor_or_refused(data):
 
 @settings(max_examples=in_soak(60), deadline=None)
 @given(st.data())
-def test_a_changed_transfer_is_refused_and_the_right_one_taken_then(target, sent, data):
+def test_a_corrupted_transfer_is_refused_and_a_correct_one_is_then_accepted(target, sent, data):
     importer = target.importer()
     kind = data.draw(st.sampled_from(["flip", "cut", "leave out", "twice", "exchange"]))
     broken = list(sent)
@@ -119,8 +119,8 @@ bodies = st.one_of(
 
 @settings(max_examples=in_soak(100), deadline=None)
 @given(st.lists(bodies, min_size=1, max_size=6), st.none() | st.lists(places, max_size=3))
-def test_chunks_that_verify_and_say_anything_are_taken_or_refused(target, sent, said, stores):
-    """A sender with a fault of its own: nothing but TransferRefused, nothing is ever complete by chance."""
+def test_arbitrary_chunks_with_valid_checksums_are_refused(target, sent, chunk_bodies, stores):
+    """A faulty sender causes only TransferRefused, and its transfer never completes by chance."""
     importer = target.importer()
     writer = ChunkWriter()
     manifest = ChunkReader().read(sent[0])
@@ -128,7 +128,7 @@ def test_chunks_that_verify_and_say_anything_are_taken_or_refused(target, sent, 
     if stores is not None:
         manifest = msgspec.structs.replace(manifest, stores=tuple(stores))
     with pytest.raises(TransferRefused):
-        for body in (manifest, *said):
+        for body in (manifest, *chunk_bodies):
             importer.feed(writer.write(body))
         importer.finish(target.journal)
     importer.abandon()

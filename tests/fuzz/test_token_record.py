@@ -1,4 +1,4 @@
-"""What a board remembers of its tokens: any bytes are read or refused, and a refused file opens no door."""
+"""A node's token record: arbitrary bytes are read or refused, and a refused file never grants access."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ same_directory = settings(suppress_health_check=[HealthCheck.function_scoped_fix
 
 @same_directory
 @given(record=records)
-def test_what_is_written_comes_back_and_closes_the_board_once_there_were_tokens(
+def test_a_record_round_trips_and_requires_authentication_once_tokens_have_existed(
     tmp_path: Path, record: TokenRecord
 ) -> None:
     save_record(tmp_path, record)

@@ -1,4 +1,4 @@
-"""Whatever happened to a board, in any number of increments: a board made of them shows the same and goes on."""
+"""After any history, a node restored from any number of incremental backups has the same data and keeps working."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ROUNDS = 12
 
 
 class History:
-    """A board, what was done to it, its backups, and what it showed at each of them."""
+    """A node, the steps applied to it, its backups, and its contents at the time of each backup."""
 
     def __init__(self, path: Path, seed: int) -> None:
         self.path = path
@@ -38,19 +38,19 @@ class History:
     def _workload(self, name: str) -> Workload:
         return Workload(name, self.seed, lambda _: None, Model())
 
-    async def happen(self, steps: list[str]) -> None:
-        """All of it, and a last backup."""
-        lives = [[]]
+    async def run_steps(self, steps: list[str]) -> None:
+        """Runs all steps, and then takes a final backup."""
+        sessions = [[]]
         for step in steps:
-            lives.append([]) if step == "restart" else lives[-1].append(step)
-        lives[-1].append("back up")
-        for life in lives:
+            sessions.append([]) if step == "restart" else sessions[-1].append(step)
+        sessions[-1].append("back up")
+        for session in sessions:
             async with opened(self._config("old")) as node:
-                for step in life:
+                for step in session:
                     await self._take(node, step)
 
     def _config(self, name: str) -> Config:
-        """A read may take long where other tests run beside this one."""
+        """Uses a long timeout, because a read can be slow while other tests run in parallel."""
         return structs.replace(small(self.path / name, commit_rows=50), timeout_ms=60_000)
 
     async def _take(self, node: Node, step: str) -> None:
@@ -69,12 +69,15 @@ class History:
                 self.shown.append(await everything(node))
 
     async def work(self, node: Node) -> None:
-        """Some rounds on each store, every answer held against the model."""
+        """Runs some rounds on each store, and checks every response against the model."""
         for name, workload in self.workloads.items():
             await workload.run(node.store(name), ROUNDS)
 
-    async def come_back(self, count: int) -> None:
-        """A board made of the first backups shows what the old one showed; one of all of them also goes on."""
+    async def check_restore(self, count: int) -> None:
+        """Restores the first `count` backups and compares the contents.
+
+        After a full restore, the workload continues.
+        """
         name = f"new-{count}"
         config = await restored(self.chain[:count], self.path / name, self._config(name))
         async with opened(config) as node:
@@ -91,13 +94,15 @@ class History:
     steps=st.lists(st.sampled_from(STEPS), min_size=4, max_size=16),
     earlier=st.integers(0, 15),
 )
-def test_any_history_comes_back_from_any_increments(seed: int, steps: list[str], earlier: int) -> None:
+def test_any_history_is_restored_from_any_number_of_increments(
+    seed: int, steps: list[str], earlier: int
+) -> None:
     path = Path(tempfile.mkdtemp(prefix="shoal-backups-", dir=scratch_root()))
     history = History(path, seed)
     try:
-        asyncio.run(history.happen(steps))
+        asyncio.run(history.run_steps(steps))
         backups = len(history.chain)
         for count in {earlier % backups + 1, backups}:
-            asyncio.run(history.come_back(count))
+            asyncio.run(history.check_restore(count))
     finally:
         shutil.rmtree(path)

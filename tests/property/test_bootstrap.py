@@ -1,4 +1,4 @@
-"""Bootstrap under everything a network, a disk and an operator do: no two groups share a board; healed, all begin."""
+"""Bootstrap under network, disk and operator faults: no node joins two groups, and all nodes start after healing."""
 
 from __future__ import annotations
 
@@ -24,8 +24,11 @@ def identities(members: tuple[Member, ...]) -> frozenset[tuple[str, bytes]]:
     return frozenset((member.node_id, member.incarnation) for member in members)
 
 
-class Fates(RuleBasedStateMachine):
-    """Four boards, any expectation: messages are lost, doubled, late; boards crash, are wiped, meet, lose sight."""
+class BootstrapMachine(RuleBasedStateMachine):
+    """Four nodes.
+
+    Messages are lost, duplicated or delayed, and nodes crash, are wiped, and discover or lose each other.
+    """
 
     @initialize(expect=st.integers(2, 3), odd=st.none() | names)
     def begin(self, expect: int, odd: str | None) -> None:
@@ -41,7 +44,7 @@ class Fates(RuleBasedStateMachine):
 
     @rule(group=st.sets(names, min_size=2, max_size=3))
     def see_only(self, group: set[str]) -> None:
-        """The network is cut: these see each other, and nobody else."""
+        """Partitions the network, so that the nodes in `group` reach only each other."""
         for one in group:
             for other in NAMES:
                 self.fleet.boards[one].machine.lost(other, self.fleet.now_ms)
@@ -49,29 +52,29 @@ class Fates(RuleBasedStateMachine):
                 self.fleet.meet(one, other)
 
     @rule(one=names, other=names)
-    def lose_sight(self, one: str, other: str) -> None:
+    def lose_contact(self, one: str, other: str) -> None:
         self.fleet.boards[one].machine.lost(other, self.fleet.now_ms)
 
     @rule(name=names)
     def save(self, name: str) -> None:
-        board = self.fleet.boards[name]
-        board.save()
-        if board.saved is not None:
-            self.promised.add(((name, board.own.incarnation), board.saved.members))
+        node = self.fleet.boards[name]
+        node.save()
+        if node.saved is not None:
+            self.promised.add(((name, node.own.incarnation), node.saved.members))
 
     @rule(name=names)
     def send(self, name: str) -> None:
         self.fleet.send(name)
 
     @rule(stuck=st.sets(names), fates=st.lists(numbers, max_size=12))
-    def work(self, stuck: set[str], fates: list[int]) -> None:
-        """All do what they can, some with a disk that hangs, and some of what is under way arrives, in any order."""
+    def work(self, stuck: set[str], deliveries: list[int]) -> None:
+        """Every node takes a step, some with a hung disk, and some messages in flight arrive in any order."""
         for name in NAMES:
             self.tick(name)
             if name not in stuck:
                 self.save(name)
             self.send(name)
-        for number in fates:
+        for number in deliveries:
             if self.fleet.wire:
                 self.fleet.deliver(number % len(self.fleet.wire), again=number % 5 == 4)
 
@@ -102,12 +105,12 @@ class Fates(RuleBasedStateMachine):
 
     @rule(name=names, file_stays=st.booleans())
     def wipe(self, name: str, file_stays: bool) -> None:
-        """A new incarnation; the file stays where a journal was corrupt."""
-        board = self.fleet.boards[name]
-        saved = board.saved if file_stays else None
-        board.wipe(name)
-        board.saved = saved
-        board.crash()
+        """Starts a new incarnation. The bootstrap file is kept in the case of a corrupt journal."""
+        node = self.fleet.boards[name]
+        saved = node.saved if file_stays else None
+        node.wipe(name)
+        node.saved = saved
+        node.crash()
 
     @rule(
         group=st.sets(names, min_size=2, max_size=3),
@@ -119,7 +122,7 @@ class Fates(RuleBasedStateMachine):
     def nearly_begin(
         self, group: set[str], rounds: int, early: str | None, late: str | None, power: bool
     ) -> None:
-        """A good stretch, up to some point; one board has another life before it, as only itself knows, or after it."""
+        """Runs some rounds without faults. One node may be wiped before them, unknown to its peers, or after them."""
         self.see_only(group)
         if early in group:
             self.fleet.boards[early].wipe(early)
@@ -134,9 +137,9 @@ class Fates(RuleBasedStateMachine):
             self.fleet.boards[late].wipe(late)
 
     @invariant()
-    def no_two_groups_share_a_board(self) -> None:
+    def no_two_groups_share_a_node(self) -> None:
         for one, other in combinations(self.fleet.begun, 2):
-            assert not identities(one) & identities(other), "two groups share a board"
+            assert not identities(one) & identities(other), "two groups share a node"
 
     @invariant()
     def a_group_begins_only_with_all_promises(self) -> None:
@@ -145,8 +148,8 @@ class Fates(RuleBasedStateMachine):
                 assert (each, members) in self.promised, "begun without a durable promise"
 
 
-TestFates = Fates.TestCase
-TestFates.settings = settings(
+TestBootstrap = BootstrapMachine.TestCase
+TestBootstrap.settings = settings(
     max_examples=in_soak(400), stateful_step_count=40, suppress_health_check=[HealthCheck.too_slow]
 )
 
@@ -161,7 +164,7 @@ def _drop(number: int) -> Step:
     return lambda fleet: fleet.wire.pop(number % len(fleet.wire)) if fleet.wire else None
 
 
-def _board(name: str, what: str) -> Step:
+def _node_step(name: str, what: str) -> Step:
     return lambda fleet: getattr(fleet.boards[name], what)()
 
 
@@ -169,7 +172,7 @@ steps: st.SearchStrategy[Step] = st.one_of(
     st.builds(_deliver, numbers, st.booleans()),
     st.builds(_drop, numbers),
     st.just(lambda fleet: [fleet.deliver(0) for _ in range(len(fleet.wire))]),
-    st.builds(_board, st.sampled_from("abc"), st.sampled_from(["crash", "save"])),
+    st.builds(_node_step, st.sampled_from("abc"), st.sampled_from(["crash", "save"])),
     st.builds(lambda name: lambda fleet: fleet.send(name), st.sampled_from("abc")),
     st.builds(
         lambda one, other: lambda fleet: fleet.meet(one, other),
@@ -182,7 +185,7 @@ steps: st.SearchStrategy[Step] = st.one_of(
 
 
 def _work(fleet: Fleet, who: set[str]) -> None:
-    """Some boards do what is due, and what they have to say is under way."""
+    """Lets the given nodes run their timers, save their state and send their messages."""
     fleet.now_ms += STABLE_MS
     for name in sorted(who):
         fleet.tick(name)
@@ -191,7 +194,7 @@ def _work(fleet: Fleet, who: set[str]) -> None:
 
 
 @given(st.lists(steps, max_size=30))
-def test_once_all_see_each_other_and_messages_flow_all_begin(history: list[Step]) -> None:
+def test_all_nodes_start_one_cluster_once_the_network_heals(history: list[Step]) -> None:
     fleet = Fleet("a", "b", "c")
     fleet.meet_all()
     for step in history:

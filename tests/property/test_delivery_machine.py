@@ -1,4 +1,4 @@
-"""Whatever happens to a delivery, it does what a plain model of it does, and no event is lost."""
+"""Under any sequence of operations, a delivery behaves like a simple model of it and loses no event."""
 
 from __future__ import annotations
 
@@ -21,19 +21,22 @@ from tests.support.simulation.seeds import in_soak
 class DeliveryMachine(ConsumersMachine):
     # -- replicating -----------------------------------------------------------------------------
 
-    @precondition(lambda self: self.under_way is None)
+    @precondition(lambda self: self.proposal_in_flight is None)
     @rule()
     def propose(self) -> None:
         settlement = self.delivery.take_settlement()
         self._passed(settlement)
         pending = [event.position for event in self.leader.events.values() if event.pending]
         leases = {lease.position: lease for lease in self.given if lease.term == self.term}
-        self.under_way = (settlement, pending, leases)
+        self.proposal_in_flight = (settlement, pending, leases)
         for event in self.leader.events.values():
             event.pending = False
 
     def _passed(self, settlement: Any) -> None:
-        """What held the checkpoint back for too long was set aside: it keeps its lease or pause, or is read again."""
+        """An event that blocked the checkpoint for too long is set aside.
+
+        It keeps its lease or backoff, or is read again.
+        """
         for event in self.leader.events.values():
             item = self.delivery._window.get(event.position)
             assert item is not None
@@ -45,7 +48,7 @@ class DeliveryMachine(ConsumersMachine):
                 event.replay = event.aside = True
         assert len(self.replica.state.settled) <= 3 * settlement_module.SETTLED_AHEAD + 100
 
-    @precondition(lambda self: self.under_way is not None)
+    @precondition(lambda self: self.proposal_in_flight is not None)
     @rule(outcome=st.sampled_from(["confirm", "confirm", "revert", "lost"]))
     def decide(self, outcome: str) -> None:
         self._decide(outcome)
@@ -55,10 +58,10 @@ class DeliveryMachine(ConsumersMachine):
         self._decide(outcome)
 
     def _decide(self, outcome: str) -> None:
-        """With "lost" it was decided, and the answer did not come."""
-        if self.under_way is None:
+        """The outcome "lost" means that the settlement was committed, but the response did not arrive."""
+        if self.proposal_in_flight is None:
             return
-        (settlement, positions, leases), self.under_way = self.under_way, None
+        (settlement, positions, leases), self.proposal_in_flight = self.proposal_in_flight, None
         if outcome != "revert":
             before = self.replica.state.checkpoint
             self.replica.settle(settlement, self.delivery.life)
@@ -73,7 +76,7 @@ class DeliveryMachine(ConsumersMachine):
             held = {at: leases[at] for at in positions if self.leader.events[at].holder and at in leases}
             self.leader.undone(positions, held, self.now_ms)
 
-    # -- what a user does, and what a node suffers -----------------------------------------------
+    # -- user actions and node failures ----------------------------------------------------------
 
     @precondition(lambda self: self.replica.parked)
     @rule()
@@ -103,20 +106,20 @@ class DeliveryMachine(ConsumersMachine):
         self.log = [
             each for each in self.log if to == "beginning" or each[0] > at or each[0] in self.ever_settled
         ]
-        under_way = self.under_way
+        proposal_in_flight = self.proposal_in_flight
         blocked = self.replica.blocked() if self.ordered else {}
         self._lead(old.next_generation(self.replica.state, blocked), suspects_through=0)
         for name in before.consumers:
             self.leader.enter(name, pushed=before.calls[name].pushed)
-        if under_way is not None:
-            old.revert(self.now_ms)  # and concerns nobody
+        if proposal_in_flight is not None:
+            old.revert(self.now_ms)  # This must not affect the new generation.
 
     @rule(really=rarely, decided=st.booleans())
     def restart(self, really: bool, decided: bool) -> None:
         if not really:
             return
-        if self.under_way is not None and decided:
-            self.replica.settle(self.under_way[0], self.delivery.life)
+        if self.proposal_in_flight is not None and decided:
+            self.replica.settle(self.proposal_in_flight[0], self.delivery.life)
         self._restart()
 
     def _restart(self) -> None:
@@ -127,10 +130,10 @@ class DeliveryMachine(ConsumersMachine):
         self.first_deliveries.clear()
         self._lead(delivery, suspects_through=head)
 
-    # -- what holds at all times -----------------------------------------------------------------
+    # -- invariants ------------------------------------------------------------------------------
 
     @invariant()
-    def it_stands_as_modelled(self) -> None:
+    def state_matches_the_model(self) -> None:
         delivery, leader = self.delivery, self.leader
         items = {item.position: item for item in delivery._window}
         assert items.keys() == leader.events.keys()
@@ -149,7 +152,7 @@ class DeliveryMachine(ConsumersMachine):
             assert delivery.consumers.leased(name) <= (len(mine) if known else 0)
 
     @invariant()
-    def what_is_ready_is_counted(self) -> None:
+    def ready_events_are_counted(self) -> None:
         ready = [item for item in self.delivery._window if item.state == 0]
         if not self.ordered and self.strategy != "by_stream":
             assert self.delivery.ready("ann") == len(ready)
@@ -162,14 +165,14 @@ class DeliveryMachine(ConsumersMachine):
         return {stream_id: streams.count(stream_id) for stream_id in streams}
 
     @invariant()
-    def nobody_has_what_another_has(self) -> None:
+    def a_stream_has_one_consumer(self) -> None:
         live = self.leader.live()
         for event in live:
             others = [each for each in live if each.stream_id == event.stream_id]
             if self.strategy == "by_stream" or self.ordered:
                 assert {each.consumer for each in others} == {event.consumer}
-        room = self.delivery.capacity()
-        assert 0 <= room <= self.delivery.options.max_in_flight + AHEAD_ITEMS
+        free_slots = self.delivery.capacity()
+        assert 0 <= free_slots <= self.delivery.options.max_in_flight + AHEAD_ITEMS
 
     @invariant()
     def the_checkpoint_is_not_ahead(self) -> None:
@@ -179,12 +182,12 @@ class DeliveryMachine(ConsumersMachine):
             assert position <= self.replica.position
 
     def _is_done(self) -> bool:
-        """What was decided without an answer comes again all the same."""
+        """An event is redelivered even if its settlement was committed, when the response was lost."""
         decided = self.replica.state.checkpoint == self.replica.position and not self.replica.replaying()
         return decided and not self.delivery.in_flight + self.delivery.waiting
 
     def teardown(self) -> None:
-        """Acking everything delivers everything that was not settled, and the checkpoint comes to the head."""
+        """Acking everything delivers all unsettled events and moves the checkpoint to the head."""
         settlement_module.SETTLED_AHEAD = SETTLED_AHEAD
         if not hasattr(self, "delivery"):
             return
@@ -199,7 +202,7 @@ class DeliveryMachine(ConsumersMachine):
             self.load_replays()
             self._offer(3)
             got = self._pull("ann", 3)
-            self.it_stands_as_modelled()
+            self.state_matches_the_model()
             if got:
                 self.ack(list(range(len(got))), now=True)
             self._settle("confirm")
@@ -213,14 +216,14 @@ class DeliveryMachine(ConsumersMachine):
         assert self.delivery.in_flight == self.delivery.waiting == 0
 
 
-MOST = settings(settings.default, max_examples=in_soak(60), stateful_step_count=50)
+SETTINGS = settings(settings.default, max_examples=in_soak(60), stateful_step_count=50)
 
 
 class ByStream(DeliveryMachine):
     strategy = "by_stream"
 
 
-class Robin(DeliveryMachine):
+class RoundRobin(DeliveryMachine):
     strategy = "round_robin"
 
 
@@ -228,7 +231,7 @@ class OrderedSingle(DeliveryMachine):
     ordered = True
 
 
-class OrderedRobin(Robin):
+class OrderedRoundRobin(RoundRobin):
     ordered = True
 
 
@@ -237,14 +240,14 @@ class OrderedByStream(ByStream):
 
 
 TestSingle = DeliveryMachine.TestCase
-TestSingle.settings = MOST
+TestSingle.settings = SETTINGS
 TestByStream = ByStream.TestCase
-TestByStream.settings = MOST
-TestRoundRobin = Robin.TestCase
-TestRoundRobin.settings = MOST
+TestByStream.settings = SETTINGS
+TestRoundRobin = RoundRobin.TestCase
+TestRoundRobin.settings = SETTINGS
 TestOrderedSingle = OrderedSingle.TestCase
-TestOrderedSingle.settings = MOST
+TestOrderedSingle.settings = SETTINGS
 TestOrderedByStream = OrderedByStream.TestCase
-TestOrderedByStream.settings = MOST
-TestOrderedRoundRobin = OrderedRobin.TestCase
-TestOrderedRoundRobin.settings = MOST
+TestOrderedByStream.settings = SETTINGS
+TestOrderedRoundRobin = OrderedRoundRobin.TestCase
+TestOrderedRoundRobin.settings = SETTINGS

@@ -1,4 +1,4 @@
-"""Whatever a clock does, event times keep to what may be believed."""
+"""Event timestamps stay within plausible bounds, whatever the clock does."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ steps = st.lists(st.tuples(readings, st.integers(0, 10_000_000)), min_size=1, ma
 
 
 @given(steps, st.integers(0, BUILD_EPOCH_US + LIFETIME_US))
-def test_time_never_leaves_the_twenty_years(history: list[tuple[WallReading, int]], last_us: int) -> None:
+def test_timestamps_stay_within_twenty_years_of_the_build(
+    history: list[tuple[WallReading, int]], last_us: int
+) -> None:
     """No sequence of readings carries events past build date + 20 years + the time that passed."""
     event_time, now_ms = EventTime(), 0
     for reading, passed_ms in history:
@@ -31,7 +33,7 @@ def test_time_never_leaves_the_twenty_years(history: list[tuple[WallReading, int
 def test_an_unknown_clock_gains_no_more_than_time_passed_and_a_second(
     history: list[tuple[WallReading, int]], last_us: int
 ) -> None:
-    """Over a whole run, and from each event to the next; and no less than the time that passed."""
+    """The bound holds over a whole run and between events. Timestamps also advance by at least the elapsed time."""
     event_time, now_ms, begin_us, begin_ms = EventTime(), 0, last_us, None
     for reading, passed_ms in history:
         now_ms += passed_ms
@@ -47,7 +49,7 @@ def test_an_unknown_clock_gains_no_more_than_time_passed_and_a_second(
 def test_within_one_boot_the_order_stays_near_the_first_synchronised_reading(
     history: list[tuple[WallReading, int]],
 ) -> None:
-    """After the first believed synchronised reading no later one moves the order ahead by more than a day."""
+    """After the first trusted NTP reading, no later reading moves the timestamps ahead by more than a day."""
     event_time, now_ms, last_us = EventTime(), 0, 0
     anchor_us = None
     for reading, passed_ms in history:
@@ -60,8 +62,8 @@ def test_within_one_boot_the_order_stays_near_the_first_synchronised_reading(
 
 
 @given(readings, st.integers(0, 10**9), st.integers(0, BUILD_EPOCH_US + LIFETIME_US))
-def test_a_believed_reading_is_stamped_as_it_is(reading: WallReading, now_ms: int, last_us: int) -> None:
-    """Judging never alters what it believes, and believes no `unknown`."""
-    time_us, _, believed = evaluate_reading(Known(), reading, now_ms, last_us)
+def test_a_trusted_reading_is_used_unchanged(reading: WallReading, now_ms: int, last_us: int) -> None:
+    """Evaluation never alters a reading that it trusts, and never trusts a reading of `unknown` quality."""
+    time_us, _, trusted = evaluate_reading(Known(), reading, now_ms, last_us)
     unknown: Quality = "unknown"
-    assert not believed or (time_us == reading.epoch_us and reading.quality != unknown)
+    assert not trusted or (time_us == reading.epoch_us and reading.quality != unknown)

@@ -1,4 +1,4 @@
-"""Folding in two steps is folding at once, and sums do not depend on the order."""
+"""Folding in two steps equals folding in one step, and sums do not depend on the order of events."""
 
 from __future__ import annotations
 
@@ -20,12 +20,14 @@ SUMS = st.lists(st.dictionaries(st.sampled_from("abc"), st.builds(Sum, NUMBERS))
 
 
 @given(EVENTS, EVENTS)
-def test_folding_on_from_a_state_is_folding_at_once(first: list[Any], second: list[Any]) -> None:
+def test_folding_in_two_steps_equals_folding_in_one(first: list[Any], second: list[Any]) -> None:
     assert foldl(second, foldl(first)) == foldl(first + second)
 
 
 @given(EVENTS, EVENTS)
-def test_a_state_that_travelled_as_json_folds_on(first: list[Any], second: list[Any]) -> None:
+def test_folding_continues_from_a_state_that_was_serialised_as_json(
+    first: list[Any], second: list[Any]
+) -> None:
     travelled = msgspec.json.decode(encode_value(foldl(first), Limits())[0])
     assert aggregate(second, travelled) == aggregate(first + second)
 

@@ -1,4 +1,4 @@
-"""XXH3 in Python is XXH3: equal to the native one for every input and seed."""
+"""The pure Python XXH3 equals the native one for every input and seed."""
 
 from __future__ import annotations
 

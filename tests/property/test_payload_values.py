@@ -1,4 +1,4 @@
-"""Whatever JSON-like value goes in comes out again, and its digest is that of the value, not of its writing."""
+"""Every JSON-like value survives a round trip, and its digest depends on the value, not on its serialisation."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ CBOR_VALUES = st.recursive(SCALARS | st.binary(max_size=8), containers, max_leav
 
 
 def shuffled(value: Any, whole_below: float = inf) -> Any:
-    """The same value with the keys the other way round, and whole floats (below the limit) as integers."""
+    """Returns the same value with its keys reversed, and with whole floats below the limit as integers."""
     if isinstance(value, dict):
         return {key: shuffled(value[key], whole_below) for key in reversed(list(value))}
     if isinstance(value, list):
@@ -41,7 +41,7 @@ def shuffled(value: Any, whole_below: float = inf) -> Any:
 
 
 def digest(data: bytes, content_type: str | None = None) -> bytes:
-    """Of doubles and integers, for which it makes no difference whether all digits count."""
+    """Returns the digest of data with only doubles and integers, for which the exact and rounded digests are equal."""
     rounded, exact = (
         content_digest("t", data, content_type, None, None, None, exact=exact) for exact in (False, True)
     )
@@ -50,21 +50,21 @@ def digest(data: bytes, content_type: str | None = None) -> bytes:
 
 
 @given(JSON_VALUES)
-def test_a_json_value_comes_back(value: Any) -> None:
+def test_a_json_value_round_trips(value: Any) -> None:
     raw, content_type = encode_value(value, LIMITS)
     assert content_type is None
     assert check_json(raw, LIMITS) == decode_payload(raw, None) == json.loads(raw) == value
 
 
 @given(CBOR_VALUES)
-def test_a_value_with_bytes_comes_back(value: Any) -> None:
+def test_a_value_with_bytes_round_trips(value: Any) -> None:
     raw, content_type = encode_value([value, b"x"], LIMITS)
     assert content_type == CBOR
     assert decode_cbor(raw, LIMITS) == decode_payload(raw, CBOR) == [value, b"x"]
 
 
 @given(JSON_VALUES)
-def test_the_writing_does_not_change_the_digest(value: Any) -> None:
+def test_the_serialisation_does_not_change_the_digest(value: Any) -> None:
     raw, _ = encode_value(value, LIMITS)
     other = json.dumps(shuffled(value), indent=1, ensure_ascii=True).encode()
     assert digest(raw) == digest(other)
@@ -84,7 +84,7 @@ def test_different_values_have_different_digests(left: Any, right: Any) -> None:
 
 
 @given(st.dictionaries(TEXTS, JSON_VALUES | st.builds(Sum, NUMBERS), max_size=4))
-def test_tags_travel_as_objects(value: dict[str, Any]) -> None:
+def test_tags_are_encoded_as_objects(value: dict[str, Any]) -> None:
     raw, _ = encode_value(value, LIMITS)
     plain = {key: {"$sum": item.value} if isinstance(item, Sum) else item for key, item in value.items()}
     assert json.loads(raw) == plain

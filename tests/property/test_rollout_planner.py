@@ -1,4 +1,4 @@
-"""Laws of the rollout's planner, for any cluster and with failures and elections between its steps."""
+"""Invariants of the rollout planner, for any cluster and with failures and elections between its steps."""
 
 from __future__ import annotations
 
@@ -42,7 +42,9 @@ def test_a_restart_is_refused_exactly_if_it_stops_a_working_cluster(others: int)
 
 @settings(max_examples=200)
 @given(clusters, st.lists(st.tuples(st.sets(names, max_size=2), names), max_size=20), st.booleans())
-def test_a_rollout_ends_and_never_costs_the_quorum_unasked(kinds, troubles, allow_outage) -> None:
+def test_a_rollout_ends_and_loses_the_quorum_only_if_an_outage_is_allowed(
+    kinds, faults, allow_outage
+) -> None:
     roles = {str(number): role for number, role in enumerate(kinds)}
     outdated, installed = set(roles), set()
     too_small = len(roles) > 1 and not all(stores_events(roles, {name}) for name in roles)
@@ -50,18 +52,18 @@ def test_a_rollout_ends_and_never_costs_the_quorum_unasked(kinds, troubles, allo
         with pytest.raises(ValueError, match="cannot store events"):
             next_step(members(roles, set()), outdated, installed, allow_outage=False)
         return
-    for down, elected in chain(troubles, repeat((set(), ""), 2 * len(roles) + 2)):
+    for down, elected in chain(faults, repeat((set(), ""), 2 * len(roles) + 2)):
         if roles.get(elected) == "follower":
             elect(roles, elected)
-        action, board = next_step(members(roles, down), outdated, installed, allow_outage=allow_outage)
+        action, node = next_step(members(roles, down), outdated, installed, allow_outage=allow_outage)
         if action == "install":
-            installed.add(board)
+            installed.add(node)
         elif action == "hand-over":
             assert [roles[name] for name in outdated] == ["leader"]
-            elect(roles, board)
+            elect(roles, node)
         elif action == "restart":
-            assert stores_events(roles, down | {board}) or not stores_events(roles, {board})
-            assert roles[board] != "leader" or ("follower" not in roles.values() and outdated == {board})
-            installed.remove(board)
-            outdated.remove(board)
+            assert stores_events(roles, down | {node}) or not stores_events(roles, {node})
+            assert roles[node] != "leader" or ("follower" not in roles.values() and outdated == {node})
+            installed.remove(node)
+            outdated.remove(node)
     assert (action, outdated) == ("finish", set())

@@ -1,4 +1,4 @@
-"""Series and related events equal what a naive reader computes from all events, wherever these are kept."""
+"""Series and related events equal what a naive reader computes from all events, whether in memory or in SQLite."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def new_event(random: Random, key: str) -> NewEvent:
 
 
 async def write_history(node: Any, random: Random, key: str) -> None:
-    """Appends, deletes, removals and corrections, of which the last may be in memory only."""
+    """Writes appends, deletes, removals and corrections. The most recent ones may be in memory only."""
     store = node.store("main")
     for step in range(10):
         stream = random.choice(STREAMS)

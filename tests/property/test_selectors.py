@@ -1,4 +1,4 @@
-"""Selectors: the compiled predicate agrees with the obvious one, and equal selectors are the same bytes."""
+"""Selectors: the compiled predicate agrees with a naive one, and equal selectors have the same encoding."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from shoal.types import CBOR, Limits
 
 LIMITS = Limits()
 KEYS = st.sampled_from("abc")
-# Few values, of kinds that Python takes for equal, so that they meet.
+# There are few values, and Python treats several as equal, so that collisions are frequent.
 SCALARS = st.sampled_from(
     [None, True, False, 0, 1, 1.0, 1.5, 2, 2**53 + 1, 2.0**53, 10**30, "", "1", "b", "é"]
 )
@@ -77,7 +77,7 @@ def selector(type: str, wanted: Any) -> Selector:  # noqa: A002
     return compile_selector(make_definition(type, wanted, None, LIMITS))
 
 
-# The definition of what a selector of payloads selects, as it reads.
+# A naive implementation of payload selectors, which follows their definition.
 
 ABSENT = object()
 
@@ -144,7 +144,7 @@ def written_twice(draw: st.DrawFn) -> tuple[Any, Any]:
 
 @st.composite
 def nearly_matching(draw: st.DrawFn) -> tuple[Any, Any]:
-    """Data made of the selector's own values, so that selectors of several keys match too."""
+    """Generates data from the selector's own values, so that selectors with several keys also match."""
     wanted = draw(PAYLOADS)
     data = {key: value for key, value in wanted.items() if draw(st.integers(0, 3))}
     return wanted, {**data, **draw(st.dictionaries(KEYS, VALUES, max_size=1))}
@@ -158,7 +158,9 @@ def test_a_compiled_selector_selects_what_the_definition_does(wanted: Any, data:
 
 
 @given(nearly_matching())
-def test_so_it_does_when_data_is_much_like_the_selector(pair: tuple[Any, Any]) -> None:
+def test_a_compiled_selector_agrees_with_the_definition_on_nearly_matching_data(
+    pair: tuple[Any, Any],
+) -> None:
     wanted, data = pair
     found = selector("event_payload", wanted)
     assert found.matches(row("s", "t", msgspec.json.encode(data), None, None)) is selected(wanted, data)
@@ -173,15 +175,17 @@ def test_a_selector_is_the_same_bytes_however_it_is_written(pair: tuple[Any, Any
 
 
 @given(PAYLOADS, PAYLOADS, DATA)
-def test_other_bytes_are_another_selector(one: Any, other: Any, data: Any) -> None:
+def test_selectors_with_the_same_encoding_select_the_same_data(one: Any, other: Any, data: Any) -> None:
     first, second = (make_definition("event_payload", wanted, None, LIMITS) for wanted in (one, other))
     if first.selector == second.selector:
         assert selected(one, data) is selected(other, data)
 
 
 @given(DEFINITIONS, ROWS)
-def test_its_parts_together_decide_as_the_whole_does(definition: tuple[str, Any], event: Row) -> None:
-    """What the indexes serve, and what they leave, is neither more nor less than `matches`."""
+def test_the_index_filter_and_the_residual_filter_together_equal_the_selector(
+    definition: tuple[str, Any], event: Row
+) -> None:
+    """The indexed conditions and the residual condition together select exactly what `matches` selects."""
     found = selector(*definition)
     tags = [] if event[10] is None else decode_tags(event[10])
     of_stream = found.stream_id in (None, event[0])
@@ -203,7 +207,7 @@ def test_what_matches_is_found_by_its_routes(definition: tuple[str, Any], event:
         assert known.intersection(found.routes)
 
 
-# Whatever a writer of CBOR may make of a value: NaN, bytes, keys that are no text, dates, sets.
+# Unusual values that CBOR can encode: NaN, bytes, keys that are not text, dates and sets.
 STRANGE = st.recursive(
     SCALARS | st.binary(max_size=2) | st.floats() | st.integers() | st.datetimes() | st.decimals() | st.uuids(),
     lambda inner: (

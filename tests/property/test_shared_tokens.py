@@ -1,4 +1,4 @@
-"""Boards that share their tokens, with power cuts between any two writes: a revoked token comes back nowhere."""
+"""Nodes share their tokens, with power cuts between any two writes. A revoked token never returns on any node."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ def token(number: int) -> Token:
     return make_token("read", random_bytes=lambda _: number.to_bytes(4))[1]
 
 
-class Board:
-    """Its two files, and what it does with them; see shoal.cluster.token_sync and TokenFile."""
+class ModelNode:
+    """A node's two token files and their updates, as in shoal.cluster.token_sync and TokenFile."""
 
     def __init__(self) -> None:
         self.held: list[Token] | None = None
         self.record = TokenRecord()
 
     def poll(self, shared: SharedTokens, *, dies: bool = False) -> ChangeTokens | None:
-        """One look, which a power cut may end between the two files."""
+        """Merges the shared tokens once. With `dies`, the power fails between the writes of the two files."""
         found = merge(self.held, self.record, shared)
         if found.tokens is not None:
             self.held = list(found.tokens)
@@ -44,46 +44,46 @@ class Board:
 
 
 @given(st.integers(0, 2**32), st.integers(1, 60))
-def test_in_the_end_all_boards_have_what_was_made_and_not_revoked(seed: int, steps: int) -> None:
+def test_all_nodes_converge_on_the_tokens_that_were_created_and_not_revoked(seed: int, steps: int) -> None:
     random = Random(seed)
-    boards = [Board() for _ in range(3)]
+    nodes = [ModelNode() for _ in range(3)]
     shared, index = SharedTokens(), 0
     made: list[Token] = []
     revoked: set[str] = set()
     lost = False
     for _ in range(steps):
-        board = random.choice(boards)
+        node = random.choice(nodes)
         what = random.random()
         if what < 0.25:
             made.append(token(len(made)))
-            board.held = [*(board.held or ()), made[-1]]
-        elif what < 0.45 and board.held:
-            gone = random.choice(board.held).id
-            board.revoke(gone)
+            node.held = [*(node.held or ()), made[-1]]
+        elif what < 0.45 and node.held:
+            gone = random.choice(node.held).id
+            node.revoke(gone)
             revoked.add(gone)
         elif what < 0.47:
-            board.held, lost = None, True
+            node.held, lost = None, True
         else:
-            proposed = board.poll(shared, dies=random.random() < 0.3)
-            if proposed is not None and random.random() < 0.8:  # else it never arrives
+            proposed = node.poll(shared, dies=random.random() < 0.3)
+            if proposed is not None and random.random() < 0.8:  # Otherwise the proposal is lost.
                 index += 1
                 shared = decode_shared(encode_shared(change(shared, proposed, index)))
-    for board in boards * 2:
-        proposed = board.poll(shared)
+    for node in nodes * 2:
+        proposed = node.poll(shared)
         assert proposed is not None
         index += 1
         shared = change(shared, proposed, index)
     wanted = {each.id for each in made} - revoked
-    for board in boards:
-        assert board.poll(shared) == ChangeTokens([], [])
-        held = {each.id for each in board.held or ()}
+    for node in nodes:
+        assert node.poll(shared) == ChangeTokens([], [])
+        held = {each.id for each in node.held or ()}
         assert held == {each.id for each in shared.tokens}
-        assert held <= wanted if lost else held == wanted, (
-            "a file that was removed takes with it what only it had"
-        )
+        assert held <= wanted if lost else held == wanted, "tokens may be lost only with a removed file"
 
 
-def test_what_is_shared_has_a_limit_and_a_revocation_always_has_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shared_tokens_have_a_size_limit_that_never_blocks_a_revocation(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(shared_tokens, "TOKENS_BYTES_MAX", 1_000)
     monkeypatch.setattr(shared_tokens, "REVOKED_MAX", 3)
     many = [token(number) for number in range(50)]

@@ -1,4 +1,4 @@
-"""Whatever is done to a store, it answers like a few dicts: a stateful test against a plain model."""
+"""A stateful test: after any sequence of operations, a store responds like a simple model made of dicts."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ class Stored(NamedTuple):
 
 
 class ModelStream:
-    """All events a stream ever had, and from where on they can be read."""
+    """All events that a stream ever had, and the first version that can be read."""
 
     def __init__(self) -> None:
         self.events: list[Stored] = []
@@ -107,7 +107,7 @@ def matches(query: Query, event: NewEvent) -> bool:
 
 
 class Model:
-    """The decided semantics, as plainly as they can be said."""
+    """The specified behaviour of a store, implemented as simply as possible."""
 
     def __init__(self) -> None:
         self.streams: dict[str, ModelStream] = {name: ModelStream() for name in STREAMS}
@@ -122,7 +122,7 @@ class Model:
     def append(
         self, writes: list[StreamWrite], condition: Condition | None = None
     ) -> list[tuple[int, int, bool]]:
-        """(first version, version, duplicate) per write, or the error that the store must raise."""
+        """Returns (first version, version, duplicate) for each write, or raises the error that the store must raise."""
         for write in writes:
             if self.streams[write.stream_id].tombstoned:
                 raise StreamTombstoned(write.stream_id)
@@ -140,7 +140,7 @@ class Model:
         return [self._store(write) for write in writes]
 
     def _refuse_deleted(self, write: StreamWrite) -> None:
-        """A deleted event may come again only with a word that names the stream's last deletion."""
+        """A deleted event may be appended again only if `reuse_ids` identifies the stream's last deletion."""
         stream = self.streams[write.stream_id]
         readable = {stored.event.event_id for stored in stream.readable}
         deleted = {stored.event.event_id for stored in stream.events} - readable - {None}
@@ -188,7 +188,7 @@ class Model:
 
 
 def outcome(call: Any) -> tuple[Any, ...]:
-    """What a call came to, comparable: its value, or its error with the facts that are decided."""
+    """Returns a comparable result of a call: its value, or its error type with the specified facts."""
     try:
         return ("ok", call())
     except (WrongExpectedVersion, ConditionFailed, EventDeleted, StreamTombstoned, StreamNotFound) as error:
@@ -206,13 +206,13 @@ CONFIG = Config(
 
 @asynccontextmanager
 async def served(data_dir: Path) -> AsyncIterator[Store]:
-    """A store behind a whole server, both on the same loop."""
+    """A remote store and its server, both on the same event loop."""
     async with Shoald(structs.replace(CONFIG, data_dir=data_dir)) as shoald, connect(*shoald.urls) as store:
         yield store
 
 
 class StoreMachine(RuleBasedStateMachine):
-    """Does the same to an embedded store and to the model."""
+    """Applies the same operations to an embedded store and to the model."""
 
     @initialize()
     def open(self) -> None:
@@ -233,10 +233,19 @@ class StoreMachine(RuleBasedStateMachine):
             self.store.close()
             self._open()
 
-    @rule(stream_id=stream_ids, expected=versions, events=batches, anew=st.sampled_from([None, 0, 0, 0, -1]))
-    def append(self, stream_id: str, expected: int, events: list[NewEvent], anew: int | None = None) -> None:
-        """With `anew` 0 deleted events may come again; -1 is a late retry of one that was, before another deletion."""
-        deletion = None if anew is None else self.model.streams[stream_id].visible_from - 1 + anew
+    @rule(
+        stream_id=stream_ids,
+        expected=versions,
+        events=batches,
+        reuse_offset=st.sampled_from([None, 0, 0, 0, -1]),
+    )
+    def append(
+        self, stream_id: str, expected: int, events: list[NewEvent], reuse_offset: int | None = None
+    ) -> None:
+        """An offset of 0 allows deleted events again. An offset of -1 is a late retry from before the last deletion."""
+        deletion = (
+            None if reuse_offset is None else self.model.streams[stream_id].visible_from - 1 + reuse_offset
+        )
         reuse_ids = deletion if deletion is not None and deletion >= 0 else None
 
         def real() -> list[tuple[int, int, bool]]:
@@ -253,7 +262,7 @@ class StoreMachine(RuleBasedStateMachine):
         count=st.integers(1, 3),
         step=st.sampled_from([1, 1, 1, 2, -1]),
         change=st.sampled_from([None, None, None, "y", "z"]),
-        anew=st.sampled_from([None, 0, 0, -1]),
+        reuse_offset=st.sampled_from([None, 0, 0, -1]),
     )
     def append_again(
         self,
@@ -263,15 +272,15 @@ class StoreMachine(RuleBasedStateMachine):
         count: int,
         step: int,
         change: str | None,
-        anew: int | None,
+        reuse_offset: int | None,
     ) -> None:
-        """Send events that may be there: as they were, with holes, in another order, or changed."""
+        """Resends events that may be stored: unchanged, with gaps, reordered or modified."""
         stored = self.model.streams[stream_id].events
         known = [*{each.event.event_id: each.event for each in stored if each.event.event_id}.values()]
         events = known[first : first + count][::step]
         if change is not None and events:
             events[-1] = structs.replace(events[-1], event_type=change)
-        self.append(stream_id, expected, events, anew)
+        self.append(stream_id, expected, events, reuse_offset)
 
     @rule(
         writes=st.lists(
@@ -352,7 +361,7 @@ class StoreMachine(RuleBasedStateMachine):
             stored for stored in self.model.log() if stored.position > after and matches(query, stored.event)
         ]
         found, at = list[Stored](), after
-        while at < self.model.position:  # a page may be short, or empty, while `next` moves on
+        while at < self.model.position:  # A page may be short or empty while `next` advances.
             page = self.store.streams.query(query, at, count)
             assert len(page.events) <= count
             assert page.head == self.model.position
@@ -390,7 +399,7 @@ class StoreMachine(RuleBasedStateMachine):
             assert snapshots == dict(sorted(stream.snapshots.items()))
 
     def _stored(self, events: list[Any]) -> list[Stored]:
-        """The store's events in the model's form; ids that the store made are not compared."""
+        """Converts the store's events to the model's form. Generated ids are not compared."""
         own = {
             stored.position: stored.event
             for stream in self.model.streams.values()
@@ -406,7 +415,7 @@ class StoreMachine(RuleBasedStateMachine):
 
 
 class HttpStoreMachine(StoreMachine):
-    """The same over HTTP."""
+    """Runs the same test over HTTP."""
 
     def _open(self) -> None:
         self.store = sync.Store(lambda: served(Path(self.folder.name)))

@@ -1,4 +1,4 @@
-"""Wildcards: the compiled form agrees with the obvious one, for every pattern and text."""
+"""Wildcards: the compiled form agrees with a naive implementation, for every pattern and text."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ TEXTS = st.text("ab.[\\\n", max_size=12)
 
 
 def matches(pattern: str, text: str) -> bool:
-    """The definition, by dynamic programming: reach[n] says whether the pattern so far takes text[:n]."""
+    """Matches by dynamic programming: reach[n] is whether the pattern so far matches text[:n]."""
     reach = [True] + [False] * len(text)
     for sign in pattern:
         if sign == "*":

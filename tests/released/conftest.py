@@ -1,4 +1,4 @@
-"""Each release that is kept, as its tests want it."""
+"""Fixtures for each recorded release."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from tests.support.released.data import released_commits
 
 @pytest.fixture(scope="session", params=released_commits())
 def commit(request: pytest.FixtureRequest) -> str:
-    """A release, by the name of its folder."""
+    """The commit of a release, which is also the name of its folder."""
     name: str = request.param
     return name
 
 
 @pytest.fixture(scope="session")
 def release(commit: str) -> Path:
-    """Where its packages are: what is run with them on PYTHONPATH is the release, and not today's code."""
+    """The folder with the release's packages. A process with this folder on PYTHONPATH runs the release."""
     try:
         built = build(commit)
     except NoHistory as reason:

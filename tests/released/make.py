@@ -1,13 +1,13 @@
-"""Keep what a release stored and offered, for the tests of all later ones: `python tests/released/make.py COMMIT`.
+"""Records what a release stored and offered, for later tests: `python tests/released/make.py COMMIT`.
 
 It builds the release from git's history, and writes the folder `COMMIT` beside this file:
 
     offers.json               names, commands, options, configuration keys and routes with their signatures
-    board.tar.xz, board.json  the data directory of a board that was killed, and what it must show over HTTP
-    backup.xz                 a backup of that board; the first release could not make one
-    log.tar.xz, log.json      a journal with every kind of command, their outcomes, and what it must show over HTTP
+    board.tar.xz, board.json  the data directory of a node that was killed, and its expected HTTP responses
+    backup.xz                 a backup of that node; the first release could not make one
+    log.tar.xz, log.json      a journal with every kind of command, their outcomes, and its expected HTTP responses
 
-Run it in the checkout of the release itself, when it is made: the log is written with the release's own modules.
+Run it in the release's own checkout at release time, because the log is written with the release's modules.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def main() -> None:
     name = ["git", "-C", ROOT, "rev-parse", "--short=7", parser.parse_args().commit]
     commit = subprocess.run(name, check=True, capture_output=True, text=True).stdout.strip()
     keep(commit, build(commit))
-    print(f"{FOLDER / commit} is made: commit it")  # noqa: T201 - it is a command
+    print(f"{FOLDER / commit} was written: commit it")  # noqa: T201 - it is a command
 
 
 if __name__ == "__main__":

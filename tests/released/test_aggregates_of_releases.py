@@ -1,4 +1,4 @@
-"""A node of a release can fold neither exactly nor up to a time, so today's client does that itself."""
+"""Released nodes cannot fold exactly or up to a time, so the current client does the folding itself."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from tests.support.released.build import environ_of
 
 
 async def test_an_old_node_gives_exact_sums_from_its_snapshot(release: Path, tmp_path: Path) -> None:
-    board = Shoald(tmp_path / "board", environ={**environ_of(release), "SHOAL_STORAGE_RESERVE_BYTES": "0"})
+    node = Shoald(tmp_path / "board", environ={**environ_of(release), "SHOAL_STORAGE_RESERVE_BYTES": "0"})
     try:
-        await board.start()
-        async with shoal.connect(board.url) as store:
+        await node.start()
+        async with shoal.connect(node.url) as store:
             await store.streams.append("s", ANY_VERSION, [NewEvent("t", {"n": {"$sum": 7}})])
             await store.snapshots.save("s", 0, {"n": {"$sum": 0.1}})
             await store.snapshots.save("s", 1, {"n": "saved before its event"})
             await store.streams.append("s", ANY_VERSION, [NewEvent("t", {"n": {"$sum": 0.2}})])
             assert (await store.aggregate("s", exact=True)).state == {"n": 0.3}
             assert (await store.aggregate("s")).state == {"n": 0.1 + 0.2}
-            if release.name != "d7668b9":  # which cannot read by time
+            if release.name != "d7668b9":  # That release cannot read by time.
                 first = await store.streams.read_event("s", 0)
                 assert (await store.aggregate("s", until=first.clock_time)).state == {"n": 0.1}
     finally:
-        await board.close()
+        await node.close()

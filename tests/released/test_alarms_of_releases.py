@@ -1,4 +1,4 @@
-"""Alarms pass whole between the last release of feature level 2 and today's code, and then move to level 3."""
+"""Alarms survive switching between the last release of feature level 2 and the current code, and confirming level 3."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.fixtures.alarms import HOT, hurry, measure, set_alarm, shown,
 from tests.support.fixtures.http_node import Board, running_board
 from tests.support.processes.shoald import Shoald
 from tests.support.released.build import NoHistory, build, environ_of
-from tests.support.released.cluster import cluster, exchange
+from tests.support.released.cluster import cluster, replace_release
 
 LEAK = {"kind": "value", "field": "state", "equals": "ON"}
 QUIET = {"kind": "silent", "stream": "oven", "types": ["read"]}
@@ -32,7 +32,7 @@ def level_2():
 
 
 @asynccontextmanager
-async def released_board(data_dir, release):
+async def released_node(data_dir, release):
     process = Shoald(data_dir, environ={**environ_of(release), "SHOAL_STORAGE_RESERVE_BYTES": "0"})
     try:
         await process.start()
@@ -43,8 +43,8 @@ async def released_board(data_dir, release):
         await process.close()
 
 
-async def firing(board):
-    return {each["name"]: each["firing"] for each in (await board.call("GET", "/v1/alarms")).json["alarms"]}
+async def firing(node):
+    return {each["name"]: each["firing"] for each in (await node.call("GET", "/v1/alarms")).json["alarms"]}
 
 
 async def test_alarms_survive_an_update_a_rollback_and_the_confirmation(level_2, tmp_path, monkeypatch):
@@ -52,43 +52,43 @@ async def test_alarms_survive_an_update_a_rollback_and_the_confirmation(level_2,
     data_dir = tmp_path / "board"
     async with webhook() as hook:
         hook.status = 503
-        async with released_board(data_dir, level_2) as board:
-            await measure(board, "oven", 31)
-            await set_alarm(board, "hot", HOT, hook.url)
-            await shown(board, "hot", "delivery_error")
-            async with shoal.connect(board.url) as store:
+        async with released_node(data_dir, level_2) as node:
+            await measure(node, "oven", 31)
+            await set_alarm(node, "hot", HOT, hook.url)
+            await shown(node, "hot", "delivery_error")
+            async with shoal.connect(node.url) as store:
                 for condition in (LEAK, QUIET):
                     rule = msgspec.convert({"condition": condition, "for_ms": 1}, AlarmRule)
                     with pytest.raises(
                         InvalidRequest, match="update every node, then run `shoal cluster confirm`"
                     ):
                         await store.alarms.set("new", rule)
-        async with running_board(data_dir) as board:
+        async with running_board(data_dir) as node:
             for condition in (LEAK, QUIET):
-                refused = await board.call("PUT", "/v1/alarms/new", {"condition": condition, "for_ms": 1})
+                refused = await node.call("PUT", "/v1/alarms/new", {"condition": condition, "for_ms": 1})
                 assert "shoal cluster confirm" in refused.json["detail"]
-            await set_alarm(board, "full", {"kind": "disk", "above": 0})
-            before = await firing(board)
+            await set_alarm(node, "full", {"kind": "disk", "above": 0})
+            before = await firing(node)
             assert [len(each) for each in before.values()] == [1, 1]
-        async with released_board(data_dir, level_2) as board:
-            assert await firing(board) == before
-        async with running_board(data_dir) as board:
-            assert (await board.call("POST", "/v1/cluster/confirm", {"level": 3})).status == 200
-            assert (await set_alarm(board, "leak", LEAK))["condition"] == LEAK
+        async with released_node(data_dir, level_2) as node:
+            assert await firing(node) == before
+        async with running_board(data_dir) as node:
+            assert (await node.call("POST", "/v1/cluster/confirm", {"level": 3})).status == 200
+            assert (await set_alarm(node, "leak", LEAK))["condition"] == LEAK
         hook.status = 200
-        async with running_board(data_dir) as board:
-            assert await firing(board) == before | {"leak": []}
+        async with running_board(data_dir) as node:
+            assert await firing(node) == before | {"leak": []}
             assert await hook.next() == "[firing] hot: celsius in oven is 31, above 30"
         assert len({attempt["id"] for attempt in hook.attempts}) == 1
 
 
 async def test_the_released_client_lists_alarms_with_new_fields(level_2, tmp_path):
-    async with running_board(tmp_path) as board:
-        await set_alarm(board, "leak", LEAK)
-        await set_alarm(board, "quiet", QUIET, for_ms=60_000)
+    async with running_board(tmp_path) as node:
+        await set_alarm(node, "leak", LEAK)
+        await set_alarm(node, "quiet", QUIET, for_ms=60_000)
         program = "from shoal_host.group import main; main()"
         client = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-c", program, "alarm", "list", "--url", board.url),
+            *(sys.executable, "-c", program, "alarm", "list", "--url", node.url),
             env=environ_of(level_2),
             stdout=asyncio.subprocess.PIPE,
         )
@@ -100,19 +100,19 @@ async def test_the_released_client_lists_alarms_with_new_fields(level_2, tmp_pat
 @pytest.mark.soak
 async def test_the_release_leads_with_the_alarms_that_todays_code_has_saved(level_2, tmp_path):
     async with cluster(tmp_path, level_2) as members, webhook() as hook, aiohttp.ClientSession() as session:
-        await exchange(members[:1], None, members)
+        await replace_release(members[:1], None, members)
         await members[0].lead()
-        board = Board(members[0].url, session)
-        await set_alarm(board, "slow", {"kind": "disk", "above": 0}, for_ms=5_000)
-        await set_alarm(board, "hot", HOT, hook.url)
-        await measure(board, "oven", 31)
+        node = Board(members[0].url, session)
+        await set_alarm(node, "slow", {"kind": "disk", "above": 0}, for_ms=5_000)
+        await set_alarm(node, "hot", HOT, hook.url)
+        await measure(node, "oven", 31)
         assert await hook.next() == "[firing] hot: celsius in oven is 31, above 30"
         await members[1].lead()
         for condition in (LEAK, QUIET):
-            refused = await board.call("PUT", "/v1/alarms/new", {"condition": condition, "for_ms": 1})
+            refused = await node.call("PUT", "/v1/alarms/new", {"condition": condition, "for_ms": 1})
             assert "update every node, then run `shoal cluster confirm`" in refused.json["detail"]
-        await measure(board, "oven", 20)
-        while (text := await hook.next()).startswith("[firing]"):  # its delivery may not have been saved
+        await measure(node, "oven", 20)
+        while (text := await hook.next()).startswith("[firing]"):  # Its delivery may not have been saved.
             pass
         assert text == "[over] hot: celsius in oven is 20"
-        assert sorted(await firing(board)) == ["hot", "slow"]
+        assert sorted(await firing(node)) == ["hot", "slow"]

@@ -1,4 +1,4 @@
-"""A backup keeps the feature level: the release starts on one from before a confirmation, and on no later one."""
+"""A backup keeps its feature level. A release starts on a backup from before a confirmation, but not on a later one."""
 
 from __future__ import annotations
 
@@ -20,39 +20,39 @@ from shoal.storage.verify import verify
 from tests.support.processes.shoald import Shoald
 from tests.support.released import data as kept
 from tests.support.released.build import environ_of
-from tests.support.released.responses import Answers, ask_again, lost
+from tests.support.released.responses import Responses, get_all, lost
 from tests.support.released.workload import Writer, readings
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 
 
 @asynccontextmanager
 async def running(data_dir: Path, release: Path | None = None) -> AsyncIterator[tuple[Shoald, Writer]]:
-    """A board on the directory, and who writes to it."""
-    board = Shoald(data_dir, environ={**environ_of(release), "SHOAL_STORAGE_RESERVE_BYTES": "0"})
+    """Runs a node on the directory, and yields the node with a writer for it."""
+    node = Shoald(data_dir, environ={**environ_of(release), "SHOAL_STORAGE_RESERVE_BYTES": "0"})
     async with aiohttp.ClientSession() as session:
         try:
-            await board.start()
-            yield board, Writer(session, board.url)
-            assert await board.stop() == 0
+            await node.start()
+            yield node, Writer(session, node.url)
+            assert await node.stop() == 0
         finally:
-            await board.close()
+            await node.close()
 
 
 async def back_up(
-    board: Shoald, writer: Writer, path: Path, chain: list[BackupFile], asked: Iterable[str]
-) -> Answers:
-    """One more increment, or the whole backup that comes first; what the board answers then."""
+    node: Shoald, writer: Writer, path: Path, chain: list[BackupFile], paths: Iterable[str]
+) -> Responses:
+    """Takes a full backup the first time and an increment afterwards. Returns the node's responses at that time."""
     query = f"?since={encode_since(chain[-1].since)}" if chain else ""
-    async with writer.session.get(f"{board.url}/v1/backup{query}") as answer:
-        assert answer.status == 200, await answer.text()
-        await asyncio.to_thread(path.write_bytes, await answer.read())
+    async with writer.session.get(f"{node.url}/v1/backup{query}") as response:
+        assert response.status == 200, await response.text()
+        await asyncio.to_thread(path.write_bytes, await response.read())
     chain.append(await asyncio.to_thread(BackupFile, path))
-    return await ask_again(writer.session, board.url, asked)
+    return await get_all(writer.session, node.url, paths)
 
 
 async def restored(chain: Sequence[BackupFile], data_dir: Path) -> Path:
-    """A directory that is made of the files, and verified."""
+    """Restores the backup files into a data directory, and verifies the directory."""
     await asyncio.to_thread(restore, chain, Config(data_dir=data_dir), Dependencies(), lambda _: None)
     assert (await asyncio.to_thread(verify, data_dir)).problems == []
     return data_dir
@@ -61,34 +61,36 @@ async def restored(chain: Sequence[BackupFile], data_dir: Path) -> Path:
 @pytest.mark.parametrize(
     "backup", sorted(kept.FOLDER.glob(f"*/{kept.BACKUP}")), ids=lambda path: path.parent.name
 )
-async def test_the_backup_of_a_release_restores_all_that_it_showed(backup: Path, tmp_path: Path) -> None:
-    must_show = kept.read(backup.parent.name, "board.json")["answers"]
-    del must_show["/v1/mp/devices"]  # backups leave out the keys of microcontrollers
+async def test_the_backup_of_a_release_restores_all_its_recorded_data(backup: Path, tmp_path: Path) -> None:
+    expected_responses = kept.read(backup.parent.name, "board.json")["answers"]
+    del expected_responses["/v1/mp/devices"]  # backups leave out the keys of microcontrollers
     (tmp_path / "backup").write_bytes(lzma.decompress(backup.read_bytes()))
     chain = [await asyncio.to_thread(BackupFile, tmp_path / "backup")]
-    async with running(await restored(chain, tmp_path / "board")) as (board, writer):
-        assert list(lost(must_show, await ask_again(writer.session, board.url, must_show))) == []
+    async with running(await restored(chain, tmp_path / "board")) as (node, writer):
+        assert (
+            list(lost(expected_responses, await get_all(writer.session, node.url, expected_responses))) == []
+        )
 
 
 @pytest.mark.soak
 async def test_a_release_starts_on_a_backup_from_before_a_confirmation(
     commit: str, release: Path, tmp_path: Path
 ) -> None:
-    must_show = kept.read(commit, "board.json")["answers"]
+    expected_responses = kept.read(commit, "board.json")["answers"]
     chain: list[BackupFile] = []
-    async with running(kept.unpack(commit, kept.BOARD, tmp_path / "board")) as (board, writer):
-        shown = await back_up(board, writer, tmp_path / "0", chain, must_show)
-        assert list(lost(must_show, shown)) == []
+    async with running(kept.unpack(commit, kept.BOARD, tmp_path / "board")) as (node, writer):
+        shown = await back_up(node, writer, tmp_path / "0", chain, expected_responses)
+        assert list(lost(expected_responses, shown)) == []
         await writer.append("after", readings(700, 3))
-        shown_before = await back_up(board, writer, tmp_path / "1", chain, must_show)
+        shown_before = await back_up(node, writer, tmp_path / "1", chain, expected_responses)
         await writer.call("POST", "cluster/confirm", {"level": LATEST_LEVEL})
         await writer.append("after", readings(703, 3))
-        shown_after = await back_up(board, writer, tmp_path / "2", chain, must_show)
+        shown_after = await back_up(node, writer, tmp_path / "2", chain, expected_responses)
 
     before = await restored(chain[:2], tmp_path / "before")
     for packages in (release, None):
-        async with running(before, packages) as (board, writer):
-            shown = await ask_again(writer.session, board.url, must_show)
+        async with running(before, packages) as (node, writer):
+            shown = await get_all(writer.session, node.url, expected_responses)
             assert list(lost(shown_before, shown)) == []
             assert (await writer.call("GET", "streams/after"))["version"] == 2
             await writer.append("after", readings(700, 3), 200)
@@ -96,10 +98,10 @@ async def test_a_release_starts_on_a_backup_from_before_a_confirmation(
     after = await restored(chain, tmp_path / "after")
     refused = Shoald(after, environ=environ_of(release))
     await refused.launch()
-    assert await asyncio.wait_for(refused.ended(), PATIENCE_S) not in {None, 0}
+    assert await asyncio.wait_for(refused.ended(), TIMEOUT_S) not in {None, 0}
     assert kept.TOO_NEW.search(refused.log)
-    async with running(after) as (board, writer):
-        shown = await ask_again(writer.session, board.url, must_show)
+    async with running(after) as (node, writer):
+        shown = await get_all(writer.session, node.url, expected_responses)
         assert list(lost(shown_after, shown)) == []
         assert (await writer.call("GET", "streams/after"))["version"] == 5
         assert (await writer.call("GET", "cluster/level"))["confirmed"] == LATEST_LEVEL

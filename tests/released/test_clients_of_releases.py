@@ -1,4 +1,4 @@
-"""Clients and boards are not updated together: each can be older than the other."""
+"""Clients and nodes are not updated together, so either can be older than the other."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ from tests.support.released.responses import lost
 
 
 def used_by(release: Path, url: str, store: str) -> Any:
-    """What the release's own client gets."""
+    """The results that the release's own client gets."""
     command = [sys.executable, client.__file__, url, store]
     return json.loads(
         subprocess.run(command, env=environ_of(release), check=True, stdout=subprocess.PIPE).stdout
     )
 
 
-@pytest.mark.parametrize("board_of", ["today", "the release"])
-async def test_old_and_new_clients_get_the_same_of_a_board(
-    release: Path, board_of: str, tmp_path: Path
+@pytest.mark.parametrize("node_of", ["today", "the release"])
+async def test_old_and_new_clients_get_the_same_results_from_a_node(
+    release: Path, node_of: str, tmp_path: Path
 ) -> None:
-    environ = environ_of(release if board_of == "the release" else None)
+    environ = environ_of(release if node_of == "the release" else None)
     settings = {"SHOAL_STORAGE_RESERVE_BYTES": "0", "SHOAL_STORE": "old,new"}
-    board = Shoald(tmp_path / "board", environ={**environ, **settings})
+    node = Shoald(tmp_path / "board", environ={**environ, **settings})
     try:
-        await board.start()
-        old = await asyncio.to_thread(used_by, release, board.url, "old")
-        new = await asyncio.to_thread(client.use, board.url, "new")
+        await node.start()
+        old = await asyncio.to_thread(used_by, release, node.url, "old")
+        new = await asyncio.to_thread(client.use, node.url, "new")
     finally:
-        await board.close()
+        await node.close()
     assert list(lost(old, json.loads(json.dumps(new)))) == []

@@ -1,4 +1,4 @@
-"""Until an update is confirmed a release can have its data back; from then on it refuses the data, and says why."""
+"""A release can reopen its data until an update is confirmed. After that, it refuses the data and explains why."""
 
 from __future__ import annotations
 
@@ -15,26 +15,26 @@ from shoal_host.arguments.options import Target
 from tests.support.processes.shoald import Shoald
 from tests.support.released import data as kept
 from tests.support.released.build import environ_of
-from tests.support.released.cluster import cluster, exchange, make_members
-from tests.support.released.responses import ask_again, lost
+from tests.support.released.cluster import cluster, make_members, replace_release
+from tests.support.released.responses import get_all, lost
 from tests.support.released.workload import Writer, readings
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 
 
-async def refusal(board: Shoald) -> str:
-    """What a board says that does not start."""
-    said = len(board.log)
-    await board.launch()
-    assert await asyncio.wait_for(board.ended(), PATIENCE_S) not in {None, 0}
-    return board.log[said:]
+async def refusal(node: Shoald) -> str:
+    """Launches a node that must fail to start, and returns its log output."""
+    output = len(node.log)
+    await node.launch()
+    assert await asyncio.wait_for(node.ended(), TIMEOUT_S) not in {None, 0}
+    return node.log[output:]
 
 
 async def test_a_release_refuses_its_data_once_a_later_level_is_confirmed(
     commit: str, release: Path, tmp_path: Path
 ) -> None:
     data_dir = kept.unpack(commit, kept.BOARD, tmp_path / "board")
-    must_show = kept.read(commit, "board.json")["answers"]
+    expected_responses = kept.read(commit, "board.json")["answers"]
     today = Shoald(data_dir, environ={**environ_of(None), "SHOAL_STORAGE_RESERVE_BYTES": "0"})
     async with aiohttp.ClientSession() as session:
         try:
@@ -43,12 +43,12 @@ async def test_a_release_refuses_its_data_once_a_later_level_is_confirmed(
             assert (await writer.call("GET", "cluster/level"))["confirmed"] < LATEST_LEVEL
             done = await writer.call("POST", "cluster/confirm", {"level": LATEST_LEVEL})
             assert done["confirmed"] == LATEST_LEVEL
-            await today.kill9()  # its files are marked before the level is in force
-            told = await refusal(Shoald(data_dir, environ=environ_of(release)))
-            assert kept.TOO_NEW.search(told)
-            assert "Traceback" not in told
+            await today.kill9()  # The files are marked before the level takes effect.
+            output = await refusal(Shoald(data_dir, environ=environ_of(release)))
+            assert kept.TOO_NEW.search(output)
+            assert "Traceback" not in output
             await today.start()
-            assert list(lost(must_show, await ask_again(session, today.url, must_show))) == []
+            assert list(lost(expected_responses, await get_all(session, today.url, expected_responses))) == []
         finally:
             await today.close()
 
@@ -64,7 +64,7 @@ async def test_what_the_first_release_deleted_is_stored_again_once_the_level_is_
             await today.start()
             writer = Writer(session, today.url)
             for stream_id in ("deleted", "begun-anew"):
-                await writer.append(stream_id, again, 200)  # as the release answered it
+                await writer.append(stream_id, again, 200)  # The release also treated this as a duplicate.
                 refused = await writer.call("POST", f"streams/{stream_id}?reuse_ids=1", again, 400)
                 assert "shoal cluster confirm" in refused["detail"]
             await writer.call("POST", "cluster/confirm", {"level": LATEST_LEVEL})
@@ -84,7 +84,7 @@ async def test_what_the_first_release_deleted_is_stored_again_once_the_level_is_
 
 
 @pytest.mark.soak
-async def test_a_level_waits_for_every_board_and_shuts_out_an_older_release(
+async def test_confirming_a_level_requires_every_node_and_then_excludes_an_older_release(
     release: Path, tmp_path: Path
 ) -> None:
     members = await asyncio.to_thread(make_members, tmp_path, 3, begin_with=3)
@@ -92,44 +92,44 @@ async def test_a_level_waits_for_every_board_and_shuts_out_an_older_release(
     async with aiohttp.ClientSession() as session:
         try:
             await asyncio.gather(*(member.start(release) for member in members))
-            await exchange(others, None, members)
+            await replace_release(others, None, members)
             await last.lead()
-            async with boards_of(Target((others[0].url,), None, "main")) as boards:
+            async with boards_of(Target((others[0].url,), None, "main")) as nodes:
                 with pytest.raises(Unavailable, match="update every board"):
-                    await boards.feature_level()
+                    await nodes.feature_level()
             await others[0].lead()
             writer = Writer(session, others[0].url)
             refused = await writer.call("POST", "cluster/confirm", {"level": LATEST_LEVEL}, 503)
             assert last.node_id in refused["detail"]
-            await exchange([last], None, members)
-            await last.board.stop()
+            await replace_release([last], None, members)
+            await last.node.stop()
             await writer.call("POST", "cluster/confirm", {"level": LATEST_LEVEL})
-            await last.run(release).launch()  # with data that knows nothing of the confirmation
-            await last.until_told("old-release")
+            await last.run(release).launch()  # Its data predates the confirmation.
+            await last.until_logged("old-release")
             assert (await last.ask("/v1/cluster"))["leader"] is None
         finally:
-            await asyncio.gather(*(member.board.close() for member in members))
+            await asyncio.gather(*(member.node.close() for member in members))
 
 
 @pytest.mark.soak
-async def test_a_board_that_goes_on_alone_can_still_return_to_the_release(
+async def test_a_node_that_was_recovered_alone_can_still_roll_back_to_the_release(
     release: Path, tmp_path: Path
 ) -> None:
     async with aiohttp.ClientSession() as session, cluster(tmp_path, release) as members:
         survivor, *lost = members
         writer = Writer(session, survivor.url)
         await writer.append("s", readings(0, 3))
-        await exchange([survivor], None, members)
-        await asyncio.gather(*(member.board.kill9() for member in lost))
+        await replace_release([survivor], None, members)
+        await asyncio.gather(*(member.node.kill9() for member in lost))
         own = await writer.call("GET", "cluster")
         alone = {"node_id": survivor.node_id, "cluster_id": own["cluster_id"]}
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while own["leader"] is not None or own["quorum"]["alive"] > 1:
-                await asyncio.sleep(0.02)  # other processes: there is nothing here to wait on
+                await asyncio.sleep(0.02)  # Other processes can only be polled.
                 own = await writer.call("GET", "cluster")
         await writer.call("POST", "cluster/recover", alone)
         await writer.append("s", readings(3, 3))
-        assert await survivor.board.stop() == 0
+        assert await survivor.node.stop() == 0
         await survivor.start(release)
         await writer.append("s", readings(6, 3))
         page = await writer.call("GET", "stores/main/streams/s")

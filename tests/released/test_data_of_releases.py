@@ -1,4 +1,4 @@
-"""The data of each release opens in today's code, and goes back to the release after today's code has added to it."""
+"""The current code opens the data of each release, and the release reopens that data after additions."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from shoal.storage.verify import Verification, verify
 from tests.support.processes.shoald import Shoald
 from tests.support.released import data as kept
 from tests.support.released.build import environ_of
-from tests.support.released.responses import Answers, ask_again, everything, lost
+from tests.support.released.responses import Responses, everything, get_all, lost
 from tests.support.released.workload import DELETED, Writer, readings
 
 DELETED_TODAY = {"sensor-2", "begun-anew"}
@@ -26,47 +26,50 @@ DELETED_TODAY = {"sensor-2", "begun-anew"}
 
 @pytest.fixture
 def data_dir(commit: str, tmp_path: Path) -> Path:
-    """A board as it was when its process was killed."""
+    """The data directory of a released node that was killed."""
     return kept.unpack(commit, kept.BOARD, tmp_path / "board")
 
 
 @pytest.fixture
-def must_show(commit: str) -> Answers:
-    answers: Answers = kept.read(commit, "board.json")["answers"]
-    return answers
+def expected_responses(commit: str) -> Responses:
+    responses: Responses = kept.read(commit, "board.json")["answers"]
+    return responses
 
 
 @asynccontextmanager
 async def running(data_dir: Path, release: Path | None = None) -> AsyncIterator[tuple[Shoald, Writer]]:
-    """A board on the directory, and who writes to it; killed at the end unless it was stopped."""
-    board = Shoald(data_dir, environ={**environ_of(release), "SHOAL_STORAGE_RESERVE_BYTES": "0"})
+    """Runs a node on the directory, and yields it with a writer.
+
+    The node is killed at the end unless it was stopped.
+    """
+    node = Shoald(data_dir, environ={**environ_of(release), "SHOAL_STORAGE_RESERVE_BYTES": "0"})
     async with aiohttp.ClientSession() as session:
         try:
-            await board.start()
-            yield board, Writer(session, board.url)
+            await node.start()
+            yield node, Writer(session, node.url)
         finally:
-            await board.close()
+            await node.close()
 
 
 async def verified(data_dir: Path) -> Verification:
-    """What today's `shoal verify` finds."""
+    """The result of the current `shoal verify`."""
     return await asyncio.to_thread(verify, data_dir)
 
 
-async def test_all_that_a_release_showed_is_shown_after_each_start(
-    data_dir: Path, must_show: Answers
+async def test_the_recorded_data_of_a_release_is_served_after_each_start(
+    data_dir: Path, expected_responses: Responses
 ) -> None:
-    assert (await verified(data_dir)).pending > 0  # entries that SQLite did not have
+    assert (await verified(data_dir)).pending > 0  # Some entries had not reached SQLite.
     for _ in range(2):
-        async with running(data_dir) as (board, writer):
-            shown = await ask_again(writer.session, board.url, must_show)
-            assert await board.stop() == 0
-        assert list(lost(must_show, shown)) == []
+        async with running(data_dir) as (node, writer):
+            shown = await get_all(writer.session, node.url, expected_responses)
+            assert await node.stop() == 0
+        assert list(lost(expected_responses, shown)) == []
     assert (await verified(data_dir)).problems == []
 
 
 async def add_more(writer: Writer) -> None:
-    """Of everything that the release can read."""
+    """Writes data of every kind that the release can read."""
     await writer.call("PUT", "stores/made-today", status=201)
     await writer.append("other", readings(0, 1), store="made-today")
     await writer.call("DELETE", "stores/second", status=204)
@@ -76,8 +79,9 @@ async def add_more(writer: Writer) -> None:
     for version in (3, 4):
         await writer.call("PUT", f"streams/sensor-0/snapshots/{version}", {"data": {"sum": version}}, 204)
     for name in ("payload", "tagged"):
-        (under_way,) = await writer.pull(name, 1)  # when the release was killed: it comes alone
-        await writer.settle(name, "ack", leases=[under_way])
+        # This event was in flight when the release was killed, so it is redelivered alone.
+        (in_flight,) = await writer.pull(name, 1)
+        await writer.settle(name, "ack", leases=[in_flight])
         parked, acked = await writer.pull(name, 2)
         await writer.settle(name, "nack", leases=[parked], action="park", reason="by a later release")
         await writer.settle(name, "ack", leases=[acked])
@@ -87,50 +91,49 @@ async def add_more(writer: Writer) -> None:
     await writer.call("DELETE", "streams/begun-anew?hard=true", status=204)
 
 
-async def history_of(board: Shoald, session: aiohttp.ClientSession) -> str:
-    """The id of the history of positions that the board names."""
-    async with session.get(f"{board.url}/v1/events") as answer:
-        return answer.headers["Shoal-History"]
+async def history_of(node: Shoald, session: aiohttp.ClientSession) -> str:
+    """The id of the node's history of positions."""
+    async with session.get(f"{node.url}/v1/events") as response:
+        return response.headers["Shoal-History"]
 
 
-def events_of(answers: Answers) -> dict[int, Any]:
+def events_of(responses: Responses) -> dict[int, Any]:
     """The events of the store `main` by position."""
-    (path,) = (path for path in answers if path.startswith("/v1/stores/main/events?"))
-    return {event["position"]: event for event in answers[path][1]["events"]}
+    (path,) = (path for path in responses if path.startswith("/v1/stores/main/events?"))
+    return {event["position"]: event for event in responses[path][1]["events"]}
 
 
 def verified_by(release: Path, data_dir: Path) -> Any:
-    """What the release's own `shoal verify` finds."""
+    """The result of the release's own `shoal verify`."""
     command = [sys.executable, "-m", "shoal_host.cli", "verify", "--json", "--data-dir", data_dir]
     return json.loads(
         subprocess.run(command, env=environ_of(release), stdout=subprocess.PIPE, check=False).stdout
     )
 
 
-async def test_the_release_takes_its_data_back_with_all_that_was_added(
-    release: Path, data_dir: Path, must_show: Answers
+async def test_the_release_reopens_its_data_with_everything_that_was_added(
+    release: Path, data_dir: Path, expected_responses: Responses
 ) -> None:
-    async with running(data_dir) as (board, writer):
-        history = await history_of(board, writer.session)
+    async with running(data_dir) as (node, writer):
+        history = await history_of(node, writer.session)
         await add_more(writer)
-        with_more = await everything(writer.session, board.url, DELETED)
-    before, after = events_of(must_show), events_of(with_more)
+        with_more = await everything(writer.session, node.url, DELETED)
+    before, after = events_of(expected_responses), events_of(with_more)
     left = {position: event for position, event in before.items() if event["stream_id"] not in DELETED_TODAY}
     assert list(lost(left, {position: after.get(position) for position in left})) == []
     assert len(after) == len(left) + 6
 
-    assert (await verified(data_dir)).pending > 0  # today's board was killed, too
-    async with running(data_dir, release) as (board, writer):
-        shown = await ask_again(writer.session, board.url, with_more)
+    assert (await verified(data_dir)).pending > 0  # The current node was killed too.
+    async with running(data_dir, release) as (node, writer):
+        shown = await get_all(writer.session, node.url, with_more)
         await writer.append("sensor-0", readings(500, 3), status=200)
         await writer.append("taken-back", readings(600, 1))
-        assert await board.stop() == 0
+        assert await node.stop() == 0
     assert list(lost(shown, with_more)) == []
     assert (await asyncio.to_thread(verified_by, release, data_dir))["problems"] == []
     assert (await verified(data_dir)).problems == []
 
-    async with running(data_dir) as (board, writer):
+    async with running(data_dir) as (node, writer):
         assert (await writer.call("GET", "streams/taken-back"))["version"] == 0
-        assert (
-            await history_of(board, writer.session) == history
-        )  # the positions that clients hold are still good
+        # The positions that clients have stored are still valid.
+        assert await history_of(node, writer.session) == history

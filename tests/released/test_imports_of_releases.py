@@ -60,9 +60,9 @@ async def test_what_a_release_imported_is_not_stored_again(release: Path, tmp_pa
         zoned = (*TYPED, "--time-format", "%Y-%m-%d %H:%M %Z", "--time-zone", "Europe/Berlin")
         utc, rows = tmp_path / "utc.csv", "time,n\n2026-01-10 10:00 UTC,1\n"
         await send(node, utc, rows, *zoned, by=release)
-        said = await send(node, utc, rows + "2026-01-10 12:00 UTC,1\n", *zoned)
-        assert "1 of 2 already" in said
-        assert "misread their times" in said
+        output = await send(node, utc, rows + "2026-01-10 12:00 UTC,1\n", *zoned)
+        assert "1 of 2 already" in output
+        assert "misread their times" in output
     finally:
         await node.close()
 
@@ -76,10 +76,10 @@ async def test_times_are_not_dropped_at_the_first_level(release: Path, tmp_path:
         await node.start()
         assert "shoal cluster confirm" in await send(node, rain, days(1, 2, 3), *TYPED)
         assert "at version 1" in await send(node, rain, days(1, 2), *TYPED, by=release)
-        async with boards_of(Target((node.url,), None, "main")) as boards:
-            await boards.confirm(LATEST_LEVEL)
-        said = await send(node, rain, days(1, 2, 3), *TYPED)
-        assert "2 of 3 already there" in said
-        assert "2 rows were imported before feature level 2 was confirmed" in said
+        async with boards_of(Target((node.url,), None, "main")) as nodes:
+            await nodes.confirm(LATEST_LEVEL)
+        output = await send(node, rain, days(1, 2, 3), *TYPED)
+        assert "2 of 3 already there" in output
+        assert "2 rows were imported before feature level 2 was confirmed" in output
     finally:
         await node.close()

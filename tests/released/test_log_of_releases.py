@@ -1,4 +1,4 @@
-"""What a release had decided is decided so for ever: a log of all its commands comes to the same state."""
+"""The outcomes of a release's commands never change: replaying its log gives the same state."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from tests.support.processes.shoald import Shoald
 from tests.support.released import data as kept
 from tests.support.released.build import environ_of
 from tests.support.released.log import command_kinds, decide_again
-from tests.support.released.responses import ask_again, lost
+from tests.support.released.responses import get_all, lost
 
 
 @pytest.fixture
 def data_dir(commit: str, tmp_path: Path) -> Path:
-    """Nothing but the release's journal: all that is in databases is still to come."""
+    """A data directory with only the release's journal. The databases have yet to be built from it."""
     return kept.unpack(commit, kept.LOG, tmp_path / "board")
 
 
 def test_the_state_machine_decides_every_command_as_the_release_did(commit: str, data_dir: Path) -> None:
-    """The log holds digests of the state on its way: where today's state differs, it is refused as a member's is."""
-    came_to = kept.read(commit, "log.json")
+    """The log contains state digests, so a different state is refused as it would be on a diverged member."""
+    summary = kept.read(commit, "log.json")
     again = json.loads(json.dumps(decide_again(data_dir)))
-    assert list(lost(came_to["outcomes"], again["outcomes"])) == []
-    assert again["state"] == came_to["state"]
+    assert list(lost(summary["outcomes"], again["outcomes"])) == []
+    assert again["state"] == summary["state"]
 
 
 async def test_the_storage_engine_replays_the_log_to_the_same_state(commit: str, data_dir: Path) -> None:
@@ -40,17 +40,17 @@ async def test_the_storage_engine_replays_the_log_to_the_same_state(commit: str,
     assert f"{digest:016x}" == kept.read(commit, "log.json")["state"]["digest"]
 
 
-async def test_the_log_shows_what_it_showed(commit: str, data_dir: Path) -> None:
-    """Payloads, snapshots and parked events included, which are in no digest."""
-    must_show = kept.read(commit, "log.json")["answers"]
-    board = Shoald(data_dir, environ={**environ_of(None), "SHOAL_STORAGE_RESERVE_BYTES": "0"})
+async def test_replaying_the_log_gives_the_recorded_responses(commit: str, data_dir: Path) -> None:
+    """The responses include payloads, snapshots and parked events, which no digest covers."""
+    expected_responses = kept.read(commit, "log.json")["answers"]
+    node = Shoald(data_dir, environ={**environ_of(None), "SHOAL_STORAGE_RESERVE_BYTES": "0"})
     async with aiohttp.ClientSession() as session:
         try:
-            await board.start()
-            shown = await ask_again(session, board.url, must_show)
+            await node.start()
+            shown = await get_all(session, node.url, expected_responses)
         finally:
-            await board.close()
-    assert list(lost(must_show, shown)) == []
+            await node.close()
+    assert list(lost(expected_responses, shown)) == []
 
 
 def test_the_log_has_every_kind_of_command_that_was_released(commit: str, data_dir: Path) -> None:

@@ -1,4 +1,4 @@
-"""Today's client names overruled policies even if the node is of a release that does not."""
+"""The current client reports overruled policies even if the node runs a release that does not report them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A cluster goes from a release to today's code and back, board by board, while clients append, read and consume."""
+"""A cluster is updated from a release and rolled back, node by node, while clients append, read and consume."""
 
 from __future__ import annotations
 
@@ -22,32 +22,32 @@ from shoal_host.bench.scenarios.cluster.shoal_nodes import writer
 from shoal_host.lab.final import read_final
 from shoal_host.lab.recorder import OperationRecord, Recorder
 from shoal_host.lab.workload import Workload, drain_all
-from tests.support.released.cluster import cluster, exchange
+from tests.support.released.cluster import cluster, replace_release
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
 
 ROUNDS = in_soak(4)
-"""How often the cluster is updated and returned."""
+"""How often the cluster is updated and rolled back."""
 ROUND_LIMIT_S = 120
 SEED = FIRST_SEED + 1
 CLIENTS = 2
 CONSUMERS = 1
 WRITERS = 2
 TIMED = "timed"
-"""The store of the writers whose waits are measured; the history of the others is that of the store `main`."""
+"""The store of the writers whose delays are measured. The other clients use the store `main`."""
 PULLED = "lab"
 """The subscription of the lab's consumer."""
 PUSHED = "pushed"
-BETWEEN_S = 0.005
-"""So that the writers leave the boards their cores."""
-PATIENCE_S = 30.0
+APPEND_PAUSE_S = 0.005
+"""The pause between appends, which leaves CPU time for the nodes."""
+TIMEOUT_S = 30.0
 
 
 @dataclass
 class Seen:
-    """What clients of `shoal.connect` met."""
+    """What the clients that use `shoal.connect` observed."""
 
     acknowledged: list[float] = field(default_factory=list)
-    """When each append was, by `time.monotonic`."""
+    """When each append was acknowledged, by `time.monotonic`."""
     delivered: dict[int, str] = field(default_factory=dict)
     """Streams by position, in the order in which events were pushed for the first time."""
 
@@ -63,17 +63,17 @@ class Seen:
 
 
 async def append(urls: Sequence[str], number: int, seen: Seen) -> None:
-    """One event after another, each at the version that the last answer gave. No error is expected at all."""
+    """Appends events one by one, each at the version from the previous response. No error is expected."""
     async with shoal.connect(*urls, store=TIMED) as store:
         append_next = writer(store, f"writer-{number}")
         while True:
             await append_next()
             seen.acknowledged.append(time.monotonic())
-            await asyncio.sleep(BETWEEN_S)
+            await asyncio.sleep(APPEND_PAUSE_S)
 
 
 async def consume(urls: Sequence[str], seen: Seen) -> None:
-    """Be pushed every event of the store `main`, those of a stream in their order."""
+    """Consumes every event of the store `main` through an ordered push subscription."""
     async with AsyncExitStack() as stack:
         store = await stack.enter_async_context(shoal.connect(*urls))
         pushed = store.subscriptions.subscribe("all", None, PUSHED, ordered=True)
@@ -84,8 +84,8 @@ async def consume(urls: Sequence[str], seen: Seen) -> None:
 
 
 @asynccontextmanager
-async def at_work(*clients: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
-    """They run while the block does. Raises what one of them failed with."""
+async def in_background(*clients: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
+    """Runs the clients during the block. Raises the error of any client that fails."""
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(client) for client in clients]
         yield
@@ -95,21 +95,21 @@ async def at_work(*clients: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
 
 @dataclass
 class Outcome:
-    """What all rounds came to; the gaps are the longest times without any acknowledged append, in seconds."""
+    """The result of all rounds. A gap is the longest time without an acknowledged append, in seconds."""
 
     violations: list[str]
-    """What the judges of `shoal lab` found in the history of its clients, and boards that hold other events."""
+    """The violations that the checkers of `shoal lab` found in the history, and differences between the nodes."""
     events: int
-    """In the store `main` at the end."""
+    """The number of events in the store `main` at the end."""
     timed: int
-    """Events in the other store."""
+    """The number of events in the store `timed`."""
     seen: Seen
     update_gaps: list[float]
     return_gaps: list[float]
 
 
 async def roll(directory: Path, release: Path) -> Outcome:
-    """Update and return under load, then compare what the boards hold and what was delivered."""
+    """Updates and rolls back under load, then compares the nodes' data with what was delivered."""
     update_gaps: list[float] = []
     return_gaps: list[float] = []
     with Recorder(directory / "history.ndjson") as recorder:
@@ -117,23 +117,23 @@ async def roll(directory: Path, release: Path) -> Outcome:
             seen, urls = Seen(), [member.url for member in members]
             writers = [append(urls, number, seen) for number in range(WRITERS)]
             load = Workload(CLIENTS, SEED, members, recorder, consumers=CONSUMERS)
-            async with load, at_work(*writers, consume(urls, seen)):
+            async with load, in_background(*writers, consume(urls, seen)):
                 for _ in range(ROUNDS):
                     for to, gaps in ((None, update_gaps), (release, return_gaps)):
                         began = time.monotonic()
-                        await exchange(members, to, members)
+                        await replace_release(members, to, members)
                         gaps.append(silence(seen.acknowledged, began, time.monotonic()))
                 load.check()
             final, differences = await read_final(members)
             timed = (await members[0].ask(f"/v1/stores/{TIMED}/events?limit=1"))["head"]
             async with (
-                at_work(consume(urls, seen)),
+                in_background(consume(urls, seen)),
                 shoal.connect(*urls) as store,
-                asyncio.timeout(PATIENCE_S),
+                asyncio.timeout(TIMEOUT_S),
             ):
-                while await lag(store, PULLED):  # until the leases have expired that nobody acked
+                while await lag(store, PULLED):  # Unacked leases must expire first.
                     await drain_all(SEED, members, recorder)
-                while await lag(store, PUSHED):  # noqa: ASYNC110 - the boards tell nobody
+                while await lag(store, PUSHED):  # noqa: ASYNC110 - the lag can only be polled
                     await asyncio.sleep(0.02)
     operations = [line.operation for line in recorder.lines if isinstance(line, OperationRecord)]
     violations = differences + check(History(operations, final))
@@ -147,17 +147,17 @@ async def lag(store: RemoteStore, name: str) -> int:
 
 @pytest.mark.timeout(ROUND_LIMIT_S * ROUNDS)
 @pytest.mark.soak
-async def test_a_rolling_update_and_its_return_lose_nothing(
+async def test_a_rolling_update_and_its_rollback_lose_nothing(
     release: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     outcome = await roll(tmp_path, release)
     with capsys.disabled():
         sys.stdout.write(
             f"\nseed {SEED}, {len(outcome.seen.acknowledged)} appends by `shoal.connect`; longest time without one: "
-            f"{max(outcome.update_gaps):.2f} s in an update, {max(outcome.return_gaps):.2f} s in a return\n"
+            f"{max(outcome.update_gaps):.2f} s in an update, {max(outcome.return_gaps):.2f} s in a rollback\n"
         )
-    unanswered = outcome.timed - len(outcome.seen.acknowledged)
-    assert 0 <= unanswered <= WRITERS, "appends are lost, or there twice"
+    unacknowledged = outcome.timed - len(outcome.seen.acknowledged)
+    assert 0 <= unacknowledged <= WRITERS, "appends were lost or duplicated"
     assert outcome.violations == []
     assert len(outcome.seen.delivered) == outcome.events
     assert outcome.seen.out_of_order() == []

@@ -47,8 +47,8 @@ async def test_skip_known_waits_for_its_level_and_then_survives_a_crash(
         await old.stop()
 
         await today.start()
-        async with boards_of(Target((today.url,), None, "main")) as boards:
-            await boards.confirm(LATEST_LEVEL)
+        async with boards_of(Target((today.url,), None, "main")) as nodes:
+            await nodes.confirm(LATEST_LEVEL)
         assert (await append(today, "abcde", skip_known=True)).skipped == 3
         await today.kill9()
         await today.start()

@@ -1,4 +1,4 @@
-"""Whole nodes from many seeds: what clients are told stays true whatever happens to boards, disks and network."""
+"""Seeded simulations of whole nodes: responses to clients stay true under node, disk and network faults."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from tests.support.simulation.seeds import FIRST_SEED
 
 SEEDS = int(os.environ.get("SHOAL_SIM_SEEDS") or "4")
 VARIED = 100
-"""In so many seeds every kind of trouble comes, and every kind of answer."""
+"""With this many seeds, every kind of fault and every kind of response occurs."""
 PROCESSES = 2
 MUTANT_SEEDS = 30
 ENOUGH = 3
-"""Failing seeds of a process, after which the others are not run."""
+"""A process stops running seeds after this many have failed."""
 
 
 def _in_processes(count: int) -> list[node_sim.Outcome]:
@@ -37,15 +37,15 @@ def _in_processes(count: int) -> list[node_sim.Outcome]:
 
 
 @pytest.mark.timeout(0)
-@pytest.mark.skipif("SHOAL_SIM_SEED" in os.environ, reason="one seed is asked for")
-def test_what_was_told_stays_true() -> None:
+@pytest.mark.skipif("SHOAL_SIM_SEED" in os.environ, reason="a single seed was requested")
+def test_every_response_stays_true() -> None:
     found = _in_processes(SEEDS)
     failed = [outcome.error for outcome in found if outcome.error]
     assert not failed, "\n\n".join(failed)
-    did = sum((outcome.did for outcome in found), Counter[str]())
+    tally = sum((outcome.tally for outcome in found), Counter[str]())
     if len(found) >= VARIED:
-        assert min(did[name] for name in node_sim.EXPECTED) >= 1, did
-    assert did["append applied"] > 20 * len(found), did
+        assert min(tally[name] for name in node_sim.EXPECTED) >= 1, tally
+    assert tally["append applied"] > 20 * len(found), tally
 
 
 if "SHOAL_SIM_SEED" in os.environ:
@@ -59,7 +59,7 @@ if "SHOAL_SIM_SEED" in os.environ:
 
 @pytest.mark.soak
 @pytest.mark.timeout(0)
-def test_a_seed_is_the_same_each_time() -> None:
+def test_a_seed_gives_the_same_run_each_time() -> None:
     def digest(hash_seed: str) -> str:
         run = subprocess.run(
             [sys.executable, "-m", node_sim.__name__, "11"],
@@ -80,4 +80,4 @@ def test_a_seed_is_the_same_each_time() -> None:
 def test_a_broken_rule_is_found(mutant: str) -> None:
     with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
         found = pool.submit(node_sim.outcomes, range(MUTANT_SEEDS), mutant, enough=1).result()
-    assert found[-1].error, f"{mutant}: {len(found)} seeds have not noticed"
+    assert found[-1].error, f"{mutant}: {len(found)} seeds did not detect it"

@@ -1,4 +1,4 @@
-"""Lives of Raft clusters from seeds. SHOAL_SIM_SEEDS=n tries more of them, SHOAL_SIM_SEED=k tells one, step by step."""
+"""Seeded runs of Raft clusters. SHOAL_SIM_SEEDS=n runs more seeds, and SHOAL_SIM_SEED=k traces one seed."""
 
 from __future__ import annotations
 
@@ -15,30 +15,30 @@ BATCH = min(SEEDS, 25)
 
 
 @pytest.mark.parametrize("first", [] if ONE else range(0, SEEDS, BATCH))
-def test_the_laws_of_raft_hold_whatever_happens(first: int) -> None:
-    """Paper, figure 3; thesis 6.4; and liveness once everything is mended."""
+def test_the_raft_invariants_hold_under_any_faults(first: int) -> None:
+    """Checks figure 3 of the Raft paper, section 6.4 of the thesis, and liveness after all faults are healed."""
     acknowledged = reads = 0
     for seed in range(FIRST_SEED + first, FIRST_SEED + first + BATCH):
         try:
             laws = live(seed).laws
         except AssertionError as error:
-            error.add_note(f"SHOAL_SIM_SEED={seed} tells how it came to that")
+            error.add_note(f"SHOAL_SIM_SEED={seed} prints the trace of this failure")
             raise
         acknowledged += laws.acknowledgements
         reads += laws.reads
-    assert acknowledged > 500, "the lives are too bad to prove anything"
+    assert acknowledged > 500, "too few writes were acknowledged to prove anything"
     assert reads > 50
 
 
 if ONE:
 
-    def test_one_life_told() -> None:
+    def test_trace_one_seed() -> None:
         live(int(ONE or 0), print)
 
 
-def test_a_seed_is_one_life() -> None:
-    told: list[list[str]] = [[], []]
-    for lines in told:
+def test_a_seed_gives_the_same_run_each_time() -> None:
+    traces: list[list[str]] = [[], []]
+    for lines in traces:
         live(1, lines.append)
-    assert told[0] == told[1]
-    assert len(told[0]) > 500
+    assert traces[0] == traces[1]
+    assert len(traces[0]) > 500

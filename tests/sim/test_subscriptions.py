@@ -1,4 +1,4 @@
-"""Many seeds of subscriptions under lossy links, crashing consumers and power cuts: nothing is lost or passed over."""
+"""Seeded runs of subscriptions with lossy links, crashing consumers and power cuts: no event is lost or skipped."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.simulation.subscription_sim import simulate_block
 
 SEEDS = int(os.environ.get("SHOAL_SIM_SEEDS") or in_soak(40))
 BLOCK = 5
-"""Seeds of one process. Most of the time goes into waiting for the disk, which several can do at once."""
+"""The seeds per process. Most of the time is spent waiting for the disk, which processes can do in parallel."""
 STEPS = 150
 
 
@@ -26,8 +26,8 @@ def test_nothing_is_lost(tmp_path: Path) -> None:
             for start in range(0, SEEDS, BLOCK)
         ]
         reports = [block.result() for block in blocks]
-    did = sum((report.did for report in reports), Counter[str]())
-    assert min(did.values()) >= 5, did  # every kind of step was taken
-    assert len(did) == 11
+    tally = sum((report.tally for report in reports), Counter[str]())
+    assert min(tally.values()) >= 5, tally  # every kind of step was taken
+    assert len(tally) == 11
     assert sum(report.lost_answers for report in reports) > SEEDS // 2
     assert sum(report.delivered for report in reports) > 20 * SEEDS

@@ -25,7 +25,10 @@ async def test_all_streams_get_their_events_in_the_order_of_the_writes(store):
     )
     assert result.position == 4
     assert not result.duplicate
-    assert [(part.stream_id, part.first_version, int(part), part.position) for part in result.results] == [
+    assert [
+        (stream_result.stream_id, stream_result.first_version, int(stream_result), stream_result.position)
+        for stream_result in result.results
+    ] == [
         ("b", 0, 1, 3),
         ("a", 1, 1, 4),
     ]
@@ -37,7 +40,7 @@ async def test_all_streams_get_their_events_in_the_order_of_the_writes(store):
 
 
 @pytest.mark.parametrize("expected", [NO_STREAM, 3])
-async def test_one_conflict_refuses_all(store, expected):
+async def test_one_version_conflict_refuses_the_whole_append(store, expected):
     await store.streams.append("a", NO_STREAM, [event()])
     with pytest.raises(WrongExpectedVersion) as caught:
         await store.streams.append_many(
@@ -48,7 +51,7 @@ async def test_one_conflict_refuses_all(store, expected):
     assert await store.streams.get_version("a") == 0
 
 
-async def test_one_bad_event_refuses_all(store):
+async def test_one_invalid_event_refuses_the_whole_append(store):
     with pytest.raises(InvalidRequest) as caught:
         await store.streams.append_many(
             [StreamWrite("a", -2, [event()]), StreamWrite("b", -2, [event(), event("")])]
@@ -57,7 +60,7 @@ async def test_one_bad_event_refuses_all(store):
     assert await store.streams.list_streams() == []
 
 
-async def test_one_tombstone_refuses_all(store):
+async def test_one_tombstoned_stream_refuses_the_whole_append(store):
     await store.streams.append("gone", NO_STREAM, [event()])
     await store.streams.delete("gone", hard=True)
     with pytest.raises(StreamTombstoned) as caught:
@@ -66,10 +69,10 @@ async def test_one_tombstone_refuses_all(store):
     assert not await store.streams.exists("a")
 
 
-async def test_a_write_without_events_only_checks(store):
+async def test_a_write_without_events_only_checks_the_expected_version(store):
     await store.streams.append("a", NO_STREAM, [event()])
     result = await store.streams.append_many([StreamWrite("a", 0, []), StreamWrite("b", -1, [event()])])
-    assert [int(part) for part in result.results] == [0, 0]
+    assert [int(stream_result) for stream_result in result.results] == [0, 0]
     with pytest.raises(WrongExpectedVersion):
         await store.streams.append_many([StreamWrite("a", 5, []), StreamWrite("b", 0, [event()])])
     assert await store.streams.get_version("b") == 0
@@ -83,12 +86,12 @@ async def test_no_writes_and_the_same_stream_twice_are_invalid(store):
 
 
 @pytest.mark.parametrize("expected", [-3, -5, 2**53])
-async def test_expected_versions_are_those_of_a_single_append(store, expected):
+async def test_invalid_expected_versions_are_refused_as_in_a_single_append(store, expected):
     with pytest.raises(InvalidRequest):
         await store.streams.append_many([StreamWrite("a", expected, [event()])])
 
 
-async def test_a_condition_that_no_event_matches_lets_through(store):
+async def test_the_append_succeeds_if_no_event_matches_the_condition(store):
     await store.streams.append("a", NO_STREAM, [event("x", "t1")])
     condition = when_none(QueryItem(("x",), ("t2",)), QueryItem(("y",)))
     assert (await store.streams.append_many([StreamWrite("b", -1, [event()])], condition)).position == 2
@@ -107,7 +110,9 @@ async def test_a_condition_that_no_event_matches_lets_through(store):
         (QueryItem(), 2, 3),
     ],
 )
-async def test_a_match_refuses_and_is_named(store, item, after, position):
+async def test_a_matching_event_fails_the_condition_and_its_position_is_reported(
+    store, item, after, position
+):
     await store.streams.append("a", NO_STREAM, [event("x", "t1")])
     await store.streams.append("b", NO_STREAM, [event("y", "t2"), event("x", "t1", "t2")])
     with pytest.raises(ConditionFailed) as caught:
@@ -119,12 +124,12 @@ async def test_a_match_refuses_and_is_named(store, item, after, position):
     assert not await store.streams.exists("c")
 
 
-async def test_events_up_to_after_do_not_count(store):
+async def test_a_condition_ignores_events_up_to_its_after_position(store):
     await store.streams.append("a", NO_STREAM, [event("x"), event("x")])
     await store.streams.append_many([StreamWrite("b", -1, [event()])], when_none(QueryItem(("x",)), after=2))
 
 
-async def test_deleted_events_do_not_count(store):
+async def test_a_condition_ignores_deleted_events(store):
     await store.streams.append("a", NO_STREAM, [event("x", "t")])
     await store.streams.delete("a")
     await store.streams.append_many([StreamWrite("b", -1, [event()])], when_none(QueryItem(("x",), ("t",))))
@@ -155,7 +160,7 @@ async def test_a_condition_needs_items(store):
     ],
     ids=repr,
 )
-async def test_a_condition_of_wrong_types_is_refused_and_harms_nobody(store, condition):
+async def test_a_condition_of_wrong_types_is_refused_without_failing_concurrent_appends(store, condition):
     other = asyncio.ensure_future(store.streams.append("other", ANY_VERSION, [event()]))
     with pytest.raises(InvalidRequest):
         await store.streams.append_many([StreamWrite("s", ANY_VERSION, [event()])], condition)

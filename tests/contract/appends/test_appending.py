@@ -1,4 +1,4 @@
-"""Appending: expected versions, batches that are stored whole or not at all, writers at the same time."""
+"""Appending: expected versions, atomic batches and concurrent writers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from shoal.types import ANY_VERSION, MAX_VERSION, NO_STREAM, STREAM_EXISTS, NewE
 EVENT = NewEvent("user_created", {"name": "Alice"}, metadata={"correlation_id": "req-123"})
 
 
-def some(count: int) -> list[NewEvent]:
+def make_events(count: int) -> list[NewEvent]:
     return [NewEvent("counted", {"n": n}) for n in range(count)]
 
 
@@ -24,10 +24,10 @@ async def test_the_first_event_of_a_new_stream_has_version_0(store):
     assert await store.streams.append("test$1", NO_STREAM, [EVENT]) == 0
 
 
-async def test_the_result_tells_where_the_events_are(store):
-    await store.streams.append("other", NO_STREAM, some(2))
-    first = await store.streams.append("s", NO_STREAM, some(3))
-    second = await store.streams.append("s", 2, some(2))
+async def test_the_result_has_the_versions_and_the_position_of_the_events(store):
+    await store.streams.append("other", NO_STREAM, make_events(2))
+    first = await store.streams.append("s", NO_STREAM, make_events(3))
+    second = await store.streams.append("s", 2, make_events(2))
     assert (first, first.first_version, first.position, first.duplicate, first.stream_id) == (
         2,
         0,
@@ -38,7 +38,7 @@ async def test_the_result_tells_where_the_events_are(store):
     assert (second, second.first_version, second.position) == (4, 3, 7)
 
 
-async def test_an_append_at_the_exact_version_follows_on(store):
+async def test_an_append_at_the_current_version_succeeds(store):
     await store.streams.append("s", NO_STREAM, [EVENT])
     assert await store.streams.append("s", 0, [EVENT]) == 1
 
@@ -57,7 +57,7 @@ async def test_stream_exists_fits_an_existing_stream_only(store):
 
 
 @pytest.mark.parametrize("expected", [NO_STREAM, 1, 5, MAX_VERSION])
-async def test_another_version_than_the_expected_is_a_conflict_with_both(store, expected):
+async def test_a_version_conflict_reports_the_expected_and_the_actual_version(store, expected):
     await store.streams.append("s", NO_STREAM, [EVENT])
     with pytest.raises(WrongExpectedVersion) as caught:
         await store.streams.append("s", expected, [EVENT])
@@ -75,15 +75,15 @@ async def test_version_0_of_a_missing_stream_is_a_conflict(store):
 
 
 @pytest.mark.parametrize("expected", [-3, -5, -100, MAX_VERSION + 1, 2**63, 2**70, True, 1.0, "0", None])
-async def test_other_numbers_are_no_expected_versions(store, expected):
-    await store.streams.append("s", NO_STREAM, some(2))
+async def test_invalid_expected_versions_are_refused(store, expected):
+    await store.streams.append("s", NO_STREAM, make_events(2))
     with pytest.raises(InvalidRequest):
         await store.streams.append("s", expected, [EVENT])
     assert await store.streams.get_version("s") == 1
 
 
 async def test_a_batch_is_stored_in_order(store):
-    assert await store.streams.append("s", NO_STREAM, some(5)) == 4
+    assert await store.streams.append("s", NO_STREAM, make_events(5)) == 4
     events = await store.streams.read("s", 0, 10)
     assert [(event.version, event.position, event.data["n"]) for event in events] == [
         (n, n + 1, n) for n in range(5)
@@ -97,8 +97,8 @@ async def test_an_empty_batch_creates_nothing(store):
     assert await store.streams.list_streams() == []
 
 
-async def test_an_empty_batch_answers_with_the_version(store):
-    await store.streams.append("s", NO_STREAM, some(3))
+async def test_an_empty_batch_returns_the_current_version(store):
+    await store.streams.append("s", NO_STREAM, make_events(3))
     for expected in (ANY_VERSION, STREAM_EXISTS, 2):
         result = await store.streams.append("s", expected, [])
         assert (result, result.first_version) == (2, 3)
@@ -170,16 +170,16 @@ async def test_of_twenty_writers_that_expect_no_stream_exactly_one_wins(store):
     assert event.data == winners[0]
 
 
-async def test_twenty_writers_at_once_lose_and_overwrite_nothing(store):
+async def test_twenty_concurrent_writers_lose_and_overwrite_nothing(store):
     async def write(writer: int) -> list[int]:
         return [await store.streams.append("s", ANY_VERSION, [NewEvent("e", [writer, n])]) for n in range(25)]
 
-    answered = await asyncio.gather(*(write(writer) for writer in range(20)))
+    acknowledged = await asyncio.gather(*(write(writer) for writer in range(20)))
     events = await store.streams.read("s", 0, 1000)
     assert [event.version for event in events] == list(range(500))
     assert [event.position for event in events] == list(range(1, 501))
     by_version = {event.version: event.data for event in events}
-    for writer, own in enumerate(answered):
+    for writer, own in enumerate(acknowledged):
         assert [by_version[version] for version in own] == [[writer, n] for n in range(25)]
 
 

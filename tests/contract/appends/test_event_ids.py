@@ -1,4 +1,4 @@
-"""Idempotency: an append that comes twice is stored once, and an id never stands for two things."""
+"""Idempotency: a repeated append is stored once, and an event id never identifies two different events."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def batch(*ids: str) -> list[NewEvent]:
 
 
 @pytest.mark.parametrize("event_id", ["order-1", UUID_A, UUID_A.upper(), "ünï/ %?#", "x" * 128])
-async def test_the_same_event_again_is_a_duplicate_with_the_original_place(store, event_id):
+async def test_a_repeated_event_is_a_duplicate_with_the_original_version_and_position(store, event_id):
     await store.streams.append("s", NO_STREAM, batch("before"))
     first = await store.streams.append("s", ANY_VERSION, [event(event_id)])
     await store.streams.append("s", ANY_VERSION, batch("after"))
@@ -59,7 +59,7 @@ async def test_a_part_of_an_earlier_batch_in_order_is_a_duplicate(store):
 @pytest.mark.parametrize(
     "ids", [("b", "a"), ("a", "c"), ("a", "new"), ("new", "a"), ("c", "new", "new-2")], ids=str
 )
-async def test_another_order_a_hole_or_only_some_of_them_is_refused(store, ids):
+async def test_a_retry_with_reordered_missing_or_additional_events_is_refused(store, ids):
     await store.streams.append("s", NO_STREAM, batch("a", "b", "c"))
     with pytest.raises(EventIdReused) as caught:
         await store.streams.append("s", ANY_VERSION, batch(*ids))
@@ -97,7 +97,7 @@ async def test_the_same_id_with_other_content_is_refused(store, other):
     ],
     ids=str,
 )
-async def test_how_equal_content_was_written_makes_no_difference(store, one, other):
+async def test_equal_content_is_a_duplicate_however_it_is_serialised(store, one, other):
     await store.streams.append("s", NO_STREAM, [event("a", one, metadata={"m": 1, "n": 2})])
     again = await store.streams.append("s", ANY_VERSION, [event("a", other, metadata={"n": 2, "m": 1})])
     assert again.duplicate
@@ -128,13 +128,13 @@ async def test_without_ids_equal_events_are_two_events(store):
     assert first.event_id[14] == second.event_id[14] == "7"
 
 
-async def test_an_id_that_the_store_made_can_be_sent_back(store):
+async def test_a_generated_id_is_also_deduplicated(store):
     await store.streams.append("s", NO_STREAM, [NewEvent("e", 1)])
     (stored,) = await store.streams.read("s")
     assert (await store.streams.append("s", ANY_VERSION, [event(stored.event_id)])).duplicate
 
 
-async def test_writers_that_send_the_same_event_at_once_store_it_once(store):
+async def test_concurrent_appends_of_the_same_event_store_it_once(store):
     results = await asyncio.gather(
         *(store.streams.append("s", ANY_VERSION, batch("a", "b")) for _ in range(10))
     )
@@ -155,12 +155,12 @@ async def test_a_late_retry_does_not_bring_a_deleted_stream_back(any_store):
     assert not await streams.exists("s")
 
 
-async def test_deleted_events_are_stored_anew_on_purpose(any_store):
+async def test_reuse_ids_stores_deleted_events_again(any_store):
     streams = any_store.streams
     await streams.append("s", NO_STREAM, batch("a", "b"))
     await streams.delete("s")
-    anew = await streams.append("s", NO_STREAM, batch("a", "b", "c"), reuse_ids=1)
-    assert (anew, anew.first_version, anew.duplicate) == (4, 2, False)
+    reused = await streams.append("s", NO_STREAM, batch("a", "b", "c"), reuse_ids=1)
+    assert (reused, reused.first_version, reused.duplicate) == (4, 2, False)
     assert [(found.version, found.event_id) for found in await streams.read("s")] == [
         (2, "a"), (3, "b"), (4, "c"),
     ]  # fmt: skip
@@ -170,13 +170,13 @@ async def test_deleted_events_are_stored_anew_on_purpose(any_store):
         assert (again.first_version, again.duplicate) == (2, True)
 
 
-async def test_ids_are_free_for_one_deletion_only(any_store):
+async def test_reuse_ids_applies_only_to_the_latest_deletion(any_store):
     streams = any_store.streams
     await streams.append("s", NO_STREAM, batch("a", "b"))
     await streams.delete("s")
     await streams.append("s", NO_STREAM, batch("a"), reuse_ids=1)
     await streams.delete("s")
-    for late in (batch("a"), batch("b")):  # b was not there in the stream's second life
+    for late in (batch("a"), batch("b")):  # The stream had no event b between the two deletions.
         for wrong in (0, 1, 3):
             with pytest.raises(EventDeleted) as caught:
                 await streams.append("s", ANY_VERSION, late, reuse_ids=wrong)
@@ -185,7 +185,7 @@ async def test_ids_are_free_for_one_deletion_only(any_store):
     assert await streams.append("s", ANY_VERSION, batch("b", "a"), reuse_ids=2) == 4
 
 
-async def test_each_write_names_its_own_deletion(any_store):
+async def test_each_write_has_its_own_reuse_ids(any_store):
     streams = any_store.streams
     for stream_id in ("s", "t"):
         await streams.append(stream_id, NO_STREAM, batch("a"))
@@ -202,13 +202,13 @@ async def test_each_write_names_its_own_deletion(any_store):
 
 
 @pytest.mark.parametrize("wrong", [-1, True, "1", 2**53], ids=repr)
-async def test_reuse_ids_is_the_number_that_names_a_deletion(store, wrong):
+async def test_an_invalid_reuse_ids_is_refused(store, wrong):
     with pytest.raises(InvalidRequest) as caught:
         await store.streams.append("s", ANY_VERSION, batch("a"), reuse_ids=wrong)
     assert "reuse_ids" in caught.value.detail
 
 
-async def test_the_id_that_is_named_is_the_one_that_is_there(any_store):
+async def test_the_error_names_the_id_that_is_already_stored(any_store):
     await any_store.streams.append("s", NO_STREAM, batch("old", "older"))
     for ids in (("old", "new"), ("new", "old"), ("new", "new-2", "old")):
         with pytest.raises(EventIdReused) as caught:
@@ -216,14 +216,14 @@ async def test_the_id_that_is_named_is_the_one_that_is_there(any_store):
         assert caught.value.event_id == "old"
 
 
-async def test_a_tombstone_answers_even_for_a_duplicate(store):
+async def test_a_duplicate_append_to_a_tombstoned_stream_is_refused(store):
     await store.streams.append("s", NO_STREAM, batch("a"))
     await store.streams.delete("s", hard=True)
     with pytest.raises(StreamTombstoned):
         await store.streams.append("s", ANY_VERSION, batch("a"))
 
 
-async def test_an_append_to_several_streams_again_is_a_duplicate_before_its_condition(store):
+async def test_a_repeated_append_many_is_deduplicated_before_its_condition_is_checked(store):
     writes = [StreamWrite("s", NO_STREAM, batch("a", "b")), StreamWrite("t", NO_STREAM, batch("a"))]
     condition = Condition(Query((QueryItem(types=("e",)),)), 0)
     first = await store.streams.append_many(writes, condition)
@@ -237,7 +237,7 @@ async def test_an_append_to_several_streams_again_is_a_duplicate_before_its_cond
     assert len(await store.streams.read_all()) == 3
 
 
-async def test_an_append_of_which_one_stream_is_new_is_refused(store):
+async def test_an_append_many_that_is_only_partly_a_duplicate_is_refused(store):
     await store.streams.append("s", NO_STREAM, batch("a"))
     with pytest.raises(EventIdReused):
         await store.streams.append_many([StreamWrite("s", -2, batch("a")), StreamWrite("t", -2, batch("b"))])
@@ -250,7 +250,7 @@ async def test_an_event_is_found_by_its_id(store):
     assert (await store.streams.find_event("order 1/ä?")).version == 1
 
 
-async def test_an_event_that_differs_only_in_digits_beyond_a_double_is_no_duplicate(any_store):
+async def test_an_event_that_differs_only_beyond_double_precision_is_not_a_duplicate(any_store):
     first, other = Decimal("0.1234567890123456789"), Decimal("0.1234567890123456788")
     await any_store.streams.append("s", ANY_VERSION, [NewEvent("e", first, event_id="a")])
     assert (await any_store.streams.append("s", ANY_VERSION, [NewEvent("e", first, event_id="a")])).duplicate

@@ -1,4 +1,4 @@
-"""Limits: what is just within is taken, what is just beyond is refused, and nothing is stored."""
+"""Limits: a request at a limit is accepted, and a request beyond it is refused and stores nothing."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ BEYOND = {
 
 
 @pytest.mark.parametrize("event", list(WITHIN.values()), ids=list(WITHIN))
-async def test_just_within_is_taken(store, event):
+async def test_an_event_at_a_limit_is_accepted(store, event):
     assert await store.streams.append("s", NO_STREAM, [event]) == 0
     (found,) = await store.streams.read("s")
     assert (found.event_type, found.data, found.tags) == (event.event_type, event.data, event.tags or [])
 
 
 @pytest.mark.parametrize("event", list(BEYOND.values()), ids=list(BEYOND))
-async def test_just_beyond_is_refused(store, event):
+async def test_an_event_beyond_a_limit_is_refused(store, event):
     with pytest.raises(InvalidRequest) as caught:
         await store.streams.append("s", ANY_VERSION, [event])
     assert caught.value.outcome == "not-applied"
@@ -96,8 +96,8 @@ async def test_bytes_per_append(store):
     ],
     ids=["metadata", "tags"],
 )
-async def test_metadata_and_tags_count_as_data_does(store, event, size):
-    """In an append, and in a page of every kind."""
+async def test_metadata_and_tags_count_towards_the_size_limits(store, event, size):
+    """The limits apply to an append and to every kind of page."""
     count = LIMITS.body_bytes // size * 9 // 8 + 1
     with pytest.raises(BodyTooLarge):
         await store.streams.append("s", ANY_VERSION, [event] * count)
@@ -114,7 +114,7 @@ async def test_metadata_and_tags_count_as_data_does(store, event, size):
         assert page.next
 
 
-async def test_a_page_is_bounded_in_bytes_and_reading_on_finds_the_rest(store):
+async def test_a_page_is_limited_in_bytes_and_later_pages_have_the_rest(store):
     for n in range(10):
         await store.streams.append("s", ANY_VERSION, [NewEvent("e", bytes([n]) * (3 * 1024 * 1024))])
     found, start = [], 0

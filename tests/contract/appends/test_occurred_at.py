@@ -1,4 +1,4 @@
-"""Events that say themselves when they happened: imported ones, and readings that come late."""
+"""Events with their own timestamp, such as imported events and readings that arrive late."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from shoal.store.api import Store
 from shoal.types import ANY_VERSION, NewEvent, StreamWrite
 
 
-async def test_an_event_happened_when_its_sender_says(any_store: Store) -> None:
+async def test_occurred_at_sets_the_time_of_an_event(any_store: Store) -> None:
     times = ["1950-07-01T12:00:00+02:00", datetime(2015, 5, 1, tzinfo=UTC), 1_800_000_000_000_000, None]
     events = [NewEvent("e", number, occurred_at=when) for number, when in enumerate(times)]
     await any_store.streams.append("s", ANY_VERSION, events)
@@ -22,13 +22,14 @@ async def test_an_event_happened_when_its_sender_says(any_store: Store) -> None:
         "2015-05-01T00:00:00.000000Z",
         "2027-01-15T08:00:00.000000Z",
     ]
-    assert found[0].epoch_us == found[3].epoch_us < found[4].epoch_us  # the order is that of recording
+    # Events are ordered by when they were recorded.
+    assert found[0].epoch_us == found[3].epoch_us < found[4].epoch_us
     until = await any_store.streams.read_until("s", "2015-05-01T00:00:00Z")
     assert [event.data for event in until] == [0, 1]
     assert [event.data for event in await any_store.streams.read_all(since=found[2].clock_us)][:1] == [2]
 
 
-async def test_a_repeated_event_has_the_same_time_or_is_another(any_store: Store) -> None:
+async def test_a_duplicate_must_have_the_same_occurred_at(any_store: Store) -> None:
     event = NewEvent("e", 1, event_id="id", occurred_at="2015-05-01T02:00:00+02:00")
     first = await any_store.streams.append("s", ANY_VERSION, [event])
     same = NewEvent("e", 1, event_id="id", occurred_at="2015-05-01T00:00:00Z")
@@ -42,7 +43,7 @@ async def test_a_repeated_event_has_the_same_time_or_is_another(any_store: Store
 
 
 @pytest.mark.parametrize("wrong", ["yesterday", "2026-12-12T18:00:00", 1.5, datetime(2026, 12, 12)])  # noqa: DTZ001
-async def test_a_time_that_is_none_is_refused_with_its_place(any_store: Store, wrong: object) -> None:
+async def test_an_invalid_occurred_at_is_refused_with_a_pointer(any_store: Store, wrong: object) -> None:
     with pytest.raises(InvalidRequest, match="2026-12-12T18:00:00\\+01:00") as refused:
         await any_store.streams.append(
             "s", ANY_VERSION, [NewEvent("e", 1), NewEvent("e", 1, occurred_at=wrong)]

@@ -1,4 +1,4 @@
-"""What goes in comes out: payloads of every kind, and names with every character."""
+"""Payloads of every kind and names with any character are read back unchanged."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ async def test_bytes_come_back_equal_wherever_they_are(store, value):
     )
 
 
-async def test_bytes_may_say_what_they_are(store):
+async def test_bytes_keep_their_content_type(store):
     await store.streams.append(
         "s",
         NO_STREAM,
@@ -122,7 +122,7 @@ async def test_bytes_may_say_what_they_are(store):
     ]
 
 
-async def test_json_that_is_given_as_it_was_written_keeps_all_its_digits(store):
+async def test_raw_json_keeps_all_its_digits(store):
     written = b'{"n": 0.1234567890123456789, "m": %d}' % (2**70)
     event = NewEvent("t", written, msgspec.Raw(written), data_content_type="application/json")
     await store.streams.append("s", ANY_VERSION, [event, NewEvent("t", 1, msgspec.Raw(b" {} "))])
@@ -153,7 +153,7 @@ async def test_decimals_are_numbers_with_all_their_digits(store):
 
 
 @pytest.mark.parametrize("metadata", [b"[]", b"null", b"{", b'{"a": 1, "a": 2}', b'{"a": NaN}'])
-async def test_metadata_that_are_no_json_object_are_refused(store, metadata):
+async def test_metadata_that_is_not_a_json_object_is_refused(store, metadata):
     with pytest.raises(InvalidRequest):
         await store.streams.append("s", ANY_VERSION, [NewEvent("t", 1, msgspec.Raw(metadata))])
 
@@ -190,7 +190,7 @@ async def test_a_stream_may_have_any_name(store, name):
     ["", ".", "..", "a\0", "\ud800", "x" * 513, "é" * 257, None, 7, b"bytes"],
     ids=lambda n: repr(n)[:20],
 )
-async def test_a_stream_may_not_have_these_names(store, name):
+async def test_invalid_stream_names_are_refused(store, name):
     streams, snapshots = store.streams, store.snapshots
     calls = [
         streams.append(name, ANY_VERSION, [NewEvent("e", 1)]),
@@ -209,7 +209,7 @@ async def test_a_stream_may_not_have_these_names(store, name):
             await call
 
 
-async def test_streams_of_the_store_itself_take_no_events(any_store):
+async def test_system_streams_refuse_appends_and_deletes(any_store):
     for name in ("$", "$link:x"):
         with pytest.raises(InvalidRequest):
             await any_store.streams.append(name, ANY_VERSION, [NewEvent("e", 1)])

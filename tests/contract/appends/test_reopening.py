@@ -1,4 +1,4 @@
-"""What was acknowledged is there when the store is opened again (embedded; the HTTP server opens the same)."""
+"""Acknowledged writes survive reopening an embedded store. The server opens its stores with the same code."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from shoal.errors import DataDirLocked, ShuttingDown, StreamTombstoned, WrongExp
 from shoal.types import ANY_VERSION, NO_STREAM, NewEvent
 
 
-async def test_everything_is_there_again(tmp_path):
+async def test_events_deletions_and_snapshots_survive_reopening(tmp_path):
     async with shoal.open(data_dir=tmp_path) as store:
         await store.streams.append(
             "s", NO_STREAM, [NewEvent("e", n, {"m": n}, ["t"], f"id-{n}") for n in range(5)]
@@ -36,7 +36,7 @@ async def test_everything_is_there_again(tmp_path):
         assert (again, again.position) == (2, 9)
 
 
-async def test_times_go_on_from_where_they_were(tmp_path):
+async def test_timestamps_do_not_decrease_after_reopening(tmp_path):
     times = []
     for _ in range(3):
         async with shoal.open(data_dir=tmp_path) as store:
@@ -46,7 +46,7 @@ async def test_times_go_on_from_where_they_were(tmp_path):
     assert len(times) == 3
 
 
-async def test_stores_of_other_names_are_other_stores(tmp_path):
+async def test_stores_with_different_names_are_independent(tmp_path):
     async with shoal.open("one", data_dir=tmp_path) as store:
         assert store.name == "one"
         await store.streams.append("s", NO_STREAM, [NewEvent("e", 1)])
@@ -56,7 +56,7 @@ async def test_stores_of_other_names_are_other_stores(tmp_path):
         assert await store.streams.list_streams() == ["s"]
 
 
-async def test_a_data_directory_serves_one_at_a_time(tmp_path):
+async def test_a_data_directory_cannot_be_opened_twice(tmp_path):
     async with shoal.open(data_dir=tmp_path):
         with pytest.raises(DataDirLocked):
             async with shoal.open(data_dir=tmp_path):
@@ -65,7 +65,7 @@ async def test_a_data_directory_serves_one_at_a_time(tmp_path):
         pass
 
 
-async def test_a_closed_store_says_so(tmp_path):
+async def test_a_closed_store_raises_shutting_down(tmp_path):
     async with shoal.open(data_dir=tmp_path) as store:
         pass
     with pytest.raises(ShuttingDown):

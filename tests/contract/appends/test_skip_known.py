@@ -53,7 +53,7 @@ async def test_a_known_id_with_other_content_refuses_the_whole_append(any_store,
     assert await stored(any_store) == "a"
 
 
-async def test_an_id_twice_in_one_append_and_a_flag_that_is_no_bool_are_refused(store):
+async def test_a_repeated_id_and_a_flag_that_is_not_a_bool_are_refused(store):
     with pytest.raises(InvalidRequest, match="twice"):
         await forward(store, "aa")
     with pytest.raises(InvalidRequest, match="True or False"):

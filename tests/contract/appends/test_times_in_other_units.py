@@ -1,4 +1,4 @@
-"""A number in seconds, milliseconds or nanoseconds is never taken for microseconds."""
+"""A timestamp in seconds, milliseconds or nanoseconds is never mistaken for microseconds."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def calls(store, time):
     ]
 
 
-async def test_an_event_with_such_a_time_is_refused_with_the_unit(any_store):
+async def test_an_event_time_in_another_unit_is_refused_and_the_unit_is_named(any_store):
     for time, message in WRONG:
         with pytest.raises(InvalidRequest, match=message) as refused:
             await any_store.streams.append("s", -2, [NewEvent("e", 1), NewEvent("e", 1, occurred_at=time)])
@@ -45,7 +45,7 @@ async def test_an_event_with_such_a_time_is_refused_with_the_unit(any_store):
     assert not await any_store.streams.exists("s")
 
 
-async def test_every_query_refuses_such_a_bound(any_store):
+async def test_every_query_refuses_a_bound_in_another_unit(any_store):
     await any_store.streams.append("s", ANY_VERSION, [NewEvent("e", {})])
     for time, message in [*WRONG, (1, "looks like seconds")]:
         for call in (*calls(any_store, time), lambda time=time: any_store.aggregate("s", until=time)):
@@ -61,7 +61,7 @@ async def test_zero_and_dates_of_1970_are_bounds(any_store):
             await call()
 
 
-async def test_a_store_with_events_of_1970_takes_their_times_as_numbers(any_store):
+async def test_a_store_with_events_of_1970_accepts_their_timestamps_as_numbers(any_store):
     streams = any_store.streams
     await streams.append("s", ANY_VERSION, [NewEvent("e", 1)])
     await streams.append("old", ANY_VERSION, [NewEvent("e", 1, occurred_at="1970-01-02T00:00:00Z")])

@@ -1,4 +1,4 @@
-"""The blocking face over HTTP: the server runs on this test's loop, the callers in threads."""
+"""The blocking API over HTTP. The server runs on the test's event loop, and the callers run in threads."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from shoal.types import NO_STREAM, CaughtUp, EventFilter, NewEvent, StreamWrite
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def blocking(shoald):
-    """Runs a function of a blocking store in a thread."""
+    """Runs a function in a thread, with a blocking store as its argument."""
     await shoald._node.create_store("blocking")
 
     def run(script):
@@ -25,7 +25,7 @@ async def blocking(shoald):
     await shoald._node.drop_store("blocking")
 
 
-async def test_the_same_calls_without_await(blocking):
+async def test_the_blocking_api_has_the_same_calls(blocking):
     def script(store):
         assert store.name == "blocking"
         assert (
@@ -55,7 +55,7 @@ async def test_the_same_calls_without_await(blocking):
     await blocking(script)
 
 
-async def test_errors_come_through_unchanged(blocking):
+async def test_errors_are_raised_unchanged(blocking):
     def script(store):
         with pytest.raises(StreamNotFound):
             store.streams.read("nobody")

@@ -1,4 +1,4 @@
-"""Every call of the reference's README, as somebody writes it in Python who moves a program here."""
+"""Every call in the README of erl-esdb, as it is written in a program that was ported to shoal."""
 
 from __future__ import annotations
 
@@ -83,17 +83,17 @@ async def test_snapshots_and_aggregation(store: Store) -> None:
 
 
 async def test_telemetry(store: Store) -> None:
-    heard: list[Any] = []
+    received: list[Any] = []
 
     def handler(event: tuple[str, ...], measurements: Any, metadata: Any, config: Any) -> None:
-        heard.append((event[1:], metadata.get("stream_id"), config))
+        received.append((event[1:], metadata.get("stream_id"), config))
 
     telemetry.attach_default_handler()
     telemetry.attach("my-handler", handler, {"my": "config"})
     await store.streams.append("user-123", -1, EVENTS)
     telemetry.detach("my-handler")
     telemetry.detach_default_handler()
-    assert (("stream", "write", "stop"), "user-123", {"my": "config"}) in heard
+    assert (("stream", "write", "stop"), "user-123", {"my": "config"}) in received
 
 
 async def test_the_gateway(shoald: Shoald) -> None:
@@ -132,7 +132,7 @@ async def test_events_may_be_mappings_wherever_events_are_appended(any_store: St
         ("e", "/events/1"),
     ],
 )
-async def test_a_mapping_that_is_no_event_is_refused(any_store: Store, event: Any, pointer: str) -> None:
+async def test_a_mapping_that_is_not_an_event_is_refused(any_store: Store, event: Any, pointer: str) -> None:
     with pytest.raises(InvalidRequest) as refused:
         await any_store.streams.append("s", ANY_VERSION, [*EVENTS, event])
     assert refused.value.pointer == pointer

@@ -1,4 +1,4 @@
-"""A real server by several addresses, one of them dead or both alive; and one that is restarted."""
+"""Failover between the addresses of a real server, and reconnection after the server restarts."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def urls(shoald):
     await shoald._node.drop_store("gateway")
 
 
-async def test_reads_by_turns_see_every_write(urls):
+async def test_reads_from_alternating_addresses_see_every_write(urls):
     async with shoal.connect(*urls, store="gateway") as store:
         for n in range(10):
             await store.streams.append("s", n - 1, [NewEvent("e", n)])
@@ -33,7 +33,7 @@ async def test_reads_by_turns_see_every_write(urls):
             assert len(await store.streams.read_all()) == n + 1
 
 
-async def test_a_dead_address_costs_nothing_but_a_try(urls):
+async def test_the_client_fails_over_from_a_dead_address(urls):
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         dead = f"http://127.0.0.1:{probe.getsockname()[1]}"
@@ -46,7 +46,7 @@ async def test_a_dead_address_costs_nothing_but_a_try(urls):
     assert caught_up == CaughtUp(1)
 
 
-async def test_a_tail_and_a_writer_live_through_a_restart(tmp_path):
+async def test_a_tail_and_a_writer_survive_a_restart(tmp_path):
     config = Config(
         data_dir=tmp_path,
         telemetry_handlers=(),

@@ -1,4 +1,4 @@
-"""The reference's gateway client by its names, over HTTP; what it did is looked at through an embedded store."""
+"""The gateway client with the method names of erl-esdb, over HTTP. An embedded store verifies the results."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from shoal.types import Event, NewEvent
 from tests.support.fakes.scripted_node import ScriptedBoard, answer
 
 STORE = "gater"
-OF_A_STORE = {
+STORE_METHODS = {
     "append_events": ("store_id", "stream_id", "expected_and_events"),
     "get_events": ("store_id", "stream_id", "start", "count", "direction"),
     "stream_forward": ("store_id", "stream_id", "start", "count"),
@@ -57,7 +57,7 @@ OF_A_STORE = {
     "delete_snapshot": ("store_id", "source_uuid", "stream_id", "version"),
     "list_snapshots": ("store_id", "source_uuid", "stream_id"),
 }
-OF_THE_BOARDS = (
+CLUSTER_METHODS = (
     "list_stores",
     "health",
     "quick_health_check",
@@ -68,15 +68,15 @@ OF_THE_BOARDS = (
 
 
 @pytest_asyncio.fixture(loop_scope="session")
-async def below(shoald: Shoald) -> AsyncIterator[Store]:
-    """The store itself, empty."""
+async def embedded_store(shoald: Shoald) -> AsyncIterator[Store]:
+    """The empty store behind the gateway."""
     await shoald._node.create_store(STORE)
     yield shoald._node.store(STORE)
     await shoald._node.drop_store(STORE)
 
 
 @pytest_asyncio.fixture(loop_scope="session")
-async def gateway(shoald: Shoald, below: Store) -> AsyncIterator[Gateway]:
+async def gateway(shoald: Shoald, embedded_store: Store) -> AsyncIterator[Gateway]:
     async with Gateway(*shoald.urls) as made:
         yield made
 
@@ -85,18 +85,22 @@ def sent(*numbers: int, kind: str = "e", tags: list[str] | None = None) -> list[
     return [NewEvent(kind, n, tags=tags) for n in numbers]
 
 
-@pytest.mark.parametrize("name", OF_A_STORE)
-async def test_every_name_takes_what_the_reference_takes(name: str) -> None:
+@pytest.mark.parametrize("name", STORE_METHODS)
+async def test_every_method_has_the_parameters_of_erl_esdb(name: str) -> None:
     parameters = tuple(inspect.signature(getattr(Gateway, name)).parameters)[1:]
-    assert parameters == OF_A_STORE[name]
+    assert parameters == STORE_METHODS[name]
 
 
-async def test_there_is_no_other_name() -> None:
+async def test_the_gateway_has_no_other_public_methods() -> None:
     public = {name for name, value in vars(Gateway).items() if inspect.iscoroutinefunction(value)}
-    assert {name for name in public if not name.startswith("_")} == {*OF_A_STORE, *OF_THE_BOARDS, "close"}
+    assert {name for name in public if not name.startswith("_")} == {
+        *STORE_METHODS,
+        *CLUSTER_METHODS,
+        "close",
+    }
 
 
-async def test_appending_and_reading(gateway: Gateway, below: Store) -> None:
+async def test_appending_and_reading(gateway: Gateway, embedded_store: Store) -> None:
     assert not await gateway.has_events(STORE)
     assert await gateway.append_events(STORE, "s", sent(0, 1)) == 1
     assert await gateway.append_events(STORE, "s", 1, sent(2)) == 2
@@ -107,7 +111,7 @@ async def test_appending_and_reading(gateway: Gateway, below: Store) -> None:
     assert [event.data for event in await gateway.stream_backward(STORE, "s", 1, 9)] == [1, 0]
     assert [event.data for event in await gateway.get_events(STORE, "s", 9, 1, "backward")] == [2]
     assert [event.data for event in await gateway.read_all_global(STORE, 1, 1)] == [1]
-    stored, read = await below.streams.read("s"), await gateway.get_events(STORE, "s", 0, 9)
+    stored, read = await embedded_store.streams.read("s"), await gateway.get_events(STORE, "s", 0, 9)
     assert [event.event_id for event in stored] == [event.event_id for event in read]
     with pytest.raises(StreamNotFound):
         await gateway.stream_forward(STORE, "missing", 0, 1)
@@ -139,32 +143,36 @@ async def test_reading_by_time(gateway: Gateway) -> None:
         (1, False, True),
     ],
 )
-async def test_an_expected_version_means_what_it_says(
-    gateway: Gateway, below: Store, expected: int | str, on_missing: bool, on_two: bool
+async def test_expected_versions_are_accepted_as_numbers_and_as_names(
+    gateway: Gateway, embedded_store: Store, expected: int | str, on_missing: bool, on_two: bool
 ) -> None:
-    await below.streams.append("two", -1, sent(0, 1))
+    await embedded_store.streams.append("two", -1, sent(0, 1))
     for stream_id, fine in (("missing", on_missing), ("two", on_two)):
-        before = await below.streams.get_version(stream_id)
+        before = await embedded_store.streams.get_version(stream_id)
         if fine:
             assert await gateway.append_events(STORE, stream_id, expected, sent(7)) == before + 1
         else:
             with pytest.raises(WrongExpectedVersion):
                 await gateway.append_events(STORE, stream_id, expected, sent(7))
-            assert await below.streams.get_version(stream_id) == before
+            assert await embedded_store.streams.get_version(stream_id) == before
 
 
 @pytest.mark.parametrize("given", [(), (-1, [], "more"), ("sometimes", sent(1))])
-async def test_what_is_no_append_is_refused(gateway: Gateway, given: tuple[object, ...]) -> None:
+async def test_invalid_arguments_of_an_append_are_refused(
+    gateway: Gateway, given: tuple[object, ...]
+) -> None:
     with pytest.raises(InvalidRequest):
         await gateway.append_events(STORE, "s", *given)
 
 
 async def test_streams_by_page_types_and_tags(
-    gateway: Gateway, below: Store, monkeypatch: pytest.MonkeyPatch
+    gateway: Gateway, embedded_store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("shoal.gateway.BATCH", 2)
     for number, stream_id in enumerate(["a", "b", "c", "d", "e"]):
-        await below.streams.append(stream_id, -1, sent(number, kind=f"k{number % 2}", tags=[stream_id, "x"]))
+        await embedded_store.streams.append(
+            stream_id, -1, sent(number, kind=f"k{number % 2}", tags=[stream_id, "x"])
+        )
     assert await gateway.get_streams(STORE) == ["a", "b", "c", "d", "e"]
     assert [event.data for event in await gateway.read_by_event_types(STORE, ["k1"])] == [1, 3]
     assert [event.data for event in await gateway.read_by_tags(STORE, ["a", "b"])] == [0, 1]
@@ -174,14 +182,16 @@ async def test_streams_by_page_types_and_tags(
     assert await gateway.get_streams(STORE) == ["b", "c", "d", "e"]
 
 
-async def test_subscriptions(gateway: Gateway, below: Store) -> None:
+async def test_subscriptions(gateway: Gateway, embedded_store: Store) -> None:
     saved = await gateway.save_subscription(STORE, "stream", "s", "sub", 0, max_in_flight=7)
-    assert saved == await gateway.get_subscription(STORE, "sub") == await below.subscriptions.get("sub")
+    assert (
+        saved == await gateway.get_subscription(STORE, "sub") == await embedded_store.subscriptions.get("sub")
+    )
     assert saved.options.max_in_flight == 7
     assert await gateway.get_subscriptions(STORE) == [saved]
     with pytest.raises(AlreadyExists):
         await gateway.save_subscription(STORE, "stream", "other", "sub")
-    await below.streams.append("s", -1, sent(0))
+    await embedded_store.streams.append("s", -1, sent(0))
     with pytest.raises(LeaseExpired):
         await gateway.ack_event(STORE, "s", "sub", 0)
     async with gateway.store(STORE).subscriptions.subscribe("stream", "s", "sub", max_in_flight=7) as events:
@@ -189,52 +199,56 @@ async def test_subscriptions(gateway: Gateway, below: Store) -> None:
         assert await gateway.ack_event(STORE, "s", "sub", event.version) == event.position
     for _ in range(2):
         await gateway.remove_subscription(STORE, "stream", "s", "sub")
-    assert await below.subscriptions.list() == []
+    assert await embedded_store.subscriptions.list() == []
     with pytest.raises(NotFound):
         await gateway.remove_subscription("no-such-store", "stream", "s", "sub")
 
 
-async def test_a_subscriber_gets_events_until_another_takes_its_place(gateway: Gateway, below: Store) -> None:
+async def test_a_subscriber_gets_events_until_another_takes_its_place(
+    gateway: Gateway, embedded_store: Store
+) -> None:
     first, second = asyncio.Queue[Event](), asyncio.Queue[Event]()
     await gateway.save_subscription(STORE, "stream", "s", "sub", 0, first)
-    await below.streams.append("s", -1, sent(0))
+    await embedded_store.streams.append("s", -1, sent(0))
     assert (await first.get()).data == 0
 
     async def handle(event: Event) -> None:
         second.put_nowait(event)
 
     await gateway.save_subscription(STORE, "stream", "s", "sub", 0, handle)
-    await below.streams.append("s", 0, sent(1))
+    await embedded_store.streams.append("s", 0, sent(1))
     assert (await second.get()).data == 1
     assert first.empty()
     await gateway.remove_subscription(STORE, "stream", "s", "sub")
-    assert await below.subscriptions.list() == []
+    assert await embedded_store.subscriptions.list() == []
 
 
-async def test_what_ends_a_subscriber_is_logged(
-    gateway: Gateway, below: Store, caplog: pytest.LogCaptureFixture
+async def test_the_error_that_ends_a_subscriber_is_logged(
+    gateway: Gateway, embedded_store: Store, caplog: pytest.LogCaptureFixture
 ) -> None:
     got = asyncio.Queue[Event]()
-    await below.streams.append("s", -1, sent(0))
+    await embedded_store.streams.append("s", -1, sent(0))
     await gateway.save_subscription(STORE, "stream", "s", "sub", 0, got)
     await got.get()
     (serving,) = gateway._serving.values()
-    await below.subscriptions.unsubscribe("sub")
+    await embedded_store.subscriptions.unsubscribe("sub")
     await serving
     assert "gets no more events" in caplog.text
 
 
-async def test_a_subscriber_that_cannot_take_events_is_refused(gateway: Gateway, below: Store) -> None:
+async def test_a_subscriber_that_cannot_receive_events_is_refused(
+    gateway: Gateway, embedded_store: Store
+) -> None:
     with pytest.raises(InvalidRequest, match="subscriber"):
         await gateway.save_subscription(STORE, "stream", "s", "sub", 0, "me")
-    assert await below.subscriptions.list() == []
+    assert await embedded_store.subscriptions.list() == []
 
 
-async def test_snapshots(gateway: Gateway, below: Store) -> None:
-    await below.streams.append("s", -1, sent(0, 1))
+async def test_snapshots(gateway: Gateway, embedded_store: Store) -> None:
+    await embedded_store.streams.append("s", -1, sent(0, 1))
     for version in (1, 0):
         await gateway.record_snapshot(STORE, "any", "s", version, {"at": version}, {"by": "me"})
-    assert await gateway.list_snapshots(STORE, "other", "s") == await below.snapshots.list("s")
+    assert await gateway.list_snapshots(STORE, "other", "s") == await embedded_store.snapshots.list("s")
     loaded = await gateway.read_snapshot(STORE, "any", "s", 0)
     assert (loaded.version, loaded.data, loaded.metadata) == (0, {"at": 0}, {"by": "me"})
     for _ in range(2):
@@ -244,14 +258,14 @@ async def test_snapshots(gateway: Gateway, below: Store) -> None:
     assert [saved.version for saved in await gateway.list_snapshots(STORE, "any", "s")] == [1]
 
 
-async def test_the_boards(gateway: Gateway) -> None:
+async def test_the_store_list_and_the_health_checks(gateway: Gateway) -> None:
     assert STORE in await gateway.list_stores()
     assert (await gateway.health())["level"] in {"ok", "elevated", "critical"}
     assert (await gateway.quick_health_check())["status"] == "ready"
     assert (await gateway.check_raft_log_consistency())["ok"]
 
 
-async def test_the_cluster_is_told_as_its_boards_tell_it(clustered_gateway: Gateway) -> None:
+async def test_the_cluster_checks_return_what_the_node_reports(clustered_gateway: Gateway) -> None:
     members = [{"id": "A", "url": "http://a", "role": "leader", "alive": True}]
     assert (await clustered_gateway.verify_cluster_consistency())["quorum"]["margin"] == 0
     assert await clustered_gateway.verify_membership_consensus() == members
@@ -259,10 +273,10 @@ async def test_the_cluster_is_told_as_its_boards_tell_it(clustered_gateway: Gate
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def clustered_gateway() -> AsyncIterator[Gateway]:
-    """Of a scripted board, since the server here is no cluster."""
+    """A gateway to a scripted node, because the shared server is not in a cluster."""
     members = [{"id": "A", "url": "http://a", "role": "leader", "alive": True}]
     quorum = {"size": 1, "alive": 1, "margin": 0}
-    async with ScriptedBoard() as board:
-        board.cluster = answer({"node_id": "A", "leader": "A", "members": members, "quorum": quorum})
-        async with Gateway(board.url) as made:
+    async with ScriptedBoard() as node:
+        node.cluster = answer({"node_id": "A", "leader": "A", "members": members, "quorum": quorum})
+        async with Gateway(node.url) as made:
             yield made

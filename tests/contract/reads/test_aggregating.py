@@ -1,4 +1,4 @@
-"""Aggregates have exact sums if asked, and those up to a time do not depend on the order of arrival."""
+"""Aggregates have exact sums on request, and an aggregate up to a time does not depend on the order of arrival."""
 
 from __future__ import annotations
 
@@ -87,6 +87,6 @@ async def test_a_sum_with_too_many_digits_is_refused_with_the_remedy(store):
     assert (await store.aggregate("s")).state == {"n": 1}
 
 
-async def test_an_exponent_that_no_decimal_holds_counts_as_zero(store):
+async def test_an_exponent_too_small_for_a_decimal_counts_as_zero(store):
     await append_sums(store, "s", "1", f"1e-{'9' * 30}")
     assert (await store.aggregate("s", exact=True)).state == {"n": 1}

@@ -23,7 +23,7 @@ async def test_ids_are_sorted_bytewise(many):
     assert await many.streams.list_streams() == IN_ORDER
 
 
-async def test_there_are_none_in_a_new_store(store):
+async def test_a_new_store_has_no_streams(store):
     assert await store.streams.list_streams() == []
     assert (await store.streams.list_page()).next is None
 
@@ -46,12 +46,12 @@ async def test_there_are_none_in_a_new_store(store):
         ({"prefix": "a", "after": "a/1", "count": 1}, ["a/10"]),
     ],
 )
-async def test_some_of_them(many, options, found):
+async def test_prefix_pattern_after_and_count_select_streams(many, options, found):
     assert await many.streams.list_streams(**options) == found
 
 
 @pytest.mark.parametrize("pattern", [None, "*"])
-async def test_pages_lead_through_all(many, pattern):
+async def test_paging_lists_every_stream(many, pattern):
     found, after = [], None
     while True:
         page = await many.streams.list_page("", pattern, after, 3)
@@ -80,19 +80,19 @@ async def test_a_count_out_of_range_is_refused(many, count):
         await many.streams.list_page(count=count)
 
 
-async def test_more_than_a_page_holds_may_be_asked_for(many):
+async def test_the_count_may_exceed_the_page_size(many):
     assert await many.streams.list_streams(count=1_000_000) == IN_ORDER
     assert (await many.streams.list_page(count=1_000_000)).streams
 
 
-async def test_the_store_has_no_streams_of_its_own_to_show(many):
+async def test_an_ordinary_store_has_no_system_streams(many):
     assert await many.streams.list_streams(prefix="$") == []
     assert await many.streams.list_streams(system=True) == IN_ORDER
 
 
 @pytest.mark.soak
 async def test_all_are_listed_however_many_there_are(any_store):
-    """Ten thousand were the default once, and a board's pages may be smaller."""
+    """The default count was once 10,000, and a node's pages may be smaller than that."""
     names = [f"s{number:05}" for number in range(10_100)]
     for first in range(0, len(names), 50):
         writes = [StreamWrite(name, NO_STREAM, [NewEvent("e", 1)]) for name in names[first : first + 50]]

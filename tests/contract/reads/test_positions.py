@@ -1,4 +1,4 @@
-"""Positions mean something up to the store's head, and within its history."""
+"""A position is valid only up to the store's head, and only in the history that it came from."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ STORED = {
 
 
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
-async def test_the_head_is_the_last_position_that_is_taken(any_store, call):
+async def test_positions_up_to_the_head_are_accepted_and_later_ones_refused(any_store, call):
     await any_store.streams.append("s", ANY_VERSION, [NewEvent("e", n) for n in range(3)])
     with pytest.raises(InvalidRequest) as refused:
         await call(any_store, 4)
@@ -50,7 +50,7 @@ async def test_a_tail_after_the_head_has_caught_up(any_store):
 
 
 @pytest.mark.parametrize("call", STORED.values(), ids=STORED)
-async def test_a_stored_position_is_given_back_with_its_history(any_store, call):
+async def test_a_position_from_another_history_is_refused(any_store, call):
     await any_store.streams.append("s", ANY_VERSION, [NewEvent("e", 1)])
     await any_store.streams.read_all()
     assert any_store.history
@@ -71,7 +71,7 @@ async def test_a_stored_position_is_given_back_with_its_history(any_store, call)
     ],
     ids=["create", "reset", "ack_through", "parked"],
 )
-async def test_subscriptions_take_no_position_after_the_head_either(store, call):
+async def test_subscriptions_refuse_a_position_after_the_head(store, call):
     await store.streams.append("s", ANY_VERSION, [NewEvent("e", n) for n in range(3)])
     await store.subscriptions.create("all", None, "s")
     assert len(await store.subscriptions.pull("s")) == 3

@@ -1,4 +1,4 @@
-"""Reading one stream: forward, backward, in pages, and where there is nothing."""
+"""Reading one stream: forward, backward, in pages, and when the stream or the event is missing."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def read(store, *args) -> list[int]:
         ((2**53 - 1, 1, "backward"), [4]),
     ],
 )
-async def test_events_from_a_version_on(five, args, versions):
+async def test_a_read_returns_the_events_from_a_version(five, args, versions):
     assert await read(five, *args) == versions
 
 
@@ -61,7 +61,7 @@ async def test_events_from_a_version_on(five, args, versions):
         ("0", 1),
     ],
 )
-async def test_what_is_out_of_range_is_refused_not_clamped(five, args):
+async def test_arguments_out_of_range_are_refused_not_clamped(five, args):
     with pytest.raises(InvalidRequest):
         await five.streams.read("s", *args)
 
@@ -124,7 +124,7 @@ async def test_version_and_existence(five):
     assert not await five.streams.exists("nobody")
 
 
-async def test_an_event_comes_back_with_all_that_was_given(store):
+async def test_an_event_is_read_back_with_all_its_fields(store):
     await store.streams.append(
         "user-123",
         NO_STREAM,
@@ -150,7 +150,7 @@ async def test_an_event_comes_back_with_all_that_was_given(store):
     assert event.clock_time == event.timestamp
 
 
-async def test_what_was_not_given_is_empty(store):
+async def test_omitted_fields_are_empty(store):
     await store.streams.append("s", NO_STREAM, [NewEvent("e", None)])
     (event,) = await store.streams.read("s")
     assert (event.data, event.metadata, event.tags) == (None, {}, [])
@@ -179,7 +179,7 @@ async def test_a_long_stream_in_pages(store):
     assert [event.data for event in backward] == list(range(2_999, 499, -1))
 
 
-async def test_an_event_that_is_read_again_is_equal_whatever_was_looked_at_meanwhile(five):
+async def test_events_compare_equal_whether_or_not_their_data_was_decoded(five):
     (first,) = await five.streams.read("s", 0, 1)
     assert first.data is not None
     again, other = await five.streams.read("s", 0, 2)

@@ -13,7 +13,7 @@ from shoal.types import ANY_VERSION, NO_STREAM, EventFilter, NewEvent, Query, Qu
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def mixed(store):
-    """Nine events: positions 1 to 9 in three streams, types x, y, z by turns, tags by position."""
+    """Nine events at positions 1 to 9. Their streams, types (x, y, z) and tags depend on the position."""
     for position in range(1, 10):
         tags = [f"third-{position % 3}"] + (["even"] if position % 2 == 0 else [])
         await store.streams.append(
@@ -55,7 +55,7 @@ async def test_an_empty_store_has_no_events(store):
 
 
 @pytest.mark.parametrize("args", [(-1,), (0, 0), (0, -5), (0, 2**53), (2**53,), (0, 1, "up"), ("0", 1)])
-async def test_what_is_out_of_range_is_refused_not_clamped(mixed, args):
+async def test_arguments_out_of_range_are_refused_not_clamped(mixed, args):
     with pytest.raises(InvalidRequest):
         await mixed.streams.read_all(*args)
 
@@ -190,7 +190,7 @@ async def test_a_query_in_pages(mixed):
     assert positions(page.events) == [5, 7, 8]
 
 
-async def test_next_moves_on_even_when_nothing_matched(mixed):
+async def test_the_cursor_advances_even_when_nothing_matched(mixed):
     page = await mixed.streams.read_events(EventFilter(types=("nobody",)), 2)
     assert (page.events, page.head, page.next) == ([], 9, 9)
     await mixed.streams.append("late", NO_STREAM, [NewEvent("nobody", 10)])

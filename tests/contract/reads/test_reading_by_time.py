@@ -1,4 +1,7 @@
-"""Questions about time, to one stream and to all: `since` and `until` speak of when events happened, both included."""
+"""Reading by time, from one stream and from all.
+
+`since` and `until` are inclusive and refer to when events occurred.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from shoal.types import ANY_VERSION, CaughtUp, Event, EventFilter, NewEvent, Que
 
 
 async def appended(store: Store, count: int = 12) -> list[Event]:
-    """Events of two streams in turn, each of a time of its own."""
+    """Appends events to two streams alternately. Each event has a different timestamp."""
     for number in range(count):
         event = NewEvent("even" if number % 4 == 0 else "odd", number, tags=["t"] * (number % 3 == 0))
         await store.streams.append("ab"[number % 2], ANY_VERSION, [event])
@@ -52,7 +55,7 @@ async def test_every_read_takes_since_and_until(any_store: Store) -> None:
     ]
 
 
-async def test_the_references_names_for_questions_about_time(any_store: Store) -> None:
+async def test_read_until_read_range_and_version_at(any_store: Store) -> None:
     events = await appended(any_store)
     streams = any_store.streams
     noon = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=events[6].clock_us)
@@ -69,7 +72,7 @@ async def test_the_references_names_for_questions_about_time(any_store: Store) -
         await streams.version_at("a", "noon")
 
 
-async def test_a_tail_begins_at_a_moment(any_store: Store) -> None:
+async def test_a_tail_starts_at_a_timestamp(any_store: Store) -> None:
     events = await appended(any_store)
     selection = EventFilter(since=events[9].clock_us)
     for stream_id, wanted in ((None, [9, 10, 11]), ("b", [9, 11])):
@@ -87,7 +90,7 @@ async def test_a_tail_begins_at_a_moment(any_store: Store) -> None:
     "wrong",
     ["yesterday", "2026-12-12", "2026-12-12T18:00:00", 1.5, True, datetime(2026, 12, 12), 10**18],  # noqa: DTZ001
 )
-async def test_a_time_that_is_none_is_refused_with_right_ones(any_store: Store, wrong: object) -> None:
+async def test_an_invalid_time_is_refused_with_a_valid_example(any_store: Store, wrong: object) -> None:
     await appended(any_store, 1)
     for read in (any_store.streams.read("a", since=wrong), any_store.streams.read_all(until=wrong)):
         with pytest.raises(InvalidRequest, match="2026-12-12T18:00:00\\+01:00"):

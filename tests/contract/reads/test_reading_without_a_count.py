@@ -23,7 +23,7 @@ def events(count: int) -> list[NewEvent]:
     return [NewEvent("e", number, tags=["t"]) for number in range(count)]
 
 
-async def test_only_a_read_that_leaves_events_out_unasked_warns(any_store):
+async def test_only_a_read_truncated_by_the_default_count_warns(any_store):
     streams = any_store.streams
     await streams.append("s", ANY_VERSION, events(100))
     for name, arguments in READS:

@@ -25,7 +25,7 @@ async def test_save_and_load(store):
     assert snapshot.epoch_us > 1_600_000_000_000_000
 
 
-async def test_loading_what_is_not_there(store):
+async def test_loading_a_missing_snapshot_raises_not_found(store):
     for call in (store.snapshots.load("s"), store.snapshots.load_at("s", 1)):
         with pytest.raises(NotFound):
             await call
@@ -99,13 +99,13 @@ async def test_versions_out_of_range_are_refused(store, version):
 
 
 @pytest.mark.parametrize("data", [float("nan"), {1: 2}, object()])
-async def test_what_is_no_value_is_refused(store, data):
+async def test_a_state_that_cannot_be_encoded_is_refused(store, data):
     with pytest.raises(InvalidRequest):
         await store.snapshots.save("s", 1, data)
     assert await listed(store) == []
 
 
-async def test_events_and_snapshots_stand_side_by_side(store):
+async def test_saving_a_snapshot_does_not_change_the_stream(store):
     await store.streams.append("s", NO_STREAM, [NewEvent("e", {"n": 1})] * 2)
     await store.snapshots.save("s", 1, {"n": 2})
     assert await store.streams.get_version("s") == 1
@@ -125,7 +125,7 @@ async def test_a_deleted_stream_has_no_usable_snapshots(store, hard):
         await store.snapshots.load("s")
 
 
-async def test_a_snapshot_counts_only_for_the_life_it_was_taken_in(store):
+async def test_a_snapshot_from_before_a_delete_does_not_apply_to_the_recreated_stream(store):
     await store.streams.append("s", NO_STREAM, [NewEvent("e", {"n": Sum(1)})] * 2)
     await store.snapshots.save("s", 1, {"n": 100})
     await store.streams.delete("s")
@@ -153,7 +153,7 @@ async def test_a_version_that_was_deleted_has_no_snapshot(store):
     assert (await store.aggregate("s")).state == {"n": 105}
 
 
-async def test_a_state_from_before_its_events_is_kept_and_never_folded_on_from(store):
+async def test_a_snapshot_saved_before_its_event_is_kept_but_not_used_for_folding(store):
     await store.snapshots.save("s", 1, {"n": 100})
     await store.streams.append("s", NO_STREAM, [NewEvent("e", {"n": Sum(1)})] * 3)
     assert (await store.snapshots.load("s")).data == {"n": 100}
@@ -203,7 +203,7 @@ async def test_folding_up_to_a_version(store):
     assert (late.version, late.state) == (4, {"n": 1_001})
 
 
-async def test_unfinished_states_keep_their_tags(store):
+async def test_a_state_that_is_not_finalized_keeps_its_tags(store):
     await store.streams.append("s", NO_STREAM, [NewEvent("e", {"n": Sum(2), "plain": 1})] * 2)
     result = await store.aggregate("s", finalize=False)
     assert result.state == {"n": Sum(4), "plain": 1}
@@ -224,7 +224,7 @@ async def test_folding_a_long_stream(store):
     assert (result.version, result.state) == (2_499, {"n": 2_500})
 
 
-async def test_folding_what_is_not_there(store):
+async def test_folding_a_missing_stream_raises_stream_not_found(store):
     with pytest.raises(StreamNotFound):
         await store.aggregate("s")
     await store.streams.append("s", NO_STREAM, [NewEvent("e", {})])
@@ -233,7 +233,7 @@ async def test_folding_what_is_not_there(store):
         await store.aggregate("s")
 
 
-async def test_folding_what_was_deleted_for_ever(store):
+async def test_folding_a_tombstoned_stream_raises_stream_tombstoned(store):
     await store.streams.append("s", NO_STREAM, [NewEvent("e", {})])
     await store.streams.delete("s", hard=True)
     for fold in ("left", "right"):

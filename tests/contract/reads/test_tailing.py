@@ -1,4 +1,4 @@
-"""Tails: everything there is, then everything that comes, each once and in order."""
+"""A tail yields the stored events and then the new ones, each once and in order."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ async def append(store, *data: object, stream_id: str = "s", event_type: str = "
 
 
 async def take(tail, count: int) -> list[object]:
-    """The next items: data of events, and CaughtUp."""
+    """Returns the next items of a tail: the data of each event, or CaughtUp."""
     async with asyncio.timeout(10):
         items = [await anext(tail) for _ in range(count)]
     return [item if isinstance(item, CaughtUp) else item.data for item in items]
 
 
-async def test_first_what_there_is_then_what_comes(store):
+async def test_a_tail_yields_stored_events_and_then_new_ones(store):
     await append(store, 1, 2)
     async with aclosing(store.streams.tail(ALL, 0)) as tail:
         assert await take(tail, 3) == [1, 2, CaughtUp(2)]
@@ -42,13 +42,13 @@ async def test_an_empty_store_is_caught_up_at_once(store):
         assert await take(tail, 1) == [1]
 
 
-async def test_after_a_position(store):
+async def test_a_tail_starts_after_a_position(store):
     await append(store, 1, 2, 3)
     async with aclosing(store.streams.tail(ALL, 2)) as tail:
         assert await take(tail, 2) == [3, CaughtUp(3)]
 
 
-async def test_from_now_on(store):
+async def test_a_tail_without_a_position_yields_only_new_events(store):
     await append(store, 1, 2)
     async with aclosing(store.streams.tail(ALL)) as tail:
         assert await take(tail, 1) == [CaughtUp(2)]
@@ -67,7 +67,7 @@ async def test_from_now_on(store):
         (EventFilter(types=("x",), stream_pattern="b"), [6]),
     ],
 )
-async def test_only_what_is_selected_before_and_after_catching_up(store, selection, found):
+async def test_the_filter_applies_before_and_after_catching_up(store, selection, found):
     await append(store, 1, stream_id="a1")
     await append(store, 2, stream_id="a2", event_type="x")
     await append(store, 3, stream_id="b", event_type="y")
@@ -93,14 +93,14 @@ async def test_one_stream_only(store):
         assert await take(tail, 1) == [4]
 
 
-async def test_a_stream_that_is_not_there_yet_is_waited_for(store):
+async def test_a_tail_waits_for_a_stream_that_does_not_exist_yet(store):
     async with aclosing(store.streams.tail(ALL, 0, stream_id="later")) as tail:
         assert await take(tail, 1) == [CaughtUp(0)]
         await append(store, 1, stream_id="later")
         assert await take(tail, 1) == [1]
 
 
-async def test_deleted_events_are_not_caught_up_with(store):
+async def test_catching_up_skips_deleted_events(store):
     await append(store, 1, stream_id="gone")
     await append(store, 2)
     await store.streams.delete("gone")
@@ -108,7 +108,7 @@ async def test_deleted_events_are_not_caught_up_with(store):
         assert await take(tail, 2) == [2, CaughtUp(2)]
 
 
-async def test_writers_during_catch_up_leave_no_gap_and_nothing_twice(store):
+async def test_writes_during_catch_up_cause_no_gaps_or_duplicates(store):
     for n in range(20):
         await store.streams.append(f"early-{n % 3}", ANY_VERSION, [NewEvent("e", n)] * 10)
 
@@ -135,7 +135,7 @@ async def test_writers_during_catch_up_leave_no_gap_and_nothing_twice(store):
     assert caught_up == 1
 
 
-async def test_several_tails_at_once_see_the_same(store):
+async def test_concurrent_tails_yield_the_same_events(store):
     tails = [store.streams.tail(ALL, 0) for _ in range(5)]
     for tail in tails:
         assert await take(tail, 1) == [CaughtUp(0)]
@@ -153,21 +153,21 @@ async def test_a_slow_reader_misses_nothing(store):
         assert await take(tail, 5_000) == list(range(5_000))
 
 
-async def test_a_tail_that_was_left_does_not_stop_the_store(store):
+async def test_a_closed_tail_does_not_block_appends(store):
     async with aclosing(store.streams.tail(ALL, 0)) as tail:
         await take(tail, 1)
     assert await store.streams.append("s", NO_STREAM, [NewEvent("e", 1)]) == 0
 
 
 @pytest.mark.parametrize("deleted_before", [True, False])
-async def test_a_tail_of_a_stream_ends_when_the_stream_is_deleted_for_ever(store, deleted_before):
+async def test_a_tail_of_a_stream_ends_when_the_stream_is_tombstoned(store, deleted_before):
     await append(store, 1, stream_id="gone")
     if deleted_before:
         await store.streams.delete("gone", hard=True)
     async with aclosing(store.streams.tail(ALL, 0, stream_id="gone")) as tail, asyncio.timeout(10):
         if not deleted_before:
             assert await take(tail, 2) == [1, CaughtUp(1)]
-            await store.streams.delete("gone")  # softly it may come again
+            await store.streams.delete("gone")  # A soft-deleted stream can be created again.
             await append(store, 2, stream_id="gone")
             assert await take(tail, 1) == [2]
             await store.streams.delete("gone", hard=True)

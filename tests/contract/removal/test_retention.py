@@ -1,4 +1,4 @@
-"""Policies of retention: set, looked at, replaced and removed alike everywhere."""
+"""Retention policies are set, read, replaced and removed in the same way in every implementation."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from shoal.model.machine import retention_policies
 from shoal.types import NO_STREAM, NewEvent, RetentionPolicy
 
 
-async def test_a_policy_says_what_it_removes(any_store):
+async def test_setting_a_policy_reports_what_it_will_remove(any_store):
     for name, count in (("board-1", 10), ("board-2", 3), ("other", 10)):
         await any_store.streams.append(name, NO_STREAM, [NewEvent("e", n) for n in range(count)])
     plan = await any_store.retention.set("board-*", max_count=4)
@@ -21,7 +21,7 @@ async def test_a_policy_says_what_it_removes(any_store):
     assert [policy.name for policy in await any_store.retention.list()] == ["all", "board-*"]
 
 
-async def test_a_count_stops_at_a_recent_snapshot_and_bytes_do_not(any_store):
+async def test_max_count_stops_at_a_recent_snapshot_and_max_bytes_does_not(any_store):
     await any_store.streams.append("s", NO_STREAM, [NewEvent("e", n) for n in range(10)])
     await any_store.snapshots.save("s", 2, {})
     assert (await any_store.retention.set("s", max_count=4)).events == 3
@@ -48,7 +48,7 @@ async def test_a_policy_is_replaced_and_removed_by_its_name(any_store):
 
 
 @pytest.mark.parametrize(
-    ("asked", "pointer"),
+    ("arguments", "pointer"),
     [
         ({"pattern": "a"}, "max_bytes"),
         ({"pattern": "", "name": "p", "max_count": 1}, "pattern"),
@@ -57,9 +57,9 @@ async def test_a_policy_is_replaced_and_removed_by_its_name(any_store):
         ({"pattern": "a", "max_age_ms": True}, "max_age_ms"),
     ],
 )
-async def test_a_policy_that_means_nothing_is_refused(any_store, asked, pointer):
+async def test_an_invalid_policy_is_refused(any_store, arguments, pointer):
     with pytest.raises(InvalidRequest) as refused:
-        await any_store.retention.set(**asked)
+        await any_store.retention.set(**arguments)
     assert refused.value.pointer.strip("/") == pointer
 
 

@@ -1,4 +1,4 @@
-"""Removing the beginning of a stream: numbers stay, and nothing is said of what is gone that is not so."""
+"""Removing the beginning of a stream. Versions and positions are kept, and no result ignores the removed events."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ async def cut(store, before: int = 6):
     return await store.streams.scavenge("s", before_version=before, require_snapshot=False)
 
 
-async def test_the_beginning_goes_and_all_numbers_stay(ten):
+async def test_the_oldest_events_are_removed_and_versions_and_positions_are_kept(ten):
     done = await cut(ten)
     assert (done.stream_id, done.first_version, done.events, done.left, done.dry_run) == ("s", 6, 6, 0, False)
     assert done.bytes > 6 * len('{"count":{"$sum":1},"last":0}')
@@ -76,14 +76,16 @@ async def test_the_last_event_always_stays(ten):
     assert (await cut(ten, 1_000)).events == 0
 
 
-async def test_versions_can_be_counted_from_the_end_and_the_fewer_events_go(ten):
-    asked = {"require_snapshot": False, "dry_run": True}
-    assert (await ten.streams.scavenge("s", keep_versions=3, **asked)).first_version == 7
-    assert (await ten.streams.scavenge("s", keep_versions=3, before_version=4, **asked)).first_version == 4
-    assert (await ten.streams.scavenge("s", keep_versions=100, **asked)).events == 0
+async def test_keep_versions_counts_from_the_end_and_the_bound_that_removes_less_wins(ten):
+    arguments = {"require_snapshot": False, "dry_run": True}
+    assert (await ten.streams.scavenge("s", keep_versions=3, **arguments)).first_version == 7
+    assert (
+        await ten.streams.scavenge("s", keep_versions=3, before_version=4, **arguments)
+    ).first_version == 4
+    assert (await ten.streams.scavenge("s", keep_versions=100, **arguments)).events == 0
 
 
-async def test_a_dry_run_says_the_same_and_removes_nothing(ten):
+async def test_a_dry_run_reports_the_same_result_and_removes_nothing(ten):
     planned = await ten.streams.scavenge("s", before_version=6, require_snapshot=False, dry_run=True)
     assert len(await ten.streams.read("s")) == 10
     done = await cut(ten)
@@ -96,15 +98,15 @@ async def test_a_dry_run_says_the_same_and_removes_nothing(ten):
 
 
 async def test_a_limit_takes_the_oldest_first(ten):
-    asked = {"before_version": 6, "require_snapshot": False}
-    done = await ten.streams.scavenge("s", limit=4, **asked)
+    arguments = {"before_version": 6, "require_snapshot": False}
+    done = await ten.streams.scavenge("s", limit=4, **arguments)
     assert (done.first_version, done.events, done.left) == (4, 4, 2)
-    done = await ten.streams.scavenge("s", limit=4, **asked)
+    done = await ten.streams.scavenge("s", limit=4, **arguments)
     assert (done.first_version, done.events, done.left) == (6, 2, 0)
 
 
 @pytest.mark.parametrize(
-    ("asked", "pointer"),
+    ("arguments", "pointer"),
     [
         ({}, "before_version"),
         ({"before_version": -1}, "before_version"),
@@ -113,16 +115,16 @@ async def test_a_limit_takes_the_oldest_first(ten):
         ({"before": "yesterday"}, "before"),
     ],
 )
-async def test_what_means_nothing_is_refused(ten, asked, pointer):
+async def test_invalid_arguments_are_refused(ten, arguments, pointer):
     with pytest.raises(InvalidRequest) as refused:
-        await ten.streams.scavenge("s", require_snapshot=False, **asked)
+        await ten.streams.scavenge("s", require_snapshot=False, **arguments)
     assert refused.value.pointer.strip("/") == pointer
     with pytest.raises(InvalidRequest) as refused:
-        await ten.streams.scavenge_matching("nothing-*", require_snapshot=False, **asked)
+        await ten.streams.scavenge_matching("nothing-*", require_snapshot=False, **arguments)
     assert refused.value.pointer.strip("/") == pointer
 
 
-async def test_a_stream_that_is_not_there_is_named(ten):
+async def test_scavenging_a_missing_or_tombstoned_stream_is_refused(ten):
     with pytest.raises(StreamNotFound):
         await ten.streams.scavenge("none", before_version=1)
     await ten.streams.delete("s", hard=True)
@@ -130,7 +132,7 @@ async def test_a_stream_that_is_not_there_is_named(ten):
         await cut(ten)
 
 
-# -- what still holds ----------------------------------------------------------------------------------
+# -- guarantees after a removal ------------------------------------------------------------------------
 
 
 async def test_a_snapshot_must_cover_what_is_removed_and_the_aggregate_stays_the_same(ten):
@@ -156,22 +158,22 @@ async def test_an_aggregate_without_the_beginning_is_refused(ten, fold):
     assert (refused.value.stream_id, refused.value.first_version) == ("s", 6)
 
 
-async def test_a_state_of_the_past_is_not_made_of_what_is_left(ten):
+async def test_read_until_is_refused_if_it_needs_removed_events(ten):
     now = (await ten.streams.read("s", 9))[0].clock_us
     assert len(await ten.streams.read_until("s", now)) == 10
     assert (await ten.streams.read_page("s")).begins_at is None
     await cut(ten)
     assert (await ten.streams.read_page("s")).begins_at == 6
-    for asked in ((now,), (now, 2), (now, None, "backward"), (now - 10**12,)):
+    for arguments in ((now,), (now, 2), (now, None, "backward"), (now - 10**12,)):
         with pytest.raises(BeginningRemoved) as refused:
-            await ten.streams.read_until("s", *asked)
+            await ten.streams.read_until("s", *arguments)
         assert refused.value.first_version == 6
     assert len(await ten.streams.read("s", until=now)) == 4
     assert [event.version for event in await ten.streams.read_until("s", now, 2, "backward")] == [9, 8]
     assert await ten.streams.version_at("s", now) == 9
 
 
-async def test_a_snapshot_saved_afterwards_makes_the_stream_whole_again(ten):
+async def test_a_snapshot_saved_after_the_removal_makes_aggregating_possible_again(ten):
     await cut(ten)
     await ten.snapshots.save("s", 5, {"count": {"$sum": 6}, "last": 5})
     assert (await ten.aggregate("s")).state == {"count": 10, "last": 9}
@@ -211,7 +213,7 @@ async def test_after_a_delete_removed_events_are_deleted_too(ten):
 )
 async def test_a_condition_that_could_have_matched_a_removed_event_fails(ten, item, after, last):
     await cut(ten)
-    await ten.streams.delete("s")  # what is there cannot match
+    await ten.streams.delete("s")  # The remaining events can no longer match.
     write = StreamWrite("new", NO_STREAM, [NewEvent("e", 0)])
     append = ten.streams.append_many([write], Condition(Query((item,)), after))
     if last is None:

@@ -1,4 +1,4 @@
-"""What subscriptions have not settled is not removed, and where it is all the same, an event says so."""
+"""Events that a subscription has not settled are not removed. If removal is forced, an event records the loss."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ TEN = [NewEvent("odd" if n % 2 else "even", {"n": n}, tags=[f"n{n}"]) for n in r
 
 
 async def ten(store, **options):
-    """Ten events, of which a subscription has settled the first three."""
+    """Appends ten events, and has a subscription settle the first three."""
     await store.streams.append("s", NO_STREAM, TEN)
     await store.subscriptions.create("stream", "s", "mail", **options)
     for event in await store.subscriptions.pull("mail", 3):
@@ -62,20 +62,20 @@ async def test_what_is_removed_by_force_is_recorded(store):
         ("all", None, 0),
     ],
 )
-async def test_only_who_may_want_the_events_holds_them(store, kind, selector, first):
+async def test_only_a_subscription_that_may_match_the_events_holds_them(store, kind, selector, first):
     await store.streams.append("s", NO_STREAM, TEN)
     await store.subscriptions.create(kind, selector, "other")
     assert (await cut(store)).first_version == first
 
 
-async def test_who_has_settled_everything_holds_nothing(store):
+async def test_a_subscription_that_has_settled_everything_holds_nothing(store):
     await ten(store)
     for event in await store.subscriptions.pull("mail", 100):
         await store.subscriptions.ack("s", "mail", event.version)
     assert (await cut(store)).first_version == 9
 
 
-async def test_of_many_events_each_query_looks_at_some(store, monkeypatch):
+async def test_holds_and_sizes_are_found_when_the_events_exceed_the_scan_limit(store, monkeypatch):
     for module in (retention_holds, scavenging):
         monkeypatch.setattr(module, "SCAN_LIMIT", 4)
     await store.streams.append("s", NO_STREAM, TEN)

@@ -22,10 +22,10 @@ from tests.support.fixtures.consumers import (
     pull,
 )
 
-# -- who gets what -----------------------------------------------------------------------------------
+# -- assigning events to consumers -------------------------------------------------------------------
 
 
-async def test_a_standby_takes_over_what_the_first_had(store):
+async def test_a_standby_takes_over_the_events_of_the_consumer_that_left(store):
     await append(store, 1, 2, 3)
     await store.subscriptions.create("all", None, "sub")
     events = await pull(store, 2, "first")
@@ -39,7 +39,7 @@ async def test_a_standby_takes_over_what_the_first_had(store):
         await store.subscriptions.ack_leases("sub", leases(events[1:]))
 
 
-async def test_what_a_consumer_that_left_had_comes_again_at_once(store):
+async def test_the_events_of_a_consumer_that_left_are_redelivered_immediately(store):
     await append(store, 1, 2, 3)
     await store.subscriptions.create("all", None, "sub")
     await pull(store, 3, "me")
@@ -49,7 +49,7 @@ async def test_what_a_consumer_that_left_had_comes_again_at_once(store):
     assert positions(await pull(store, 3, "me")) == [1, 2, 3]
 
 
-async def test_competing_consumers_share(store):
+async def test_competing_consumers_share_the_events(store):
     await append(store, *range(6))
     await store.subscriptions.create("all", None, "sub", strategy="round_robin")
     one = await pull(store, 3, "one")
@@ -57,7 +57,7 @@ async def test_competing_consumers_share(store):
     assert sorted(positions([*one, *two])) == [1, 2, 3, 4, 5, 6]
 
 
-async def test_a_stream_is_with_one_consumer_at_a_time(store):
+async def test_a_stream_is_assigned_to_one_consumer_at_a_time(store):
     for n in range(30):
         await append(store, 1, 2, stream_id=f"s-{n}")
     await store.subscriptions.create("all", None, "sub", strategy="by_stream")
@@ -78,7 +78,7 @@ async def test_a_stream_is_with_one_consumer_at_a_time(store):
     assert await checkpoint(store) == 60
 
 
-async def test_a_consumer_pulls_once_at_a_time(store):
+async def test_a_consumer_cannot_have_two_pulls_in_flight(store):
     await store.subscriptions.create("all", None, "sub")
     waiting = asyncio.create_task(store.subscriptions.pull("sub", 1, LONG_MS, "me"))
     await known(store, "me")
@@ -91,7 +91,7 @@ async def test_a_consumer_pulls_once_at_a_time(store):
 # -- iterating and handling --------------------------------------------------------------------------
 
 
-async def test_what_is_left_in_the_middle_comes_again(store):
+async def test_unacked_events_are_redelivered_after_the_iteration_stops(store):
     await append(store, *range(5))
     async with store.subscriptions.subscribe("all", None, "sub") as consumer:
         async for event in consumer:
@@ -102,7 +102,7 @@ async def test_what_is_left_in_the_middle_comes_again(store):
     assert positions(await pull(store, 3)) == [3, 4, 5]
 
 
-async def test_a_consumer_waits_for_what_comes(store):
+async def test_a_consumer_waits_for_new_events(store):
     async with (
         asyncio.timeout(20),
         store.subscriptions.subscribe("all", None, "sub", start_from="end") as consumer,
@@ -114,7 +114,7 @@ async def test_a_consumer_waits_for_what_comes(store):
         assert await checkpoint(store) == 1
 
 
-async def test_a_nacked_event_comes_to_its_consumer_again(store):
+async def test_a_nacked_event_is_redelivered_to_its_consumer(store):
     await append(store, 1, 2)
     async with (
         asyncio.timeout(20),
@@ -141,7 +141,7 @@ async def test_a_pool_handles_everything_and_parks_what_keeps_failing(store):
         order.setdefault(event.stream_id, []).append(event.version)
 
     async def all_settled() -> None:
-        while await checkpoint(store) < 100:  # noqa: ASYNC110 - a store has no event for it
+        while await checkpoint(store) < 100:  # noqa: ASYNC110 - the store has no notification to wait for
             await asyncio.sleep(0)
 
     options = {"pool_size": 4, "max_retries": 1, "backoff_ms": [1]}
@@ -169,10 +169,10 @@ async def test_deleting_the_subscription_ends_its_consumers(store):
             await waiting
 
 
-# -- opened again (embedded; the HTTP server opens the same) -----------------------------------------
+# -- reopening an embedded store ---------------------------------------------------------------------
 
 
-async def test_after_a_restart_it_goes_on_where_it_was(tmp_path):
+async def test_a_subscription_continues_from_its_checkpoint_after_a_restart(tmp_path):
     async with shoal.open(data_dir=tmp_path) as store:
         await append(store, *range(5))
         made = await store.subscriptions.create("all", None, "sub", max_retries=3)
@@ -193,7 +193,7 @@ async def test_after_a_restart_it_goes_on_where_it_was(tmp_path):
         assert await store.subscriptions.ack_leases("sub", leases(again)) == 5
 
 
-async def test_closing_the_store_under_a_consumer_is_no_error_of_leaving(tmp_path):
+async def test_a_consumer_exits_without_an_error_after_its_store_was_closed(tmp_path):
     async with shoal.open(data_dir=tmp_path) as store:
         await append(store, 1, 2)
         consumer = store.subscriptions.subscribe("all", None, "sub")
@@ -205,12 +205,12 @@ async def test_closing_the_store_under_a_consumer_is_no_error_of_leaving(tmp_pat
         assert positions(await pull(store, 1)) == [2]
 
 
-# -- the blocking face -------------------------------------------------------------------------------
+# -- the blocking API --------------------------------------------------------------------------------
 
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def blocking(shoald):
-    """Runs a function of a blocking store in a thread."""
+    """Runs a function in a thread, with a blocking store as its argument."""
     await shoald._node.create_store("blocking-subscriptions")
 
     def run(script):
@@ -221,7 +221,7 @@ async def blocking(shoald):
     await shoald._node.drop_store("blocking-subscriptions")
 
 
-async def test_the_same_calls_without_await(blocking):
+async def test_the_blocking_api_has_the_same_calls(blocking):
     def script(store):
         subscriptions = store.subscriptions
         store.streams.append("s", NO_STREAM, [NewEvent("e", n) for n in range(6)])

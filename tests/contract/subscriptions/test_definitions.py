@@ -1,4 +1,4 @@
-"""Making, finding, changing and deleting subscriptions."""
+"""Creating, finding, changing and deleting subscriptions."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from shoal.types import SubscriptionOptions
 from tests.support.fixtures.consumers import LONG_MS, append, known, nothing, positions, pull
 
 
-async def test_what_was_made_is_there(store):
-    made = await store.subscriptions.create(
+async def test_a_created_subscription_is_returned_by_get_and_list(store):
+    created = await store.subscriptions.create(
         "tags", {"all": ["a", "b"]}, "sub", ordered=True, backoff_ms=[1, 2], pool_size=3
     )
-    assert (made.name, made.type, made.selector) == ("sub", "tags", {"all": ["a", "b"]})
-    assert (made.start_from, made.checkpoint) == ("beginning", 0)
-    assert made.options == SubscriptionOptions(ordered=True, backoff_ms=(1, 2), pool_size=3)
-    assert made.created_us > 1_600_000_000_000_000
-    assert await store.subscriptions.get("sub") == made
-    assert await store.subscriptions.list() == [made]
+    assert (created.name, created.type, created.selector) == ("sub", "tags", {"all": ["a", "b"]})
+    assert (created.start_from, created.checkpoint) == ("beginning", 0)
+    assert created.options == SubscriptionOptions(ordered=True, backoff_ms=(1, 2), pool_size=3)
+    assert created.created_us > 1_600_000_000_000_000
+    assert await store.subscriptions.get("sub") == created
+    assert await store.subscriptions.list() == [created]
 
 
-async def test_names_of_any_kind(store):
+async def test_a_name_may_contain_special_characters(store):
     for name in ("a/b", "ünï %?#", "$own", "stats"):
         await store.subscriptions.create("all", None, name)
         assert (await store.subscriptions.get(name)).name == name
@@ -31,11 +31,11 @@ async def test_names_of_any_kind(store):
     assert names == sorted(["a/b", "ünï %?#", "$own", "stats"], key=str.encode)
 
 
-async def test_the_same_again_is_found(store):
-    made = await store.subscriptions.create("stream", "s", "sub", start_from="end", max_retries=3)
+async def test_creating_the_same_subscription_again_returns_it(store):
+    created = await store.subscriptions.create("stream", "s", "sub", start_from="end", max_retries=3)
     again = store.subscriptions.create
-    assert await again("stream", "s", "sub", start_from="end", max_retries=3) == made
-    assert await again("stream", "s", "sub") == made
+    assert await again("stream", "s", "sub", start_from="end", max_retries=3) == created
+    assert await again("stream", "s", "sub") == created
 
 
 @pytest.mark.parametrize(
@@ -48,18 +48,18 @@ async def test_the_same_again_is_found(store):
     ],
 )
 async def test_another_definition_is_refused(store, definition, given):
-    made = await store.subscriptions.create("stream", "s", "sub", start_from="end", max_retries=3)
+    created = await store.subscriptions.create("stream", "s", "sub", start_from="end", max_retries=3)
     with pytest.raises(AlreadyExists):
         await store.subscriptions.create(*definition, "sub", **given)
     with pytest.raises(AlreadyExists):
         async with store.subscriptions.subscribe(*definition, "sub", **given):
             pass
-    assert await store.subscriptions.get("sub") == made
+    assert await store.subscriptions.get("sub") == created
 
 
 async def test_names_and_types_together_are_a_key(store):
-    made = await store.subscriptions.create("stream", "s", "sub")
-    assert await store.subscriptions.get("stream", "sub") == made
+    created = await store.subscriptions.create("stream", "s", "sub")
+    assert await store.subscriptions.get("stream", "sub") == created
     assert await store.subscriptions.exists("sub")
     assert await store.subscriptions.exists("stream", "sub")
     assert not await store.subscriptions.exists("all", "sub")
@@ -72,7 +72,7 @@ async def test_names_and_types_together_are_a_key(store):
     assert not await store.subscriptions.exists("sub")
 
 
-async def test_what_is_not_there(store):
+async def test_calls_on_a_missing_subscription_raise_not_found(store):
     subscriptions = store.subscriptions
     assert not await subscriptions.exists("sub")
     assert await subscriptions.list() == []
@@ -93,14 +93,14 @@ async def test_what_is_not_there(store):
             await call
 
 
-async def test_options_are_changed_and_the_others_stay(store):
+async def test_an_update_changes_only_the_given_options(store):
     await store.subscriptions.create("all", None, "sub", max_retries=3)
     changed = await store.subscriptions.update("sub", ack_timeout_ms=60_000, backoff_ms=[])
     assert changed.options == SubscriptionOptions(max_retries=3, ack_timeout_ms=60_000, backoff_ms=())
     assert await store.subscriptions.get("sub") == changed
 
 
-async def test_a_changed_option_holds_at_once(store):
+async def test_a_changed_option_takes_effect_immediately(store):
     await append(store, 1, 2, 3)
     await store.subscriptions.create("all", None, "sub", max_in_flight=1)
     assert positions(await pull(store, 1)) == [1]
@@ -128,7 +128,7 @@ async def test_a_changed_option_holds_at_once(store):
         ("tags", {"most": ["a"]}),
     ],
 )
-async def test_what_is_no_selector_is_refused(store, type_, selector):
+async def test_an_invalid_selector_is_refused(store, type_, selector):
     with pytest.raises(InvalidRequest):
         await store.subscriptions.create(type_, selector, "sub")
     assert not await store.subscriptions.exists("sub")
@@ -153,22 +153,22 @@ async def test_what_is_no_selector_is_refused(store, type_, selector):
     ],
     ids=str,
 )
-async def test_what_is_no_option_is_refused(store, given):
+async def test_an_invalid_option_is_refused(store, given):
     with pytest.raises(InvalidRequest):
         await store.subscriptions.create("all", None, "sub", **given)
     assert not await store.subscriptions.exists("sub")
 
 
 @pytest.mark.parametrize("given", [{"ack_timeout_ms": 0}, {"strategy": "fair"}, {"unheard_of": 1}], ids=str)
-async def test_a_change_to_what_is_no_option_is_refused(store, given):
-    made = await store.subscriptions.create("all", None, "sub")
+async def test_an_update_with_an_invalid_option_is_refused(store, given):
+    created = await store.subscriptions.create("all", None, "sub")
     with pytest.raises(InvalidRequest):
         await store.subscriptions.update("sub", **given)
-    assert await store.subscriptions.get("sub") == made
+    assert await store.subscriptions.get("sub") == created
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a\0b", "x" * 129, 7])
-async def test_what_is_no_name_is_refused(store, name):
+async def test_an_invalid_name_is_refused(store, name):
     with pytest.raises(InvalidRequest):
         await store.subscriptions.create("all", None, name)
 
@@ -183,7 +183,7 @@ async def test_deleting_ends_the_pulls_that_wait(store):
             await waiting
 
 
-async def test_one_made_again_begins_anew(store):
+async def test_a_recreated_subscription_starts_from_the_beginning(store):
     await append(store, 1)
     await store.subscriptions.create("all", None, "sub")
     await store.subscriptions.ack_through("sub", (await pull(store, 1))[0].position)

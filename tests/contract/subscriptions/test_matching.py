@@ -1,4 +1,4 @@
-"""What a subscription delivers: what its selector matches, from where it starts, each once and in order."""
+"""A subscription delivers the events that match its selector, from its start position, each once and in order."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from shoal.errors import AlreadyExists
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.consumers import append, leases, nothing, positions, pull
 
-# Each at the position of its number; half of them come before the subscription, half after it.
+# Event n is at position n. Three events are appended before the subscription is created, and three after.
 EARLY = (
     ("a$1", NewEvent("x", {"n": 1}, tags=["red"])),
     ("a-2", NewEvent("y", {"n": 2, "deep": {"k": "v", "m": 1}}, tags=["red", "big"])),
@@ -65,7 +65,7 @@ async def write(store, events) -> None:
     ],
     ids=str,
 )
-async def test_what_matches_and_nothing_else(store, type_, selector, found):
+async def test_only_matching_events_are_delivered(store, type_, selector, found):
     await write(store, EARLY)
     await store.subscriptions.create(type_, selector, "sub")
     early = [position for position in found if position <= 3]
@@ -76,7 +76,7 @@ async def test_what_matches_and_nothing_else(store, type_, selector, found):
     assert await nothing(store)
 
 
-async def test_an_event_comes_whole(store):
+async def test_an_event_is_delivered_with_all_its_fields(store):
     event = NewEvent("x", b"\0\xff", {"m": 1}, ["t"], "id-1", "image/png")
     await store.streams.append("s", ANY_VERSION, [event])
     await store.subscriptions.create("all", None, "sub")
@@ -100,7 +100,7 @@ async def test_an_event_comes_whole(store):
 @pytest.mark.parametrize(
     ("start_from", "found"), [("beginning", [1, 2, 3]), (0, [1, 2, 3]), (1, [2, 3]), ("end", [3]), (2, [3])]
 )
-async def test_where_it_starts(store, start_from, found):
+async def test_start_from_sets_the_first_delivered_event(store, start_from, found):
     await append(store, 1, 2)
     made = await store.subscriptions.create("all", None, "sub", start_from=start_from)
     assert made.start_from == start_from
@@ -110,7 +110,7 @@ async def test_where_it_starts(store, start_from, found):
     assert await nothing(store)
 
 
-async def test_streams_that_are_not_there_yet_are_waited_for(store):
+async def test_a_subscription_waits_for_a_stream_that_does_not_exist_yet(store):
     await store.subscriptions.create("stream", "later", "sub")
     waiting = asyncio.create_task(pull(store, 1))
     await append(store, 1, stream_id="other")
@@ -118,7 +118,7 @@ async def test_streams_that_are_not_there_yet_are_waited_for(store):
     assert positions(await waiting) == [2]
 
 
-async def test_a_pull_gives_no_more_than_asked_for_and_what_is_there_at_once(store):
+async def test_a_pull_returns_the_available_events_up_to_its_count(store):
     await append(store, *range(5))
     await store.subscriptions.create("all", None, "sub")
     assert positions(await store.subscriptions.pull("sub", 2)) == [1, 2]
@@ -126,7 +126,7 @@ async def test_a_pull_gives_no_more_than_asked_for_and_what_is_there_at_once(sto
     assert await store.subscriptions.pull("sub") == []
 
 
-async def test_no_more_than_may_be_in_flight(store):
+async def test_max_in_flight_limits_the_unsettled_events(store):
     await append(store, *range(5))
     await store.subscriptions.create("all", None, "sub", max_in_flight=2)
     events = await pull(store, 2)
@@ -146,7 +146,7 @@ async def test_deleted_events_are_not_delivered(store):
     assert await nothing(store)
 
 
-async def test_writers_during_catch_up_leave_no_gap_and_nothing_twice(store):
+async def test_writes_during_catch_up_cause_no_gaps_or_duplicates(store):
     for n in range(20):
         await append(store, *[n] * 10, stream_id=f"early-{n % 3}")
 

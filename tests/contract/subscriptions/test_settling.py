@@ -1,4 +1,4 @@
-"""Acks, retries, parked events, replay, reset, and where a subscription says it stands."""
+"""Acks, retries, parked events, replay, reset, and the statistics of a subscription."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.support.fixtures.consumers import append, checkpoint, leases, nothing
 
 
 async def prepared(store, count: int = 3, **options) -> None:
-    """A subscription `sub` of `count` events at positions from 1."""
+    """Appends `count` events from position 1, and creates the subscription `sub` for them."""
     await append(store, *range(count))
     await store.subscriptions.create("all", None, "sub", **options)
 
@@ -17,7 +17,7 @@ async def prepared(store, count: int = 3, **options) -> None:
 # -- acks --------------------------------------------------------------------------------------------
 
 
-async def test_the_checkpoint_goes_as_far_as_everything_is_settled(store):
+async def test_the_checkpoint_advances_only_over_settled_events(store):
     await prepared(store)
     first, second, third = leases(await pull(store, 3))
     assert await store.subscriptions.ack_leases("sub", [second]) == 0
@@ -26,7 +26,7 @@ async def test_the_checkpoint_goes_as_far_as_everything_is_settled(store):
     assert await checkpoint(store) == 3
 
 
-async def test_acking_what_is_settled_is_fine(store):
+async def test_acking_a_settled_event_succeeds(store):
     await prepared(store)
     first, second, _ = leases(await pull(store, 3))
     for _ in range(2):
@@ -35,7 +35,7 @@ async def test_acking_what_is_settled_is_fine(store):
     assert await store.subscriptions.ack_through("sub", 1) == 2
 
 
-async def test_everything_up_to_a_position(store):
+async def test_ack_through_settles_the_delivered_events_up_to_a_position(store):
     await prepared(store)
     await pull(store, 2)
     assert await store.subscriptions.ack_through("sub", 2) == 2
@@ -45,7 +45,7 @@ async def test_everything_up_to_a_position(store):
     assert await checkpoint(store) == 2
 
 
-async def test_by_stream_name_and_number_as_the_reference_has_it(store):
+async def test_an_event_can_be_acked_by_stream_and_version(store):
     await append(store, 1, 2, stream_id="a")
     await append(store, 3, stream_id="b")
     await store.subscriptions.create("all", None, "sub")
@@ -54,7 +54,7 @@ async def test_by_stream_name_and_number_as_the_reference_has_it(store):
     assert await store.subscriptions.ack_events("sub", [("b", 0), ("a", 1)]) == 3
 
 
-async def test_what_was_not_delivered_cannot_be_acked_by_name(store):
+async def test_an_undelivered_event_cannot_be_acked_by_stream_and_version(store):
     await prepared(store)
     await pull(store, 1)
     with pytest.raises(LeaseExpired):
@@ -65,7 +65,7 @@ async def test_what_was_not_delivered_cannot_be_acked_by_name(store):
 
 
 @pytest.mark.parametrize("hard", [False, True])
-async def test_acking_again_answers_the_same_though_the_stream_is_deleted(store, hard):
+async def test_a_repeated_ack_has_the_same_result_after_the_stream_is_deleted(store, hard):
     await prepared(store)
     delivered = leases(await pull(store, 3))
     await store.subscriptions.ack_events("sub", [("s", 0), ("s", 1), ("s", 2)])
@@ -115,7 +115,7 @@ async def test_a_late_ack_counts_while_nobody_else_has_the_event(store):
     ["s", 5, None, ("s",), ("s", 1, 2), ("s", "1"), ("s", True), ("s", -1), (1, "s"), (["s"], 1), {"s": 1}],
     ids=repr,
 )
-async def test_what_names_no_event_is_refused_with_its_place(store, garbage):
+async def test_an_invalid_stream_and_version_pair_is_refused_with_a_pointer(store, garbage):
     await prepared(store)
     await pull(store, 3)
     with pytest.raises(InvalidRequest) as refused:
@@ -130,7 +130,7 @@ async def test_what_names_no_event_is_refused_with_its_place(store, garbage):
 
 
 @pytest.mark.parametrize("garbage", [["nonsense"], [""], ["\0"], [7]], ids=repr)
-async def test_what_is_no_lease_is_refused(store, garbage):
+async def test_an_invalid_lease_is_refused(store, garbage):
     await prepared(store)
     (first, *_) = leases(await pull(store, 3))
     for call in (store.subscriptions.ack_leases, store.subscriptions.nack):
@@ -139,7 +139,7 @@ async def test_what_is_no_lease_is_refused(store, garbage):
     assert await checkpoint(store) == 0
 
 
-async def test_a_late_ack_of_what_was_leased_again_settles_nothing_of_its_call(store):
+async def test_an_ack_that_includes_a_superseded_lease_settles_nothing(store):
     await prepared(store, 2, ack_timeout_ms=1_000, strategy="round_robin")
     (late,) = await pull(store, 1, "one")
     (again,) = await pull(store, 1, "two", most=1)
@@ -156,7 +156,7 @@ async def test_a_late_ack_of_what_was_leased_again_settles_nothing_of_its_call(s
 # -- retries and parking -----------------------------------------------------------------------------
 
 
-async def test_a_nacked_event_comes_again_before_others(store):
+async def test_a_nacked_event_is_redelivered_before_other_events(store):
     await prepared(store, backoff_ms=[])
     (event,) = await pull(store, 1)
     await store.subscriptions.nack("sub", [event.lease])
@@ -166,7 +166,7 @@ async def test_a_nacked_event_comes_again_before_others(store):
     assert [(other.position, other.attempt) for other in others] == [(2, 1), (3, 1)]
 
 
-async def test_a_nacked_event_waits_while_others_go_on(store):
+async def test_other_events_are_delivered_during_the_backoff_of_a_nacked_event(store):
     await prepared(store, backoff_ms=[60_000])
     first, second = await pull(store, 2)
     assert await store.subscriptions.nack("sub", [first.lease]) == 0
@@ -190,7 +190,7 @@ async def test_an_event_is_parked_when_it_has_failed_too_often(store):
     assert await checkpoint(store) == 1
 
 
-async def test_events_are_parked_and_skipped_at_once_where_asked_for(store):
+async def test_a_nack_can_park_or_skip_an_event_immediately(store):
     await prepared(store)
     first, second, third = leases(await pull(store, 3))
     assert await store.subscriptions.nack("sub", [first], "park", reason="ünreadable") == 1
@@ -202,7 +202,7 @@ async def test_events_are_parked_and_skipped_at_once_where_asked_for(store):
     assert await nothing(store)
 
 
-async def test_what_cannot_be_done_to_an_event_is_refused(store):
+async def test_a_nack_with_an_invalid_action_or_delay_is_refused(store):
     await prepared(store)
     (event,) = await pull(store, 1)
     for given in ({"action": "burn"}, {"delay_ms": -1}):
@@ -242,7 +242,7 @@ async def test_parked_events_are_delivered_again_a_few_at_a_time(store):
     assert await checkpoint(store) == 5
 
 
-async def test_skipped_events_leave_the_parked_ones_and_do_not_come_again(store):
+async def test_skipped_events_leave_the_parked_list_and_are_not_redelivered(store):
     await parked_all(store, 4)
     assert await store.subscriptions.skip_parked("sub", position=2) == 1
     assert await store.subscriptions.skip_parked("sub", position=2) == 0
@@ -257,7 +257,7 @@ async def test_skipped_events_leave_the_parked_ones_and_do_not_come_again(store)
     assert await nothing(store)
 
 
-async def test_an_ordered_stream_goes_on_when_its_last_parked_event_is_skipped(store):
+async def test_an_ordered_stream_continues_when_its_last_parked_event_is_skipped(store):
     await prepared(store, 1, ordered=True)
     await store.subscriptions.nack("sub", leases(await pull(store, 1)), "park")
     assert await store.subscriptions.skip_parked("sub") == 1
@@ -288,10 +288,10 @@ async def test_a_replayed_event_that_fails_is_parked_again(store):
     assert await nothing(store)
 
 
-# -- reset and standing ------------------------------------------------------------------------------
+# -- reset and statistics ----------------------------------------------------------------------------
 
 
-async def test_from_the_beginning_again(store):
+async def test_a_reset_to_the_beginning_redelivers_every_event(store):
     await prepared(store)
     first, second, third = leases(await pull(store, 3))
     await store.subscriptions.ack_leases("sub", [first])
@@ -305,7 +305,7 @@ async def test_from_the_beginning_again(store):
     assert await store.subscriptions.ack_leases("sub", leases(again)) == 3
 
 
-async def test_from_a_position_and_what_is_parked_before_it_stays(store):
+async def test_a_reset_to_a_position_keeps_the_events_parked_before_it(store):
     await prepared(store, 4)
     await store.subscriptions.nack("sub", leases(await pull(store, 4)), "park")
     assert (await store.subscriptions.reset("sub", 2)).checkpoint == 2
@@ -313,7 +313,7 @@ async def test_from_a_position_and_what_is_parked_before_it_stays(store):
     assert positions(await pull(store, 2)) == [3, 4]
 
 
-async def test_from_the_end_only_what_comes(store):
+async def test_a_reset_to_the_end_delivers_only_new_events(store):
     await prepared(store)
     assert (await store.subscriptions.reset("sub", "end")).checkpoint == 3
     await append(store, "new")
@@ -322,7 +322,7 @@ async def test_from_the_end_only_what_comes(store):
         await store.subscriptions.reset("sub", 5)
 
 
-async def test_where_it_stands(store):
+async def test_stats_report_the_progress_of_a_subscription(store):
     await prepared(store, 5, backoff_ms=[60_000])
     fresh = await store.subscriptions.stats("sub")
     assert (fresh.name, fresh.checkpoint, fresh.head, fresh.lag) == ("sub", 0, 5, 5)

@@ -1,4 +1,4 @@
-"""What the power-cut suite asks of a reopened image. The reference is the same run, never cut."""
+"""The checks of a reopened disk image. An image is compared with the same run without a power cut."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from shoal.storage.tables.hash_chain import GENESIS, link
 from shoal.types import Event
 from tests.support.power_cut.model import Model, State, StoredEvent, StreamState
 from tests.support.power_cut.subscriptions import Subscribed, differences, read_subscribed
-from tests.support.power_cut.workload import Answered, Asked
+from tests.support.power_cut.workload import Requested, Responded
 
 MAIN, LATE = "main", "late"
 OWN = "own"
@@ -42,9 +42,11 @@ _COUNTS = """
 
 
 class Found(NamedTuple):
-    """What a store's file holds; a row is an Event's fields, whether the caller gave the id, the clock, the chain.
+    """The contents of a store's file.
 
-    Rows of deleted events are not among them: they are removed at any pace. `bases` are where a stream's chain goes on.
+    A row has an Event's fields, whether the caller gave the id, the clock reading and the chain hash. Rows of
+    deleted events are left out, because they may be removed at any time. `bases` has the hash from which each
+    stream's chain continues.
     """
 
     position: int
@@ -59,14 +61,14 @@ class Found(NamedTuple):
 
     @property
     def state(self) -> State:
-        """As the model has it."""
+        """The contents in the model's form."""
         return State(
             self.position, frozenset(self.streams.items()), self.snapshots, self.subscribed, self.removed
         )
 
 
 class Problem(AssertionError):
-    """The image is not one that a correct store may leave."""
+    """The image is in a state that a correct store cannot leave behind."""
 
 
 def reopen(data_dir: Path) -> Opened:
@@ -85,12 +87,12 @@ def reopen(data_dir: Path) -> Opened:
 
 
 def stores_in(data_dir: Path) -> tuple[StoreConfig, ...]:
-    """The store `main` has a directory of its own; the others lie beside the catalogue."""
+    """The store `main` has its own directory. The other stores are next to the catalogue."""
     return (StoreConfig(MAIN, data_dir=data_dir / OWN),)
 
 
 def read(opened: Opened, name: str) -> Found:
-    """Everything in a store that can be read; nothing where there is no such store."""
+    """Reads everything in a store. The result is empty if the store does not exist."""
     store = opened.engine.stores.get(name)
     if store is None:
         return Found(0, [], {}, {}, frozenset(), (0, 0, 0, 0))
@@ -98,7 +100,7 @@ def read(opened: Opened, name: str) -> Found:
 
 
 def read_file(connection: apsw.Connection, position: int) -> Found:
-    """The same, of one SQLite file."""
+    """Reads everything in one SQLite file."""
     streams: dict[str, StreamState] = {}
     heads: dict[str, bytes] = {}
     query = "SELECT id, name, version, visible_from, tombstoned, chain FROM stream"
@@ -130,7 +132,7 @@ def read_file(connection: apsw.Connection, position: int) -> Found:
 
 
 class Reference:
-    """A store of the uncut run, its rows and its history, made ready for comparing thousands of images with it.
+    """A store's rows and history from the run without a power cut, indexed for comparison with thousands of images.
 
     The disk held step `base` of the history when the recording began.
     """
@@ -147,7 +149,7 @@ class Reference:
             self._steps.setdefault(state, []).append(step)
 
     def check(self, found: Found, marks: Sequence[object]) -> int:
-        """The image is one moment of the history: not before the last answer, not after the last question.
+        """Checks that the image matches a step between the last response and the last request.
 
         Returns the step of the history. Raises Problem.
         """
@@ -168,22 +170,22 @@ class Reference:
 
 
 def bounds(name: str, least: int, marks: Iterable[object]) -> Iterator[tuple[int, int]]:
-    """After each number of marks: the step last answered, and the last one that may have been reached."""
-    open_questions = 0
+    """Yields, for each number of marks, the last acknowledged step and the last step that may have been reached."""
+    in_flight = 0
     yield least, least
     for mark in marks:
-        if isinstance(mark, Asked) and mark.store == name:
-            open_questions += 1
-        elif isinstance(mark, Answered) and mark.store == name:
-            open_questions -= 1
+        if isinstance(mark, Requested) and mark.store == name:
+            in_flight += 1
+        elif isinstance(mark, Responded) and mark.store == name:
+            in_flight -= 1
             least = mark.step
-        yield least, least + open_questions
+        yield least, least + in_flight
 
 
 def _check_uncut(found: Found, model: Model) -> None:
-    """The run that was never cut holds what its answers said, event by event, and its chains are right."""
+    """Checks that the run without a power cut stored exactly the acknowledged events, with correct hash chains."""
     if found.state != model.states[-1]:
-        raise Problem("the uncut run is not what its answers say")
+        raise Problem("the uncut run does not match its responses")
     check_chains(found)
     check_rows(found, {})
     for row in found.rows:
@@ -211,14 +213,14 @@ def check_rows(found: Found, reference: dict[int, tuple[Any, ...]]) -> None:
     for row in found.rows:
         name, version, position = row[:3]
         if version != versions[name] + 1:
-            raise Problem(f"{name} goes on with version {version} after {versions[name]}")
+            raise Problem(f"{name} continues with version {version} after {versions[name]}")
         versions[name] = version
         # Rows that the uncut run deleted later are not in the reference.
         if reference.get(position, row) != row:
             raise Problem(f"position {position} holds {row}, not {reference[position]}")
     for name, stream in found.streams.items():
         if not stream.tombstoned and stream.version != versions[name]:
-            raise Problem(f"{name} says {stream}, its last event is {versions[name]}")
+            raise Problem(f"{name} has the state {stream}, but its last event is {versions[name]}")
 
 
 def check_chains(found: Found) -> None:
@@ -238,11 +240,11 @@ def check_chains(found: Found) -> None:
 def _explain(found: Found, least: int, most: int, steps: list[int], model: Model) -> str:
     oldest, newest = model.states[least], model.states[min(most, len(model.states) - 1)]
     lines = [
-        f"found a state of steps {steps}, answered {least}, asked for {most} of {len(model.states) - 1}",
-        f"  positions: found {found.position}, answered {oldest.position}, asked for {newest.position}",
-        f"  streams not as answered: {sorted(oldest.streams ^ found.state.streams)}",
-        f"  snapshots not as answered: {sorted((s, v) for s, v, _ in oldest.snapshots ^ found.snapshots)}",
-        f"  last removed positions not as answered: {sorted(oldest.removed ^ found.removed)}",
+        f"found a state of steps {steps}, acknowledged {least}, requested {most} of {len(model.states) - 1}",
+        f"  positions: found {found.position}, acknowledged {oldest.position}, requested {newest.position}",
+        f"  streams that differ: {sorted(oldest.streams ^ found.state.streams)}",
+        f"  snapshots that differ: {sorted((s, v) for s, v, _ in oldest.snapshots ^ found.snapshots)}",
+        f"  last removed positions that differ: {sorted(oldest.removed ^ found.removed)}",
         *differences(oldest.subscribed, found.subscribed),
     ]
     return "\n".join(lines)

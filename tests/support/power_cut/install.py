@@ -1,4 +1,4 @@
-"""An install of a raft_snapshot on a recorded disk, cut anywhere: what is found is the old state or the new."""
+"""Installs a Raft snapshot on a recorded disk. A power cut at any point must leave the old state or the new one."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ FED, FINISHED = "everything has come", "finished"
 
 
 class Installed(NamedTuple):
-    """A life in which a raft_snapshot came: what was there before and after it, and what the log must keep."""
+    """A run that installed a Raft snapshot: the state before and after the install, and what the log must keep."""
 
     log: WriteLog
     before: dict[str, Any]
@@ -29,7 +29,7 @@ class Installed(NamedTuple):
 
 
 def open_target(root: Path, disk: PowerCutDisk | None = None) -> Board:
-    """The receiver."""
+    """Opens the replica that receives the snapshot."""
     files, vfs = (None, None) if disk is None else (disk.files, disk.vfs_name)
     return Board(
         root / "data", RECEIVER, files=files, vfs=vfs, own=root / "own" / "db", segment_bytes=SEGMENT_BYTES
@@ -37,7 +37,7 @@ def open_target(root: Path, disk: PowerCutDisk | None = None) -> Board:
 
 
 def record(path: Path, *, follows: bool, again: bool = False) -> Installed:
-    """The receiver's life; `follows` gives it a log that goes on after the snapshot's entry, `again` installs twice."""
+    """Records an install. With `follows`, the receiver's log extends past the snapshot. `again` installs twice."""
     source = Board(path / "source", own=path / "source-own")
     fill(source)
     disk = PowerCutDisk(path / "live")
@@ -83,17 +83,17 @@ def record(path: Path, *, follows: bool, again: bool = False) -> Installed:
 
 
 def judge(installed: Installed, image: Image) -> str:
-    """Open an image; whether it is "old" or "new". Raises AssertionError, and what opening raises."""
+    """Opens an image and returns whether it is "old" or "new". Raises AssertionError or an error from opening."""
     target = open_target(image.path)
     try:
         assert target.journal.hard_state == installed.voted, target.journal.hard_state
         assert not any("damaged" in note for note in target.notes), target.notes
         found = target.rows()
         new = target.engine.directory.name == installed.generation
-        assert found == (installed.after if new else installed.before), "neither what was nor what came"
-        assert new or FINISHED not in image.marks, "what was finished is gone"
+        assert found == (installed.after if new else installed.before), "the state is neither old nor new"
+        assert new or FINISHED not in image.marks, "a finished install was lost"
         if new:
-            assert FED in image.marks, "what has not come cannot be there"
+            assert FED in image.marks, "the snapshot was installed before it was fully received"
             assert target.journal.last_index == installed.index + installed.kept
             assert sorted(path.name for path in (image.path / "data" / "db").iterdir()) == [
                 "CURRENT",
@@ -114,7 +114,7 @@ def judge(installed: Installed, image: Image) -> str:
 
 
 def verified(image: Image) -> None:
-    """Verification of a reopened image finds nothing; the store elsewhere is looked at by itself."""
+    """Checks that a reopened image passes verification. The store with its own directory is checked separately."""
     problems = [
         each for each in verify(image.path / "data").problems if "data_dir of its own" not in each.what
     ]

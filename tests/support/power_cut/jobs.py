@@ -1,4 +1,4 @@
-"""Runs of the power-cut suite, made to be run in a process of their own: record lives of a board, cut its power."""
+"""Jobs of the power-cut suite, each for a separate process: record a run of a node, then simulate power cuts."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ from tests.support.power_cut.check import (
     stores_in,
 )
 from tests.support.power_cut.model import Model
-from tests.support.power_cut.temporary_store import Passed, Passing
-from tests.support.power_cut.workload import Answered, Asked, Workload
+from tests.support.power_cut.temporary_store import TemporaryStore, TemporaryStoreHistory
+from tests.support.power_cut.workload import Requested, Responded, Workload
 
 ROUNDS: Final = 60
 ROUNDS_AFTER: Final = 6
@@ -54,9 +54,9 @@ KEPT_FAILURES: Final = 5
 
 @dataclass(frozen=True)
 class Job:
-    """`count` images of the life of a board; some `again` are taken up, worked with, and cut once more.
+    """Checks `count` images of one run. Another `again` images are reopened, written to, and cut a second time.
 
-    A `mutant` breaks a rule of storage on purpose; its first failing image is enough.
+    A `mutant` breaks a rule of storage on purpose; such a job stops at its first failing image.
     """
 
     seed: int
@@ -67,7 +67,7 @@ class Job:
 
 @dataclass
 class Outcome:
-    """What a job found; `failures` are the first few, each printable and reproducible."""
+    """The result of a job. `failures` describes the first few failures so that they can be reproduced."""
 
     images: int = 0
     failed: int = 0
@@ -84,25 +84,25 @@ class Outcome:
 
 @dataclass(frozen=True)
 class Recorded:
-    """A life that was never cut: its log, and what each store holds in the end."""
+    """A run without a power cut: its write log, and the final contents of each store."""
 
     log: WriteLog
     references: Sequence[Reference]
-    passed: Passed
+    temporary_history: TemporaryStoreHistory
     facts: Mapping[str, int]
 
 
-Life = Callable[[PowerCutDisk, Files], Coroutine[Any, Any, tuple[list[Workload], Passing]]]
+Scenario = Callable[[PowerCutDisk, Files], Coroutine[Any, Any, tuple[list[Workload], TemporaryStore]]]
 
 
 def run(job: Job) -> Outcome:
     """Record once, then cut `count` times; each image is recovered and checked."""
     outcome = Outcome()
     with scratch() as path, mutants.applied(job.mutant) as wrap:
-        recorded = record(path / "live", wrap, lambda disk, files: first_life(disk, files, job.seed), {})
+        recorded = record(path / "live", wrap, lambda disk, files: first_run(disk, files, job.seed), {})
         outcome.facts = dict(recorded.facts)
         started = time.perf_counter()
-        cut_and_judge(
+        cut_and_check(
             recorded, path / "image", job.count, job.seed, outcome, enough=1 if job.mutant else None
         )
         chosen = images(recorded.log, path / "image", job.again, -job.seed) if job.again else ()
@@ -113,10 +113,10 @@ def run(job: Job) -> Outcome:
 
 
 def replay(seed: int) -> str | None:
-    """Lose every database and keep the journal: what is wrong with what it gives, None when nothing is."""
+    """Deletes every database and replays the journal. Returns a description of any difference, or None."""
     with scratch() as path:
-        life: Life = lambda disk, files: first_life(disk, files, seed, segment_bytes=1 << 22)  # noqa: E731
-        recorded = record(path / "live", lambda files: files, life, {})
+        scenario: Scenario = lambda disk, files: first_run(disk, files, seed, segment_bytes=1 << 22)  # noqa: E731
+        recorded = record(path / "live", lambda files: files, scenario, {})
         for file in (*path.glob("live/db/*/*"), *path.glob(f"live/{OWN}/db/**/*.db*")):
             file.unlink()
         opened = reopen(path / "live")
@@ -124,35 +124,35 @@ def replay(seed: int) -> str | None:
             for reference in recorded.references:
                 found = read(opened, reference.name)
                 if found.state != reference.model.states[-1] or found.rows != reference.rows:
-                    return f"workload seed {seed}: store {reference.name} is not as its life left it"
-            recorded.passed.check_end(opened)
+                    return f"workload seed {seed}: store {reference.name} differs after the replay"
+            recorded.temporary_history.check_end(opened)
         finally:
             close(opened)
     return None
 
 
-def cut_and_judge(
+def cut_and_check(
     recorded: Recorded, target: Path, count: int, seed: int, outcome: Outcome, *, enough: int | None = None
 ) -> None:
     """Cut the power `count` times, or until `enough` images have failed."""
     for number, image in enumerate(images(recorded.log, target, count, seed)):
         outcome.images += 1
         try:
-            judge(image, recorded, thorough=number % 20 == 0)
-        except Exception as error:  # noqa: BLE001 - whatever recovery raises is what was found
+            check_image(image, recorded, thorough=number % 20 == 0)
+        except Exception as error:  # noqa: BLE001 - any error from recovery is a finding
             outcome.fail(f"workload seed {seed}, {image.describe()}\n  => {type(error).__name__}: {error}")
             if outcome.failed == enough:
                 return
 
 
-def judge(image: Image, recorded: Recorded, *, thorough: bool) -> dict[str, int]:
-    """Recover an image; which step of its history each store is at. Raises Problem, and what recovery raises."""
+def check_image(image: Image, recorded: Recorded, *, thorough: bool) -> dict[str, int]:
+    """Recovers an image and returns the step that each store is at. Raises Problem or an error from recovery."""
     opened = reopen(image.path)
     try:
         if any("damaged" in note for note in opened.notes):
             raise Problem(str(opened.notes))
         steps = {}
-        recorded.passed.check(opened, image.marks)
+        recorded.temporary_history.check(opened, image.marks)
         for reference in recorded.references:
             found = read(opened, reference.name)
             steps[reference.name] = reference.check(found, image.marks)
@@ -166,31 +166,31 @@ def judge(image: Image, recorded: Recorded, *, thorough: bool) -> dict[str, int]
 
 
 def integrity_check(opened: Opened) -> None:
-    """Have SQLite look at everything. Raises Problem."""
+    """Runs SQLite's integrity check on every database. Raises Problem."""
     for each in (opened.engine.catalog, *(store.db for store in opened.engine.stores.values())):
         if each.connection.pragma("integrity_check") != "ok":
-            raise Problem(f"SQLite says that {each.path.name} is damaged")
+            raise Problem(f"SQLite reports that {each.path.name} is damaged")
 
 
 def run_again(recorded: Recorded, image: Image, path: Path, outcome: Outcome) -> None:
-    """Take the board up as the cut left it, ask again what was not answered, work on, and cut again."""
-    text = f"second life after {image.describe()}"
+    """Restarts the node on the image, retries the unacknowledged requests, continues the workload, and cuts again."""
+    text = f"second run after {image.describe()}"
     try:
-        steps = judge(image, recorded, thorough=True)
+        steps = check_image(image, recorded, thorough=True)
         shutil.rmtree(path / "again", ignore_errors=True)
         build_image(recorded.log, path / "again", image.cut, image.seed)
         models = {each.name: each.model.until(steps[each.name]) for each in recorded.references}
         second = record(
             path / "again",
             lambda files: files,
-            lambda disk, files: second_life(disk, files, image, models),
+            lambda disk, files: second_run(disk, files, image, models),
             {name: len(model.states) - 1 for name, model in models.items()},
         )
-    except Exception as error:  # noqa: BLE001 - whatever the node raises is what was found
+    except Exception as error:  # noqa: BLE001 - any error from the node is a finding
         outcome.fail(f"{text}\n  => {type(error).__name__}: {error}")
         return
     failed = outcome.failed
-    cut_and_judge(second, path / "image-again", IMAGES_AFTER, image.seed, outcome)
+    cut_and_check(second, path / "image-again", IMAGES_AFTER, image.seed, outcome)
     if outcome.failed > failed:
         outcome.failures.append(text)
 
@@ -205,18 +205,18 @@ class _StillLoop(asyncio.SelectorEventLoop):
         return 0.0
 
 
-def record(root: Path, wrap: mutants.Wrap, life: Life, bases: Mapping[str, int]) -> Recorded:
-    """Let a life happen on a recorded disk, and read what it left there."""
+def record(root: Path, wrap: mutants.Wrap, scenario: Scenario, bases: Mapping[str, int]) -> Recorded:
+    """Runs a scenario on a recorded disk, and reads the resulting data."""
     disk = PowerCutDisk(root)
-    with eager_tidying() as given_back, asyncio.Runner(loop_factory=_StillLoop) as runner:
-        workloads, passing = runner.run(life(disk, wrap(disk.files)))
+    with eager_vacuum() as given_back, asyncio.Runner(loop_factory=_StillLoop) as runner:
+        workloads, temporary = runner.run(scenario(disk, wrap(disk.files)))
     disk.close()
     if set(disk.unrecorded()) - {"LOCK", f"{OWN}/LOCK"}:
-        raise Problem(f"written past the log: {disk.unrecorded()}")
+        raise Problem(f"writes bypassed the log: {disk.unrecorded()}")
     facts = {"log entries": len(disk.log.entries), "pages given back": sum(given_back)}
     for workload in workloads:
-        for answer, count in workload.answers.items():
-            facts[answer] = facts.get(answer, 0) + count
+        for response, count in workload.responses.items():
+            facts[response] = facts.get(response, 0) + count
     marks = [entry.value for entry in disk.log.entries if isinstance(entry, Mark)]
     opened = reopen(root)
     try:
@@ -229,14 +229,14 @@ def record(root: Path, wrap: mutants.Wrap, life: Life, bases: Mapping[str, int])
         ]
     finally:
         close(opened)
-    return Recorded(disk.log, references, Passed(passing, marks), facts)
+    return Recorded(disk.log, references, TemporaryStoreHistory(temporary, marks), facts)
 
 
 def log_shape(seed: int) -> list[tuple[object, ...]]:
-    """What a first life did to the disk, without the bytes: SQLite salts its WAL at random."""
+    """The disk operations of a first run. The bytes are left out, because SQLite salts its WAL at random."""
     with scratch() as path:
         log = record(
-            path / "live", lambda files: files, lambda disk, files: first_life(disk, files, seed), {}
+            path / "live", lambda files: files, lambda disk, files: first_run(disk, files, seed), {}
         ).log
     return [
         ("Write", entry.node, entry.offset, len(entry.data), entry.size)
@@ -247,33 +247,33 @@ def log_shape(seed: int) -> list[tuple[object, ...]]:
     ]
 
 
-async def first_life(
+async def first_run(
     disk: PowerCutDisk, files: Files, seed: int, *, segment_bytes: int = SEGMENT_BYTES
-) -> tuple[list[Workload], Passing]:
-    """A new board: a clean restart in the middle, a second store when the journal has long been shortened."""
+) -> tuple[list[Workload], TemporaryStore]:
+    """Runs a new node, with a clean restart in the middle and a second store after the journal has been truncated."""
     main = Workload(MAIN, seed, disk.mark, Model())
     late = Workload(LATE, seed, disk.mark, Model())
-    clock, passing = FakeClock(), Passing(disk.mark)
-    means = means_of(disk, files, clock, seed)
-    async with await Node.open(config(disk.root, segment_bytes), means=means) as node:
-        await work(node, [main], clock, ROUNDS // 2, passing)
-    async with await Node.open(config(disk.root, segment_bytes), means=means) as node:
+    clock, temporary = FakeClock(), TemporaryStore(disk.mark)
+    dependencies = dependencies_of(disk, files, clock, seed)
+    async with await Node.open(config(disk.root, segment_bytes), means=dependencies) as node:
+        await work(node, [main], clock, ROUNDS // 2, temporary)
+    async with await Node.open(config(disk.root, segment_bytes), means=dependencies) as node:
         with slow_reader(disk):
-            await work(node, [main], clock, ROUNDS // 4, passing)
+            await work(node, [main], clock, ROUNDS // 4, temporary)
         await node.create_store(LATE)
-        await work(node, [main, late], clock, ROUNDS // 8, passing)
+        await work(node, [main, late], clock, ROUNDS // 8, temporary)
         await copy_databases(node, [main, late], clock)
-        delete_snapshot = await main.snapshot_comes(node.store(MAIN))
-        await work(node, [main, late], clock, ROUNDS // 8, passing)
+        delete_snapshot = await main.save_large_snapshot(node.store(MAIN))
+        await work(node, [main, late], clock, ROUNDS // 8, temporary)
         await delete_snapshot()
-        await work(node, [main, late], clock, ROUNDS // 8, passing)
+        await work(node, [main, late], clock, ROUNDS // 8, temporary)
         await main.poll(node.store(MAIN))
-    return [main, late], passing
+    return [main, late], temporary
 
 
 @contextmanager
-def eager_tidying() -> Iterator[list[int]]:
-    """Each free page is given back at once, and old files are copied however little is free; gives how many went."""
+def eager_vacuum() -> Iterator[list[int]]:
+    """Releases free pages immediately, and compacts old files however little is free. Yields the released counts."""
     given_back: list[int] = []
     release_free_pages = Database.release_free_pages
 
@@ -295,7 +295,7 @@ def eager_tidying() -> Iterator[list[int]]:
 
 
 async def copy_databases(node: Node, workloads: Sequence[Workload], clock: FakeClock) -> None:
-    """Have the files copied as those of the first release are, beside the work. Raises Problem when they are not."""
+    """Compacts the databases during the workload, as for files of the first release. Raises Problem if that fails."""
     for store in node._engine.stores.values():
         store.db.can_shrink = False
     before = node._engine.directory
@@ -312,7 +312,7 @@ async def copy_databases(node: Node, workloads: Sequence[Workload], clock: FakeC
 
 @contextmanager
 def slow_reader(disk: PowerCutDisk) -> Iterator[None]:
-    """Somebody who reads an old state all the while, so that the WAL cannot be moved into the file wholly."""
+    """Holds a read transaction open, so that the WAL cannot be fully checkpointed."""
     (path,) = disk.root.glob(f"{OWN}/db/{MAIN}-*.db")
     connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY, vfs=disk.vfs_name)
     connection.execute("BEGIN")
@@ -323,32 +323,34 @@ def slow_reader(disk: PowerCutDisk) -> Iterator[None]:
         connection.close()
 
 
-async def second_life(
+async def second_run(
     disk: PowerCutDisk, files: Files, image: Image, models: Mapping[str, Model]
-) -> tuple[list[Workload], Passing]:
-    """After a power cut: everything is as it was found, what was not answered is asked again, work goes on."""
-    clock, passing = FakeClock(), Passing(disk.mark)
+) -> tuple[list[Workload], TemporaryStore]:
+    """Runs a node after a power cut: checks the data, retries unacknowledged requests, and continues the workload."""
+    clock, temporary = FakeClock(), TemporaryStore(disk.mark)
     workloads = [Workload(name, image.seed, disk.mark, model) for name, model in models.items()]
-    async with await Node.open(config(disk.root), means=means_of(disk, files, clock, image.seed)) as node:
-        await passing.take_up(node)
+    async with await Node.open(
+        config(disk.root), means=dependencies_of(disk, files, clock, image.seed)
+    ) as node:
+        await temporary.resume(node)
         for workload in workloads:
             if workload.name not in node.stores:
                 await node.create_store(workload.name)
             store = node.store(workload.name)
             await workload.poll(store)
-            await workload.retry(store, unanswered(image.marks, workload.name))
-        await work(node, workloads, clock, ROUNDS_AFTER, passing)
+            await workload.retry(store, unacknowledged(image.marks, workload.name))
+        await work(node, workloads, clock, ROUNDS_AFTER, temporary)
         for workload in workloads:
             await workload.poll(node.store(workload.name))
-    return workloads, passing
+    return workloads, temporary
 
 
 async def work(
-    node: Node, workloads: Sequence[Workload], clock: FakeClock, rounds: int, passing: Passing
+    node: Node, workloads: Sequence[Workload], clock: FakeClock, rounds: int, temporary: TemporaryStore
 ) -> None:
     """Rounds of each workload on its own store. Raises what made the node fail."""
     for _ in range(rounds):
-        await passing.step(node)
+        await temporary.step(node)
         for workload in workloads:
             clock.advance(7)
             await workload.run(node.store(workload.name), 1)
@@ -356,15 +358,15 @@ async def work(
         await node.failed
 
 
-def unanswered(marks: Sequence[object], name: str) -> list[Sequence[Any]]:
-    """The appends to a store that were under way when the power went."""
-    answered = {mark.number for mark in marks if isinstance(mark, Answered) and mark.store == name}
-    asked = [mark for mark in marks if isinstance(mark, Asked) and mark.store == name]
-    return [mark.writes for mark in asked if mark.number not in answered and mark.writes]
+def unacknowledged(marks: Sequence[object], name: str) -> list[Sequence[Any]]:
+    """The appends to a store that were in flight when the power failed."""
+    responded = {mark.number for mark in marks if isinstance(mark, Responded) and mark.store == name}
+    requested = [mark for mark in marks if isinstance(mark, Requested) and mark.store == name]
+    return [mark.writes for mark in requested if mark.number not in responded and mark.writes]
 
 
-def means_of(disk: PowerCutDisk, files: Files, clock: FakeClock, seed: int) -> Dependencies:
-    """One thread, a clock by hand, seeded randomness, and every write in the log."""
+def dependencies_of(disk: PowerCutDisk, files: Files, clock: FakeClock, seed: int) -> Dependencies:
+    """Dependencies with one thread, a fake clock and seeded randomness, which record every write in the log."""
     loop = asyncio.get_running_loop()
     return Dependencies(
         clock=clock,
@@ -376,7 +378,7 @@ def means_of(disk: PowerCutDisk, files: Files, clock: FakeClock, seed: int) -> D
 
 
 def config(data_dir: Path, segment_bytes: int = SEGMENT_BYTES) -> Config:
-    """Everything small, so that a short life commits, rolls and truncates often."""
+    """A configuration with small limits, so that a short run commits, rolls and truncates often."""
     return Config(
         data_dir=data_dir,
         stores=stores_in(data_dir),
@@ -392,14 +394,14 @@ def config(data_dir: Path, segment_bytes: int = SEGMENT_BYTES) -> Config:
 
 
 def close(opened: Opened) -> None:
-    """Give a recovered directory up."""
+    """Closes the engine and the journal of a recovered directory."""
     opened.engine.close()
     opened.journal.close()
 
 
 @contextmanager
 def scratch() -> Iterator[Path]:
-    """A directory where files are in memory, if the machine has that."""
+    """A temporary directory, on an in-memory file system if the machine has one."""
     path = Path(tempfile.mkdtemp(prefix="shoal-", dir=scratch_root()))
     try:
         yield path

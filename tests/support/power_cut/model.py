@@ -1,4 +1,4 @@
-"""An independent model of what a store must hold after each answer, for the power-cut suite."""
+"""An independent model of what a store must contain after each response, for the power-cut suite."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support.power_cut.subscriptions import Subscribed, SubscriptionsModel
 
 
 class StoredEvent(NamedTuple):
-    """What must be found at a position; `event_id` is None where the store made it."""
+    """The event that must be at a position. `event_id` is None if the store generated the id."""
 
     stream_id: str
     version: int
@@ -22,7 +22,7 @@ class StoredEvent(NamedTuple):
 
 
 class StreamState(NamedTuple):
-    """A stream as the decisions say: last version given, first readable one, deleted for ever.
+    """A stream's last version, its first readable version, and whether it is tombstoned.
 
     `life_from` is the first version since the last delete; events from there to `visible_from` were removed.
     """
@@ -34,12 +34,12 @@ class StreamState(NamedTuple):
 
     @property
     def actual(self) -> int:
-        """What `get_version` answers."""
+        """The result of `get_version`."""
         return self.version if self.visible_from <= self.version and not self.tombstoned else -1
 
 
 class State(NamedTuple):
-    """Everything but the events themselves; equal states are the same moment of a history.
+    """Everything except the events themselves. Equal states are the same point in a history.
 
     `removed` is the last position at which events were removed from the beginning of a stream, by type and by tag.
     """
@@ -65,7 +65,7 @@ class Model:
         self.note()
 
     def until(self, step: int) -> Model:
-        """The same history, ended after `step`: a power cut chose it."""
+        """A copy of the history that ends after `step`, where a power cut interrupted it."""
         cut = Model()
         cut.states = self.states[: step + 1]
         last = cut.states[-1]
@@ -78,20 +78,20 @@ class Model:
         return cut
 
     def actual(self, stream_id: str) -> int:
-        """What `get_version` must answer."""
+        """The expected result of `get_version`."""
         return self._stream(stream_id).actual
 
     def _stream(self, stream_id: str) -> StreamState:
         return self.streams.get(stream_id, StreamState())
 
-    def appended(self, writes: Sequence[StreamWrite], answer: AppendedMany) -> None:
-        """Take an accepted append, checking that its answer is the only right one."""
-        if answer.duplicate:
+    def appended(self, writes: Sequence[StreamWrite], response: AppendedMany) -> None:
+        """Records an accepted append, and checks that its response is correct."""
+        if response.duplicate:
             return
-        for write, result in zip(writes, answer.results, strict=True):
+        for write, result in zip(writes, response.results, strict=True):
             self._append_to(write, result)
         if any(write.events for write in writes):
-            same("position", answer.position, len(self.events))
+            same("position", response.position, len(self.events))
         self.note()
 
     def _append_to(self, write: StreamWrite, result: Appended) -> None:
@@ -118,7 +118,7 @@ class Model:
         self.streams[write.stream_id] = before._replace(version=version)
 
     def deleted(self, stream_id: str, *, hard: bool) -> None:
-        """Take a delete."""
+        """Records a delete."""
         before = self.streams.get(stream_id)
         if before is None or before.tombstoned or (before.actual == NO_STREAM and not hard):
             return
@@ -128,7 +128,7 @@ class Model:
         self.note()
 
     def beginning_removed(self, stream_id: str, first_version: int) -> None:
-        """Take the removal of a stream's events before a version."""
+        """Records the removal of a stream's events before a version."""
         before = self.streams[stream_id]
         if before.actual == NO_STREAM or not before.visible_from < first_version:
             return
@@ -152,7 +152,7 @@ class Model:
                 yield position, event
 
     def saved(self, stream_id: str, version: int, data: str) -> None:
-        """Take a saved snapshot; one of a deleted stream would have no life to belong to."""
+        """Records a saved snapshot. The store must not accept a snapshot of a deleted stream or version."""
         same(
             "a snapshot's stream was deleted", stream_id in self.streams and self.actual(stream_id) < 0, False
         )
@@ -162,7 +162,7 @@ class Model:
         self.note()
 
     def forgot(self, stream_id: str, version: int) -> None:
-        """Take a deleted snapshot."""
+        """Records a deleted snapshot."""
         self.snapshots.pop((stream_id, version), None)
         self.note()
 
@@ -171,12 +171,12 @@ class Model:
         return [event.stream_id if self.shows(event) else None for event in self.events]
 
     def shows(self, event: StoredEvent) -> bool:
-        """Whether it can be read."""
+        """Whether the event can be read."""
         stream = self.streams[event.stream_id]
         return not stream.tombstoned and event.version >= stream.visible_from
 
     def note(self) -> None:
-        """The history has come to a new state."""
+        """Appends the current state to the history."""
         snapshots = frozenset((*key, data) for key, data in self.snapshots.items())
         self.states.append(
             State(
@@ -190,6 +190,6 @@ class Model:
 
 
 def same(what: str, found: object, wanted: object) -> None:
-    """Raise unless they are equal; where this runs, no test framework explains a bare assertion."""
+    """Raises unless the values are equal. Pytest does not explain a bare assertion in this module."""
     if found != wanted:
         raise AssertionError(f"{what}: {found!r}, not {wanted!r}")

@@ -29,7 +29,7 @@ class _NoSync:
         return getattr(self._files, name)
 
     def sync_data(self, fd: int) -> None:
-        """Forget it."""
+        """Skips the sync."""
 
 
 def _dropped_at_commit(commit: Callable[[Database, int, int], None]) -> Callable[[Database, int, int], None]:
@@ -98,7 +98,7 @@ MUTANTS = (
 
 @contextmanager
 def applied(name: str | None) -> Iterator[Wrap]:
-    """Break the rule while a workload runs; gives what wraps the journal's files."""
+    """Breaks the rule while a workload runs. Yields the wrapper for the journal's files."""
     with pytest.MonkeyPatch.context() as patch:
         match name:
             case None:

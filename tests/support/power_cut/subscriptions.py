@@ -1,4 +1,4 @@
-"""Subscriptions in the power-cut suite: a model of what each answer says, and commands drawn from it.
+"""Subscriptions in the power-cut suite: a model that follows the responses, and random commands based on it.
 
 A command that is refused, or changes nothing, leaves the model alone.
 """
@@ -30,7 +30,7 @@ from shoal.types import MAX_VERSION, Beginning, SubscriptionOptions
 
 NAMES: Final = ("mail", "audit")
 Draw = tuple[Command, Callable[[Any], None]]
-"""A command on a subscription, and what takes its answer."""
+"""A command on a subscription, and the callback for its response."""
 
 
 class ParkedRow(NamedTuple):
@@ -52,7 +52,7 @@ class Subscribed(NamedTuple):
 
 
 def read_subscribed(connection: apsw.Connection) -> Subscribed:
-    """What a store's file has of them."""
+    """Reads the subscriptions and parked events from a store's file."""
     states = connection.execute(f"SELECT {SUBSCRIPTION_COLUMNS} FROM subscription")
     parked = connection.execute(f"SELECT {PARKED_COLUMNS} FROM parked")
     return Subscribed(
@@ -61,7 +61,7 @@ def read_subscribed(connection: apsw.Connection) -> Subscribed:
 
 
 class SubscriptionsModel:
-    """What a store's subscriptions must be after each answer. Raises AssertionError for an answer that is wrong."""
+    """The expected subscriptions of a store after each response. Raises AssertionError for a wrong response."""
 
     def __init__(self, found: Subscribed) -> None:
         self.states = {state.name: state for state in found.states}
@@ -69,43 +69,43 @@ class SubscriptionsModel:
 
     @property
     def now(self) -> Subscribed:
-        """As it is now."""
+        """The current state."""
         return Subscribed(frozenset(self.states.values()), frozenset(self.parked.values()))
 
-    def created(self, answer: SubscriptionState) -> None:
-        """Take a new subscription."""
-        if answer.name in self.states:
-            raise AssertionError(f"{answer.name} was made twice")
-        self.states[answer.name] = answer
+    def created(self, response: SubscriptionState) -> None:
+        """Records a new subscription."""
+        if response.name in self.states:
+            raise AssertionError(f"{response.name} was made twice")
+        self.states[response.name] = response
 
     def changed(self, name: str, options: SubscriptionOptions) -> None:
-        """Take new options."""
+        """Records new options."""
         self.states[name] = structs.replace(self.states[name], options=options)
 
     def deleted(self, name: str) -> None:
-        """Take a delete."""
+        """Records a delete."""
         del self.states[name]
         self._keep(lambda row: row.name != name)
 
-    def reset(self, answer: SubscriptionState, checkpoint: int) -> None:
-        """Take a reset, which begins a later life."""
-        before = self.states[answer.name]
-        if answer.life <= before.life:
-            raise AssertionError(f"life {answer.life} of {answer.name} follows {before.life}")
-        self.states[answer.name] = structs.replace(
+    def reset(self, response: SubscriptionState, checkpoint: int) -> None:
+        """Records a reset, which starts a new generation."""
+        before = self.states[response.name]
+        if response.life <= before.life:
+            raise AssertionError(f"generation {response.life} of {response.name} follows {before.life}")
+        self.states[response.name] = structs.replace(
             before,
-            life=answer.life,
-            advanced_us=answer.advanced_us,
+            life=response.life,
+            advanced_us=response.advanced_us,
             checkpoint=checkpoint,
             settled=(),
             attempts=(),
         )
-        self._keep(lambda row: row.name != answer.name or row.position <= checkpoint)
+        self._keep(lambda row: row.name != response.name or row.position <= checkpoint)
 
-    def settled(self, command: Settle, answer: SubscriptionState, readable: Sequence[str | None]) -> None:
-        """Take what was settled; `readable` has the stream of each position from 1 on, None if it is hidden."""
+    def settled(self, command: Settle, response: SubscriptionState, readable: Sequence[str | None]) -> None:
+        """Records a settlement. `readable` has the stream of each position from 1, or None for a hidden event."""
         before = self.states[command.name]
-        if answer.advanced_us < before.advanced_us:
+        if response.advanced_us < before.advanced_us:
             raise AssertionError(f"the time of {command.name} went back")
         checkpoint = max(before.checkpoint, command.checkpoint)
         done = {*before.settled, *command.settled}
@@ -117,7 +117,7 @@ class SubscriptionsModel:
             attempts=tuple(
                 sorted((at, n) for at, n in attempts.items() if at > checkpoint and at not in done)
             ),
-            advanced_us=answer.advanced_us,
+            advanced_us=response.advanced_us,
         )
         self._keep(lambda row: row.name != command.name or row.position not in command.unpark)
         for row in command.park:
@@ -127,14 +127,14 @@ class SubscriptionsModel:
                 self.parked[command.name, row.position] = ParkedRow(command.name, *fields)
 
     def replayed(self, command: ReplayParked) -> None:
-        """Take what is to be delivered again."""
+        """Records which parked events are to be redelivered."""
         for at in command.positions:
             row = self.parked.get((command.name, at))
             if row is not None:
                 self.parked[command.name, at] = row._replace(replaying=True)
 
     def forget_stream(self, stream_id: str, through: int = MAX_VERSION) -> None:
-        """Take the delete of a stream, or the removal of its events up to a position."""
+        """Records the deletion of a stream, or the removal of its events up to a position."""
         self._keep(lambda row: row.stream_id != stream_id or row.position > through)
 
     def _keep(self, wanted: Callable[[ParkedRow], bool]) -> None:
@@ -142,7 +142,7 @@ class SubscriptionsModel:
 
 
 class Draws:
-    """Commands on the subscriptions of one store, as likely to be right as a consumer's."""
+    """Generates random commands on the subscriptions of one store, most of them valid."""
 
     def __init__(self, rng: random.Random, store: str, model: Any) -> None:
         self._rng = rng
@@ -154,7 +154,7 @@ class Draws:
         return self._model.subscriptions
 
     def draw(self) -> Draw:
-        """A command; the model may have moved before its answer comes."""
+        """Returns a random command. The model may change before the response arrives."""
         name = self._rng.choice(NAMES)
         known = self._subscriptions.states.get(name)
         if known is None:
@@ -184,10 +184,10 @@ class Draws:
         definition = Definition("all", b"{}", self._start())
         command = CreateSubscription(self._store, name, definition, self._options(), [])
 
-        def accepted(answer: Any) -> None:
-            if answer.created:
-                self._same_start(answer.state.checkpoint, definition.start_from)
-                self._subscriptions.created(answer.state)
+        def accepted(response: Any) -> None:
+            if response.created:
+                self._same_start(response.state.checkpoint, definition.start_from)
+                self._subscriptions.created(response.state)
                 self._model.note()
 
         return command, accepted
@@ -213,8 +213,8 @@ class Draws:
             [(at, self._rng.randint(1, 9)) for at in failed],
         )
 
-        def accepted(answer: Any) -> None:
-            self._subscriptions.settled(command, answer.state, self._model.readable())
+        def accepted(response: Any) -> None:
+            self._subscriptions.settled(command, response.state, self._model.readable())
             self._model.note()
 
         return command, accepted
@@ -238,16 +238,16 @@ class Draws:
         return command, accepted
 
     def _extend(self, known: SubscriptionState) -> Draw:
-        """Consumers work on events for longer: that is told to other boards, and stored nowhere."""
+        """Extends leases. The extension is replicated to the other nodes, but is not stored."""
         positions = self._some(range(known.checkpoint + 1, len(self._model.events) + 1), 3)
         return ExtendLeases(self._store, known.name, known.life, positions), lambda _: None
 
     def _reset(self, known: SubscriptionState) -> Draw:
         command = ResetSubscription(self._store, known.name, self._start())
 
-        def accepted(answer: Any) -> None:
-            self._same_start(answer.state.checkpoint, command.to)
-            self._subscriptions.reset(answer.state, answer.state.checkpoint)
+        def accepted(response: Any) -> None:
+            self._same_start(response.state.checkpoint, command.to)
+            self._subscriptions.reset(response.state, response.state.checkpoint)
             self._model.note()
 
         return command, accepted
@@ -272,9 +272,9 @@ class Draws:
 
 
 def differences(wanted: Subscribed, found: Subscribed) -> Iterator[str]:
-    """Lines that tell what is not as wanted."""
-    yield f"  subscriptions not as answered: {_sorted(wanted.states ^ found.states)}"
-    yield f"  parked not as answered: {_sorted(wanted.parked ^ found.parked)}"
+    """Yields lines that describe how the found state differs from the expected one."""
+    yield f"  subscriptions that differ: {_sorted(wanted.states ^ found.states)}"
+    yield f"  parked events that differ: {_sorted(wanted.parked ^ found.parked)}"
 
 
 def _sorted(things: Iterable[Any]) -> list[str]:

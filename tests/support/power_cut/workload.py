@@ -1,7 +1,7 @@
-"""A workload for the power-cut suite, whose answers are held against the model.
+"""A workload for the power-cut suite, whose responses are checked against the model.
 
 All randomness comes from a seed and, with `InlineWorker`, everything runs in one thread, so the same seed
-writes the same log. Each command is marked on the disk when it is asked and when it is answered.
+writes the same log. Each command is marked on the disk at its request and at its response.
 """
 
 from __future__ import annotations
@@ -57,16 +57,16 @@ _REFUSED: Final = (
 )
 
 
-class Asked(NamedTuple):
-    """A mark: command `number` was handed to the store; `writes` if it was an append."""
+class Requested(NamedTuple):
+    """Marks that command `number` was submitted to the store. `writes` is set for an append."""
 
     store: str
     number: int
     writes: Sequence[StreamWrite]
 
 
-class Answered(NamedTuple):
-    """A mark: the store answered; `step` is how many changes the model holds since."""
+class Responded(NamedTuple):
+    """Marks that the store responded. `step` is the number of changes in the model at that time."""
 
     store: str
     number: int
@@ -81,20 +81,20 @@ class Workload:
         self.rng = random.Random(f"{seed} {name}")
         self.model = model
         self._draws = Draws(self.rng, name, model)
-        self.answers: dict[str, int] = {}
+        self.responses: dict[str, int] = {}
         self._mark = mark
-        self._asked = 0
+        self._requested = 0
         self._repeatable: list[StreamWrite] = []
 
     async def run(self, store: Store, rounds: int) -> None:
-        """Some rounds; every answer is held against the model."""
+        """Runs some rounds, and checks every response against the model."""
         for _ in range(rounds):
             count = self.rng.choice((1, 1, 2, 5))
             await asyncio.gather(*(self._command(store) for _ in range(count)))
             await self._read_back(store)
 
     async def poll(self, store: Store) -> None:
-        """All that can be read is what the model says, by the public interface."""
+        """Checks through the public API that the store's contents match the model."""
         readable = [
             (position, event)
             for position, event in enumerate(self.model.events, 1)
@@ -129,9 +129,9 @@ class Workload:
             return
         raise AssertionError(f"{stream_id} exists, and an append as a new stream was accepted")
 
-    async def retry(self, store: Store, unanswered: Sequence[Sequence[StreamWrite]]) -> None:
-        """What a client does whose request the power cut left unanswered: the same again, never twice there."""
-        for writes in unanswered:
+    async def retry(self, store: Store, unacknowledged: Sequence[Sequence[StreamWrite]]) -> None:
+        """Retries the appends that got no response before the power cut. No event may be stored twice."""
+        for writes in unacknowledged:
             ids = [(write.stream_id, event.event_id) for write in writes for event in write.events]
             if ids and all(event_id for _, event_id in ids):
                 there = {(event.stream_id, event.event_id) for event in self.model.events}
@@ -139,7 +139,7 @@ class Workload:
                 await self._write(store, again, there=ids[0] in there)
 
     async def _read_back(self, store: Store) -> None:
-        """What was answered can be read at once, whether SQLite has it yet or not."""
+        """Checks that acknowledged events are readable immediately, whether or not SQLite has them yet."""
         stream_id = self.rng.choice(STREAMS)
         actual = self.model.actual(stream_id)
         same(f"version of {stream_id}", await store.streams.get_version(stream_id), actual)
@@ -180,9 +180,9 @@ class Workload:
         )
 
     async def _repeat(self, store: Store) -> None:
-        """The same request again, as a client does that never heard the answer: no second event.
+        """Repeats a request, as a client does that received no response. No event may be stored twice.
 
-        What was deleted meanwhile is refused, or stored anew on purpose.
+        Events that were deleted in the meantime are refused, or stored again with `reuse_ids`.
         """
         if not self._repeatable:
             return
@@ -211,9 +211,9 @@ class Workload:
         await self._write(store, [write], condition)
 
     async def _race(self, store: Store) -> None:
-        """A delete, and at once an append on condition that nothing like the deleted stream's last event is there.
+        """Races a delete with an append whose condition matches the deleted stream's last event.
 
-        Both may be decided in one entry; the journal's replay must come to the same answer.
+        Both may be decided in one entry; the journal's replay must give the same result.
         """
         stream_id, other = self.rng.sample(STREAMS[1:], 2)
         last = next((n for n, e in enumerate(reversed(self.model.events)) if e.stream_id == stream_id), None)
@@ -223,20 +223,22 @@ class Workload:
         event = self.model.events[position - 1]
         condition = Condition(Query((QueryItem((event.event_type,), tuple(event.tags or ())),)), position - 1)
         await asyncio.gather(
-            self._ask(store.streams.delete(stream_id), lambda _: self.model.deleted(stream_id, hard=False)),
+            self._request(
+                store.streams.delete(stream_id), lambda _: self.model.deleted(stream_id, hard=False)
+            ),
             self._write(store, [StreamWrite(other, ANY_VERSION, self._events(2))], condition),
         )
 
     async def _delete(self, store: Store) -> None:
-        # Of six streams one may go for ever, and only late: the others go on.
+        # Only one of the six streams is ever tombstoned, and only late, so that the others stay in use.
         hard = self.rng.random() < 0.1 and len(self.model.events) > 150
         stream_id = STREAMS[0] if hard else self.rng.choice(STREAMS)
-        await self._ask(
+        await self._request(
             store.streams.delete(stream_id, hard=hard), lambda _: self.model.deleted(stream_id, hard=hard)
         )
 
     async def _remove_beginning(self, store: Store) -> None:
-        """Of a stream with events that no subscription holds; where there is none, subscriptions go on."""
+        """Scavenges events that no subscription holds. If there are none, sends a subscription command instead."""
         states = self.model.subscriptions.states.values()
         settled = min((state.checkpoint for state in states), default=len(self.model.events))
         free = [
@@ -249,12 +251,12 @@ class Workload:
             return
         stream_id, kept = self.rng.choice(free), self.rng.choice((1, 1, 3))
 
-        def accepted(answer: Scavenged) -> None:
-            if answer.events:
+        def accepted(response: Scavenged) -> None:
+            if response.events:
                 self._count("beginning removed")
-                self.model.beginning_removed(stream_id, answer.first_version)
+                self.model.beginning_removed(stream_id, response.first_version)
 
-        await self._ask(
+        await self._request(
             store.streams.scavenge(stream_id, keep_versions=kept, require_snapshot=False), accepted
         )
 
@@ -262,37 +264,37 @@ class Workload:
         stream_id = self.rng.choice(STREAMS)
         version = self.model.streams.get(stream_id, StreamState()).visible_from + self.rng.randrange(5)
         if self.rng.random() < 0.3:
-            await self._ask(
+            await self._request(
                 store.snapshots.delete_at(stream_id, version), lambda _: self.model.forgot(stream_id, version)
             )
             return
         data = f"state {self.rng.randrange(10**6)}" * self.rng.choice((1, 40))
-        await self._ask(
+        await self._request(
             store.snapshots.save(stream_id, version, data),
             lambda _: self.model.saved(stream_id, version, data),
         )
 
-    async def snapshot_comes(self, store: Store) -> Callable[[], Awaitable[None]]:
-        """Save a snapshot that takes pages of its own; gives what deletes it again, which sets them free."""
+    async def save_large_snapshot(self, store: Store) -> Callable[[], Awaitable[None]]:
+        """Saves a snapshot that needs its own pages. Returns a function that deletes it, which frees the pages."""
         stream_id = next(name for name in STREAMS if self.model.actual(name) >= 0)
         version = self.model.actual(stream_id)
         data = "large" * 2_500
-        await self._ask(
+        await self._request(
             store.snapshots.save(stream_id, version, data),
             lambda _: self.model.saved(stream_id, version, data),
         )
-        return lambda: self._ask(
+        return lambda: self._request(
             store.snapshots.delete_at(stream_id, version), lambda _: self.model.forgot(stream_id, version)
         )
 
     async def _subscription(self, store: Store) -> None:
         command, taken = self._draws.draw()
 
-        def accepted(answer: Any) -> None:
-            taken(answer)
+        def accepted(response: Any) -> None:
+            taken(response)
             self._count(type(command).__name__)
 
-        await self._ask(context_of(store).submit(command, command.store, 100), accepted)
+        await self._request(context_of(store).submit(command, command.store, 100), accepted)
 
     async def _write(
         self,
@@ -302,33 +304,33 @@ class Workload:
         *,
         there: bool | None = None,
     ) -> None:
-        def accepted(answer: AppendedMany) -> None:
+        def accepted(response: AppendedMany) -> None:
             if there is not None:
-                same("duplicate", answer.duplicate, there)
-            self.model.appended(writes, answer)
+                same("duplicate", response.duplicate, there)
+            self.model.appended(writes, response)
             own = all(event.event_id for write in writes for event in write.events)
-            if own and len(writes) == 1 and writes[0].events and not answer.duplicate:
+            if own and len(writes) == 1 and writes[0].events and not response.duplicate:
                 self._repeatable.append(writes[0])
 
-        await self._ask(store.streams.append_many(writes, condition), accepted, writes)
+        await self._request(store.streams.append_many(writes, condition), accepted, writes)
 
-    async def _ask(
-        self, asked: Awaitable[Any], accepted: Callable[[Any], None], writes: Sequence[StreamWrite] = ()
+    async def _request(
+        self, call: Awaitable[Any], accepted: Callable[[Any], None], writes: Sequence[StreamWrite] = ()
     ) -> None:
-        self._asked += 1
-        number = self._asked
-        self._mark(Asked(self.name, number, writes))
+        self._requested += 1
+        number = self._requested
+        self._mark(Requested(self.name, number, writes))
         try:
-            answer = await asked
+            response = await call
         except _REFUSED as refused:
             self._count(refused.code)
         else:
-            accepted(answer)
-            self._count("duplicate" if getattr(answer, "duplicate", False) else "accepted")
-        self._mark(Answered(self.name, number, len(self.model.states) - 1))
+            accepted(response)
+            self._count("duplicate" if getattr(response, "duplicate", False) else "accepted")
+        self._mark(Responded(self.name, number, len(self.model.states) - 1))
 
     def _count(self, outcome: str) -> None:
-        self.answers[outcome] = self.answers.get(outcome, 0) + 1
+        self.responses[outcome] = self.responses.get(outcome, 0) + 1
 
     def _events(self, count: int) -> list[NewEvent]:
         own = self.rng.random() < 0.4
@@ -352,7 +354,7 @@ class Workload:
 
 
 def context_of(store: Store) -> StoreContext:
-    """What commands on subscriptions are submitted to; the store must be a node's own."""
+    """The context that subscription commands are submitted to. The store must be a local one."""
     if not isinstance(store, LocalStore):
         raise TypeError(store)
     return store._context

@@ -29,7 +29,7 @@ def build(commit: str) -> Path:
     folder = BUILDS / commit
     BUILDS.mkdir(parents=True, exist_ok=True)
     with (BUILDS / f"{commit}.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # several workers of pytest may want it at once
+        fcntl.flock(lock, fcntl.LOCK_EX)  # Several pytest workers may need the build at once.
         if not folder.exists():
             _build(commit, folder)
     return folder
@@ -45,14 +45,14 @@ def _build(commit: str, folder: Path) -> None:
     subprocess.run(command, cwd=source, check=True, capture_output=True)
     (wheel,) = wheels.glob("*.whl")
     with ZipFile(wheel) as packed:
-        packed.extractall(unpacked)  # noqa: S202 - it was made just now
+        packed.extractall(unpacked)  # noqa: S202 - the wheel was just built
     unpacked.rename(folder)
     shutil.rmtree(work)
 
 
 def _archive(commit: str) -> bytes:
     if not (ROOT / ".git").exists():
-        raise NoHistory(f"release {commit} is built from git's history, and this is no git repository")
+        raise NoHistory(f"release {commit} is built from git's history, and this is not a git repository")
     if shutil.which("git") is None:
         raise NoHistory(f"release {commit} is built from git's history, and git is not installed")
     done = subprocess.run(["git", "-C", ROOT, "archive", commit], capture_output=True, check=False)
@@ -65,7 +65,7 @@ def _archive(commit: str) -> bytes:
 
 
 def environ_of(release: Path | None) -> dict[str, str]:
-    """The environment in which Python imports a release instead of today's code; None: today's code."""
+    """The environment in which Python imports a release. With None, Python imports the current code."""
     environ = clean_environ()
     environ.pop("PYTHONPATH", None)
     return environ if release is None else {**environ, "PYTHONPATH": str(release)}
@@ -75,5 +75,7 @@ def imported_from(release: Path | None) -> set[Path]:
     """The folders from which processes of a release import the packages of shoal."""
     script = "import shoal, shoal_device, shoal_host as h; print(shoal.__file__, shoal_device.__file__, h.__file__)"
     command = [sys.executable, "-c", script]
-    said = subprocess.run(command, env=environ_of(release), check=True, capture_output=True, text=True).stdout
-    return {Path(path).parents[1] for path in said.split()}
+    output = subprocess.run(
+        command, env=environ_of(release), check=True, capture_output=True, text=True
+    ).stdout
+    return {Path(path).parents[1] for path in output.split()}

@@ -1,8 +1,8 @@
-"""What a program gets that uses an empty store by `shoal.connect`, by `shoal.sync` and by the command line.
+"""Uses an empty store through `shoal.connect`, `shoal.sync` and the command line, and collects the results.
 
-    python -m tests.support.released.client URL STORE    prints it as JSON, of the release that this Python imports
+    python -m tests.support.released.client URL STORE    prints the results as JSON, using the release this Python imports
 
-Times and ids that the store makes are left out, so that what two releases get can be compared.
+Times and ids that the store generates are left out, so that the results of two releases can be compared.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ MADE_BY_THE_STORE = {"clock_time", "created", "created_us", "epoch_us", "event_i
 
 
 def plain(value: Any) -> Any:
-    """A result as JSON has it."""
+    """Converts a result to a JSON value."""
     if isinstance(value, Event):
         return [
             value.stream_id,
@@ -49,7 +49,7 @@ def plain(value: Any) -> Any:
 
 
 def without_times(value: dict[str, Any]) -> dict[str, Any]:
-    """Without what the store makes, and never the same way twice."""
+    """Drops the fields that the store generates, which differ in every run."""
     return {name: each for name, each in value.items() if name not in MADE_BY_THE_STORE}
 
 
@@ -108,7 +108,7 @@ async def tailed(store: Any) -> list[Any]:
 
 
 async def consumed(store: Any) -> list[Any]:
-    """Events pushed and acked; others pulled, parked, replayed, and settled."""
+    """Acks pushed events. Then pulls, parks, replays and settles other events."""
     subscriptions, found = store.subscriptions, []
     async with subscriptions.subscribe("stream", "a", "pushed") as subscription:
         async for event in subscription:
@@ -133,14 +133,14 @@ async def consumed(store: Any) -> list[Any]:
 
 
 def use_sync(url: str, name: str) -> list[Any]:
-    """The same store without `await`."""
+    """Uses the same store through the blocking API."""
     with shoal.sync.connect(url, store=name) as store:
         version = store.streams.append("sync", NO_STREAM, EVENTS[:2])
         return [version, plain(store.streams.read("sync"))]
 
 
 def use_commands(url: str, name: str) -> list[Any]:
-    """What the command line prints for programs."""
+    """The JSON output of some commands."""
     found = []
     for arguments in (
         ["append", "cli", "said", '{"text":"hello"}', "--json"],
@@ -157,9 +157,9 @@ def use_commands(url: str, name: str) -> list[Any]:
 
 
 def use(url: str, name: str) -> list[Any]:
-    """Everything, one after the other. Blocks."""
+    """Uses all three interfaces in turn. Blocks."""
     return [*asyncio.run(use_store(url, name)), *use_sync(url, name), *use_commands(url, name)]
 
 
 if __name__ == "__main__":
-    print(json.dumps(use(sys.argv[1], sys.argv[2])))  # noqa: T201 - that is what it is run for
+    print(json.dumps(use(sys.argv[1], sys.argv[2])))  # noqa: T201 - the caller reads this output

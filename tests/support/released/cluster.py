@@ -1,4 +1,4 @@
-"""Three real `shoald` of one cluster, exchanged board by board for another release, as an operator does it."""
+"""A cluster of three real `shoald` processes, whose release is replaced node by node as in a rolling update."""
 
 from __future__ import annotations
 
@@ -14,73 +14,76 @@ from shoal_host.local.cluster_layout import free_ports, issue_identities
 from tests.support.processes.shoald import Shoald
 from tests.support.released.build import environ_of
 
-BOARDS = 3
-ANSWER_S = 2.0
-PATIENCE_S = 30.0
+NODE_COUNT = 3
+RESPONSE_TIMEOUT_S = 2.0
+TIMEOUT_S = 30.0
 
 
 class Member:
-    """A board of the cluster; the clients of `shoal lab` take it for one of their nodes."""
+    """A member of the cluster. The clients of `shoal lab` can use it as one of their nodes."""
 
     def __init__(self, node_id: str, data_dir: Path, port: int, settings: dict[str, str]) -> None:
         self.node_id = node_id
         self.headers: dict[str, str] = {}
-        self.board = Shoald(data_dir, port)
+        self.node = Shoald(data_dir, port)
         self._settings = settings
 
     @property
     def url(self) -> str:
-        """Where clients reach it, whichever release it runs."""
-        return self.board.url
+        """The node's URL, which is the same for every release."""
+        return self.node.url
 
     def run(self, release: Path | None, **settings: str) -> Shoald:
-        """A process to start on its data: of a release, None for today's code."""
+        """Prepares a process on the member's data. It runs a release, or the current code with None."""
         environ = {**environ_of(release), **self._settings, **settings}
-        self.board = Shoald(self.board.data_dir, self.board.port, environ)
-        return self.board
+        self.node = Shoald(self.node.data_dir, self.node.port, environ)
+        return self.node
 
     async def start(self, release: Path | None) -> None:
-        """Run a release, and wait until it takes requests."""
+        """Starts a release, and waits until the node accepts requests."""
         await self.run(release).start()
 
     async def ask(self, path: str) -> Any:
-        """What it answers to a GET; None when it does not."""
+        """The JSON body of a GET request, or None if the request fails."""
         with suppress(aiohttp.ClientError, TimeoutError):
-            session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=ANSWER_S))
-            async with session, session.get(self.url + path) as answer:
-                return await answer.json() if answer.status == 200 else None
+            session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=RESPONSE_TIMEOUT_S))
+            async with session, session.get(self.url + path) as response:
+                return await response.json() if response.status == 200 else None
         return None
 
-    async def until_told(self, text: str) -> None:
-        """Until this stands in what the process has written."""
-        async with asyncio.timeout(PATIENCE_S):
-            while text not in self.board.log:  # noqa: ASYNC110 - another process: there is nothing here to wait on
+    async def until_logged(self, text: str) -> None:
+        """Waits until the node's log contains `text`."""
+        async with asyncio.timeout(TIMEOUT_S):
+            while text not in self.node.log:  # noqa: ASYNC110 - the log can only be polled
                 await asyncio.sleep(0.02)
 
     async def lead(self) -> None:
-        """Have this board lead, unless it does."""
-        async with asyncio.timeout(PATIENCE_S):
+        """Transfers leadership to this node, unless it is already the leader."""
+        async with asyncio.timeout(TIMEOUT_S):
             while (await self.ask("/readyz?leader=true")) is None:
                 leader = (await self.ask("/v1/cluster"))["leader"]
                 if leader not in {None, self.node_id}:
                     await self.change("transfer-leader", self.node_id)
-                await asyncio.sleep(0.02)  # another process: there is nothing here to wait on
+                await asyncio.sleep(0.02)  # Another process can only be polled.
 
     async def change(self, what: str, node_id: str) -> None:
-        """Have a board join, leave or lead; asked again while nobody leads, or the board has not been met."""
-        async with asyncio.timeout(PATIENCE_S), aiohttp.ClientSession() as session:
+        """Makes a node join, leave or lead. Retries while there is no leader or the node is not yet discovered."""
+        async with asyncio.timeout(TIMEOUT_S), aiohttp.ClientSession() as session:
             while True:
-                async with session.post(f"{self.url}/v1/cluster/{what}", json={"node_id": node_id}) as answer:
-                    if answer.status == 200:
+                async with session.post(
+                    f"{self.url}/v1/cluster/{what}", json={"node_id": node_id}
+                ) as response:
+                    if response.status == 200:
                         return
-                    assert answer.status in {404, 503}, await answer.text()
-                await asyncio.sleep(0.02)  # another process: there is nothing here to wait on
+                    assert response.status in {404, 503}, await response.text()
+                await asyncio.sleep(0.02)  # Another process can only be polled.
 
 
 def make_members(directory: Path, count: int, *, begin_with: int, **settings: str) -> list[Member]:
-    """Boards n1 and up, with keys for TLS between them, that know each other's addresses. Blocks.
+    """Creates the members n1, n2 and so on, with TLS keys and each other's addresses. Blocks.
 
-    `begin_with` of them begin the cluster together; 0: each waits to be added. `settings` are environment variables.
+    `begin_with` members bootstrap the cluster together. With 0, each waits to be added. `settings` are environment
+    variables.
     """
     names = [f"n{number + 1}" for number in range(count)]
     keys = issue_identities(directory / "tls", names)
@@ -110,29 +113,31 @@ def make_members(directory: Path, count: int, *, begin_with: int, **settings: st
 
 @asynccontextmanager
 async def cluster(directory: Path, release: Path | None, stores: str = "main") -> AsyncIterator[list[Member]]:
-    """Three boards that have begun a cluster together; no process is left behind."""
-    members = await asyncio.to_thread(make_members, directory, BOARDS, begin_with=BOARDS, SHOAL_STORE=stores)
+    """Runs three nodes that have bootstrapped a cluster, and stops all of them afterwards."""
+    members = await asyncio.to_thread(
+        make_members, directory, NODE_COUNT, begin_with=NODE_COUNT, SHOAL_STORE=stores
+    )
     try:
         await asyncio.gather(*(member.start(release) for member in members))
         await until_all_are_connected(members)
         yield members
     finally:
-        await asyncio.gather(*(member.board.close() for member in members))
+        await asyncio.gather(*(member.node.close() for member in members))
 
 
-async def exchange(some: Sequence[Member], release: Path | None, members: Sequence[Member]) -> None:
-    """One board after the other: end it, start the release on its data, go on once all see each other again."""
+async def replace_release(some: Sequence[Member], release: Path | None, members: Sequence[Member]) -> None:
+    """Restarts the nodes one by one with another release, and waits for all to reconnect after each restart."""
     for member in some:
-        assert await member.board.stop() == 0, member.board.log
+        assert await member.node.stop() == 0, member.node.log
         await member.start(release)
         await until_all_are_connected(members)
 
 
 async def until_all_are_connected(members: Sequence[Member]) -> None:
-    """Until each board says of every other that it is alive, as `shoal cluster status` shows it."""
-    async with asyncio.timeout(PATIENCE_S):
+    """Waits until each node reports all members as alive, as in `shoal cluster status`."""
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             views = await asyncio.gather(*(member.ask("/v1/cluster") for member in members))
             if all(view is not None and view["quorum"]["alive"] == len(members) for view in views):
                 return
-            await asyncio.sleep(0.02)  # other processes: there is nothing here to wait on
+            await asyncio.sleep(0.02)  # Other processes can only be polled.

@@ -1,4 +1,4 @@
-"""The commands of a release's log: every kind, as it is accepted, as it is refused, and without effect."""
+"""The commands of a release's log. Every kind appears accepted, refused, and without effect."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ MAIN = "main"
 
 
 def event(number: int, *, own_id: bool = True, kind: str = "measured") -> ProposedEvent:
-    """An event with every field that one may have, its id 16 bytes or text."""
+    """An event with every optional field. Its id is either 16 bytes or text."""
     event_id = number.to_bytes(16, "big") if number % 2 else f"id-{number}"
     return ProposedEvent(
         event_id,
@@ -75,17 +75,18 @@ def forbids(types: tuple[str, ...], tags: tuple[str, ...] = (), after: int = 0) 
     return Condition(Query((QueryItem(types, tags),)), after)
 
 
-def entries(life_of: Callable[[str], int]) -> Iterator[list[Command]]:
-    """The commands of each entry, in order; `life_of` tells the present life of a subscription of the store `main`.
+def entries(generation_of: Callable[[str], int]) -> Iterator[list[Command]]:
+    """The commands of each entry, in order.
 
-    As a leader makes them: nothing follows in the same entry on a store that it makes or drops.
+    `generation_of` returns the current generation of a subscription of the store `main`. As on a real leader, no
+    command follows in the same entry on a store that the entry creates or drops.
     """
     yield [CreateStore(MAIN), CreateStore("second")]
     yield from _appends()
     yield from _deletes_and_snapshots()
     yield from _subscriptions()
-    yield from _settlements(life_of("all"))
-    yield from _level_two(life_of("all"))
+    yield from _settlements(generation_of("all"))
+    yield from _level_two(generation_of("all"))
     other = Append("second", [Write("s", ANY_VERSION, [event(1)])])
     yield [other, other, CreateStore(MAIN), DropStore("second")]
     yield [other, DropStore("never made")]
@@ -95,8 +96,9 @@ def entries(life_of: Callable[[str], int]) -> Iterator[list[Command]]:
 
 def _appends() -> Iterator[list[Command]]:
     yield [append("a", NO_STREAM, 1, 2, 3), append("a", NO_STREAM, 4), append("a", 2, 4), append("a", 0, 5)]
-    yield [append("a", NO_STREAM, 1, 2, 3)]  # all of it is there: the first answer again
-    yield [append("a", ANY_VERSION, 3, 9), append("a", ANY_VERSION, 2, 1)]  # some of it is; in another order
+    yield [append("a", NO_STREAM, 1, 2, 3)]  # A duplicate gets the original response.
+    # A partial duplicate, and a reordered one.
+    yield [append("a", ANY_VERSION, 3, 9), append("a", ANY_VERSION, 2, 1)]
     changed = ProposedEvent((1).to_bytes(16, "big"), own_id=True, event_type="measured", data=b"{}")
     yield [Append(MAIN, [Write("a", ANY_VERSION, [changed])])]
     yield [append("none", STREAM_EXISTS, 10), append("a", STREAM_EXISTS, 10), append("a", ANY_VERSION)]
@@ -168,20 +170,20 @@ def _subscriptions() -> Iterator[list[Command]]:
     ]
 
 
-def _settlements(life: int) -> Iterator[list[Command]]:
+def _settlements(generation: int) -> Iterator[list[Command]]:
     parked = [Parked(3, "a", "no such room", 3), Parked(5, "a", "", 1), Parked(2, "not there", "gone", 1)]
-    yield [Settle(MAIN, "all", life, 2, settled=[4, 6], park=parked, attempts=[(7, 1), (8, 2)])]
+    yield [Settle(MAIN, "all", generation, 2, settled=[4, 6], park=parked, attempts=[(7, 1), (8, 2)])]
     yield [
-        Settle(MAIN, "all", life, 1, settled=[500]),
-        Settle(MAIN, "all", life + 1, 3),
+        Settle(MAIN, "all", generation, 1, settled=[500]),
+        Settle(MAIN, "all", generation + 1, 3),
         Settle(MAIN, "none", 1, 1),
     ]
-    yield [ReplayParked(MAIN, "all", life, [3, 5]), ReplayParked(MAIN, "all", 1, [3])]
+    yield [ReplayParked(MAIN, "all", generation, [3, 5]), ReplayParked(MAIN, "all", 1, [3])]
     yield [
         Settle(
             MAIN,
             "all",
-            life,
+            generation,
             6,
             park=[Parked(5, "a", "again", 4, replaying=True)],
             unpark=[3],
@@ -191,12 +193,12 @@ def _settlements(life: int) -> Iterator[list[Command]]:
     yield [
         ResetSubscription(MAIN, "all", 4),
         ResetSubscription(MAIN, "all", 10_000),
-        Settle(MAIN, "all", life, 9),
+        Settle(MAIN, "all", generation, 9),
     ]
     yield [ResetSubscription(MAIN, "late", "end", created_us=1), ResetSubscription(MAIN, "late", "beginning")]
 
 
-def _level_two(life: int) -> Iterator[list[Command]]:
+def _level_two(generation: int) -> Iterator[list[Command]]:
     def dated(stream_id: str, *numbers: int) -> list[TimedWrite]:
         events = [
             TimedEvent(
@@ -221,5 +223,9 @@ def _level_two(life: int) -> Iterator[list[Command]]:
         SetRetention(MAIN, RetentionPolicy(name=name, pattern="d", max_count=100))
         for name in ("stays", "goes")
     ]
-    yield [RemoveRetention(MAIN, "goes"), RemoveRetention(MAIN, "none"), ExtendLeases(MAIN, "all", life, [5])]
+    yield [
+        RemoveRetention(MAIN, "goes"),
+        RemoveRetention(MAIN, "none"),
+        ExtendLeases(MAIN, "all", generation, [5]),
+    ]
     yield [ChangeTokens([], ["0123456789ab"])]

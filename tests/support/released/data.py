@@ -1,4 +1,4 @@
-"""The files kept of each release below `tests/released/COMMIT`: data directories, and what they must show."""
+"""The recorded files of each release in `tests/released/COMMIT`: data directories and their expected responses."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ LOG = "log"
 BACKUP = "backup.xz"
 
 TOO_NEW = re.compile(r"written by a later release|understands levels up to \d")
-"""What a release says of data that is too new for it, depending on whether it sees the files or the log first."""
+"""A release's error for data that is too new. The text depends on whether it reads the files or the log first."""
 
 UNWANTED = {"LOCK", "spare"}
-"""What a board makes again, and what says nothing about its data."""
+"""Files that a node recreates and that contain none of its data."""
 
 
 def released_commits() -> list[str]:
-    """The releases of which files are kept."""
+    """The releases that have recorded files."""
     return sorted(path.parent.name for path in FOLDER.glob(f"*/{OFFERS}"))
 
 
@@ -44,13 +44,13 @@ def write(commit: str, name: str, content: Mapping[str, Any]) -> None:
 
 
 def pack(data_dir: Path, commit: str, name: str) -> None:
-    """Keep a data directory as its process left it."""
+    """Archives a data directory as its process left it."""
     with tarfile.open(FOLDER / commit / f"{name}.tar.xz", "w:xz") as archive:
         archive.add(data_dir, arcname=".", filter=_wanted)
 
 
 def _wanted(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
-    """Without the owner's name, and without what SQLite makes again beside a file."""
+    """Drops the owner's name, and the files that SQLite or the node recreates."""
     name = Path(member.name).name
     if name in UNWANTED or name.endswith("-shm"):
         return None
@@ -60,7 +60,7 @@ def _wanted(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
 
 
 def unpack(commit: str, name: str, data_dir: Path) -> Path:
-    """A data directory of a release, as it was kept."""
+    """Extracts a recorded data directory of a release."""
     with tarfile.open(FOLDER / commit / f"{name}.tar.xz") as archive:
         archive.extractall(data_dir, filter="data")
     return data_dir

@@ -1,4 +1,7 @@
-"""A log of every command kind: written by a release with the outcome of each command, decided again by today's code."""
+"""A log with every kind of command.
+
+A release writes it with each command's outcome, and the current code replays it.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ DIGEST_EVERY = 5
 
 
 class _Database:
-    """Takes what is decided, and never has any of it: all stays in the memory of the stores."""
+    """A database that discards all entries, so that the whole state stays in memory."""
 
     backlog = 0
 
@@ -44,38 +47,38 @@ class _Database:
 
 
 class Machine:
-    """Decides the entries of a log, as every board does that holds it."""
+    """Decides the entries of a log, as every node does."""
 
     def __init__(self) -> None:
         self.decider = Decider(_Database())
         self.outcomes: list[list[Any]] = []
-        """Of each entry with commands, that of each command."""
+        """The outcome of each command, grouped by entry."""
 
     def decide(self, kind: Kind, index: int, term: int, payload: bytes) -> None:
-        """Decide the next entry. Raises StateDiverged if it has another digest of the state before it."""
+        """Decides the next entry. Raises StateDiverged if the entry's digest differs from that of the current state."""
         entry, _ = committed_entry(Entry(index, term, int(kind), payload), lambda _: {})
-        answers: list[Future[Any]] = [Future() for _ in entry.futures]
-        entry.futures = answers
+        responses: list[Future[Any]] = [Future() for _ in entry.futures]
+        entry.futures = responses
         needs = self.decider.needs(entry.proposal.commands)
         nothing = {
             need.store: ReadSet(dict.fromkeys(need.heads), revisions=defaultdict(int)) for need in needs
         }
         self.decider.decide(Proposed(index, term), entry, nothing)
-        if answers:
-            self.outcomes.append([_outcome(answer) for answer in answers])
+        if responses:
+            self.outcomes.append([_outcome(response) for response in responses])
 
-    def came_to(self) -> dict[str, Any]:
+    def summary(self) -> dict[str, Any]:
         """All outcomes, and the digest of the state after the last entry."""
         state = {"form": FORM, "digest": f"{digest_of(self.decider.stores):016x}"}
         return {"outcomes": self.outcomes, "state": state}
 
 
-def _outcome(answer: Future[Any]) -> Any:
-    """What a caller is told, as JSON has it."""
-    error = answer.exception(timeout=0)
+def _outcome(response: Future[Any]) -> Any:
+    """The result that the caller receives, as a JSON value."""
+    error = response.exception(timeout=0)
     if isinstance(error, ShoalError):
         return {"refused": error.code, **error.facts}
-    match answer.result():
+    match response.result():
         case AppendedMany() as result:
             places = [[each.stream_id, each.first_version, each.version] for each in result.results]
             return {"position": result.position, "duplicate": result.duplicate, "results": places}
@@ -88,7 +91,7 @@ def _outcome(answer: Future[Any]) -> Any:
 
 
 def write_log(data_dir: Path) -> dict[str, Any]:
-    """Write the log into a new data directory that has nothing else; what it came to.
+    """Writes the log into a new, otherwise empty data directory. Returns the outcomes and the final digest.
 
     All its commands are decided at the latest feature level that the release has.
     """
@@ -110,16 +113,16 @@ def write_log(data_dir: Path) -> dict[str, Any]:
             digest = StateDigest(index - 1, digest_of(machine.decider.stores), FORM)
         add(Kind.NORMAL, encode(Proposal(clock_us, clock_us - 7, commands, origins, digest)))
     journal.close()
-    return machine.came_to()
+    return machine.summary()
 
 
 def decide_again(data_dir: Path) -> dict[str, Any]:
-    """What the log of a release comes to, decided by the code that runs."""
+    """Replays a release's log with the running code. Returns the outcomes and the final digest."""
     journal, machine = _journal_in(data_dir), Machine()
     for record in journal.read(0):
         machine.decide(record.kind, record.index, record.term, record.payload)
     journal.close()
-    return machine.came_to()
+    return machine.summary()
 
 
 def command_kinds(data_dir: Path) -> set[str]:
@@ -142,7 +145,7 @@ def _journal_in(data_dir: Path) -> Journal:
     )
 
 
-if __name__ == "__main__":  # as a release runs it, for its own log
+if __name__ == "__main__":  # A release runs this to write its own log.
     directory = Path(sys.argv[1])
     directory.mkdir()
-    print(json.dumps(write_log(directory)))  # noqa: T201 - that is what it is run for
+    print(json.dumps(write_log(directory)))  # noqa: T201 - the caller reads this output

@@ -1,7 +1,7 @@
-"""What a board holds, as its HTTP API shows it: recorded of one release, then asked of another.
+"""A node's data as its HTTP API returns it, recorded from one release and compared with another.
 
-An answer is kept as `[status, body]` under the path that was asked. Numbers with a fraction are kept as text, so that
-every digit counts.
+A response is stored as `[status, body]` under the requested path. Numbers with a fraction are stored as text, so
+that every digit is compared.
 """
 
 from __future__ import annotations
@@ -13,34 +13,34 @@ from urllib.parse import quote
 
 import aiohttp
 
-Answers = dict[str, Any]
+Responses = dict[str, Any]
 
 ALL = "limit=10000&system=true"
 SENT = frozenset({"data", "metadata", "selector"})
-"""What users sent comes back without a change; to what the store itself says a later release may add."""
+"""Fields that users send, which must be unchanged. A later release may add to the store's other fields."""
 
 ADDED = frozenset({"clock_time"})
-"""What boards of the first release do not say of what later ones have given them."""
+"""Fields that nodes of the first release omit, even for data that later releases wrote."""
 
 
-async def ask(session: aiohttp.ClientSession, url: str, path: str) -> Any:
-    """`[status, body]` of a GET; of a problem its code, since the words may become better."""
-    async with session.get(url + path) as answer:
-        body = json.loads(await answer.text(), parse_float=str)
-        return [answer.status, body if answer.status == 200 else body["code"]]
+async def get_response(session: aiohttp.ClientSession, url: str, path: str) -> Any:
+    """`[status, body]` of a GET. For a problem, only the code is returned, because the wording may change."""
+    async with session.get(url + path) as response:
+        body = json.loads(await response.text(), parse_float=str)
+        return [response.status, body if response.status == 200 else body["code"]]
 
 
-async def ask_again(session: aiohttp.ClientSession, url: str, paths: Iterable[str]) -> Answers:
-    """What a board answers to the paths that another was asked."""
-    return {path: await ask(session, url, path) for path in paths}
+async def get_all(session: aiohttp.ClientSession, url: str, paths: Iterable[str]) -> Responses:
+    """A node's responses to the given paths."""
+    return {path: await get_response(session, url, path) for path in paths}
 
 
-async def everything(session: aiohttp.ClientSession, url: str, deleted: Iterable[str] = ()) -> Answers:
-    """All that the stores of a board hold; `deleted` are streams of the store `main` that no list has any more."""
-    found: Answers = {}
+async def everything(session: aiohttp.ClientSession, url: str, deleted: Iterable[str] = ()) -> Responses:
+    """All data in a node's stores. `deleted` names streams of the store `main` that are no longer listed."""
+    found: Responses = {}
 
     async def note(path: str) -> Any:
-        found[path] = await ask(session, url, path)
+        found[path] = await get_response(session, url, path)
         return found[path][1]
 
     for store in (await note("/v1/stores"))["stores"]:
@@ -56,7 +56,7 @@ async def everything(session: aiohttp.ClientSession, url: str, deleted: Iterable
 
 
 def lost(old: Any, new: Any, where: str = "") -> Iterator[str]:
-    """Where `new` lacks or changes something that `old` says; what only `new` has is fine."""
+    """Yields each place where `new` lacks or changes something in `old`. Additions are allowed."""
     if isinstance(old, dict) and isinstance(new, dict):
         for key, value in old.items():
             place = f"{where}/{key}"

@@ -1,10 +1,10 @@
-"""What a release offers to programs and people: Python names, commands, configuration keys, HTTP routes.
+"""The public interface of a release: Python names, commands, configuration keys and HTTP routes.
 
-    python -m tests.support.released.surface    prints it as JSON, of the release that this Python imports
+    python -m tests.support.released.surface    prints it as JSON, for the release that this Python imports
 
-All is one mapping from a name to its signature. A parameter is written `name`, with `=` when it may be left out, after
-`/` when it has no name for callers, and after `*` when it goes by name only; `*` and `**` alone take any others. What
-is no call has the signature null.
+The result maps each name to its signature. A parameter is written `name`, with the suffix `=` if it is optional, the
+prefix `/` if it is positional-only, and the prefix `*` if it is keyword-only. `*` and `**` alone accept any other
+arguments. A name that is not callable has the signature null.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ Offers = dict[str, Signature]
 
 
 def offers() -> Offers:
-    """All that the release offers which is imported here."""
+    """The public interface of the release that this process imports."""
     return dict(sorted([*_python(), *_commands("shoal", commands), *_configuration(), *_routes()]))
 
 
@@ -69,7 +69,7 @@ def _own_names(module: ModuleType) -> list[str]:
 
 
 def _members(of: type) -> set[str]:
-    """Public names of a class, but for those that every Python has."""
+    """The public names of a class, except those inherited from builtins, msgspec and typing."""
     own = [base for base in of.__mro__ if base.__module__ not in {"builtins", "msgspec", "typing"}]
     return {name for base in own for name in vars(base) if not name.startswith("_")}
 
@@ -79,7 +79,7 @@ def _signature(value: Any) -> Signature:
         return None
     try:
         parameters = inspect.signature(value).parameters
-    except (TypeError, ValueError):  # of a builtin class
+    except (TypeError, ValueError):  # Builtin classes may have no signature.
         return None
     return [_written(parameter) for name, parameter in parameters.items() if not name.startswith("_")]
 
@@ -118,7 +118,7 @@ def _configuration() -> Iterator[tuple[str, Signature]]:
 
 
 def _routes() -> Iterator[tuple[str, Signature]]:
-    """Every route with its parameters in query and headers; what stands in a path has no name for callers."""
+    """Every route with its query and header parameters. The names of path parameters do not matter to callers."""
     for path, methods in json.loads(document(ROUTES, Limits()))["paths"].items():
         for method, operation in methods.items():
             if method == "parameters":
@@ -142,7 +142,7 @@ def missing(old: Offers, new: Offers) -> list[str]:
 
 
 def _broken_calls(old: list[str], new: list[str]) -> Iterator[str]:
-    """Calls that were right for the one signature, and are not for the other."""
+    """Describes the calls that are valid for the old signature but not for the new one."""
     places = [each for each in old if each[0] != "*"]
     later_places = [each for each in new if each[0] != "*"]
     for at, parameter in enumerate(places):
@@ -174,4 +174,4 @@ def _bare(parameter: str) -> str:
 
 
 if __name__ == "__main__":
-    print(json.dumps(offers()))  # noqa: T201 - that is what it is run for
+    print(json.dumps(offers()))  # noqa: T201 - the caller reads this output

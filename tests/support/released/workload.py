@@ -1,4 +1,4 @@
-"""What a release is made to store before its data is kept: something of every kind, in two lives of its board."""
+"""The data that a release stores before it is recorded: something of every kind, over two runs of its node."""
 
 from __future__ import annotations
 
@@ -19,20 +19,22 @@ ODD_NAME = "küche ☃/a b?c"
 
 
 class Writer:
-    """Calls a board, and expects what it answers."""
+    """Sends requests to a node and checks the status of each response."""
 
     def __init__(self, session: aiohttp.ClientSession, url: str) -> None:
         self.session = session
         self.url = url
 
     async def call(self, method: str, path: str, body: Any = None, status: int = 200) -> Any:
-        """The body of an answer that must have this status; `bytes` are sent as CBOR."""
+        """Returns the body of the response, which must have this status. A `bytes` body is sent as CBOR."""
         sent: dict[str, Any] = {} if body is None else {"json": body}
         if isinstance(body, bytes):
             sent = {"data": body, "headers": {"Content-Type": "application/cbor"}}
-        async with self.session.request(method, f"{self.url}/v1/{path}", **sent) as answer:
-            assert answer.status == status, (method, path, answer.status, await answer.text())
-            return None if status == 204 or isinstance(body, bytes) else await answer.json(content_type=None)
+        async with self.session.request(method, f"{self.url}/v1/{path}", **sent) as response:
+            assert response.status == status, (method, path, response.status, await response.text())
+            return (
+                None if status == 204 or isinstance(body, bytes) else await response.json(content_type=None)
+            )
 
     async def append(self, stream_id: str, events: Any, status: int = 201, store: str = "main") -> Any:
         return await self.call("POST", f"stores/{store}/streams/{quote(stream_id, safe='')}", events, status)
@@ -62,8 +64,8 @@ def readings(first: int, count: int) -> list[dict[str, Any]]:
     ]
 
 
-async def first_life(writer: Writer) -> None:
-    """What SQLite has when the board ends as it should."""
+async def write_first_run(writer: Writer) -> None:
+    """Writes the data that is in SQLite after a clean shutdown."""
     await _append_every_kind(writer)
     await _define_subscriptions(writer)
     await writer.call("PUT", "stores/second", status=201)
@@ -77,8 +79,8 @@ async def first_life(writer: Writer) -> None:
     await _use_level_two(writer, 1)
 
 
-async def second_life(writer: Writer) -> None:
-    """What is in the journal alone when the board is killed."""
+async def write_second_run(writer: Writer) -> None:
+    """Writes the data that is only in the journal when the node is killed."""
     await writer.append("sensor-0", readings(0, 2), status=200)  # a duplicate
     await writer.call("DELETE", "stores/dropped", status=204)
     await writer.call("PUT", "stores/dropped", status=201)
@@ -86,7 +88,7 @@ async def second_life(writer: Writer) -> None:
     await writer.append("other", readings(3, 3), store="second")
     await writer.call("DELETE", "streams/deleted", status=204)
     await writer.call("DELETE", "streams/deleted-for-ever?hard=true", status=204)
-    tried_before = await writer.pull("all", 1)  # it comes alone
+    tried_before = await writer.pull("all", 1)  # It is redelivered alone.
     await writer.settle("all", "ack", leases=tried_before)
     await _change_everything(writer, 2)
     await writer.call("POST", "subscriptions/all/parked/replay?limit=1")
@@ -96,7 +98,7 @@ async def second_life(writer: Writer) -> None:
 
 
 async def _use_level_two(writer: Writer, run: int) -> None:
-    """Own times, a removed beginning, a policy, a correction, an alarm and a microcontroller."""
+    """Writes event times, a removed beginning, a policy, a correction, an alarm and a microcontroller."""
     stream_id = f"imported-{run}"
     dated = [
         {**event, "occurred_at": f"2026-01-0{day}T12:00:00Z"} for day, event in enumerate(readings(0, 4), 1)
@@ -147,12 +149,12 @@ async def _define_subscriptions(writer: Writer) -> None:
         await writer.call("PUT", f"subscriptions/{name}", definition, 201)
 
 
-async def _change_everything(writer: Writer, life: int) -> None:
+async def _change_everything(writer: Writer, run: int) -> None:
     """Appends of several streams, conditions, snapshots, and settled events of every outcome."""
-    start = 100 * life
+    start = 100 * run
     writes = [
         {"stream_id": "sensor-0", "expected_version": -4, "events": readings(start, 2)},
-        {"stream_id": f"made-{life}", "expected_version": -1, "events": readings(start + 2, 1)},
+        {"stream_id": f"made-{run}", "expected_version": -1, "events": readings(start + 2, 1)},
     ]
     condition = {"query": {"items": [{"types": ["calibrated"], "tags": ["nowhere"]}]}, "after": 3}
     await writer.call("POST", "append", {"writes": writes, "condition": condition}, 201)
@@ -160,16 +162,16 @@ async def _change_everything(writer: Writer, life: int) -> None:
     condition = {"query": {"items": [{"types": ["calibrated"]}]}}
     await writer.call("POST", "append", {"writes": writes, "condition": condition}, 409)
     await writer.append("sensor-1", {"expected_version": 77, "events": readings(start, 1)}, 409)
-    for version in (life, life + 1, life + 2):
+    for version in (run, run + 1, run + 2):
         snapshot = {"data": {"sum": version}, "metadata": {"by": "release"}}
         await writer.call("PUT", f"streams/sensor-2/snapshots/{version}", snapshot, 204)
-    await writer.call("DELETE", f"streams/sensor-2/snapshots/{life}", status=204)
-    await writer.call("PATCH", "subscriptions/tagged", {"max_retries": life})
+    await writer.call("DELETE", f"streams/sensor-2/snapshots/{run}", status=204)
+    await writer.call("PATCH", "subscriptions/tagged", {"max_retries": run})
     for name in ("all", "one-type", "payload", "tagged"):
         unsettled, parked, acked = await writer.pull(name, 3)
-        await writer.settle(name, "nack", leases=[parked], action="park", reason=f"in life {life}")
+        await writer.settle(name, "nack", leases=[parked], action="park", reason=f"in life {run}")
         await writer.settle(name, "ack", leases=[acked])
-        if life == 1:  # in the second one a position is left that others were settled beyond
+        if run == 1:  # The second run leaves a position unsettled before settled ones.
             await writer.settle(name, "ack", leases=[unsettled])
     (tried,) = await writer.pull("all", 1)
     await writer.settle("all", "nack", leases=[tried], action="retry", reason="tried in vain")

@@ -1,4 +1,4 @@
-"""What consumers do to a delivery, beside the plain model of it: the part of the state machine that has no node."""
+"""The consumers' rules of the state machine that compares a delivery with its model. They need no node."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class ConsumersMachine(RuleBasedStateMachine):
         self.ever_delivered: set[int] = set()
         self.ever_settled: set[int] = set()
         self.first_deliveries: list[int] = []
-        self.under_way: Any = None
+        self.proposal_in_flight: Any = None
         self._lead(Delivery(self.replica.state, 1), suspects_through=0)
         self.append(["a", "b", None, "a", "c", "a", "b"])
         self.enter("ann", rests=False)
@@ -61,7 +61,7 @@ class ConsumersMachine(RuleBasedStateMachine):
         self.early: set[int] = set()
         self.extended: dict[int, int] = {}
         self.settled_known = set(self.replica.state.settled)
-        self.under_way = None
+        self.proposal_in_flight = None
 
     # -- events come, consumers come and go ------------------------------------------------------
 
@@ -88,7 +88,7 @@ class ConsumersMachine(RuleBasedStateMachine):
             self.leader.leave(name, self.now_ms, lost=lost)
 
     @rule(more_ms=st.sampled_from([10, 60, 150, 1_000, 6_000]))
-    def time_goes_by(self, more_ms: int) -> None:
+    def advance_time(self, more_ms: int) -> None:
         self.now_ms += more_ms
         self._expire()
 
@@ -108,10 +108,10 @@ class ConsumersMachine(RuleBasedStateMachine):
         self.delivery.offer([row_of(*each) for each in found], scanned)
         for position, stream_id in found:
             if position not in self.settled_known:
-                self._taken_in(Event(position, stream_id))
+                self._admit(Event(position, stream_id))
         self.early = {position for position in self.early if position > scanned}
 
-    def _taken_in(self, event: Event) -> None:
+    def _admit(self, event: Event) -> None:
         event.suspect = event.position <= self.suspects_through
         event.failures = dict(self.replica.state.attempts).get(event.position, 0)
         parked = [at for at in self._parked_here() if dict(self.log)[at] == event.stream_id]
@@ -126,7 +126,7 @@ class ConsumersMachine(RuleBasedStateMachine):
             event.pause_ms = self.extended.get(event.position, 0)
 
     def _parked_here(self) -> set[int]:
-        """What is parked as the leader sees it, decided or not."""
+        """The positions that the leader considers parked, whether or not that is committed yet."""
         events = self.leader.events.items()
         mine = {position for position, event in events if event.done == "parked" or event.replay}
         gone = {position for position, event in events if event.done != "parked" and not event.replay}
@@ -166,10 +166,10 @@ class ConsumersMachine(RuleBasedStateMachine):
         due = [event for event in due if not self._is_parked_for_blame(event)]
         assert [item.position for item in items] == [each.position for each in due[: len(items)]]
         assert len(items) <= max(0, min(count, limit))
-        travels = due and not alone and self.leader.may_travel(due[0], in_flight)
-        assert bool(items) == bool(travels and limit > 0)
+        deliverable = due and not alone and self.leader.may_deliver(due[0], in_flight)
+        assert bool(items) == bool(deliverable and limit > 0)
         for event, item in zip(due, items, strict=False):
-            assert self.leader.may_travel(event, in_flight)
+            assert self.leader.may_deliver(event, in_flight)
             assert len(items) == 1 or not self.leader.alone(event)
             self._delivered(event, name, self.delivery.lease_of(item), item.attempt)
         if self.delivery.must_record(items):
@@ -178,7 +178,7 @@ class ConsumersMachine(RuleBasedStateMachine):
         return [item.position for item in items]
 
     def _is_parked_for_blame(self, event: Event) -> bool:
-        """Whether its next delivery was one failure too many, or that of an event before it in its stream was."""
+        """Whether the event is parked because it, or an earlier event of its stream, failed too often."""
         item = self.delivery._window.get(event.position)
         if event.blamed and not event.done and item is not None and not item.pending_failure:
             self.leader.blame(event)
@@ -199,13 +199,13 @@ class ConsumersMachine(RuleBasedStateMachine):
     # -- settling --------------------------------------------------------------------------------
 
     def _picked(self, numbers: list[int], now: bool) -> list[Lease]:
-        """Leases that are held, or were at whatever time, the latest ones most often."""
+        """Picks from the currently held leases or from all leases ever granted, preferring the latest ones."""
         held = [event.lease for event in self.leader.live()]
         given = held if held and now else self.given
         return [given[-1 - number % len(given)] for number in numbers]
 
-    def _standing(self, lease: Lease) -> str:
-        """held, early, settled or expired."""
+    def _lease_status(self, lease: Lease) -> str:
+        """Returns "held", "early", "settled" or "expired"."""
         event = self.leader.events.get(lease.position)
         if lease.life != self.delivery.life:
             return "expired"
@@ -223,7 +223,7 @@ class ConsumersMachine(RuleBasedStateMachine):
         return "expired"
 
     def settled_here(self) -> set[int]:
-        """Positions that are not in the window and were taken in: settled for good."""
+        """The positions that were already read. Those that have left the window are permanently settled."""
         return {at for at, _ in self.log if at <= self.delivery.scanned} | self.settled_known
 
     @precondition(lambda self: self.given)
@@ -251,19 +251,19 @@ class ConsumersMachine(RuleBasedStateMachine):
 
     def _call(self, leases: list[Lease], action: str, call: Any, delay_ms: int | None = None) -> None:
         self._expire()
-        standing = {lease: self._standing(lease) for lease in leases}
-        if "expired" in standing.values() or (action != "skip" and "early" in standing.values()):
+        statuses = {lease: self._lease_status(lease) for lease in leases}
+        if "expired" in statuses.values() or (action != "skip" and "early" in statuses.values()):
             try:
                 call()
             except LeaseExpired:
                 return
-            raise AssertionError(standing)
+            raise AssertionError(statuses)
         call()
-        held = [self.leader.events[lease.position] for lease in standing if standing[lease] == "held"]
+        held = [self.leader.events[lease.position] for lease in statuses if statuses[lease] == "held"]
         for event in dict.fromkeys(held):
             self.leader.receive(event, self.now_ms)
         states = {event.position: self.leader.state(event) for event in held}
-        for lease, where in standing.items():
+        for lease, where in statuses.items():
             if where == "early":
                 self.early.add(lease.position)
                 self.ever_settled.add(lease.position)
@@ -289,18 +289,18 @@ class ConsumersMachine(RuleBasedStateMachine):
     def extend(self, numbers: list[int], now: bool) -> None:
         self._expire()
         leases = self._picked(numbers, now)
-        standing = {lease: self._standing(lease) for lease in leases}
-        fine = "expired" not in standing.values()
+        statuses = {lease: self._lease_status(lease) for lease in leases}
+        fine = "expired" not in statuses.values()
         if fine:
-            held = [self.leader.events[lease.position] for lease in standing if standing[lease] == "held"]
+            held = [self.leader.events[lease.position] for lease in statuses if statuses[lease] == "held"]
             fine = self.leader.extend(list(dict.fromkeys(held)), self.now_ms)
         try:
             self.delivery.extend(leases, self.now_ms, self.replica.position)
         except LeaseExpired:
-            assert not fine, standing
+            assert not fine, statuses
             return
-        assert fine, standing
-        for lease, where in standing.items():
+        assert fine, statuses
+        for lease, where in statuses.items():
             if where == "early":
                 self.extended[lease.position] = self.now_ms + self.leader.options.ack_timeout_ms
 

@@ -1,4 +1,4 @@
-"""What a delivery should do, as plainly as it can be said: a dict of events, and lists made anew for every question."""
+"""A simple model of a delivery: a dict of events, from which every query builds its lists again."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from shoal.types import SubscriptionOptions
 
 @dataclass(eq=False)
 class Call:
-    """What a pull or a push gave its consumer, in the order in which it was sent."""
+    """The events that a pull or a push gave to its consumer, in the order in which they were sent."""
 
     consumer: str
     number: int
@@ -24,7 +24,7 @@ class Call:
 
 @dataclass(eq=False)
 class Event:
-    """One matching event as the leader sees it. `done` is "", settled or parked; `leases` are those that settle it."""
+    """One matching event as the leader sees it. `done` is "", "settled" or "parked", and any of `leases` settles it."""
 
     position: int
     stream_id: str
@@ -53,7 +53,7 @@ class Event:
 
 @dataclass
 class Leader:
-    """One delivery."""
+    """The model of one delivery on the leader."""
 
     options: SubscriptionOptions
     events: dict[int, Event] = field(default_factory=dict)
@@ -62,9 +62,9 @@ class Leader:
     stopped: set[str] = field(default_factory=set)
     now_ms: int = 0
     entered: int = 0
-    heard: dict[str, tuple[int, int]] = field(default_factory=dict)
+    last_activity: dict[str, tuple[int, int]] = field(default_factory=dict)
 
-    # -- questions -------------------------------------------------------------------------------
+    # -- queries ---------------------------------------------------------------------------------
 
     def live(self) -> list[Event]:
         return [event for event in self.events.values() if event.lease]
@@ -86,7 +86,7 @@ class Leader:
         return consumer in first
 
     def due(self, consumer: str, now_ms: int) -> list[Event]:
-        """What the consumer may get, in order, were it not for limits and suspects. Pauses that are over are over."""
+        """The events that the consumer may receive, in order, ignoring limits and possible poison events."""
         found: list[Event] = []
         for event in self.waiting():
             if event.pause_ms > now_ms or not self._may_have(consumer, event):
@@ -102,20 +102,20 @@ class Leader:
             return True
         return {each.holder for each in self.stream(event.stream_id)} <= {"", consumer}
 
-    def may_travel(self, event: Event, in_flight: int) -> bool:
+    def may_deliver(self, event: Event, in_flight: int) -> bool:
         return not (self.alone(event) and in_flight)
 
-    # -- what happens ----------------------------------------------------------------------------
+    # -- state changes ---------------------------------------------------------------------------
 
     def enter(self, consumer: str, *, pushed: bool) -> None:
         self.entered += 1
         self.calls[consumer] = Call(consumer, self.entered, pushed)
         if consumer not in self.consumers:
             self.consumers.append(consumer)
-            self.heard.pop(consumer, None)
+            self.last_activity.pop(consumer, None)
 
     def refuses(self, consumer: str) -> bool:
-        """Whether it has not done with what it was sent."""
+        """Whether the consumer is still overdue with the events that were pushed to it."""
         return self.calls[consumer].pushed and self.calls[consumer].late
 
     def deliver(self, event: Event, consumer: str, lease: Any, now_ms: int) -> None:
@@ -123,9 +123,9 @@ class Leader:
         event.leases = [*event.leases, lease] if event.consumer == consumer else [lease]
         event.taken = event.again = True
         event.pause_ms = 0
-        self.hand(event, call, lease, now_ms)
+        self.assign(event, call, lease, now_ms)
 
-    def hand(self, event: Event, call: Call, lease: Any, now_ms: int) -> None:
+    def assign(self, event: Event, call: Call, lease: Any, now_ms: int) -> None:
         event.lease, event.call, event.holder = lease, call, call.consumer
         event.reached = event.nacked = False
         call.sent.append(event)
@@ -133,59 +133,59 @@ class Leader:
             self.resume(call, now_ms)
 
     def resume(self, call: Call, now_ms: int) -> None:
-        """The consumer comes to the next event that it was sent."""
+        """Moves the consumer to the next event that it was sent."""
         waiting = [event for event in call.sent if event.lease and event.call is call and not event.reached]
         call.at = waiting[0] if waiting else None
         if call.at:
             call.at.reached, call.at.due_ms = True, now_ms + self.options.ack_timeout_ms
 
     def receive(self, event: Event, now_ms: int) -> None:
-        """Its consumer settles or extends it."""
+        """Records that the event's consumer settled or extended it."""
         call = event.call
         if call is None:
             return
         call.last_seen_ms = now_ms
         if call.consumer in self.consumers:
-            self.heard[call.consumer] = (call.number, now_ms)
+            self.last_activity[call.consumer] = (call.number, now_ms)
         lapsed, call.lapsed, call.late = call.lapsed, [], False
         for each in lapsed if call.consumer in self.consumers else []:
             ready = not each.lease and not each.done and each.pause_ms <= now_ms and each.call is call
             if ready and self._may_have(call.consumer, each) and not self._is_behind(each, call):
                 each.blamed = False
-                self.hand(each, call, each.leases[-1], now_ms)
+                self.assign(each, call, each.leases[-1], now_ms)
         while event.lease and not event.reached:
             self.resume(call, now_ms)
 
     def busy_ms(self, call: Call) -> int:
-        """When the consumer last did something with what this call gave it, or an earlier one."""
+        """When the consumer last acted on an event from this call or an earlier one."""
         number, last_seen_ms = (
-            self.heard.get(call.consumer, (0, 0)) if call.consumer in self.consumers else (0, 0)
+            self.last_activity.get(call.consumer, (0, 0)) if call.consumer in self.consumers else (0, 0)
         )
         return max(call.last_seen_ms, last_seen_ms if number <= call.number else 0)
 
     def _is_behind(self, event: Event, call: Call) -> bool:
-        """Whether order keeps it from its consumer: one before it in its stream is not settled, and not with it."""
+        """Whether an earlier event of its ordered stream is unsettled and not leased to this call."""
         before = [each for each in self.stream(event.stream_id) if each.position < event.position]
         return self.options.ordered and any(
             not each.done and not (each.lease and each.call is call) for each in before
         )
 
-    def give_back(self, event: Event) -> None:
+    def requeue(self, event: Event) -> None:
         event.lease, event.holder, event.again = None, "", True
 
-    def leave_hand(self, event: Event, now_ms: int) -> None:
-        """It is not leased any more, and its consumer comes to the next if it was at this one."""
+    def release_slot(self, event: Event, now_ms: int) -> None:
+        """Moves the consumer to its next event if it was working on this one, whose lease has ended."""
         if event.call and event.call.at is event:
             self.resume(event.call, now_ms)
 
-    def give_all_back(self, events: list[Event], now_ms: int) -> None:
+    def requeue_all(self, events: list[Event], now_ms: int) -> None:
         for event in events:
             if event.lease:
-                self.give_back(event)
-                self.leave_hand(event, now_ms)
+                self.requeue(event)
+                self.release_slot(event, now_ms)
 
     def blame(self, event: Event) -> bool:
-        """It is to be delivered again after its consumer lost it: whether that parks it."""
+        """Counts a failure for an event that its consumer lost. Returns whether that parks the event."""
         event.blamed = False
         event.failures += 1
         if event.failures > self.options.max_retries:
@@ -202,16 +202,16 @@ class Leader:
             return
         event.nacked = True
         was_leased = event.lease
-        self.give_back(event)
+        self.requeue(event)
         if was_leased:
-            self.leave_hand(event, now_ms)
+            self.release_slot(event, now_ms)
         event.pause_ms = now_ms + pause_ms if pause_ms else 0
-        self.take_back_behind(event, now_ms)
+        self.requeue_later_events(event, now_ms)
 
-    def take_back_behind(self, event: Event, now_ms: int) -> None:
+    def requeue_later_events(self, event: Event, now_ms: int) -> None:
         behind = [each for each in self.stream(event.stream_id) if each.position > event.position]
         if self.options.ordered:
-            self.give_all_back(behind, now_ms)
+            self.requeue_all(behind, now_ms)
 
     def put_aside(self, event: Event) -> None:
         self.park(event)
@@ -221,20 +221,20 @@ class Leader:
 
     def park(self, event: Event) -> None:
         was_leased = event.lease
-        self.give_back(event)
+        self.requeue(event)
         event.done, event.pending = "parked", True
         if was_leased:
-            self.leave_hand(event, self.now_ms)
+            self.release_slot(event, self.now_ms)
         if event.replay and self.options.ordered:
             self.stopped.add(event.stream_id)
 
     def settle(self, event: Event) -> None:
-        """Its stream stays where it is until that is decided."""
+        """Settles the event. Its stream stays with its consumer until the settlement is committed."""
         if not event.done:
             was_leased = event.lease
             event.done, event.pending, event.lease = "settled", True, None
             if was_leased:
-                self.leave_hand(event, self.now_ms)
+                self.release_slot(event, self.now_ms)
 
     def expire(self, now_ms: int) -> None:
         self.now_ms = now_ms
@@ -242,10 +242,14 @@ class Leader:
             event for event in self.open() if event.lease and event.reached and event.due_ms <= now_ms
         ]:
             if event.lease and event.due_ms <= now_ms:
-                self._run_out(event, now_ms)
+                self._expire_lease(event, now_ms)
 
-    def _run_out(self, event: Event, now_ms: int) -> None:
-        """What was passed by goes alone; if its consumer is at it, all that it was sent, unless it was heard of."""
+    def _expire_lease(self, event: Event, now_ms: int) -> None:
+        """Expires the event's lease.
+
+        An event that the consumer skipped expires alone. If the consumer is working on the event, everything sent
+        to it expires, unless the consumer was recently active.
+        """
         call, lapsed = event.call, [event]
         assert call is not None
         if call.at is event:
@@ -259,8 +263,8 @@ class Leader:
             lapsed += [each for each in call.sent if each.lease and each.call is call and not each.reached]
             call.sent, call.lapsed, call.late = [], call.lapsed + lapsed, True
         event.blamed = event in lapsed
-        self.give_all_back(lapsed, now_ms)
-        self.take_back_behind(event, now_ms)
+        self.requeue_all(lapsed, now_ms)
+        self.requeue_later_events(event, now_ms)
 
     def leave(self, consumer: str, now_ms: int, *, lost: bool) -> None:
         self.now_ms = now_ms
@@ -268,7 +272,7 @@ class Leader:
         self.consumers.remove(consumer)
         if lost and mine:
             mine[0].blamed = True
-        self.give_all_back(mine, now_ms)
+        self.requeue_all(mine, now_ms)
 
     def state(self, event: Event) -> str:
         if event.done:
@@ -276,7 +280,7 @@ class Leader:
         return "leased" if event.lease else "waiting" if event.pause_ms > self.now_ms else "ready"
 
     def extend(self, events: list[Event], now_ms: int) -> bool:
-        """Whether all of them are with those that extend them."""
+        """Extends the leases. Returns whether all events still belong to the consumers that extend them."""
         for event in events:
             self.receive(event, now_ms)
         if any(event.call and not event.lease for event in events):
@@ -293,7 +297,10 @@ class Leader:
             del self.events[position]
 
     def undone(self, positions: list[int], leases: dict[int, Any], now_ms: int) -> None:
-        """Not decided: leases go on while they last and their consumers are there; all else comes again."""
+        """Reverts an uncommitted settlement.
+
+        Unexpired leases of present consumers continue, and the rest is redelivered.
+        """
         for position in sorted(positions):
             event = self.events[position]
             event.pending = False
@@ -305,4 +312,4 @@ class Leader:
                 event.lease, event.reached = lease, True
             else:
                 event.holder = ""
-                self.take_back_behind(event, now_ms)
+                self.requeue_later_events(event, now_ms)

@@ -1,4 +1,4 @@
-"""Whole nodes in one thread from one seed: bad things happen, clients work, and what they were told must be true."""
+"""Simulates whole nodes in one thread from one seed. Clients work during faults, and every response must be true."""
 
 from __future__ import annotations
 
@@ -35,12 +35,19 @@ from shoal.testing.sim_network import SimNetwork
 from shoal.testing.sim_node import SimNode
 from shoal.types import EventFilter
 from tests.support.fixtures.nodes import small
-from tests.support.simulation.node_sim_clients import DELETED, STORE, Client, Consumers, Desk, place_of
+from tests.support.simulation.node_sim_clients import (
+    DELETED,
+    STORE,
+    Client,
+    ClientNetwork,
+    Consumers,
+    place_of,
+)
 from tests.support.simulation.node_sim_faults import Faults
 from tests.support.simulation.node_sim_mutants import applied
 
-LIVELY_S = 20.0
-"""How long after all is mended everything must work again."""
+RECOVERY_S = 20.0
+"""How soon everything must work again after all faults are healed."""
 
 
 EXPECTED = (
@@ -49,11 +56,11 @@ EXPECTED = (
     *("append unknown", "append not-applied", "append again", "read applied", "read_all applied"),
     *("delete applied", "delivered", "acked", "lease expired", "pull failed", "ack failed"),
 )
-"""What must have happened in a range of seeds, for it to say anything."""
+"""The faults and outcomes that must occur in a range of seeds for the run to be meaningful."""
 
 
 class Simulation:
-    """One seed. `trace` is what happened, `digest` a hash of it and of every frame that was sent."""
+    """The run of one seed. `lines` is its trace, and `digest` is a hash of the trace and of every frame sent."""
 
     def __init__(self, directory: Path, seed: int, *, seconds: float = 15.0) -> None:
         self.seed = seed
@@ -63,18 +70,18 @@ class Simulation:
         self.lines: list[str] = []
         self._hash = hashlib.sha256()
         self.network = SimNetwork(self.loop, self._fork())
-        self.network.sent = self._hear
+        self.network.sent = self._hash_frame
         self.network.delay_s = rng.choice(((0.0001, 0.001), (0.0005, 0.02), (0.01, 0.05)))
         names = [f"n{number}" for number in range(1, rng.choice((3, 3, 3, 5)) + 1)]
         self.nodes = [
             SimNode(self.loop, self.network, self._fork(), self._config(directory, name), trace=self.trace)
             for name in names
         ]
-        self.desk = Desk(self.loop, self._fork(), self.network, self.nodes)
-        self.desk.trace = self.trace
+        self.client_network = ClientNetwork(self.loop, self._fork(), self.network, self.nodes)
+        self.client_network.trace = self.trace
         self.faults = Faults(self.loop, self._fork(), self.network, self.nodes, self.trace)
-        self.clients = [Client(self.desk, f"c{number}") for number in range(1, 4)]
-        self.consumers = Consumers(self.desk, "all")
+        self.clients = [Client(self.client_network, f"c{number}") for number in range(1, 4)]
+        self.consumers = Consumers(self.client_network, "all")
         self._leaders: dict[int, str] = {}
         self._entries: dict[int, tuple[int, bytes]] = {}
         self._quiet = self._over = False
@@ -96,33 +103,33 @@ class Simulation:
             config, node_id=name, cluster_id="sim", mode="cluster", timeout_ms=2_000, stores=stores
         )
 
-    # -- hearing ---------------------------------------------------------------------------------
+    # -- tracing ---------------------------------------------------------------------------------
 
     def trace(self, text: str) -> None:
-        """One line of what happened."""
+        """Adds a line to the trace."""
         line = f"{self.loop.time() - 1_000:9.4f} {text}"
         self.lines.append(line)
         self._hash.update(line.encode())
 
-    def _hear(self, sender: str, peer: str, frame: bytes) -> None:
+    def _hash_frame(self, sender: str, peer: str, frame: bytes) -> None:
         self._hash.update(f"{self.loop.time()} {sender} {peer}".encode() + frame)
 
     @property
     def digest(self) -> str:
-        """Of everything so far."""
+        """The hash of the trace and the frames so far."""
         return self._hash.hexdigest()
 
     # -- running ---------------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Raises AssertionError that says what does not hold, and how to see it again."""
+        """Runs the seed. Raises an AssertionError that names the violation and the command that reproduces it."""
         gc.collect()
         gc.disable()
         try:
             with virtual_time(self.loop):
                 self.loop.run_until_complete(self._main())
                 self._watching.cancel()
-            problems = [*self.loop.errors, *self.desk.violations]
+            problems = [*self.loop.errors, *self.client_network.violations]
             assert not problems, "\n".join(problems[:20])
         except (AssertionError, ShoalError, Stuck, RuntimeError) as error:
             last = "\n".join(self.lines[-40:])
@@ -145,7 +152,7 @@ class Simulation:
             self.network.hosts[node.name] = node
             node.opened = self._watch
             node.start()
-        self._watching = self.loop.create_task(self._look_after())
+        self._watching = self.loop.create_task(self._supervise())
         await self._eventually(self._make_subscription, 30)
         pause_s = self.rng.choice((0.05, 0.1, 0.3))
         clients = [self.loop.create_task(client.run(self._is_quiet, pause_s)) for client in self.clients]
@@ -153,18 +160,18 @@ class Simulation:
         await self.faults.run(self.seconds, self.rng.choice((0.3, 1.0, 3.0)))
         await self.faults.heal()
         healed_s = self.loop.time()
-        client = Client(self.desk, "last")
+        client = Client(self.client_network, "last")
         for node in self.nodes:
-            await self._eventually(lambda node=node: client.append(node), LIVELY_S)  # type: ignore[misc]
-            await self._eventually(lambda node=node: client.read_all(node, "linearizable"), LIVELY_S)  # type: ignore[misc]
-        self.trace(f"works again {self.loop.time() - healed_s:.1f} s after all was mended")
+            await self._eventually(lambda node=node: client.append(node), RECOVERY_S)  # type: ignore[misc]
+            await self._eventually(lambda node=node: client.read_all(node, "linearizable"), RECOVERY_S)  # type: ignore[misc]
+        self.trace(f"works again {self.loop.time() - healed_s:.1f} s after all faults were healed")
         await asyncio.sleep(1)
         self._quiet = self.consumers.careful = True
         await asyncio.gather(*clients)
         await self._eventually(self._is_drained, 60)
         self._over = True
         await asyncio.gather(*work)
-        await self._judge()
+        await self._check_invariants()
 
     def _is_quiet(self) -> bool:
         return self._quiet
@@ -172,20 +179,22 @@ class Simulation:
     def _is_over(self) -> bool:
         return self._over
 
-    async def _look_after(self) -> None:
+    async def _supervise(self) -> None:
         while True:
             await asyncio.sleep(0.1)
             for node in self.nodes:
                 if node.failure is not None and not isinstance(node.failure, DiskFull):
-                    raise AssertionError(f"{node.name} ended by itself") from node.failure
-                self.faults.look_after(node)
+                    raise AssertionError(f"{node.name} exited unexpectedly") from node.failure
+                self.faults.restart_if_failed(node)
 
     async def _eventually(self, attempt: Callable[[], Awaitable[bool]], seconds: float) -> None:
         end_s = self.loop.time() + seconds
         while not await attempt():
             if self._watching.done():
                 self._watching.result()
-            assert self.loop.time() < end_s, f"{attempt} did not succeed in {seconds} s; {self._standing()}"
+            assert self.loop.time() < end_s, (
+                f"{attempt} did not succeed in {seconds} s; {self._describe_nodes()}"
+            )
             await asyncio.sleep(0.1)
 
     async def _make_subscription(self) -> bool:
@@ -198,16 +207,16 @@ class Simulation:
     async def _is_drained(self) -> bool:
         return any([await self.consumers.has_all(node) for node in self.nodes])
 
-    def _standing(self) -> str:
-        told = [
+    def _describe_nodes(self) -> str:
+        report = [
             f"{n.name}: {n.node.info() if n.node else 'opening' if n.opening else 'off'}" for n in self.nodes
         ]
-        return "; ".join(told)
+        return "; ".join(report)
 
     # -- what must hold all the time ---------------------------------------------------------------
 
     def _watch(self, host: SimNode, node: Node) -> None:
-        """Election safety, and state-machine safety by the entries that are handed out (paper, figure 3)."""
+        """Checks election safety, and state machine safety on the committed entries (Raft paper, figure 3)."""
         driver = node.driver
         changed, take, propose = driver.changed, driver.take, driver.propose
 
@@ -215,7 +224,9 @@ class Simulation:
             if driver.core.role == "leader":
                 known = self._leaders.setdefault(driver.term, host.name)
                 if known != host.name:
-                    self.desk.violations.append(f"{known} and {host.name} lead in term {driver.term}")
+                    self.client_network.violations.append(
+                        f"{known} and {host.name} lead in term {driver.term}"
+                    )
                 self.trace(f"{host.name} leads in term {driver.term}")
             changed()
 
@@ -237,14 +248,14 @@ class Simulation:
         driver.changed, driver.take, driver.propose = on_change, on_take, on_propose  # type: ignore[method-assign]
 
     def _committed(self, host: SimNode, index: int, term: int, entry: Entry) -> None:
-        told = (term, entry.data)
-        if self._entries.setdefault(index, told) != told:
-            self.desk.violations.append(f"{host.name} applied another entry {index} of term {term}")
+        report = (term, entry.data)
+        if self._entries.setdefault(index, report) != report:
+            self.client_network.violations.append(f"{host.name} applied another entry {index} of term {term}")
 
     # -- what must hold at the end -----------------------------------------------------------------
 
-    async def _judge(self) -> None:
-        await self._eventually(self._all_have_all, LIVELY_S)
+    async def _check_invariants(self) -> None:
+        await self._eventually(self._all_have_applied, RECOVERY_S)
         final = [await self._everything(node) for node in self.nodes]
         tables = [await self._tables(node) for node in self.nodes]
         for node, events, rows in zip(self.nodes, final, tables, strict=True):
@@ -253,7 +264,7 @@ class Simulation:
                 assert found == tables[0][table], (
                     f"{node.name} has another table {table}: {found} {tables[0][table]}"
                 )
-        violations = check(History(self.desk.operations, final[0]))
+        violations = check(History(self.client_network.operations, final[0]))
         assert not violations, "\n".join(violations)
         missing = [
             event.position
@@ -262,7 +273,7 @@ class Simulation:
         ]
         assert not missing, f"never delivered: {missing}"
 
-    async def _all_have_all(self) -> bool:
+    async def _all_have_applied(self) -> bool:
         indexes = {node.node.sequencer.decider.applied_index if node.node else -1 for node in self.nodes}
         commits = {node.node.driver.commit_index if node.node else -2 for node in self.nodes}
         return indexes == commits and len(indexes) == 1
@@ -278,7 +289,7 @@ class Simulation:
                 if not page.events:
                     return events
 
-        return [place_of(event) for event in await self.desk.call(host, read)]
+        return [place_of(event) for event in await self.client_network.call(host, read)]
 
     async def _tables(self, host: SimNode) -> dict[str, Any]:
         async def dump(node: Node) -> dict[str, Any]:
@@ -288,7 +299,7 @@ class Simulation:
             )
             return result
 
-        found: dict[str, Any] = await self.desk.call(host, dump)
+        found: dict[str, Any] = await self.client_network.call(host, dump)
         return found
 
 
@@ -305,7 +316,7 @@ def _rows(connection: Any, state: StoreState) -> dict[str, Any]:
 
 
 def _known_ids(connection: Any, state: StoreState) -> list[tuple[int, str, int]]:
-    """The ids of deleted events that count. Others leave the databases whenever these have time for it."""
+    """The ids of deleted events that are still remembered. Each node removes the older ids at its own pace."""
     known_from = {
         stream: Deletion(*kept).first_known(version + 1, state.epoch_us, state.deleted_ids)
         for stream, version, *kept in connection.execute(
@@ -320,16 +331,16 @@ def _known_ids(connection: Any, state: StoreState) -> list[tuple[int, str, int]]
 
 
 class Outcome(NamedTuple):
-    """What became of a seed. `error` is empty where everything held."""
+    """The result of a seed. `error` is empty if all checks passed."""
 
     seed: int
     error: str
     digest: str
-    did: Counter[str]
+    tally: Counter[str]
 
 
 def simulate(directory: Path, seed: int, **options: Any) -> Simulation:
-    """Run one seed in a place of its own. Raises AssertionError."""
+    """Runs one seed in its own directory. Raises AssertionError."""
     simulation = Simulation(directory / str(seed), seed, **options)
     try:
         simulation.run()
@@ -339,7 +350,7 @@ def simulate(directory: Path, seed: int, **options: Any) -> Simulation:
 
 
 def outcomes(seeds: Sequence[int], mutant: str | None = None, *, enough: int = 1_000_000) -> list[Outcome]:
-    """Run seeds until `enough` have failed; for a process of its own, whose loop the storage may block."""
+    """Runs seeds until `enough` have failed. Use a separate process, because storage blocks the event loop."""
     found = []
     with tempfile.TemporaryDirectory(dir=scratch_root()) as directory, applied(mutant):
         for seed in seeds:
@@ -350,8 +361,8 @@ def outcomes(seeds: Sequence[int], mutant: str | None = None, *, enough: int = 1
             except AssertionError as failure:
                 error = str(failure)
             shutil.rmtree(Path(directory) / str(seed), ignore_errors=True)
-            did = simulation.desk.did + simulation.faults.did
-            found.append(Outcome(seed, error, simulation.digest, did))
+            tally = simulation.client_network.tally + simulation.faults.tally
+            found.append(Outcome(seed, error, simulation.digest, tally))
             enough -= bool(error)
             if not enough:
                 break
@@ -359,7 +370,7 @@ def outcomes(seeds: Sequence[int], mutant: str | None = None, *, enough: int = 1
 
 
 def main(seed: int) -> None:
-    """Show one seed."""
+    """Runs one seed and prints its trace."""
     with tempfile.TemporaryDirectory(dir=scratch_root()) as directory:
         simulation = Simulation(Path(directory), seed)
         error = ""
@@ -367,8 +378,8 @@ def main(seed: int) -> None:
             simulation.run()
         except AssertionError as failure:
             error = str(failure)
-    told = f"seed {seed} failed:\n{error}" if error else f"seed {seed}: everything held"
-    sys.stdout.write("\n".join([*simulation.lines, f"digest {simulation.digest}", told, ""]))
+    report = f"seed {seed} failed:\n{error}" if error else f"seed {seed}: everything held"
+    sys.stdout.write("\n".join([*simulation.lines, f"digest {simulation.digest}", report, ""]))
     sys.exit(bool(error))
 
 

@@ -1,4 +1,4 @@
-"""Clients of simulated nodes: they append, read and take deliveries, and note what they were told."""
+"""Clients of simulated nodes. They append, read and consume, and record every response."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ from shoal.types import ANY_VERSION, NO_STREAM, Consistency, Delivered, Event, E
 
 STREAMS = ("a", "b", "c", "d")
 DELETED = "d"
-"""The one that is deleted now and then: what was forgotten of it does not come again."""
+"""The stream that is deleted occasionally. Its deleted events are not delivered."""
 STORE = "main"
-PATIENCE_S = 6.0
-REACH: tuple[Consistency, ...] = ("local", "leader", "linearizable")
+TIMEOUT_S = 6.0
+CONSISTENCIES: tuple[Consistency, ...] = ("local", "leader", "linearizable")
 
 
-class Desk:
-    """Where clients meet nodes: calls over a network of their own, in the life of the node that is asked."""
+class ClientNetwork:
+    """Carries calls from clients to nodes over a separate network, and runs each call in its node's process."""
 
     def __init__(self, loop: SimLoop, rng: random.Random, network: SimNetwork, nodes: list[SimNode]) -> None:
         self.loop = loop
@@ -44,40 +44,42 @@ class Desk:
         self.network = network
         self.nodes = nodes
         self.operations: list[Operation] = []
-        self.did: Counter[str] = Counter()
+        self.tally: Counter[str] = Counter()
         self.trace: Callable[[str], None] = print
         self.violations: list[str] = []
 
     def now_us(self) -> int:
-        """For histories."""
+        """The virtual time, for the history."""
         return round(self.loop.time() * 1e6)
 
     async def call(self, host: SimNode, work: Callable[[Node], Awaitable[Any]]) -> Any:
-        """Have `work` done on a node. Raises what it raises, Unreachable, Timeout where no answer comes."""
-        return (await self.call_life(host, work))[0]
+        """Runs `work` on a node. Raises the error of `work`, Unreachable, or Timeout if no response arrives."""
+        return (await self.call_with_process(host, work))[0]
 
-    async def call_life(self, host: SimNode, work: Callable[[Node], Awaitable[Any]]) -> tuple[Any, Life]:
-        """As `call`, with the life that has answered."""
+    async def call_with_process(
+        self, host: SimNode, work: Callable[[Node], Awaitable[Any]]
+    ) -> tuple[Any, Life]:
+        """Like `call`, but also returns the process instance that responded."""
         await asyncio.sleep(self.network.rest_s())
         life, node = host.listening, host.node
         if life is None or node is None:
-            raise Unreachable("nobody listens")
-        answer: asyncio.Future[Any] = self.loop.create_future()
+            raise Unreachable("the node is not listening")
+        response: asyncio.Future[Any] = self.loop.create_future()
 
         async def serve() -> None:
             try:
                 outcome = await work(node)
             except (ShoalError, AssertionError) as error:
                 outcome = error
-            self.loop.call_soon(_set, answer, outcome, context=own)
+            self.loop.call_soon(_set, response, outcome, context=own)
 
         own = copy_context()
         self.loop.spawn(life, serve())
         try:
-            async with asyncio.timeout(PATIENCE_S):
-                outcome = await answer
+            async with asyncio.timeout(TIMEOUT_S):
+                outcome = await response
         except TimeoutError:
-            raise Timeout("no answer came", outcome="unknown") from None
+            raise Timeout("no response arrived", outcome="unknown") from None
         await asyncio.sleep(self.network.rest_s())
         if isinstance(outcome, BaseException):
             raise outcome
@@ -90,37 +92,37 @@ def _set(future: asyncio.Future[Any], outcome: Any) -> None:
 
 
 class Client:
-    """Appends and reads until `Desk` closes, noting each operation."""
+    """A client that appends and reads, and records each operation in the history."""
 
-    def __init__(self, desk: Desk, name: str) -> None:
-        self.desk = desk
-        self.rng = random.Random(desk.rng.getrandbits(64))
+    def __init__(self, client_network: ClientNetwork, name: str) -> None:
+        self.client_network = client_network
+        self.rng = random.Random(client_network.rng.getrandbits(64))
         self.name = name
         self._seen: dict[str, int] = {}
         self._own: dict[tuple[Life, str], int] = {}
         self._count = 0
 
     async def run(self, until: Callable[[], bool], pause_s: float) -> None:
-        """One operation after another."""
+        """Runs one operation after another until `until` returns true."""
         while not until():
             await asyncio.sleep(self.rng.random() * 2 * pause_s)
-            await self.step(self.rng.choice(self.desk.nodes))
+            await self.step(self.rng.choice(self.client_network.nodes))
 
     async def step(self, host: SimNode) -> None:
-        """One operation, and what follows when nobody knows how it went."""
+        """Runs one operation, with retries if the outcome of an append is unknown."""
         chosen = self.rng.choices(("append", "read", "read_all", "delete"), (10, 5, 3, 0.6))[0]
-        self.desk.did[chosen] += 1
+        self.client_network.tally[chosen] += 1
         if chosen == "append":
             await self.append(host)
         elif chosen == "read":
-            await self._read(host, self.rng.choice(STREAMS), self.rng.choice(REACH))
+            await self._read(host, self.rng.choice(STREAMS), self.rng.choice(CONSISTENCIES))
         elif chosen == "read_all":
-            await self.read_all(host, self.rng.choice(REACH))
+            await self.read_all(host, self.rng.choice(CONSISTENCIES))
         else:
             await self._delete(host)
 
     async def append(self, host: SimNode) -> bool:
-        """Whether it was acknowledged."""
+        """Appends random events, and returns whether the append was acknowledged."""
         rng = self.rng
         stream = rng.choice(STREAMS)
         known = self._seen.get(stream, NO_STREAM)
@@ -134,116 +136,118 @@ class Client:
             outcome = await self._append(host, stream, expected, new)
             if outcome != "unknown":
                 break
-            host = rng.choice(self.desk.nodes)
-            self.desk.did["append again"] += 1
+            host = rng.choice(self.client_network.nodes)
+            self.client_network.tally["append again"] += 1
         return outcome == "applied"
 
     async def _append(self, host: SimNode, stream: str, expected: int, new: list[NewEvent]) -> str:
         sent = tuple(Placed(stream, str(e.event_id), msgspec.json.encode(e.data).decode()) for e in new)
         facts: dict[str, Any] = {"kind": "append", "stream_id": stream, "expected_version": expected}
         try:
-            answer, life = await self._noted(
+            response, life = await self._record_call(
                 host, facts | {"events": sent}, lambda node: _streams(node).append(stream, expected, new)
             )
         except WrongExpectedVersion as error:
-            self._told(stream, error.actual)
+            self._remember_version(stream, error.actual)
             return "not-applied"
         except ShoalError as error:
             return error.outcome
-        self._told(stream, int(answer))
-        self._own[life, stream] = int(answer)
+        self._remember_version(stream, int(response))
+        self._own[life, stream] = int(response)
         return "applied"
 
-    def _told(self, stream: str, version: int) -> None:
+    def _remember_version(self, stream: str, version: int) -> None:
         self._seen[stream] = version
 
-    async def _read(self, host: SimNode, stream: str, reach: Consistency) -> None:
+    async def _read(self, host: SimNode, stream: str, consistency: Consistency) -> None:
         start = self.rng.choice((0, 0, max(0, self._seen.get(stream, 0) - 5)))
-        facts = {"kind": "read", "stream_id": stream, "consistency": reach, "after": start}
+        facts = {"kind": "read", "stream_id": stream, "consistency": consistency, "after": start}
         wrote = dict(self._own)
-        call = lambda node: _streams(node).read_page(stream, start, 50, consistency=_asked(reach))  # noqa: E731
+        call = lambda node: _streams(node).read_page(stream, start, 50, consistency=_requested(consistency))  # noqa: E731
         try:
-            page, life = await self._noted(host, facts, call)
+            page, life = await self._record_call(host, facts, call)
         except ShoalError:
             return
         own = wrote.get((life, stream), NO_STREAM)
         if page.version < own and not self._deletes(stream):
-            self.desk.violations.append(
+            self.client_network.violations.append(
                 f"{self.name} read {stream} on {host.name} at {page.version}, but wrote {own} there"
             )
-        if reach == "linearizable":
-            self._told(stream, page.version)
+        if consistency == "linearizable":
+            self._remember_version(stream, page.version)
 
     def _deletes(self, stream: str) -> bool:
-        return any(o.kind == "delete" and o.stream_id == stream for o in self.desk.operations)
+        return any(o.kind == "delete" and o.stream_id == stream for o in self.client_network.operations)
 
-    async def read_all(self, host: SimNode, reach: Consistency) -> bool:
-        """Whether it was answered."""
-        top = max((o.position or 0 for o in self.desk.operations[-20:]), default=0)
+    async def read_all(self, host: SimNode, consistency: Consistency) -> bool:
+        """Reads across streams, and returns whether the read succeeded."""
+        top = max((o.position or 0 for o in self.client_network.operations[-20:]), default=0)
         after = self.rng.choice((0, max(0, top - 10)))
-        facts = {"kind": "read_all", "consistency": reach, "after": after}
+        facts = {"kind": "read_all", "consistency": consistency, "after": after}
         try:
-            await self._noted(
+            await self._record_call(
                 host,
                 facts,
-                lambda node: _streams(node).read_events(EventFilter(), after, 50, consistency=_asked(reach)),
+                lambda node: _streams(node).read_events(
+                    EventFilter(), after, 50, consistency=_requested(consistency)
+                ),
             )
         except ShoalError:
             return False
         return True
 
     async def _delete(self, host: SimNode) -> None:
-        """Delete the stream, or only its beginning: a history allows for both alike that events are gone."""
+        """Deletes the stream or only its beginning. The history records both as a delete."""
         work = _shorten if self.rng.random() < 0.6 else _delete
         try:
-            await self._noted(host, {"kind": "delete", "stream_id": DELETED}, work)
+            await self._record_call(host, {"kind": "delete", "stream_id": DELETED}, work)
         except ShoalError:
             return
 
-    async def _noted(
+    async def _record_call(
         self, host: SimNode, facts: dict[str, Any], work: Callable[[Node], Awaitable[Any]]
     ) -> tuple[Any, Life]:
-        """Do it, and note it in the history."""
-        desk = self.desk
-        number = len(desk.operations)
+        """Runs the operation and records it in the history."""
+        client_network = self.client_network
+        number = len(client_network.operations)
         operation = Operation(
-            number=number, client=self.name, node=host.name, invoked_us=desk.now_us(), **facts
+            number=number, client=self.name, node=host.name, invoked_us=client_network.now_us(), **facts
         )
-        desk.operations.append(operation)
+        client_network.operations.append(operation)
 
         def note(**changes: Any) -> None:
-            desk.operations[number] = msgspec.structs.replace(operation, **changes)
-            desk.trace(f"{self.name} {host.name} {_shown(desk.operations[number])}")
+            client_network.operations[number] = msgspec.structs.replace(operation, **changes)
+            client_network.trace(f"{self.name} {host.name} {_shown(client_network.operations[number])}")
 
         try:
-            answer, life = await desk.call_life(host, work)
+            response, life = await client_network.call_with_process(host, work)
         except StreamNotFound:
-            note(completed_us=desk.now_us(), outcome="applied", version=NO_STREAM)
+            note(completed_us=client_network.now_us(), outcome="applied", version=NO_STREAM)
             raise
         except ShoalError as error:
-            told = {"version": error.actual} if isinstance(error, WrongExpectedVersion) else {}
-            done_us = None if error.outcome == "unknown" else desk.now_us()
-            desk.did[f"{operation.kind} {error.outcome}"] += 1
-            note(completed_us=done_us, outcome=error.outcome, error=error.code, **told)
+            conflict = {"version": error.actual} if isinstance(error, WrongExpectedVersion) else {}
+            done_us = None if error.outcome == "unknown" else client_network.now_us()
+            client_network.tally[f"{operation.kind} {error.outcome}"] += 1
+            note(completed_us=done_us, outcome=error.outcome, error=error.code, **conflict)
             raise
-        desk.did[f"{operation.kind} applied"] += 1
-        note(completed_us=desk.now_us(), outcome="applied", **_answered(operation, answer))
-        return answer, life
+        client_network.tally[f"{operation.kind} applied"] += 1
+        note(completed_us=client_network.now_us(), outcome="applied", **_response_fields(operation, response))
+        return response, life
 
 
-def _answered(operation: Operation, answer: Any) -> dict[str, Any]:
+def _response_fields(operation: Operation, response: Any) -> dict[str, Any]:
     if operation.kind == "append":
-        events = placed(operation.events, answer.first_version, answer.position)
-        return {"events": events, "version": int(answer), "position": answer.position}
+        events = placed(operation.events, response.first_version, response.position)
+        return {"events": events, "version": int(response), "position": response.position}
     if operation.kind == "read":
-        return {"events": tuple(map(place_of, answer.events)), "version": answer.version}
+        return {"events": tuple(map(place_of, response.events)), "version": response.version}
     if operation.kind == "read_all":
-        return {"events": tuple(map(place_of, answer.events)), "position": answer.head}
+        return {"events": tuple(map(place_of, response.events)), "position": response.head}
     return {}
 
 
 def place_of(event: Event) -> Placed:
-    """An event for a history."""
+    """Converts an event to its form in a history."""
     return Placed(event.stream_id, event.event_id, event.data_raw.decode(), event.version, event.position)
 
 
@@ -256,9 +260,9 @@ def _shown(operation: Operation) -> str:
     )
 
 
-def _asked(reach: Consistency) -> Consistency | None:
-    """What users say of a read that must see everything acknowledged: nothing."""
-    return None if reach == "linearizable" else reach
+def _requested(consistency: Consistency) -> Consistency | None:
+    """The `consistency` argument that a user passes. A linearizable read is the default, so it needs none."""
+    return None if consistency == "linearizable" else consistency
 
 
 def _streams(node: Node) -> Any:
@@ -266,21 +270,21 @@ def _streams(node: Node) -> Any:
 
 
 class Consumers:
-    """Consumers of one ordered subscription of everything, and what they may conclude."""
+    """The consumers of one ordered subscription to all events, and the checks of what they receive."""
 
-    def __init__(self, desk: Desk, name: str) -> None:
-        self.desk = desk
+    def __init__(self, client_network: ClientNetwork, name: str) -> None:
+        self.client_network = client_network
         self.name = name
         self.careful = False
-        """No event is forgotten any more."""
+        """Whether the consumers ack every event that they receive."""
         self.had: Counter[int] = Counter()
         self.acking: set[int] = set()
         self.acked: list[tuple[int, int, int]] = []
-        """(time, term, checkpoint) of each answered ack."""
+        """(time, term, checkpoint) of each successful ack."""
         self.places: defaultdict[str, dict[int, int]] = defaultdict(dict)
 
     async def make(self, host: SimNode) -> None:
-        """Make the subscription. Raises ShoalError."""
+        """Creates the subscription. Raises ShoalError."""
         options = {
             "ordered": True,
             "strategy": "by_stream",
@@ -290,47 +294,48 @@ class Consumers:
             "max_in_flight": 50,
             "backoff_ms": [],
         }
-        await self.desk.call(
+        await self.client_network.call(
             host, lambda node: node.store(STORE).subscriptions.create("all", None, self.name, **options)
         )
 
     async def has_all(self, host: SimNode) -> bool:
-        """Whether that node leads, and says that nothing is left to deliver."""
+        """Whether the node is the leader and reports that nothing is left to deliver."""
         if host.node is None or not host.node.driver.serves:
             return False
 
         async def lag(node: Node) -> int:
             store = node.store(STORE)
-            await store.read_barrier(
-                "leader"
-            )  # what the others have committed may still be on its way to its disk
+            # Entries that the other nodes have committed may not have reached this node's disk yet.
+            await store.read_barrier("leader")
             return (await store.subscriptions.stats(self.name)).lag
 
         try:
-            left: int = await self.desk.call(host, lag)
+            left: int = await self.client_network.call(host, lag)
         except ShoalError:
             return False
         return left == 0
 
     async def consume(self, number: int, until: Callable[[], bool], pause_s: float) -> None:
-        """Pull, ack, and now and then forget to."""
-        desk, rng = self.desk, random.Random(self.desk.rng.getrandbits(64))
+        """Pulls and acks events, and occasionally omits an ack."""
+        client_network, rng = self.client_network, random.Random(self.client_network.rng.getrandbits(64))
         consumer = f"{self.name}-{number}"
-        host = rng.choice(desk.nodes)
+        host = rng.choice(client_network.nodes)
         while not until():
             await asyncio.sleep(rng.random() * 2 * pause_s)
-            begun_us = desk.now_us()
+            begun_us = client_network.now_us()
             try:
-                events, term = await desk.call(host, lambda node: self._pull(node, consumer))
+                events, term = await client_network.call(host, lambda node: self._pull(node, consumer))
             except NotFound:
-                host = rng.choice(desk.nodes)
+                host = rng.choice(client_network.nodes)
                 continue
             except ShoalError:
-                desk.did["pull failed"] += 1
-                host = rng.choice(desk.nodes)
+                client_network.tally["pull failed"] += 1
+                host = rng.choice(client_network.nodes)
                 continue
-            desk.trace(f"{consumer} {host.name} pulled {[e.position for e in events]} in term {term}")
-            self._judge(events, term, begun_us)
+            client_network.trace(
+                f"{consumer} {host.name} pulled {[e.position for e in events]} in term {term}"
+            )
+            self._check_invariants(events, term, begun_us)
             if events and (self.careful or rng.random() < 0.9):
                 count = len(events) if self.careful else rng.randint(1, len(events))
                 await self._ack(host, events[:count])
@@ -340,12 +345,12 @@ class Consumers:
         events = await node.store(STORE).subscriptions.pull(self.name, 20, 100, consumer)
         return events, term
 
-    def _judge(self, events: list[Delivered], term: int, begun_us: int) -> None:
+    def _check_invariants(self, events: list[Delivered], term: int, begun_us: int) -> None:
         settled = max((c for at, of, c in self.acked if at < begun_us and of < term), default=0)
         batch: set[int] = set()
         for event in events:
             batch.add(event.position)
-            self.desk.did["delivered"] += 1
+            self.client_network.tally["delivered"] += 1
             self.had[event.position] += 1
             places = self.places[event.stream_id]
             places[event.version] = event.position
@@ -356,31 +361,31 @@ class Consumers:
                 self._violated(f"{event.stream_id}@{event.version} was delivered before {before} was acked")
 
     async def _ack(self, host: SimNode, events: list[Delivered]) -> None:
-        desk = self.desk
+        client_network = self.client_network
         self.acking.update(event.position for event in events)
         leases = [event.lease for event in events]
-        begun_us = desk.now_us()
+        begun_us = client_network.now_us()
 
         async def ack(node: Node) -> tuple[int, int]:
             term = node.driver.term
             return await node.store(STORE).subscriptions.ack_leases(self.name, leases), term
 
         try:
-            checkpoint, term = await desk.call(host, ack)
+            checkpoint, term = await client_network.call(host, ack)
         except LeaseExpired:
-            desk.did["lease expired"] += 1
+            client_network.tally["lease expired"] += 1
             return
         except ShoalError:
-            desk.did["ack failed"] += 1
+            client_network.tally["ack failed"] += 1
             return
-        desk.did["acked"] += 1
+        client_network.tally["acked"] += 1
         known = max((c for at, _, c in self.acked if at < begun_us), default=0)
         if checkpoint < known:
             self._violated(f"the checkpoint went back from {known} to {checkpoint}")
-        self.acked.append((desk.now_us(), term, checkpoint))
+        self.acked.append((client_network.now_us(), term, checkpoint))
 
     def _violated(self, text: str) -> None:
-        self.desk.violations.append(f"subscription {self.name}: {text}")
+        self.client_network.violations.append(f"subscription {self.name}: {text}")
 
 
 async def _delete(node: Node) -> None:

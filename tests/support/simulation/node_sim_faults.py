@@ -1,4 +1,4 @@
-"""What happens to simulated nodes: power cuts, restarts, partitions, stopped processes, bad disks, wrong clocks."""
+"""Faults for simulated nodes: power cuts, restarts, partitions, paused processes, bad disks and wrong clocks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ YEAR_US = 31_557_600_000_000
 
 
 class Faults:
-    """Does something bad now and then, until told to mend everything."""
+    """Injects random faults until `heal` is called."""
 
     def __init__(
         self,
@@ -36,11 +36,11 @@ class Faults:
         self._trace = trace
         self._stalls = 0
         self._pending: set[asyncio.Task[None]] = set()
-        self._mended = asyncio.Event()
-        self.did: Counter[str] = Counter()
+        self._healed = asyncio.Event()
+        self.tally: Counter[str] = Counter()
 
     async def run(self, seconds: float, pause_s: float) -> None:
-        """For so long, something every `pause_s` or so."""
+        """Injects a fault about every `pause_s` for `seconds`."""
         rng = self._rng
         actions = (
             (self._power_cut, 4),
@@ -61,13 +61,13 @@ class Faults:
         while self._loop.time() < end_s:
             await asyncio.sleep(rng.random() * 2 * pause_s)
             action = rng.choices([each for each, _ in actions], [weight for _, weight in actions])[0]
-            self.did[action.__name__.removeprefix("_")] += 1
+            self.tally[action.__name__.removeprefix("_")] += 1
             action()
 
     async def heal(self) -> None:
-        """Everybody is well again."""
-        self._mended.set()
-        self._trace("all is mended")
+        """Ends all faults and starts every node that is down."""
+        self._healed.set()
+        self._trace("all faults are healed")
         self._network.heal()
         for node in self._nodes:
             node.faults = node.usual
@@ -79,8 +79,8 @@ class Faults:
             if node.life is None:
                 node.start()
 
-    def look_after(self, node: SimNode) -> None:
-        """A process that ended by itself is started again, as systemd does."""
+    def restart_if_failed(self, node: SimNode) -> None:
+        """Restarts a process that has failed, as systemd does."""
         if node.failure is not None and node.life is not None:
             self._off(node, self._rng.random())
 
@@ -90,12 +90,12 @@ class Faults:
         return self._rng.choice(self._nodes)
 
     def _after(self, most_s: float, call: Callable[[], None]) -> None:
-        """Mend it some time later."""
+        """Schedules `call` to end a fault after a random delay."""
 
         async def later() -> None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._rng.random() * most_s):
-                    await self._mended.wait()
+                    await self._healed.wait()
             call()
 
         task = self._loop.create_task(later())
@@ -132,7 +132,7 @@ class Faults:
                 return
             if not stopping.done():
                 self._trace(f"{node.name} does not end and is killed")
-                self.did["killed"] += 1
+                self.tally["killed"] += 1
                 node.power_off()
             else:
                 stopping.result()
@@ -208,13 +208,13 @@ class Faults:
                     chosen = host.life.context.copy().run(host.node.driver.transfer, None)
                 except (ShoalError, ChangeRefused):
                     continue
-                self._trace(f"{host.name} hands over to {chosen}")
+                self._trace(f"{host.name} transfers leadership to {chosen}")
 
     def _be_unruly(self) -> None:
         self._trace("the network repeats and drops")
         self._network.repeats, self._network.drops = self._rng.choice(((0.1, 0.0), (0.05, 0.05), (0.3, 0.2)))
 
-        def mend() -> None:
+        def restore_network() -> None:
             self._network.repeats = self._network.drops = 0.0
 
-        self._after(5, mend)
+        self._after(5, restore_network)

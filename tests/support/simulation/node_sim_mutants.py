@@ -1,4 +1,4 @@
-"""Rules of a group of nodes broken on purpose. The simulation must find each."""
+"""Mutants that break the rules of a cluster on purpose. The simulation must detect each of them."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ def _sent_before_it_is_durable(carry_out: Callable[[RaftDriver, Ready], None]) -
 def _late_is_not_applied(expire: Callable[..., None]) -> Callable[..., None]:
     def mutant(self: Forwarding, now_ms: int, error: Callable[[], ShoalError]) -> None:
         def wrong() -> ShoalError:
-            told = error()
-            told.outcome = "not-applied"
-            return told
+            failure = error()
+            failure.outcome = "not-applied"
+            return failure
 
         expire(self, now_ms, wrong)
 
@@ -50,15 +50,15 @@ def _unconfirmed(read_index: Callable[..., Awaitable[int]]) -> Callable[..., Awa
 
 
 async def _at_once(_self: Sequencer, _index: int, _timeout_ms: int) -> None:
-    """Whatever is applied by now."""
+    """Returns without waiting for the index to be applied."""
 
 
 MUTANTS = ("no sync of the journal",)
-"""Those that very few seeds find."""
+"""Mutants that very few seeds detect."""
 SLOW = ("one is a quorum", "reads do not wait", "late is not applied")
-"""Those that a dozen find."""
+"""Mutants that about a dozen seeds detect."""
 RARE = ("answered before it is durable", "one cut off leads on and asks nobody")
-"""Those that need many: for whoever changes the simulation."""
+"""Mutants that need many seeds. Run them after changing the simulation."""
 
 
 @contextmanager

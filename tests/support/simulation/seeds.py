@@ -12,7 +12,7 @@ FIRST_SEED: Final = int(os.environ.get("SHOAL_TEST_SEED", "0"))
 
 
 def in_soak(count: int) -> int:
-    """So many in a round of `make soak`, a quarter of them in `make test`."""
+    """Returns `count` in a round of `make soak`, and a quarter of it in `make test`."""
     return count if "SHOAL_TEST_SEED" in os.environ else count // 4
 
 

@@ -1,7 +1,7 @@
-"""Consumers that crash and calls that get lost, against a real node with a clock by hand, from one seed.
+"""Simulates crashing consumers and lost calls against a real node with a fake clock, from one seed.
 
-The oracle is what a person would write down: which events match, who has had each of them in hand, which were
-answered for. It knows nothing of windows, leases and settlements.
+The oracle records only which events match, which were delivered, and which were acked or skipped. It knows nothing
+about windows, leases and settlements.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ SELECTORS: tuple[tuple[str, Any, Callable[[str, str, int, list[str]], bool]], ..
 
 
 class Simulation:
-    """One run. `trace` tells what was done, for whoever replays a seed."""
+    """One run. `trace` lists its steps, which helps when a seed is replayed."""
 
     def __init__(self, directory: Path, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -59,18 +59,16 @@ class Simulation:
         }
         self.expected: dict[int, str] = {}
         self.had: Counter[int] = Counter()
-        self.answered: set[int] = set()
+        self.settled: set[int] = set()
         self.parked: set[int] = set()
         self.skipped: set[int] = set()
-        self.hands: dict[str, list[Delivered]] = {
-            f"c{number}": [] for number in range(self.rng.randint(1, 4))
-        }
+        self.held: dict[str, list[Delivered]] = {f"c{number}": [] for number in range(self.rng.randint(1, 4))}
         self.checkpoint = 0
         self.trace: list[str] = []
-        self.did: Counter[str] = Counter()
+        self.tally: Counter[str] = Counter()
 
     async def run(self, steps: int) -> None:
-        """So many random steps, then everybody is well again and all must have arrived."""
+        """Runs random steps, then ends all faults and checks that every event was delivered."""
         self.node = await Node.open(small(self.directory / "0"), means=inline_dependencies(clock=self.clock))
         await self._subscriptions.create(self.type, self.selector, NAME, **self.options)
         actions: list[tuple[Callable[[], Awaitable[None]], float]] = [
@@ -89,7 +87,7 @@ class Simulation:
         chosen = self.rng.choices([each for each, _ in actions], [weight for _, weight in actions], k=steps)
         for action in chosen:
             name = action.__name__.removeprefix("_")
-            self.did[name] += 1
+            self.tally[name] += 1
             await action()
             await self._check(name)
         await self._drain()
@@ -100,7 +98,7 @@ class Simulation:
         return self.node.store("main").subscriptions
 
     def _some_consumer(self) -> str:
-        return self.rng.choice(sorted(self.hands))
+        return self.rng.choice(sorted(self.held))
 
     async def _over_link(self, call: Callable[[], Awaitable[Any]], *, repeatable: bool = True) -> Any:
         try:
@@ -118,12 +116,12 @@ class Simulation:
             tags = self.rng.sample(("x", "y", "z"), self.rng.randint(0, 3))
             events.append((self.rng.choice(TYPES), self.rng.randint(0, 9), tags))
         new = [NewEvent(kind, {"n": n}, tags=tags or None) for kind, n, tags in events]
-        answer = await self.node.store("main").streams.append(stream, ANY_VERSION, new)
-        first = answer.position - len(events) + 1
+        response = await self.node.store("main").streams.append(stream, ANY_VERSION, new)
+        first = response.position - len(events) + 1
         for position, (kind, n, tags) in enumerate(events, first):
             if self.matches(stream, kind, n, tags):
                 self.expected[position] = stream
-        self.trace.append(f"append {stream} {first}..{answer.position}")
+        self.trace.append(f"append {stream} {first}..{response.position}")
 
     async def _pull(self) -> None:
         consumer = self._some_consumer()
@@ -132,7 +130,7 @@ class Simulation:
             lambda: self._subscriptions.pull(NAME, count, 0, consumer), repeatable=False
         )
         self.trace.append(f"pull {consumer} {[(e.position, e.attempt) for e in got or []]}")
-        done = self.answered | self.parked
+        done = self.settled | self.parked
         for event in got or []:
             assert event.position in self.expected, f"{event.position} does not match"
             assert event.position not in self.skipped, f"{event.position} was skipped"
@@ -143,37 +141,37 @@ class Simulation:
                 assert before <= done, f"{event.position} came before {sorted(before - done)}"
                 done.add(event.position)
             self.had[event.position] += 1
-            self.hands[consumer].append(event)
+            self.held[consumer].append(event)
 
     async def _ack(self) -> None:
         consumer = self._some_consumer()
-        hand = self.hands[consumer]
-        if not hand:
+        held_events = self.held[consumer]
+        if not held_events:
             return
-        count = self.rng.randint(1, len(hand))
-        chosen = hand[:count] if self.rng.random() < 0.7 else self.rng.sample(hand, count)
-        self.hands[consumer] = [event for event in hand if event not in chosen]
-        self.answered.update(event.position for event in chosen)
+        count = self.rng.randint(1, len(held_events))
+        chosen = held_events[:count] if self.rng.random() < 0.7 else self.rng.sample(held_events, count)
+        self.held[consumer] = [event for event in held_events if event not in chosen]
+        self.settled.update(event.position for event in chosen)
         leases = [event.lease for event in chosen]
         self.trace.append(f"ack {consumer} {[event.position for event in chosen]}")
         await self._over_link(lambda: self._subscriptions.ack_leases(NAME, leases))
 
     async def _nack(self) -> None:
         consumer = self._some_consumer()
-        if not self.hands[consumer]:
+        if not self.held[consumer]:
             return
-        event = self.hands[consumer].pop(0)
+        event = self.held[consumer].pop(0)
         action = self.rng.choice(("retry", "retry", "park", "skip"))
         if action == "skip":
-            self.answered.add(event.position)
+            self.settled.add(event.position)
         delay = self.rng.choice((None, 0, 500))
         self.trace.append(f"nack {consumer} {event.position} {action}")
         await self._over_link(lambda: self._subscriptions.nack(NAME, [event.lease], action, delay, "no"))
 
     async def _crash(self) -> None:
-        """A consumer forgets what it had in hand; whether anybody is told or not."""
+        """A consumer loses the events that it held, with or without notifying the node."""
         consumer = self._some_consumer()
-        self.hands[consumer] = []
+        self.held[consumer] = []
         self.trace.append(f"crash {consumer}")
         if self.rng.random() < 0.5:
             await self._over_link(lambda: self._subscriptions.leave(NAME, consumer))
@@ -191,7 +189,7 @@ class Simulation:
         for event in self.rng.sample(parked, min(len(parked), 5)):
             if await self._subscriptions.skip_parked(NAME, position=event.position):
                 self.skipped.add(event.position)
-                self.answered.add(event.position)
+                self.settled.add(event.position)
                 self.trace.append(f"skip {event.position}")
 
     async def _delete(self) -> None:
@@ -199,8 +197,8 @@ class Simulation:
         await self.node.store("main").streams.delete(stream)
         self.trace.append(f"delete {stream}")
         self.expected = {at: of for at, of in self.expected.items() if of != stream}
-        for consumer, hand in self.hands.items():
-            self.hands[consumer] = [event for event in hand if event.stream_id != stream]
+        for consumer, held_events in self.held.items():
+            self.held[consumer] = [event for event in held_events if event.stream_id != stream]
 
     async def _change(self) -> None:
         changed = {"max_in_flight": self.rng.choice((1, 8, 50)), "max_retries": self.rng.choice((1, 20))}
@@ -208,7 +206,7 @@ class Simulation:
         self.trace.append(f"change {changed}")
 
     async def _kill_node(self) -> None:
-        """The power goes: what was not answered may be there or not, and nobody has said goodbye."""
+        """Simulates a power cut. Unacknowledged writes may be lost, and nothing shuts down cleanly."""
         self.generation += 1
         source = self.directory / str(self.generation - 1)
         target = image(source, self.directory / str(self.generation))
@@ -227,19 +225,19 @@ class Simulation:
         self.parked |= parked
         for position in self.expected:
             if position <= self.checkpoint:
-                assert position in self.answered or position in self.parked, f"{position} was passed over"
-        delivery = self._pump_delivery()
+                assert position in self.settled or position in self.parked, f"{position} was skipped"
+        delivery = self._current_delivery()
         if delivery is not None:
             assert 0 <= delivery.in_flight <= 50
             assert delivery.capacity() >= 0
             assert delivery.waiting >= 0
 
-    def _pump_delivery(self) -> Any:
-        pump = self._subscriptions._dispatchers.get(NAME)
-        return None if pump is None else pump.delivery
+    def _current_delivery(self) -> Any:
+        dispatcher = self._subscriptions._dispatchers.get(NAME)
+        return None if dispatcher is None else dispatcher.delivery
 
     async def _drain(self) -> None:
-        """Nothing is lost any more: every event arrives that nobody has answered for."""
+        """Stops losing calls, and checks that every unsettled event is delivered."""
         self.link.loss = 0.0
         await self._subscriptions.update(NAME, max_retries=1_000)
         for _ in range(400):
@@ -256,8 +254,8 @@ class Simulation:
             if await self._is_done():
                 break
         else:
-            raise AssertionError(f"it does not come to an end: {await self._subscriptions.stats(NAME)}")
-        missing = [at for at in self.expected if not self.had[at] and at not in self.answered]
+            raise AssertionError(f"the subscription did not drain: {await self._subscriptions.stats(NAME)}")
+        missing = [at for at in self.expected if not self.had[at] and at not in self.settled]
         assert not missing, f"never delivered: {missing}"
 
     async def _is_done(self) -> bool:
@@ -266,7 +264,7 @@ class Simulation:
 
 
 async def simulate(directory: Path, seed: int, steps: int) -> Simulation:
-    """Run one seed; an error tells the seed and the last steps."""
+    """Runs one seed. An error includes the seed and the last steps."""
     simulation = Simulation(directory, seed)
     try:
         await simulation.run(steps)
@@ -278,22 +276,22 @@ async def simulate(directory: Path, seed: int, steps: int) -> Simulation:
 
 
 class Report(NamedTuple):
-    """What a block of seeds came to."""
+    """The result of a block of seeds."""
 
-    did: Counter[str]
+    tally: Counter[str]
     lost_answers: int
     delivered: int
 
 
 def simulate_block(directory: str, seeds: range, steps: int) -> Report:
-    """Run seeds one after another: for a process of its own, whose loop the storage may block."""
+    """Runs seeds one after another. Use a separate process, because storage blocks the event loop."""
     report = Report(Counter(), 0, 0)
     for seed in seeds:
         place = Path(directory) / str(seed)
         simulation = asyncio.run(simulate(place, seed, steps))
         shutil.rmtree(place)
         report = Report(
-            report.did + simulation.did,
+            report.tally + simulation.tally,
             report.lost_answers + simulation.link.lost_answers,
             report.delivered + sum(simulation.had.values()),
         )

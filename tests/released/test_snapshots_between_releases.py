@@ -1,4 +1,4 @@
-"""A board that lacks what the others' journals have forgotten gets a copy, whichever releases they run."""
+"""A node that is behind the leader's compacted journal receives a snapshot, whichever releases the two run."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ BATCHES = 20
 
 
 async def add(leader: Member, member: Member, release: Path | None, session: aiohttp.ClientSession) -> None:
-    """Have an empty board join, and see that it was given a copy that holds the same."""
+    """Joins an empty node, and checks that it received a snapshot with the leader's data."""
     await member.run(release).launch()
     await leader.change("join", member.node_id)
-    await member.board.until_ready()
+    await member.node.until_ready()
     source = leader.node_id
     arrived = (
         f"the databases from {source} are complete" if release is None else f"the copy from {source} is here"
     )
-    assert arrived in member.board.log
+    assert arrived in member.node.log
     await until_all_are_connected([leader, member])
     original, copy = [await everything(session, each.url) for each in (leader, member)]
     assert list(lost(original, copy)) == []
 
 
 @pytest.mark.soak
-async def test_old_and_new_boards_give_copies_to_each_other(release: Path, tmp_path: Path) -> None:
+async def test_old_and_new_nodes_send_snapshots_to_each_other(release: Path, tmp_path: Path) -> None:
     settings = {"begin_with": 0, "SHOAL_STORAGE_COMMIT_ROWS": "100"}
     first, second = await asyncio.to_thread(make_members, tmp_path, 2, **settings)
     async with aiohttp.ClientSession() as session:
@@ -44,9 +44,9 @@ async def test_old_and_new_boards_give_copies_to_each_other(release: Path, tmp_p
             await add(first, second, None, session)
             await second.lead()
             await second.change("leave", first.node_id)
-            await first.board.stop()
-            await asyncio.to_thread(shutil.rmtree, first.board.data_dir)
+            await first.node.stop()
+            await asyncio.to_thread(shutil.rmtree, first.node.data_dir)
             await add(second, first, release, session)
         finally:
-            await first.board.close()
-            await second.board.close()
+            await first.node.close()
+            await second.node.close()

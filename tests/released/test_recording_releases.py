@@ -1,4 +1,4 @@
-"""The next release can be kept as the ones before it were."""
+"""The next release can be recorded in the same way as the earlier ones."""
 
 from __future__ import annotations
 
@@ -14,11 +14,13 @@ KEPT_BYTES = 100_000
 
 
 @pytest.mark.soak
-def test_today_s_code_can_be_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_current_code_can_be_recorded_as_a_release(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(kept, "FOLDER", tmp_path)
     keep("today", None)
     assert kept.released_commits() == ["today"]
     assert sum(path.stat().st_size for path in (tmp_path / "today").glob("*.xz")) < KEPT_BYTES
-    came_to = kept.read("today", "log.json")
-    assert decide_again(kept.unpack("today", kept.LOG, tmp_path / "log"))["state"] == came_to["state"]
+    summary = kept.read("today", "log.json")
+    assert decide_again(kept.unpack("today", kept.LOG, tmp_path / "log"))["state"] == summary["state"]
     assert kept.read("today", "board.json")["answers"]

@@ -1,4 +1,4 @@
-"""Programs and habits made for a release go on working: what it offered is offered still."""
+"""Programs written for a release keep working, because its public interface is still available."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.support.released import data as kept
 from tests.support.released.surface import missing, offers
 
 
-def test_what_a_release_offered_is_offered_still(commit: str) -> None:
+def test_the_public_interface_of_a_release_is_still_available(commit: str) -> None:
     assert missing(kept.read(commit, kept.OFFERS), offers()) == []
 
 
