@@ -129,7 +129,7 @@ def test_a_certificate_from_another_authority_is_refused() -> None:
     forged = sign(make_ca("reef"), REQUEST, "reef", "board")
     request = _Request("board", subject_of(CERTIFICATE).key_hash, REQUEST)
     _check_given(CERTIFICATE, AUTHORITY.certificate, request)
-    with pytest.raises(CertificateError, match="not of this authority"):
+    with pytest.raises(CertificateError, match="not issued by this authority"):
         _check_given(forged, AUTHORITY.certificate, request)
 
 

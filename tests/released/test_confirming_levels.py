@@ -95,7 +95,7 @@ async def test_confirming_a_level_requires_every_node_and_then_excludes_an_older
             await replace_release(others, None, members)
             await last.lead()
             async with boards_of(Target((others[0].url,), None, "main")) as nodes:
-                with pytest.raises(Unavailable, match="update every board"):
+                with pytest.raises(Unavailable, match="update every node"):
                     await nodes.feature_level()
             await others[0].lead()
             writer = Writer(session, others[0].url)

@@ -1,6 +1,6 @@
 """Uses an empty store through `shoal.connect`, `shoal.sync` and the command line, and collects the results.
 
-    python -m tests.support.released.client URL STORE    prints the results as JSON, using the release this Python imports
+    python -m tests.support.released.client URL STORE    prints JSON, using the release that this Python imports
 
 Times and ids that the store generates are left out, so that the results of two releases can be compared.
 """
