@@ -486,8 +486,7 @@ class SubscriptionStats(msgspec.Struct, frozen=True):
     - `in_flight`: the number of events that are delivered and not settled.
     - `waiting`: the number of events that are waiting for their next delivery.
     - `delivered`, `redeliveries`: the totals since the node started.
-    - `holds_after`: the position after which the subscription protects events from removal, or None if it protects
-      none.
+    - `holds_after`: the position after which the subscription protects events from removal, or None.
     """
 
     name: str

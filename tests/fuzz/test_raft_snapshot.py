@@ -23,7 +23,7 @@ from shoal.storage.transfer.chunk_format import (
     TransferState,
     decode_cursor,
 )
-from tests.support.fixtures.transfers import RECEIVER, Board, chunks, feed, fill
+from tests.support.fixtures.transfers import RECEIVER, StorageNode, chunks, feed, fill
 from tests.support.simulation.seeds import in_soak
 
 values = (
@@ -39,7 +39,7 @@ places = st.builds(StoreAt, names, st.integers(-1, 3), st.integers(0, 40))
 
 @pytest.fixture(scope="module")
 def sent(tmp_path_factory):
-    source = Board(tmp_path_factory.mktemp("source"), own=tmp_path_factory.mktemp("source-own"))
+    source = StorageNode(tmp_path_factory.mktemp("source"), own=tmp_path_factory.mktemp("source-own"))
     fill(source)
     whole = list(chunks(source))
     source.close()
@@ -48,7 +48,7 @@ def sent(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def target(tmp_path_factory):
-    replica = Board(tmp_path_factory.mktemp("target"), RECEIVER, own=tmp_path_factory.mktemp("own"))
+    replica = StorageNode(tmp_path_factory.mktemp("target"), RECEIVER, own=tmp_path_factory.mktemp("own"))
     replica.apply(CreateStore("mine"))
     yield replica
     replica.close()

@@ -7,17 +7,17 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from tests.support.fixtures.http_node import Board, running_board
+from tests.support.fixtures.http_node import HttpNode, running_node
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def shared_board(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Board]:
+async def shared_node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[HttpNode]:
     """One board for all tests of a file; they run on the file's loop (`loop_scope="module"`)."""
-    async with running_board(tmp_path_factory.mktemp("board")) as running:
+    async with running_node(tmp_path_factory.mktemp("board")) as running:
         yield running
 
 
 @pytest_asyncio.fixture(loop_scope="module")
-async def board(shared_board: Board) -> Board:
+async def server(shared_node: HttpNode) -> HttpNode:
     """The shared board, through an empty store."""
-    return await shared_board.fresh()
+    return await shared_node.fresh()

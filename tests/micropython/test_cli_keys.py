@@ -17,7 +17,7 @@ from shoal_host.cards.https import make_https_ca
 from shoal_host.mp.addresses import cluster_urls
 from shoal_mp.device import Device
 from tests.support.fixtures.cli import run
-from tests.support.fixtures.http_node import running_board
+from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.mp_cli import KEYS, edit_json, mp, mp_json, read_json, write_app
 
 FILE = KEYS / "devices/barn/dev.json"
@@ -29,7 +29,7 @@ def serving(data_dir):
     url, stop = Future(), Future()
 
     async def serve():
-        async with running_board(data_dir) as board:
+        async with running_node(data_dir) as board:
             url.set_result(board.url)
             await asyncio.wrap_future(stop)
 

@@ -12,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from shoal.cluster.bootstrap import STABLE_MS
 from shoal.raft.log import Member
-from tests.support.fixtures.bootstrap import Fleet
+from tests.support.fixtures.bootstrap import BootstrapNetwork
 from tests.support.simulation.seeds import in_soak
 
 NAMES = "abcd"
@@ -32,7 +32,7 @@ class BootstrapMachine(RuleBasedStateMachine):
 
     @initialize(expect=st.integers(2, 3), odd=st.none() | names)
     def begin(self, expect: int, odd: str | None) -> None:
-        self.fleet = Fleet(*NAMES, expect=expect)
+        self.fleet = BootstrapNetwork(*NAMES, expect=expect)
         if odd is not None:
             self.fleet.boards[odd].expect = 5 - expect
             self.fleet.boards[odd].crash()
@@ -153,7 +153,7 @@ TestBootstrap.settings = settings(
     max_examples=in_soak(400), stateful_step_count=40, suppress_health_check=[HealthCheck.too_slow]
 )
 
-Step = Callable[[Fleet], Any]
+Step = Callable[[BootstrapNetwork], Any]
 
 
 def _deliver(number: int, again: bool) -> Step:
@@ -184,7 +184,7 @@ steps: st.SearchStrategy[Step] = st.one_of(
 )
 
 
-def _work(fleet: Fleet, who: set[str]) -> None:
+def _work(fleet: BootstrapNetwork, who: set[str]) -> None:
     """Lets the given nodes run their timers, save their state and send their messages."""
     fleet.now_ms += STABLE_MS
     for name in sorted(who):
@@ -195,7 +195,7 @@ def _work(fleet: Fleet, who: set[str]) -> None:
 
 @given(st.lists(steps, max_size=30))
 def test_all_nodes_start_one_cluster_once_the_network_heals(history: list[Step]) -> None:
-    fleet = Fleet("a", "b", "c")
+    fleet = BootstrapNetwork("a", "b", "c")
     fleet.meet_all()
     for step in history:
         step(fleet)

@@ -14,7 +14,7 @@ import shoal
 from shoal.alarms.rules import AlarmRule
 from shoal.errors import InvalidRequest
 from tests.support.fixtures.alarms import HOT, hurry, measure, set_alarm, shown, webhook
-from tests.support.fixtures.http_node import Board, running_board
+from tests.support.fixtures.http_node import HttpNode, running_node
 from tests.support.processes.shoald import Shoald
 from tests.support.released.build import NoHistory, build, environ_of
 from tests.support.released.cluster import cluster, replace_release
@@ -37,7 +37,7 @@ async def released_node(data_dir, release):
     try:
         await process.start()
         async with aiohttp.ClientSession() as session:
-            yield Board(process.url, session)
+            yield HttpNode(process.url, session)
         assert await process.stop() == 0
     finally:
         await process.close()
@@ -63,7 +63,7 @@ async def test_alarms_survive_an_update_a_rollback_and_the_confirmation(level_2,
                         InvalidRequest, match="update every node, then run `shoal cluster confirm`"
                     ):
                         await store.alarms.set("new", rule)
-        async with running_board(data_dir) as node:
+        async with running_node(data_dir) as node:
             for condition in (LEAK, QUIET):
                 refused = await node.call("PUT", "/v1/alarms/new", {"condition": condition, "for_ms": 1})
                 assert "shoal cluster confirm" in refused.json["detail"]
@@ -72,18 +72,18 @@ async def test_alarms_survive_an_update_a_rollback_and_the_confirmation(level_2,
             assert [len(each) for each in before.values()] == [1, 1]
         async with released_node(data_dir, level_2) as node:
             assert await firing(node) == before
-        async with running_board(data_dir) as node:
+        async with running_node(data_dir) as node:
             assert (await node.call("POST", "/v1/cluster/confirm", {"level": 3})).status == 200
             assert (await set_alarm(node, "leak", LEAK))["condition"] == LEAK
         hook.status = 200
-        async with running_board(data_dir) as node:
+        async with running_node(data_dir) as node:
             assert await firing(node) == before | {"leak": []}
             assert await hook.next() == "[firing] hot: celsius in oven is 31, above 30"
         assert len({attempt["id"] for attempt in hook.attempts}) == 1
 
 
 async def test_the_released_client_lists_alarms_with_new_fields(level_2, tmp_path):
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         await set_alarm(node, "leak", LEAK)
         await set_alarm(node, "quiet", QUIET, for_ms=60_000)
         program = "from shoal_host.group import main; main()"
@@ -102,7 +102,7 @@ async def test_the_release_leads_with_the_alarms_that_todays_code_has_saved(leve
     async with cluster(tmp_path, level_2) as members, webhook() as hook, aiohttp.ClientSession() as session:
         await replace_release(members[:1], None, members)
         await members[0].lead()
-        node = Board(members[0].url, session)
+        node = HttpNode(members[0].url, session)
         await set_alarm(node, "slow", {"kind": "disk", "above": 0}, for_ms=5_000)
         await set_alarm(node, "hot", HOT, hook.url)
         await measure(node, "oven", 31)

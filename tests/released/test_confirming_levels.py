@@ -10,7 +10,7 @@ import pytest
 
 from shoal.errors import Unavailable
 from shoal.model.machine.feature_levels import LATEST_LEVEL
-from shoal_host.admin.cluster_client import boards_of
+from shoal_host.admin.cluster_client import open_cluster
 from shoal_host.arguments.options import Target
 from tests.support.processes.shoald import Shoald
 from tests.support.released import data as kept
@@ -94,7 +94,7 @@ async def test_confirming_a_level_requires_every_node_and_then_excludes_an_older
             await asyncio.gather(*(member.start(release) for member in members))
             await replace_release(others, None, members)
             await last.lead()
-            async with boards_of(Target((others[0].url,), None, "main")) as nodes:
+            async with open_cluster(Target((others[0].url,), None, "main")) as nodes:
                 with pytest.raises(Unavailable, match="update every node"):
                     await nodes.feature_level()
             await others[0].lead()

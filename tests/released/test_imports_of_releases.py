@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 import shoal
 from shoal.model.machine.feature_levels import LATEST_LEVEL
-from shoal_host.admin.cluster_client import boards_of
+from shoal_host.admin.cluster_client import open_cluster
 from shoal_host.arguments.options import Target
 from shoal_host.group import main
 from tests.support.processes.shoald import Shoald
@@ -76,7 +76,7 @@ async def test_times_are_not_dropped_at_the_first_level(release: Path, tmp_path:
         await node.start()
         assert "shoal cluster confirm" in await send(node, rain, days(1, 2, 3), *TYPED)
         assert "at version 1" in await send(node, rain, days(1, 2), *TYPED, by=release)
-        async with boards_of(Target((node.url,), None, "main")) as nodes:
+        async with open_cluster(Target((node.url,), None, "main")) as nodes:
             await nodes.confirm(LATEST_LEVEL)
         output = await send(node, rain, days(1, 2, 3), *TYPED)
         assert "2 of 3 already there" in output

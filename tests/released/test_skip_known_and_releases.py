@@ -9,7 +9,7 @@ import pytest
 import shoal
 from shoal.errors import InvalidRequest
 from shoal.model.machine.feature_levels import LATEST_LEVEL
-from shoal_host.admin.cluster_client import boards_of
+from shoal_host.admin.cluster_client import open_cluster
 from shoal_host.arguments.options import Target
 from tests.support.processes.shoald import Shoald
 from tests.support.released.build import environ_of
@@ -47,7 +47,7 @@ async def test_skip_known_waits_for_its_level_and_then_survives_a_crash(
         await old.stop()
 
         await today.start()
-        async with boards_of(Target((today.url,), None, "main")) as nodes:
+        async with open_cluster(Target((today.url,), None, "main")) as nodes:
             await nodes.confirm(LATEST_LEVEL)
         assert (await append(today, "abcde", skip_known=True)).skipped == 3
         await today.kill9()

@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from tests.support.raft.faults import live
+from tests.support.raft.faults import run_simulation
 from tests.support.simulation.seeds import FIRST_SEED
 
 SEEDS = int(os.environ.get("SHOAL_SIM_SEEDS", "15"))
@@ -20,12 +20,12 @@ def test_the_raft_invariants_hold_under_any_faults(first: int) -> None:
     acknowledged = reads = 0
     for seed in range(FIRST_SEED + first, FIRST_SEED + first + BATCH):
         try:
-            laws = live(seed).laws
+            invariants = run_simulation(seed).invariants
         except AssertionError as error:
             error.add_note(f"SHOAL_SIM_SEED={seed} prints the trace of this failure")
             raise
-        acknowledged += laws.acknowledgements
-        reads += laws.reads
+        acknowledged += invariants.acknowledgements
+        reads += invariants.reads
     assert acknowledged > 500, "too few writes were acknowledged to prove anything"
     assert reads > 50
 
@@ -33,12 +33,12 @@ def test_the_raft_invariants_hold_under_any_faults(first: int) -> None:
 if ONE:
 
     def test_trace_one_seed() -> None:
-        live(int(ONE or 0), print)
+        run_simulation(int(ONE or 0), print)
 
 
 def test_a_seed_gives_the_same_run_each_time() -> None:
     traces: list[list[str]] = [[], []]
     for lines in traces:
-        live(1, lines.append)
+        run_simulation(1, lines.append)
     assert traces[0] == traces[1]
     assert len(traces[0]) > 500

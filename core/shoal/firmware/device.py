@@ -15,7 +15,7 @@ SERVICE_PATTERN: Final = "^[A-Za-z0-9][A-Za-z0-9_.-]{0,63}$"
 RANGE_PATTERN: Final = "^bytes ([0-9]{1,15})-([0-9]{1,15})/([0-9]{1,15})$"
 CHUNK_BYTES: Final = 256 * 1024
 """The largest chunk of an upload."""
-SLOWEST_ANSWER_S: Final = 300
+SLOWEST_RESPONSE_S: Final = 300
 """How long a request that writes to a slow card may take."""
 
 

@@ -204,16 +204,13 @@ def open_storage(
         rebuilding = (places.root / HOLLOW).exists()
         engine = open_databases(files, journal, places, generation, settings, bare=witness or rebuilding)
     except DatabaseCorrupt as error:
+        damage = f"the database was damaged ({error.detail}); it was set aside and"
         rebuilding = journal.first_index != 1
         if not rebuilding:
-            notes.append(
-                f"the database was damaged ({error.detail}); it was set aside and rebuilt from the journal"
-            )
+            notes.append(f"{damage} rebuilt from the journal")
             _quarantine_all(files, places, generation)
         elif _others_have_all(journal):
-            notes.append(
-                f"the database was damaged ({error.detail}); it was set aside and is copied again from the leader"
-            )
+            notes.append(f"{damage} is copied again from the leader")
             _set_aside(files, places, generation)
         else:
             journal.close()

@@ -18,7 +18,7 @@ class LossyLink:
         self._rng = rng
         self.loss = loss
         self.lost_calls = 0
-        self.lost_answers = 0
+        self.lost_responses = 0
         self.repeated = 0
 
     async def call(self, function: Callable[[], Awaitable[T]], *, repeatable: bool = True) -> T:
@@ -31,6 +31,6 @@ class LossyLink:
             self.repeated += 1
             response = await function()
         if self._rng.random() < self.loss:
-            self.lost_answers += 1
+            self.lost_responses += 1
             raise Timeout("the response was lost", outcome="unknown")
         return response

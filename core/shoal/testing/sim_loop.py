@@ -24,14 +24,14 @@ LATE_S: Final = 0.0005
 """The maximum delay of a timer. Like a real timer, it never fires early."""
 START_S: Final = 1_000.0
 
-_process: ContextVar[Life | None] = ContextVar("life", default=None)
+_process: ContextVar[SimProcess | None] = ContextVar("life", default=None)
 
 
 class Stuck(Exception):
     """The awaited result cannot arrive: either nothing is left to run, or callbacks run endlessly at one instant."""
 
 
-class Life:
+class SimProcess:
     """One run of a simulated process, from its start to its exit."""
 
     def __init__(self, name: str) -> None:
@@ -72,26 +72,26 @@ class SimLoop(asyncio.BaseEventLoop):
 
     # -- processes -------------------------------------------------------------------------------
 
-    def spawn(self, life: Life, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+    def spawn(self, process: SimProcess, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         """Start a task in the given process."""
-        task = self.create_task(work, context=life.context)
-        life.tasks.append(task)
+        task = self.create_task(work, context=process.context)
+        process.tasks.append(task)
         return task
 
-    def kill(self, life: Life) -> None:
+    def kill(self, process: SimProcess) -> None:
         """Kill a process, so that none of its callbacks runs again."""
-        life.dead = True
-        life.held.clear()
+        process.dead = True
+        process.held.clear()
 
-    def stop_life(self, life: Life) -> None:
+    def pause(self, process: SimProcess) -> None:
         """Pause a process like SIGSTOP. Its due callbacks are held back."""
-        life.stopped = True
+        process.stopped = True
 
-    def resume(self, life: Life) -> None:
+    def resume(self, process: SimProcess) -> None:
         """Resume a process like SIGCONT. The callbacks held back now run."""
-        life.stopped = False
-        self._next.extend(life.held)
-        life.held.clear()
+        process.stopped = False
+        self._next.extend(process.held)
+        process.held.clear()
 
     # -- what asyncio calls ----------------------------------------------------------------------
 
@@ -148,11 +148,11 @@ class SimLoop(asyncio.BaseEventLoop):
         if self._turns > TURNS_MAX:
             raise Stuck(f"{TURNS_MAX} callbacks at one instant; the last: {self._next[0]!r}")
         handle = self._next.popleft()
-        life = _process_of(handle)
-        if handle.cancelled() or (life is not None and life.dead):
+        process = _process_of(handle)
+        if handle.cancelled() or (process is not None and process.dead):
             return
-        if life is not None and life.stopped:
-            life.held.append(handle)
+        if process is not None and process.stopped:
+            process.held.append(handle)
             return
         handle._run()  # noqa: SLF001 - as every loop does
 
@@ -167,13 +167,13 @@ class SimLoop(asyncio.BaseEventLoop):
 
     def _on_error(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         handle = context.get("handle")
-        life = _process.get() if handle is None else _process_of(handle)
-        if life is None or not life.dead:
-            name = "the simulation" if life is None else life.name
+        process = _process.get() if handle is None else _process_of(handle)
+        if process is None or not process.dead:
+            name = "the simulation" if process is None else process.name
             self.errors.append(f"{name}: {context['message']}: {context.get('exception')!r}")
 
 
-def _process_of(handle: asyncio.Handle) -> Life | None:
+def _process_of(handle: asyncio.Handle) -> SimProcess | None:
     context: Context = handle._context  # type: ignore[attr-defined]  # noqa: SLF001 - asyncio keeps it there, since 3.7
     return context.get(_process)
 

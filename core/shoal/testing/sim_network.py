@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Iterable
 from typing import Any, Protocol
 
-from shoal.testing.sim_loop import Life, SimLoop
+from shoal.testing.sim_loop import SimLoop, SimProcess
 
 PATIENCE_S = 3.0
 """How long a link may be silent before its owner considers it broken."""
@@ -23,7 +23,7 @@ class Host(Protocol):
     """A node on the network. Its callbacks run in the context of its current process."""
 
     @property
-    def listening(self) -> Life | None:
+    def listening(self) -> SimProcess | None:
         """The process that currently accepts connections."""
 
     def connected(self, peer: str) -> None:
@@ -42,9 +42,9 @@ class Host(Protocol):
 class _Link:
     """The connections from one process of a node to another node."""
 
-    def __init__(self, life: Life, peer_life: Life) -> None:
-        self.life = life
-        self.peer_life = peer_life
+    def __init__(self, process: SimProcess, peer_process: SimProcess) -> None:
+        self.process = process
+        self.peer_process = peer_process
         self.up = True
         self.lanes: dict[bool, float] = {False: 0.0, True: 0.0}
         self.in_flight: list[Any] = []
@@ -71,13 +71,13 @@ class SimNetwork:
 
     # -- what nodes do ---------------------------------------------------------------------------
 
-    def send(self, life: Life, peer: str, frame: bytes, *, bulk: bool) -> bool:
+    def send(self, process: SimProcess, peer: str, frame: bytes, *, bulk: bool) -> bool:
         """Send a frame on the given process's link. Returns False if it has none."""
-        link = self._links.get((life.name, peer))
-        if link is None or link.life is not life or not link.up or life.dead:
+        link = self._links.get((process.name, peer))
+        if link is None or link.process is not process or not link.up or process.dead:
             return False
-        self.sent(life.name, peer, frame)
-        if (life.name, peer) in self.cuts:
+        self.sent(process.name, peer, frame)
+        if (process.name, peer) in self.cuts:
             link.stalled.append((frame, bulk))
             return True
         if self._rng.random() < self.drops:
@@ -105,12 +105,12 @@ class SimNetwork:
         link.in_flight.append(handle)
 
     def _deliver(self, link: _Link, frame: bytes) -> None:
-        host = self.hosts[link.peer_life.name]
-        if host.listening is link.peer_life:
-            self._in_process(link.peer_life, host.received, link.life.name, frame)
+        host = self.hosts[link.peer_process.name]
+        if host.listening is link.peer_process:
+            self._in_process(link.peer_process, host.received, link.process.name, frame)
 
-    def _in_process(self, life: Life, call: Callable[..., None], *arguments: Any) -> None:
-        self._loop.call_soon(call, *arguments, context=life.context)
+    def _in_process(self, process: SimProcess, call: Callable[..., None], *arguments: Any) -> None:
+        self._loop.call_soon(call, *arguments, context=process.context)
 
     # -- what happens to links -------------------------------------------------------------------
 
@@ -133,8 +133,8 @@ class SimNetwork:
             handle.cancel()
         del self._links[name]
         host = self.hosts[name[0]]
-        if host.listening is link.life:
-            self._in_process(link.life, host.broken, name[1])
+        if host.listening is link.process:
+            self._in_process(link.process, host.broken, name[1])
 
     def _poll(self) -> None:
         """Break, resume and establish links. This runs every tenth of a second."""
@@ -143,42 +143,44 @@ class SimNetwork:
         self._loop.call_later(0.1, self._poll)
 
     def _poll_link(self, name: tuple[str, str]) -> None:
-        life, peer_life = self.hosts[name[0]].listening, self.hosts[name[1]].listening
+        process, peer_process = self.hosts[name[0]].listening, self.hosts[name[1]].listening
         link = self._links.get(name)
-        if link is not None and link.life is not life:
+        if link is not None and link.process is not process:
             del self._links[name]
             link = None
-        if life is None or life.stopped:
+        if process is None or process.stopped:
             return
         cut = name in self.cuts or name[::-1] in self.cuts
         if link is None:
-            self._dial(name, life, peer_life, cut=cut)
-        elif cut or peer_life is not link.peer_life or link.peer_life.stopped:
-            self._check_timeout(name, link, peer_life, cut=cut)
+            self._dial(name, process, peer_process, cut=cut)
+        elif cut or peer_process is not link.peer_process or link.peer_process.stopped:
+            self._check_timeout(name, link, peer_process, cut=cut)
         else:
             link.silent_since_s = None
             stalled, link.stalled = link.stalled, []
             for frame, bulk in stalled:
                 self._carry(link, frame, bulk=bulk)
 
-    def _dial(self, name: tuple[str, str], life: Life, peer_life: Life | None, *, cut: bool) -> None:
+    def _dial(
+        self, name: tuple[str, str], process: SimProcess, peer_process: SimProcess | None, *, cut: bool
+    ) -> None:
         host = self.hosts[name[0]]
         if cut or self._rng.random() < 0.5:
             return
-        if peer_life is None:
+        if peer_process is None:
             if self._rng.random() < 0.5:  # otherwise the machine itself is off
-                self._in_process(life, host.gone, name[1])
-        elif not peer_life.stopped:
-            self._links[name] = _Link(life, peer_life)
-            self._in_process(life, host.connected, name[1])
+                self._in_process(process, host.gone, name[1])
+        elif not peer_process.stopped:
+            self._links[name] = _Link(process, peer_process)
+            self._in_process(process, host.connected, name[1])
 
     def _check_timeout(
-        self, name: tuple[str, str], link: _Link, peer_life: Life | None, *, cut: bool
+        self, name: tuple[str, str], link: _Link, peer_process: SimProcess | None, *, cut: bool
     ) -> None:
         now_s = self._loop.time()
         if link.silent_since_s is None:
             link.silent_since_s = now_s
-        reset = peer_life is not link.peer_life and not cut and self._rng.random() < 0.3  # a TCP reset
+        reset = peer_process is not link.peer_process and not cut and self._rng.random() < 0.3  # a TCP reset
         if reset or now_s - link.silent_since_s > PATIENCE_S:
             self._break(name, link)
 

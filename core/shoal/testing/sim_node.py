@@ -32,7 +32,7 @@ from shoal.testing.clock import START_US
 from shoal.testing.faulty_files import DiskFaults, FaultyFiles
 from shoal.testing.power_cut import PowerCutDisk
 from shoal.testing.power_cut_images import build_image
-from shoal.testing.sim_loop import Life, SimLoop
+from shoal.testing.sim_loop import SimLoop, SimProcess
 from shoal.testing.sim_network import SimNetwork
 from shoal.testing.sim_worker import SimWorker
 from shoal.testing.write_log import WriteLog
@@ -106,12 +106,12 @@ class SimNode:
         self.usual = DiskFaults(sync_delay_ms=rng.choice((0.05, 1, 10, 40)))
         self.faults = self.usual
         """The disk's current faults, which equal `usual` while it is healthy."""
-        self.life: Life | None = None
+        self.process: SimProcess | None = None
         self.node: Node | None = None
         self.opening = False
         self.opened: Callable[[SimNode, Node], None] = _ignore
         """Called each time the node has opened."""
-        self.lives = 0
+        self.restarts = 0
         self.notices_breaks = rng.random() < 0.5
         """Whether the Raft core is notified of broken connections. It must also work without that."""
         self.failure: BaseException | None = None
@@ -143,16 +143,16 @@ class SimNode:
         journal.close()
 
     @property
-    def listening(self) -> Life | None:
+    def listening(self) -> SimProcess | None:
         """The process that accepts connections, or None while the node is not open."""
-        return None if self.node is None else self.life
+        return None if self.node is None else self.process
 
     def _directory(self) -> Path:
-        return self._place / str(self.lives)
+        return self._place / str(self.restarts)
 
     def start(self) -> None:
         """Start the process. It is usable once `node` is set, and `failure` is set if it could not start."""
-        life = self.life = Life(self.name)
+        process = self.process = SimProcess(self.name)
         self.opening, self.failure = True, None
         self._disk = PowerCutDisk(self._directory())
         self._workers = {}
@@ -163,9 +163,9 @@ class SimNode:
             entropy=self.rng.randbytes,
             vfs=self._disk.vfs_name,
         )
-        self._loop.spawn(life, self._run(life, self._dependencies))
+        self._loop.spawn(process, self._run(process, self._dependencies))
 
-    async def _run(self, life: Life, means: Dependencies) -> None:
+    async def _run(self, process: SimProcess, means: Dependencies) -> None:
         stores = [
             store
             if store.data_dir is None
@@ -176,16 +176,16 @@ class SimNode:
         try:
             node = await _Kept.open(config, means=means)
         except Exception as error:  # noqa: BLE001 - reported to the simulation
-            self._end_by_itself(life, error)
+            self._end_by_itself(process, error)
             return
-        node.driver.peers = _Wire(self._network, life)
+        node.driver.peers = _Wire(self._network, process)
         node.sequencer.followers.refuse = node.driver.peers.send
         self.node, self.opening = node, False
         self.opened(self, node)
-        node.failed.add_done_callback(lambda failed: self._end_by_itself(life, failed.exception()))
+        node.failed.add_done_callback(lambda failed: self._end_by_itself(process, failed.exception()))
 
-    def _end_by_itself(self, life: Life, error: BaseException | None) -> None:
-        if life is self.life and not life.dead:
+    def _end_by_itself(self, process: SimProcess, error: BaseException | None) -> None:
+        if process is self.process and not process.dead:
             self._trace(f"{self.name} ends: {error!r}")
             self.failure = error
             self.opening = False
@@ -231,10 +231,10 @@ class SimNode:
         self._loop.spent_s += seconds
 
     def _make_worker(self, name: str, threads: int) -> SimWorker:
-        if self._disk is None or self.life is None:
+        if self._disk is None or self.process is None:
             raise RuntimeError("a worker needs a running process")
         entries = self._disk.log.entries
-        worker = SimWorker(self._loop, self.life, self.rng, threads=threads, written=lambda: len(entries))
+        worker = SimWorker(self._loop, self.process, self.rng, threads=threads, written=lambda: len(entries))
         self._workers[name] = worker
         return worker
 
@@ -242,12 +242,12 @@ class SimNode:
 
     def power_off(self) -> None:
         """Cut the power. The seed decides, for each file, which unsynced writes survive."""
-        if self.life is None or self._disk is None:
+        if self.process is None or self._disk is None:
             return
-        self._loop.kill(self.life)
+        self._loop.kill(self.process)
         log = WriteLog(self._left(self._disk.log.entries), self._disk.log.start)
         old = self._directory()
-        self.lives += 1
+        self.restarts += 1
         image = build_image(log, self._directory(), len(log.entries), self.rng.getrandbits(32))
         self._trace(f"{self.name} loses power; {image.describe()}")
         self.bury()
@@ -271,10 +271,10 @@ class SimNode:
 
     def closed(self) -> None:
         """Call this after `stop`, so that the next process starts with the current files."""
-        if self.life is not None:
-            self._loop.kill(self.life)
+        if self.process is not None:
+            self._loop.kill(self.process)
         old = self._directory()
-        self.lives += 1
+        self.restarts += 1
         shutil.copytree(old, self._directory(), ignore=shutil.ignore_patterns("*-shm", "LOCK"))
         self.bury()
         shutil.rmtree(old)
@@ -289,17 +289,17 @@ class SimNode:
             self._disk.files.close_all()
             self._disk.close()
         # Keep a reference, so that garbage collection does not run this process's cleanup during a later one.
-        self._dead_processes.append((self.life, self._dependencies, self._workers))
-        self.life = self.node = self._disk = self._dependencies = None
+        self._dead_processes.append((self.process, self._dependencies, self._workers))
+        self.process = self.node = self._disk = self._dependencies = None
         self.opening = False
 
 
 class _Wire:
     """Implements `shoal.consensus.ports.Peers` on the simulated network."""
 
-    def __init__(self, network: SimNetwork, life: Life) -> None:
+    def __init__(self, network: SimNetwork, process: SimProcess) -> None:
         self._network = network
-        self._life = life
+        self._life = process
 
     def send(self, node_id: str, value: Any, *, bulk: bool = False) -> bool:
         return self._network.send(self._life, node_id, encode(encode_message(value)), bulk=bulk)

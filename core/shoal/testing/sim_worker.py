@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from shoal.storage.disk.workers import Done, Job
-from shoal.testing.sim_loop import Life, SimLoop
+from shoal.testing.sim_loop import SimLoop, SimProcess
 
 JOB_S_MAX: Final = 0.0003
 """The maximum time that a job takes, in addition to its disk time."""
@@ -22,10 +22,16 @@ class SimWorker:
     """
 
     def __init__(
-        self, loop: SimLoop, life: Life, rng: random.Random, *, threads: int, written: Callable[[], int]
+        self,
+        loop: SimLoop,
+        process: SimProcess,
+        rng: random.Random,
+        *,
+        threads: int,
+        written: Callable[[], int],
     ) -> None:
         self._loop = loop
-        self._life = life
+        self._life = process
         self._rng = rng
         self._free = threads
         self._written = written

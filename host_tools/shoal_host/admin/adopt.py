@@ -24,7 +24,7 @@ from shoal.model.machine.payload import exact_value
 from shoal.node.node import Node
 from shoal.store.api import Store
 from shoal.types import Consistency, Event, NewEvent, Snapshot
-from shoal_host.admin.cluster_client import boards_of, views
+from shoal_host.admin.cluster_client import open_cluster, views
 from shoal_host.admin.diagnosis import best_view
 from shoal_host.arguments.options import Target, environment
 from shoal_host.local.data_dir import require_board
@@ -85,7 +85,7 @@ async def adopt(data_dir: Path, target: Target) -> Adopted:
 async def _require_no_member(node: Node, target: Target) -> None:
     """Raise InvalidRequest if the directory belongs to a member, which only needs to be started again."""
     info = node.info()
-    async with boards_of(target) as client:
+    async with open_cluster(target) as client:
         view = best_view(views(await client.ask_all()))
     name = info["node_id"]
     down = [member["id"] for member in view["members"] if not member["alive"]]
@@ -282,7 +282,7 @@ def _new(event: Event) -> NewEvent:
 
 
 async def _make_store(target: Target, name: str) -> None:
-    async with boards_of(target) as client:
+    async with open_cluster(target) as client:
         await client.by_leader(Outgoing("PUT", f"/v1/stores/{name}"))
 
 

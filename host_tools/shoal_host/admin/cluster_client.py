@@ -196,7 +196,7 @@ def _may_try_again(error: ShoalError, *, alone: bool) -> bool:
 
 
 @asynccontextmanager
-async def boards_of(target: Target) -> AsyncIterator[ClusterClient]:
+async def open_cluster(target: Target) -> AsyncIterator[ClusterClient]:
     """Open a client for the target's URLs. Raises ConfigError."""
     if target.token:
         check_sendable(target.token)
@@ -207,11 +207,11 @@ async def boards_of(target: Target) -> AsyncIterator[ClusterClient]:
         await exchange.close()
 
 
-def with_boards(target: Target, use: Callable[[ClusterClient], Awaitable[T]]) -> T:
+def with_cluster(target: Target, use: Callable[[ClusterClient], Awaitable[T]]) -> T:
     """Open a client for the target's URLs and call `use` with it. Raises ShoalError."""
 
     async def run() -> T:
-        async with boards_of(target) as boards:
+        async with open_cluster(target) as boards:
             return await use(boards)
 
     return asyncio.run(run())

@@ -15,7 +15,7 @@ import msgspec
 from shoal.base.backoff import backoff
 from shoal.client.http_request import HttpExchange, Outgoing, trusting
 from shoal.errors import BodyTooLarge, DiskFull, Unavailable, Unreachable
-from shoal.firmware.device import CHUNK_BYTES, SLOWEST_ANSWER_S, DeviceStatus, LogText, Upload
+from shoal.firmware.device import CHUNK_BYTES, SLOWEST_RESPONSE_S, DeviceStatus, LogText, Upload
 from shoal.firmware.status import REPAIR_PORT
 from shoal.security.tokens import check_sendable
 from shoal_host.arguments.options import Target
@@ -55,7 +55,7 @@ class DeviceClient:
         outgoing = Outgoing(
             method, _PREFIX + path, query, None if body is None else msgspec.json.encode(body)
         )
-        await self._exchange.send(self.url, outgoing, SLOWEST_ANSWER_S * 1000 + _CONNECT_MS, _CONNECT_MS)
+        await self._exchange.send(self.url, outgoing, SLOWEST_RESPONSE_S * 1000 + _CONNECT_MS, _CONNECT_MS)
 
     async def upload(self, collection: str, file: Path, progress: Callable[[int, int], None]) -> str:
         """Upload the part of a file that the board does not have yet, and return the file's SHA-256.

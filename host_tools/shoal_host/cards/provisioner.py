@@ -1,4 +1,4 @@
-"""Decides which settings, keys and tokens each card gets. docs/design/cards.md gives the reasons."""
+"""Decides which settings, keys and tokens each card gets. docs/design/firmware.md gives the reasons."""
 
 from __future__ import annotations
 

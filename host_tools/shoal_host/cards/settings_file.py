@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from shoal.config.toml_text import one_line, parse_toml
+from shoal.config.converters import one_line, parse_toml
 from shoal.errors import ConfigError
 from shoal.system.text_files import read_text
 

@@ -1,7 +1,7 @@
 """The certificates with which updates are signed, and how they are rotated. This module does no I/O.
 
 A key is revoked by giving its issuer a new name: new images trust only that name, under which the key was never
-certified. The old name certifies the new one, so older images accept the new keys. See docs/design/bundles.md.
+certified. The old name certifies the new one, so older images accept the new keys. See docs/design/firmware.md.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ import msgspec
 
 from shoal.client.http_request import Outgoing
 from shoal.errors import AlreadyExists, NotFound
-from shoal_host.admin.cluster_client import with_boards
+from shoal_host.admin.cluster_client import with_cluster
 from shoal_host.arguments.options import Target
 from shoal_host.mp.registry import registered_devices
 from shoal_host.mp.releases import KEY_FILE, release_key, signed_release
@@ -69,4 +69,4 @@ def _offered_version(cluster: Target, target: str) -> int:
 
 def _request(cluster: Target, method: str, target: str, body: bytes | None = None) -> bytes:
     outgoing = Outgoing(method, f"/v1/mp/releases/{target}", body=body)
-    return with_boards(cluster, lambda boards: boards.by_leader(outgoing))
+    return with_cluster(cluster, lambda boards: boards.by_leader(outgoing))

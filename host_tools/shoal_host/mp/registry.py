@@ -10,7 +10,7 @@ import msgspec
 from shoal.client.http_request import Outgoing
 from shoal.devices.views import KeyRotation, RegisteredDevice, RegisteredDevices
 from shoal.errors import AlreadyExists, InvalidRequest, NotFound
-from shoal_host.admin.cluster_client import with_boards
+from shoal_host.admin.cluster_client import with_cluster
 from shoal_host.arguments.options import Target
 from shoal_host.mp.releases import release_key
 from shoal_host.mp.settings import Settings, load_settings, retire_settings, save_settings, settings_path
@@ -79,7 +79,7 @@ def revoke_key(target: Target, directory: Path, name: str) -> None:
 
 def _request(target: Target, method: str, path: str, body: bytes | None = None) -> bytes:
     outgoing = Outgoing(method, f"/v1/mp/devices{path}", body=body)
-    return with_boards(target, lambda boards: boards.by_leader(outgoing))
+    return with_cluster(target, lambda boards: boards.by_leader(outgoing))
 
 
 def _other_key(directory: Path, name: str) -> Failure:

@@ -19,7 +19,7 @@ import shoal
 from shoal.errors import ShoalError, Unavailable, WrongExpectedVersion
 from shoal.firmware.device import DeviceStatus
 from shoal.store.api import Store
-from shoal_host.admin.cluster_client import ClusterClient, boards_of, views
+from shoal_host.admin.cluster_client import ClusterClient, open_cluster, views
 from shoal_host.arguments.options import Target
 from shoal_host.ota.board import Board, failure_count, require_no_failure, update_of
 from shoal_host.ota.goals import Goal
@@ -38,7 +38,7 @@ TAKE_OVER_S: Final = 3 * REQUEST_S
 
 async def roll_out(target: Target, goal: Goal, *, resume: bool, allow_outage: bool, watch_s: float) -> Plan:
     """Begin or resume a rollout, and return the finished plan. Raises ShoalError if it ends in any other way."""
-    async with boards_of(target) as cluster:
+    async with open_cluster(target) as cluster:
         asked = await cluster.ask_all()
     views(asked)  # raises if no board responds
     # The board that was named will restart too, so the others have to be known by then.
@@ -51,7 +51,7 @@ async def roll_out(target: Target, goal: Goal, *, resume: bool, allow_outage: bo
         timeout_ms=30_000,
         attempt_ms=5_000,
     )
-    async with store, boards_of(target) as cluster:
+    async with store, open_cluster(target) as cluster:
         found, version = await read_plan(store)
         plan = claim(found, str(goal), secrets.token_hex(8), resume=resume)
         return await _Rollout(cluster, store, goal, allow_outage, watch_s, plan, version).run(resume=resume)

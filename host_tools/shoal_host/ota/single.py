@@ -9,7 +9,7 @@ from shoal.base.address import join_address
 from shoal.errors import NotFound
 from shoal.firmware.device import DeviceStatus
 from shoal.firmware.status import REPAIR_PORT
-from shoal_host.admin.cluster_client import ClusterClient, boards_of
+from shoal_host.admin.cluster_client import ClusterClient, open_cluster
 from shoal_host.arguments.options import DEFAULT_URL, Target
 from shoal_host.ota.board import Board, failure_count, require_suitable, update_of
 from shoal_host.ota.bundles import BundleFile
@@ -30,7 +30,7 @@ class SingleUpdate:
 
     async def push(self, bundle: BundleFile, *, force: bool, reboot: bool) -> tuple[DeviceStatus, int]:
         """Returns the state of the board afterwards, and how many bytes were sent."""
-        async with boards_of(self.target) as cluster:
+        async with open_cluster(self.target) as cluster:
             board, store_url = await self._find(cluster)
             require_suitable(board.status, bundle, force=force)
             update = update_of(board.status)
@@ -45,7 +45,7 @@ class SingleUpdate:
 
     async def rollback(self) -> DeviceStatus:
         """Returns the state of the board when it has confirmed its previous version."""
-        async with boards_of(self.target) as cluster:
+        async with open_cluster(self.target) as cluster:
             board, store_url = await self._find(cluster)
             update = update_of(board.status)
             if update.previous is None and update.phase != "trying":
@@ -70,7 +70,7 @@ class SingleUpdate:
     async def _prepare_restart(self, board: Board, store_url: str) -> None:
         store_runs = board.status.system.store_ready or store_url == self.target.urls[0].rstrip("/")
         if store_runs and not self.allow_outage:
-            async with boards_of(replace(self.target, urls=(store_url,))) as cluster:
+            async with open_cluster(replace(self.target, urls=(store_url,))) as cluster:
                 await prepare_restart(cluster)
 
 

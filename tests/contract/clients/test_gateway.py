@@ -21,7 +21,7 @@ from shoal.gateway import Gateway
 from shoal.server.shoald import Shoald
 from shoal.store.api import Store
 from shoal.types import Event, NewEvent
-from tests.support.fakes.scripted_node import ScriptedBoard, answer
+from tests.support.fakes.scripted_node import ScriptedNode, json_response
 
 STORE = "gater"
 STORE_METHODS = {
@@ -276,7 +276,7 @@ async def clustered_gateway() -> AsyncIterator[Gateway]:
     """A gateway to a scripted node, because the shared server is not in a cluster."""
     members = [{"id": "A", "url": "http://a", "role": "leader", "alive": True}]
     quorum = {"size": 1, "alive": 1, "margin": 0}
-    async with ScriptedBoard() as node:
-        node.cluster = answer({"node_id": "A", "leader": "A", "members": members, "quorum": quorum})
+    async with ScriptedNode() as node:
+        node.cluster = json_response({"node_id": "A", "leader": "A", "members": members, "quorum": quorum})
         async with Gateway(node.url) as made:
             yield made

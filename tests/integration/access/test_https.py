@@ -17,7 +17,7 @@ from shoal.security.authority import load_authority
 from shoal.security.certificates import hosts_of
 from shoal.security.identity import issue
 from tests.support.fixtures.enrolment import make_authority
-from tests.support.fixtures.http_node import Board, running_board
+from tests.support.fixtures.http_node import HttpNode, running_node
 from tests.support.fixtures.tokens import add
 
 ONCE = RetryPolicy(attempts=1)
@@ -32,7 +32,7 @@ async def keys(place: Path, node_id: str = "board-1", **settings: object) -> Pat
     return place / node_id
 
 
-async def served_certificate(node: Board) -> bytes:
+async def served_certificate(node: HttpNode) -> bytes:
     """The certificate that a node presents to a client that sends no host name."""
     anybody = ssl.create_default_context()
     anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
@@ -51,7 +51,7 @@ async def test_one_setting_serves_https_with_the_keys_of_the_cluster(tmp_path: P
         "tls_dir": str(tls_dir),
         "http.tls": "cluster",
     }
-    async with running_board(tmp_path / "data", cluster_settings) as node:
+    async with running_node(tmp_path / "data", cluster_settings) as node:
         assert node.url.startswith("https://127.0.0.1:")
         for url in (node.url, node.url.replace("127.0.0.1", "localhost")):
             async with shoal.connect(url, token=token, ca_file=tls_dir / "ca.pem") as store:
@@ -62,7 +62,7 @@ async def test_a_renewed_certificate_is_reloaded(tmp_path: Path, monkeypatch: py
     """The files are written in two steps. After the first step, the certificate does not match the key."""
     monkeypatch.setattr(key_watch, "POLL_S", 0.01)
     tls_dir = await keys(tmp_path)
-    async with running_board(tmp_path / "data", {"tls_dir": str(tls_dir)}) as node:
+    async with running_node(tmp_path / "data", {"tls_dir": str(tls_dir)}) as node:
         before = await served_certificate(node)
         other = await keys(tmp_path, "other")
         (tls_dir / "cert.pem").write_bytes((other / "cert.pem").read_bytes())
@@ -75,7 +75,7 @@ async def test_a_renewed_certificate_is_reloaded(tmp_path: Path, monkeypatch: py
 
 async def test_a_refused_certificate_names_the_remedy(tmp_path: Path) -> None:
     tls_dir = await keys(tmp_path, hosts=["board.lan"])
-    async with running_board(tmp_path / "data", {"tls_dir": str(tls_dir)}) as node:
+    async with running_node(tmp_path / "data", {"tls_dir": str(tls_dir)}) as node:
         async with shoal.connect(node.url, retry=ONCE) as store:
             with pytest.raises(Unreachable, match=r"not accepted.*ca\.pem.*--ca-file") as refused:
                 await store.streams.append("s", shoal.ANY_VERSION, [shoal.NewEvent("t", 1)])
@@ -86,7 +86,7 @@ async def test_a_refused_certificate_names_the_remedy(tmp_path: Path) -> None:
                 shoal.connect(node.url, ca_file=tmp_path / file)
     elsewhere = {"tls_dir": str(tls_dir), "listen": "127.0.0.2:0"}
     async with (
-        running_board(tmp_path / "data", elsewhere) as node,
+        running_node(tmp_path / "data", elsewhere) as node,
         shoal.connect(node.url, ca_file=tls_dir / "ca.pem", retry=ONCE) as store,
     ):
         with pytest.raises(Unreachable, match=r"IP address mismatch.*shoal ca issue --host"):
@@ -99,7 +99,7 @@ async def test_a_url_with_the_wrong_scheme_is_explained(tmp_path: Path) -> None:
         ({"tls_dir": str(tls_dir)}, "http:", "is this its HTTP port"),
         ({"http.tls": "certificate"}, "https:", "does it serve HTTPS"),
     ):
-        async with running_board(tmp_path / "data", settings) as node:
+        async with running_node(tmp_path / "data", settings) as node:
             url = scheme + node.url.partition(":")[2]
             async with shoal.connect(url, ca_file=tls_dir / "ca.pem", retry=ONCE) as store:
                 with pytest.raises(Unreachable, match=wrong):

@@ -19,7 +19,7 @@ from shoal.http.routes.store import subscriptions
 from shoal.http.service import ROUTES
 from shoal.security.tokens import Role, TokenFile
 from shoal.types import CaughtUp, EventFilter, Query, QueryItem
-from tests.support.fixtures.http_node import Board, Reply, running_board
+from tests.support.fixtures.http_node import HttpNode, Reply, running_node
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -52,7 +52,7 @@ NODE_ROUTES = {
 class Guarded:
     """A node with a few streams, and its tokens by name."""
 
-    def __init__(self, board: Board, texts: dict[str, str]) -> None:
+    def __init__(self, board: HttpNode, texts: dict[str, str]) -> None:
         self.board = board
         self._texts = texts
 
@@ -86,7 +86,7 @@ async def guarded(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Gua
         "two": await make_token(data_dir, "admin", ["pub-*", "log"]),
         "nested": await make_token(data_dir, "read", ["pub-1*", "pub-*"]),
     }
-    async with running_board(data_dir) as node:
+    async with running_node(data_dir) as node:
         guarded = Guarded(node, texts)
         for stream in STREAMS:
             events = [EVENT | {"event_id": "everywhere"}, EVENT | {"event_id": f"id-{stream}"}]
@@ -237,7 +237,7 @@ async def test_a_token_for_two_patterns_reads_and_follows_both(tmp_path: Path) -
         await make_token(tmp_path, "read", ("a-*", "b", "$own")),
     )
     streams = ["c", "a-1", "b", "ab", "a-2"]
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         async with connect(node.url, token=admin) as store:
             for stream in streams:
                 await store.streams.append(stream, NO_STREAM, [NewEvent("t", 1)])

@@ -26,7 +26,7 @@ from shoal.server.shoald import Shoald
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.queries import queries, related, series_candidates
 from shoal.testing.clock import FakeClock
-from tests.support.fixtures.http_node import Board, Reply, configured
+from tests.support.fixtures.http_node import HttpNode, Reply, configured
 from tests.support.fixtures.nodes import commit
 from tests.support.simulation.seeds import FIRST_SEED
 
@@ -177,7 +177,7 @@ def history(seed: int, side: int) -> Iterator[tuple[str, NewEvent]]:
 class Client:
     """Sends requests with a token for some streams."""
 
-    def __init__(self, board: Board, token: str) -> None:
+    def __init__(self, board: HttpNode, token: str) -> None:
         self._board, self._token = board, token
         self._leases: list[str] = []
 
@@ -220,7 +220,7 @@ async def node(directory: Path, patterns: tuple[str, ...], seed: int, side: int)
         assert store._context.memory.base == len(events) - 30
         await store.subscriptions.create(*(("stream", "secret"), ("event_type", "c"))[side], "other")
         await store.subscriptions.create("all", None, f"copy-of-{OTHERS[side][0]}")
-        yield Client(Board(shoald.urls[0], session), token)
+        yield Client(HttpNode(shoald.urls[0], session), token)
 
 
 def paths(template: str) -> list[str]:

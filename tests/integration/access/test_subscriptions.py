@@ -11,7 +11,7 @@ import pytest_asyncio
 
 from shoal.errors import NotFound
 from shoal.http.routes.store.subscriptions import ROUTES
-from tests.support.fakes.served_subscriptions import Served, stored, subscription_board
+from tests.support.fakes.served_subscriptions import Served, stored, subscription_node
 from tests.support.fixtures.http_node import Reply
 from tests.support.fixtures.tokens import add, bearer
 
@@ -64,7 +64,7 @@ class Guarded:
 async def guarded(tmp_path: Path) -> AsyncIterator[Guarded]:
     texts = {role: await add(tmp_path, role) for role in ("read", "append", "admin")}
     texts["pub"] = await add(tmp_path, "append", ["pub-*", "log"])
-    async with subscription_board(tmp_path) as served:
+    async with subscription_node(tmp_path) as served:
         served.subscriptions.stored["own"] = stored("own", "stream", "pub-1")
         yield Guarded(served, texts)
 

@@ -18,7 +18,7 @@ from shoal.http.protocol.auth import EVERYTHING, Authenticator
 from shoal.security.tokens import ROLES, Role, Token, TokenFile, make_token
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_node import MemoryNode
-from tests.support.fixtures.http_node import Board, Reply, configured, running_board
+from tests.support.fixtures.http_node import HttpNode, Reply, configured, running_node
 from tests.support.fixtures.tokens import add, bearer, revoke
 
 QUERY = {"items": [{}]}
@@ -67,7 +67,7 @@ async def replace_all(data_dir: Path) -> None:
 
 async def test_each_route_requires_its_role(tmp_path: Path) -> None:
     texts = {role: await add(tmp_path, role) for role in ROLES}
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         await node.append("a", 1, headers=bearer(texts["append"]))
         for role, text in texts.items():
             for method, path, body, needed in CALLS:
@@ -81,7 +81,7 @@ async def test_each_route_requires_its_role(tmp_path: Path) -> None:
 async def test_a_request_without_a_valid_token_is_unauthorized(tmp_path: Path, value: str | None) -> None:
     await add(tmp_path, "admin")
     headers = {} if value is None else {"Authorization": value}
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         for method, path, body, needed in CALLS[::4] + CALLS[-3:]:
             reply = await node.call(method, path, body, headers=headers)
             assert (reply.status == 401) is (needed is not None), path
@@ -93,7 +93,7 @@ async def test_a_request_without_a_valid_token_is_unauthorized(tmp_path: Path, v
 async def test_a_limited_token_cannot_access_other_streams(tmp_path: Path) -> None:
     admin, mine = await add(tmp_path, "admin"), await add(tmp_path, "append", ["mine-*"])
     two = await add(tmp_path, "read", ["mine-*", "yours"])
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
 
         async def call(text: str, method: str, path: str, body: object = None) -> Reply:
             return await node.call(method, path, body, headers=bearer(text))
@@ -119,7 +119,7 @@ async def test_a_limited_token_cannot_access_other_streams(tmp_path: Path) -> No
         assert (await call(two, "GET", "/v1/events?stream_pattern=yours")).status == 200
 
 
-async def revoked_at(node: Board, text: str) -> float:
+async def revoked_at(node: HttpNode, text: str) -> float:
     """Seconds until the token is refused."""
     began = time.monotonic()
     while (await node.call("GET", "/v1/info", headers=bearer(text))).status == 200:
@@ -131,7 +131,7 @@ async def test_the_first_token_enables_authentication_and_a_revocation_takes_eff
     tmp_path: Path,
 ) -> None:
     """Neither change needs a restart. The revocation also ends a live tail."""
-    async with running_board(tmp_path, {"http.heartbeat_ms": 20}) as node:
+    async with running_node(tmp_path, {"http.heartbeat_ms": 20}) as node:
         assert (await node.call("GET", "/v1/info")).status == 200
         text = await add(tmp_path, "read")
         assert await revoked_at(node, "none") < 2
@@ -147,7 +147,7 @@ async def test_the_first_token_enables_authentication_and_a_revocation_takes_eff
 async def test_a_tail_ends_soon_after_its_token_is_revoked(tmp_path: Path, flowing: bool) -> None:
     """The tail ends long before its next heartbeat, whether or not events are flowing."""
     admin, text = await add(tmp_path, "admin"), await add(tmp_path, "read")
-    async with running_board(tmp_path, {"http.heartbeat_ms": 600_000}) as node:
+    async with running_node(tmp_path, {"http.heartbeat_ms": 600_000}) as node:
         headers = bearer(text) | {"Accept": "text/event-stream"}
         async with node.session.get(f"{node.url}/v1/events", headers=headers) as live:
             await live.content.readuntil(b"caught-up")
@@ -163,7 +163,7 @@ async def test_a_tail_ends_soon_after_its_token_is_revoked(tmp_path: Path, flowi
 
 async def test_a_damaged_token_file_denies_access(tmp_path: Path) -> None:
     text = await add(tmp_path, "read")
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         (tmp_path / "tokens.json").write_text("{")
         assert await revoked_at(node, text) < 2
         assert (await node.call("GET", "/v1/info")).code == "config-error"

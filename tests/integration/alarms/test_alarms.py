@@ -28,7 +28,7 @@ from tests.support.fixtures.alarms import (
 )
 from tests.support.fixtures.backups import restored
 from tests.support.fixtures.cluster import until
-from tests.support.fixtures.http_node import configured, running_board
+from tests.support.fixtures.http_node import configured, running_node
 from tests.support.fixtures.nodes import opened
 from tests.support.fixtures.tokens import add, bearer
 
@@ -42,7 +42,7 @@ async def hook(monkeypatch):
 
 @pytest.fixture
 async def node(tmp_path, hook):
-    async with running_board(tmp_path) as made:
+    async with running_node(tmp_path) as made:
         yield made
 
 
@@ -128,7 +128,7 @@ async def test_a_subscription_fires_while_it_lags_or_is_missing(node, hook):
 
 async def test_restarts_neither_lose_nor_repeat_notifications(tmp_path, hook):
     hook.status = 500
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         await set_alarm(node, "hot", HOT, hook.url)
         await node.append("door", 1)
         await set_alarm(node, "quiet", {"kind": "silent", "stream": "door"}, for_ms=1)
@@ -136,14 +136,14 @@ async def test_restarts_neither_lose_nor_repeat_notifications(tmp_path, hook):
         await measure(node, "kiln", 900)
         await measure(node, "oven", 31, 20)
         assert (await shown(node, "hot", "delivery_error")).endswith("/***: the server responded with 500")
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         await accept_from_now_on(node, "hot", hook)
         assert [await hook.next() for _ in range(3)] == [
             "[firing] hot: celsius in kiln is 900, above 30",
             "[firing] hot: celsius in oven is 31, above 30",
             "[over] hot: celsius in oven is 20",
         ]
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         await measure(node, "kiln", 901, 20)
         assert await hook.next() == "[over] hot: celsius in kiln is 20"
         assert await shown(node, "quiet", "firing") == silent
@@ -152,14 +152,14 @@ async def test_restarts_neither_lose_nor_repeat_notifications(tmp_path, hook):
 
 
 async def test_a_spike_that_was_not_evaluated_before_a_restart_is_reported_after_it(tmp_path, hook):
-    async with running_board(tmp_path) as server:
+    async with running_node(tmp_path) as server:
         await set_alarm(server, "hot", HOT, hook.url)
     async with opened(configured(tmp_path)) as node:  # a node without its server evaluates no alarms
         payloads = [b"\xff", [], {"celsius": 31}, {"celsius": 20}]
         await node.store("main").streams.append(
             "oven", NO_STREAM, [NewEvent("read", data) for data in payloads]
         )
-    async with running_board(tmp_path):
+    async with running_node(tmp_path):
         assert await hook.next() == "[firing] hot: celsius in oven is 31, above 30"
         assert await hook.next() == "[over] hot: celsius in oven is 20"
 
@@ -215,7 +215,7 @@ async def test_only_admins_change_alarms_and_nobody_reads_their_secrets(tmp_path
     caplog.set_level(logging.DEBUG, "shoal")
     admin, writer = bearer(await add(tmp_path, "admin")), bearer(await add(tmp_path, "append"))
     hook.status = 500
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         node.session.headers.update(admin)
         await set_alarm(node, "full", {"kind": "disk", "above": 0}, hook.url)
         await shown(node, "full", "delivery_error")
@@ -241,7 +241,7 @@ async def test_a_backup_has_the_alarms_without_their_secrets(node, hook, tmp_pat
     (place / "backup").write_bytes((await node.call("GET", "/v1/backup")).body)
     await restored([await asyncio.to_thread(BackupFile, place / "backup")], place / "data")
     assert not any(SECRET.encode() in file.read_bytes() for file in place.rglob("*") if file.is_file())
-    async with running_board(place / "data") as new:
+    async with running_node(place / "data") as new:
         await measure(new, "oven", 31)
         await shown(new, "hot", "firing")
         assert "set the alarm again" in await shown(new, "hot", "delivery_error")

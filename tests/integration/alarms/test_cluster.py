@@ -9,12 +9,12 @@ import pytest
 from shoal.errors import NoLeader
 from shoal.model.machine.commands import SaveSnapshot
 from tests.support.fixtures.alarms import HOT, accept_from_now_on, hurry, measure, set_alarm, shown, webhook
-from tests.support.fixtures.cluster import reef
+from tests.support.fixtures.cluster import in_process_cluster
 
 
 async def test_a_new_leader_neither_loses_nor_repeats_notifications(tmp_path, monkeypatch):
     hurry(monkeypatch)
-    async with webhook() as hook, webhook() as late, reef(tmp_path, monkeypatch) as cluster:
+    async with webhook() as hook, webhook() as late, in_process_cluster(tmp_path, monkeypatch) as cluster:
         await cluster.grow(3)
         node = cluster.up["n3"].board
         await set_alarm(node, "full", {"kind": "disk", "above": 0})
@@ -44,7 +44,7 @@ async def test_a_new_leader_neither_loses_nor_repeats_notifications(tmp_path, mo
 @pytest.mark.soak
 async def test_a_new_leader_continues_a_wait(tmp_path, monkeypatch):
     hurry(monkeypatch)
-    async with reef(tmp_path, monkeypatch) as cluster:
+    async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         await cluster.grow(4)
         node = cluster.up["n3"].board
         await set_alarm(node, "down", {"kind": "away"}, for_ms=5_000)
@@ -58,7 +58,7 @@ async def test_a_new_leader_continues_a_wait(tmp_path, monkeypatch):
 
 @pytest.mark.soak
 async def test_a_late_save_of_a_former_leader_replaces_nothing(tmp_path, monkeypatch):
-    async with reef(tmp_path, monkeypatch) as cluster:
+    async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         await cluster.grow(2)
         first, second = (member.node.node.store("main") for member in cluster.up.values())
         former = first.private_document("test")

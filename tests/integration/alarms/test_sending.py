@@ -30,7 +30,7 @@ from shoal_host.local.cluster_layout import free_ports
 from tests.support.fakes.tcp_server import tcp_server
 from tests.support.fixtures.alarms import HOT, SECRET, measure, set_alarm, webhook
 from tests.support.fixtures.cluster import until
-from tests.support.fixtures.http_node import running_board
+from tests.support.fixtures.http_node import running_node
 
 NOTE = Notification(
     "id-1", "firing", "oven", "31 °C", "2027-01-01T00:00:00.000000Z", "main", "hot", "Fires.", "hot: 31 °C"
@@ -164,7 +164,7 @@ async def test_a_mail_password_is_sent_unencrypted_only_to_loopback():
 
 
 async def test_the_name_of_a_stream_adds_no_mail_header(tmp_path):
-    async with mail_server() as inbox, running_board(tmp_path) as node:
+    async with mail_server() as inbox, running_node(tmp_path) as node:
         for stream in ("a\r\nBcc: eve@x.test", "=?utf-8?q?a=0D=0ABcc:_eve@x.test?="):
             await measure(node, quote(stream), 31)
         await set_alarm(node, "hot", HOT, URLS[2].format(inbox.port))

@@ -17,9 +17,9 @@ from aiohttp import web
 from shoal.storage.transfer.importer import Importer
 from shoal_host.terminal.atomic_file import new_file
 from shoal_host.terminal.exits import Failure
-from tests.support.fakes.scripted_node import ScriptedBoard, problem
+from tests.support.fakes.scripted_node import ScriptedNode, problem
 from tests.support.fixtures.cli import run
-from tests.support.fixtures.http_node import running_board
+from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.nodes import opened, small
 
 
@@ -31,7 +31,7 @@ async def shoal(*arguments: str | Path) -> tuple[int, str]:
 
 async def test_a_board_comes_back_from_a_backup_and_its_increment(tmp_path: Path) -> None:
     monday, tuesday, new = tmp_path / "monday", tmp_path / "tuesday", tmp_path / "new"
-    async with running_board(tmp_path / "data") as board:
+    async with running_node(tmp_path / "data") as board:
         await board.append("s", 1)
         code, said = await shoal("backup", monday, "--url", board.url)
         assert code == 0
@@ -58,7 +58,7 @@ async def test_a_board_comes_back_from_a_backup_and_its_increment(tmp_path: Path
 async def test_an_interrupted_restore_says_how_to_go_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with running_board(tmp_path / "data") as board:
+    async with running_node(tmp_path / "data") as board:
         assert (await shoal("backup", tmp_path / "monday", "--url", board.url))[0] == 0
 
     def interrupt(*_: object) -> None:
@@ -83,7 +83,7 @@ async def test_what_is_there_is_never_replaced(tmp_path: Path) -> None:
 async def test_a_damaged_file_is_told_before_a_board_is_asked(tmp_path: Path) -> None:
     (tmp_path / "monday").write_bytes(b"SHOALBAK\1\0\0\0" + b"x" * 100)
     code, said = await shoal("backup", tmp_path / "tuesday", "--since", tmp_path / "monday")
-    assert (code, "monday is damaged, or was not copied whole" in said) == (7, True)
+    assert (code, "monday is damaged, or was not copied completely" in said) == (7, True)
 
 
 async def cut_short(request: web.BaseRequest) -> web.StreamResponse:
@@ -114,7 +114,7 @@ async def wrong(_: web.BaseRequest) -> web.StreamResponse:
 async def test_without_a_whole_backup_there_is_no_file(
     tmp_path: Path, step: object, exit_code: int, word: str
 ) -> None:
-    async with ScriptedBoard(step) as board:  # type: ignore[arg-type] # one of the steps above
+    async with ScriptedNode(step) as board:  # type: ignore[arg-type] # one of the steps above
         code, said = await shoal("backup", tmp_path / "monday", "--url", board.url)
     assert (code, word in said) == (exit_code, True), said
     assert list(tmp_path.iterdir()) == []
@@ -122,8 +122,8 @@ async def test_without_a_whole_backup_there_is_no_file(
 
 async def test_another_board_is_asked_when_one_cannot(tmp_path: Path) -> None:
     async with (
-        running_board(tmp_path / "data") as board,
-        ScriptedBoard(problem(503, "unavailable")) as witness,
+        running_node(tmp_path / "data") as board,
+        ScriptedNode(problem(503, "unavailable")) as witness,
     ):
         code, said = await shoal("backup", tmp_path / "monday", "--url", witness.url, "--url", board.url)
     assert code == 0, said
@@ -137,7 +137,7 @@ async def test_ctrl_c_leaves_nothing(tmp_path: Path) -> None:
         await asyncio.Event().wait()
         return response
 
-    async with ScriptedBoard(stalls) as board:
+    async with ScriptedNode(stalls) as board:
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "shoal_host.cli", "backup", str(tmp_path / "monday"), "--url", board.url),
             stdout=PIPE,
@@ -153,7 +153,7 @@ async def test_ctrl_c_leaves_nothing(tmp_path: Path) -> None:
 
 
 async def test_a_file_that_cannot_grow_is_told_and_gone(tmp_path: Path) -> None:
-    async with running_board(tmp_path / "data") as board:
+    async with running_node(tmp_path / "data") as board:
         assert (await board.append("s", "x" * 1_000_000)).status == 201
         (tmp_path / "stick").mkdir()
         command = f'ulimit -f 100; exec "{sys.executable}" -m shoal_host.cli backup monday --url {board.url}'

@@ -22,8 +22,8 @@ from shoal.testing.clock import FakeClock
 from shoal.testing.memory_node import MemoryFeatureLevel, MemoryNode
 from shoal_host.admin import cluster_client
 from shoal_host.group import main
-from tests.support.fixtures.cluster import Reef, reef, until, voters
-from tests.support.fixtures.http_node import configured, running_board
+from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, until, voters
+from tests.support.fixtures.http_node import configured, running_node
 
 
 async def shoal(*arguments: str, code: int = 0, stdin: str | None = None) -> Result:
@@ -300,7 +300,7 @@ async def test_doctor_names_the_step_that_fails(tmp_path: Path) -> None:
 
 
 async def test_a_board_alone_is_a_cluster_of_one(tmp_path: Path) -> None:
-    async with running_board(tmp_path) as board:
+    async with running_node(tmp_path) as board:
         view = (await board.call("GET", "/v1/cluster")).json
         assert (view["role"], view["leader"]) == ("leader", view["node_id"])
         assert view["quorum"] == {"size": 1, "alive": 1, "margin": 0}
@@ -312,13 +312,13 @@ async def test_a_board_alone_is_a_cluster_of_one(tmp_path: Path) -> None:
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Reef]:
-    async with reef(tmp_path / "reef", monkeypatch) as made:
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:
+    async with in_process_cluster(tmp_path / "reef", monkeypatch) as made:
         yield made
 
 
 async def test_doctor_on_a_board_tries_its_keys_at_the_doors_of_the_others(
-    cluster: Reef, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader = await cluster.grow(2)
     settings = tmp_path / "shoald.toml"
@@ -357,11 +357,11 @@ def happened(event: dict[str, Any]) -> str:
     return str(event.get("clock_time", event["timestamp"]))
 
 
-async def test_a_board_with_data_is_adopted(cluster: Reef, tmp_path: Path) -> None:
+async def test_a_board_with_data_is_adopted(cluster: InProcessCluster, tmp_path: Path) -> None:
     """Streams, ids, bytes, digits, tags and snapshots are there; the directory is aside; the board is a member."""
     long = b"0.1234567890123456789"
     alone = tmp_path / "alone"
-    async with running_board(alone) as board:
+    async with running_node(alone) as board:
         await board.append("s", *range(3))
         event = b'{"event_type": "t", "data": {"a": %b}, "tags": ["x"], "metadata": {"m": %b}}' % (long, long)
         await board.call("POST", "/v1/streams/s", b"[%b]" % event)
@@ -392,9 +392,11 @@ async def test_a_board_with_data_is_adopted(cluster: Reef, tmp_path: Path) -> No
     assert len((await leader.board.call("GET", "/v1/stores/other/streams/o")).json["events"]) == 1
 
 
-async def test_what_the_cluster_has_otherwise_is_not_adopted(cluster: Reef, tmp_path: Path) -> None:
+async def test_what_the_cluster_has_otherwise_is_not_adopted(
+    cluster: InProcessCluster, tmp_path: Path
+) -> None:
     alone = tmp_path / "alone"
-    async with running_board(alone) as board:
+    async with running_node(alone) as board:
         await board.append("a", 1)
         for stream in ("s", "t"):
             await board.append(stream, {"event_type": "t", "data": 1, "event_id": f"same-{stream}"})
@@ -417,13 +419,13 @@ async def test_what_the_cluster_has_otherwise_is_not_adopted(cluster: Reef, tmp_
 
 @pytest.mark.soak
 async def test_an_adoption_that_broke_off_goes_on_also_where_the_cluster_has_gone_on(
-    cluster: Reef, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """And a snapshot that the cluster has made of the same events since is kept."""
     monkeypatch.setattr("shoal_host.commands.cluster.cluster.ADOPTED_WAIT_S", 0.1)
     alone = tmp_path / "alone"
     events = [{"event_type": "t", "data": n, "event_id": f"e-{n}"} for n in range(3)]
-    async with running_board(alone) as board:
+    async with running_node(alone) as board:
         for stream in ("begun", "done"):
             await board.append(stream, *events)
         for version in (0, 1):
@@ -446,7 +448,7 @@ async def test_an_adoption_that_broke_off_goes_on_also_where_the_cluster_has_gon
 
 @pytest.mark.soak
 async def test_what_a_removed_board_has_more_is_adopted_and_a_member_that_is_down_keeps_its_own(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("shoal_host.commands.cluster.cluster.ADOPTED_WAIT_S", 0.1)
     leader = await cluster.grow(3)

@@ -12,17 +12,17 @@ from shoal.cluster import cluster_node, members
 from shoal.peers import addresses
 from shoal.peers.wrong_port import http_port_advice
 from shoal_host.local.cluster_layout import free_ports
-from tests.support.fixtures.cluster import PATIENCE_S, Reef, reef, until
+from tests.support.fixtures.cluster import PATIENCE_S, InProcessCluster, in_process_cluster, until
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Reef]:
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:
     monkeypatch.setattr(cluster_node, "INTERFACES_S", 0.02)
-    async with reef(tmp_path, monkeypatch) as made:
+    async with in_process_cluster(tmp_path, monkeypatch) as made:
         yield made
 
 
-async def test_three_empty_boards_begin_with_one_common_seed(cluster: Reef) -> None:
+async def test_three_empty_boards_begin_with_one_common_seed(cluster: InProcessCluster) -> None:
     seed = cluster.peer_address("n1")
     for node_id in ("n1", "n2", "n3"):
         await cluster.start(node_id, bootstrap_expect=3, seeds=[seed])
@@ -30,7 +30,7 @@ async def test_three_empty_boards_begin_with_one_common_seed(cluster: Reef) -> N
         await cluster.ready(node_id)
 
 
-async def test_a_board_that_moved_is_found_by_the_one_that_knows_it(cluster: Reef) -> None:
+async def test_a_board_that_moved_is_found_by_the_one_that_knows_it(cluster: InProcessCluster) -> None:
     """n3 and the leader have new addresses; each knows n1 alone, which follows."""
     await cluster.grow()
     for node_id in ("n2", "n3"):
@@ -52,7 +52,7 @@ async def test_a_board_that_moved_is_found_by_the_one_that_knows_it(cluster: Ree
     await cluster.ready("n3")
 
 
-async def test_where_a_seed_answers_is_enough_behind_published_ports(cluster: Reef) -> None:
+async def test_where_a_seed_answers_is_enough_behind_published_ports(cluster: InProcessCluster) -> None:
     """Nobody answers where the boards are told to be; clients are told the address that was named for them."""
     nowhere = [f"127.0.0.1:{port}" for port in free_ports(2)]
     seeds = [cluster.peer_address("n1"), cluster.peer_address("n2")]
@@ -66,7 +66,7 @@ async def test_where_a_seed_answers_is_enough_behind_published_ports(cluster: Re
 
 
 async def test_an_address_that_changes_while_a_board_runs_is_told(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host, _, port = cluster.peer_address("n2").partition(":")
     monkeypatch.setattr(addresses, "interface_addresses", lambda: [host])
@@ -84,7 +84,7 @@ async def test_an_address_that_changes_while_a_board_runs_is_told(
 
 
 async def test_a_board_that_runs_and_cannot_be_reached_is_never_to_be_given_up(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """n2 reaches n1, and n1 has no way back."""
     first = await cluster.grow(2)
@@ -105,7 +105,7 @@ async def test_a_board_that_runs_and_cannot_be_reached_is_never_to_be_given_up(
 
 
 async def test_who_names_an_http_port_for_boards_is_told_the_right_one(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = await cluster.start("n1", bootstrap_expect=1)
     http, peer = first.board.url.removeprefix("http://"), cluster.peer_address("n1")
@@ -120,7 +120,7 @@ async def test_who_names_an_http_port_for_boards_is_told_the_right_one(
     assert (joining.status, joining.json["detail"]) == (404, told)
 
 
-async def test_an_https_port_is_told_from_that_of_boards(cluster: Reef) -> None:
+async def test_an_https_port_is_told_from_that_of_boards(cluster: InProcessCluster) -> None:
     tls = {"http.tls": "cluster"}
     first = await cluster.start("n1", bootstrap_expect=1, **tls)
     http, peer = first.shoald.urls[0].removeprefix("https://"), cluster.peer_address("n1")

@@ -14,13 +14,13 @@ from shoal.raft.log import Member
 from shoal.security.certificates import make_ca
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.transfer.backup_file import BackupFile, encode_since
+from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, until, voters
 from tests.support.fixtures.cluster import Member as Running
-from tests.support.fixtures.cluster import Reef, reef, until, voters
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Reef]:
-    async with reef(tmp_path, monkeypatch) as made:
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:
+    async with in_process_cluster(tmp_path, monkeypatch) as made:
         yield made
 
 
@@ -48,7 +48,7 @@ def assert_anonymous(chain: Sequence[BackupFile], members: Sequence[Member]) -> 
 
 
 async def test_increments_of_any_members_make_the_first_board_of_a_new_cluster(
-    cluster: Reef, tmp_path: Path
+    cluster: InProcessCluster, tmp_path: Path
 ) -> None:
     await cluster.grow(2)
     first = await cluster.leader()

@@ -9,7 +9,7 @@ import pytest
 from shoal.errors import NoQuorum
 from shoal.node import leadership
 from shoal.node.stores import Stores
-from tests.support.fixtures.cluster import reef, until
+from tests.support.fixtures.cluster import in_process_cluster, until
 
 
 async def test_a_leader_tries_again_to_create_a_store(
@@ -22,7 +22,7 @@ async def test_a_leader_tries_again_to_create_a_store(
             raise failures.pop()
         await make(self, name)
 
-    async with reef(tmp_path, monkeypatch) as cluster:
+    async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         first = await cluster.grow(2)
         await first.node.node.drop_store("main")
         monkeypatch.setattr(leadership, "RETRY_S", 0)

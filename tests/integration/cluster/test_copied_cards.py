@@ -13,25 +13,25 @@ import pytest
 
 from shoal.security.authority import create_authority, load_authority
 from tests.support.fixtures.cli import run
-from tests.support.fixtures.cluster import Reef, reef, until, voters
+from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, until, voters
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Reef]:
-    async with reef(tmp_path, monkeypatch) as made:
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:
+    async with in_process_cluster(tmp_path, monkeypatch) as made:
         ca_dir = tmp_path / "ca"
         await asyncio.to_thread(create_authority, ca_dir, "reef")
         made.authority = (await asyncio.to_thread(load_authority, ca_dir)).signing
         yield made
 
 
-def copy_card(cluster: Reef, original: str, copy: str) -> None:
+def copy_card(cluster: InProcessCluster, original: str, copy: str) -> None:
     """Copy a stopped board's data and keys."""
     shutil.copytree(cluster.directory / original, cluster.directory / copy)
     shutil.copytree(cluster.directory / "tls" / original, cluster.directory / "tls" / copy)
 
 
-async def rename(cluster: Reef, node_id: str, card: str) -> Any:
+async def rename(cluster: InProcessCluster, node_id: str, card: str) -> Any:
     """`shoal ca rename`, on the card that is named."""
     places = ("--to", str(cluster.directory / "tls" / card), "--data-dir", str(cluster.directory / card))
     return await asyncio.to_thread(
@@ -40,7 +40,7 @@ async def rename(cluster: Reef, node_id: str, card: str) -> Any:
 
 
 async def test_copies_of_a_card_name_each_other_until_they_are_renamed(
-    cluster: Reef, caplog: pytest.LogCaptureFixture
+    cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     await cluster.start("n1", bootstrap_expect=2)
     await cluster.stop("n1")
@@ -75,7 +75,7 @@ async def test_copies_of_a_card_name_each_other_until_they_are_renamed(
         await cluster.ready(card)
 
 
-async def test_a_copy_of_a_member_becomes_a_board_of_its_own_and_is_added(cluster: Reef) -> None:
+async def test_a_copy_of_a_member_becomes_a_board_of_its_own_and_is_added(cluster: InProcessCluster) -> None:
     first = await cluster.start("n1", bootstrap_expect=1)
     await cluster.ready("n1")
     await first.board.append("s", 1)
@@ -91,7 +91,7 @@ async def test_a_copy_of_a_member_becomes_a_board_of_its_own_and_is_added(cluste
     assert (await cluster.up["n2"].board.call("GET", "/v1/streams/s")).status == 200
 
 
-async def test_a_copy_of_a_living_member_does_not_take_its_place(cluster: Reef) -> None:
+async def test_a_copy_of_a_living_member_does_not_take_its_place(cluster: InProcessCluster) -> None:
     """It is refused, named by all, and its own data counts for nothing, however often it starts."""
     first = await cluster.grow()
     await cluster.stop("n3")
@@ -116,7 +116,7 @@ async def test_a_copy_of_a_living_member_does_not_take_its_place(cluster: Reef) 
 
 
 async def test_a_member_comes_back_though_its_old_connection_still_stands(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """As after a power cut: what is silent is no other board, and ends soon."""
     first = await cluster.grow()

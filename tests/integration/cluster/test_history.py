@@ -11,14 +11,14 @@ import pytest
 import shoal
 from shoal.errors import OtherHistory
 from shoal.types import EventFilter
-from tests.support.fixtures.cluster import Reef, reef, until
+from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, until
 
 ALL = EventFilter()
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Reef]:
-    async with reef(tmp_path, monkeypatch) as made:
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:
+    async with in_process_cluster(tmp_path, monkeypatch) as made:
         yield made
 
 
@@ -30,7 +30,7 @@ def condition(after: int) -> Any:
     }
 
 
-async def test_a_follower_takes_every_position_that_its_leader_has_told(cluster: Reef) -> None:
+async def test_a_follower_takes_every_position_that_its_leader_has_told(cluster: InProcessCluster) -> None:
     """Also one that it has not got to, and though the read asks for no more than is there."""
     leader = await cluster.grow(2)
     follower = cluster.up["n2"].board
@@ -47,7 +47,7 @@ async def test_a_follower_takes_every_position_that_its_leader_has_told(cluster:
     assert refused.json["head"] == leader.node.node.store("main").head
 
 
-async def test_who_saw_events_that_a_recovered_board_lacks_is_told(cluster: Reef) -> None:
+async def test_who_saw_events_that_a_recovered_board_lacks_is_told(cluster: InProcessCluster) -> None:
     await cluster.grow()
     leader = await cluster.leader()
     away = next(node_id for node_id in cluster.up if cluster.up[node_id] is not leader)

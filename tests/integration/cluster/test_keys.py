@@ -14,17 +14,17 @@ from msgspec import structs
 from shoal.peers.hello import OLD_KEY
 from shoal.raft.membership import is_retired
 from shoal.security.identity import issue, load_identity
-from tests.support.fixtures.cluster import Member, Reef, reef, until, voters
+from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster, until, voters
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Reef]:
-    async with reef(tmp_path, monkeypatch) as made:
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:
+    async with in_process_cluster(tmp_path, monkeypatch) as made:
         yield made
 
 
 async def test_a_key_that_was_renewed_lets_nobody_in_any_more(
-    cluster: Reef, caplog: pytest.LogCaptureFixture
+    cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Whoever copied the old key, or a card with it, is out as soon as the members know the new one."""
     leader = await cluster.grow()
@@ -55,7 +55,7 @@ async def test_a_key_that_was_renewed_lets_nobody_in_any_more(
     await until(lambda: leader.node.is_alive("n2"))
 
 
-async def test_a_new_leader_that_knows_the_old_key_only_brings_it_not_back(cluster: Reef) -> None:
+async def test_a_new_leader_that_knows_the_old_key_only_brings_it_not_back(cluster: InProcessCluster) -> None:
     """Another leader has heard of the new one, and had it agreed upon: whoever holds the old one would be in again."""
     leader = await cluster.grow()
     heard = leader.node.members.discovered["n2"]
@@ -74,7 +74,7 @@ async def test_a_new_leader_that_knows_the_old_key_only_brings_it_not_back(clust
 
 
 @pytest.mark.soak
-async def test_boards_that_come_back_with_new_keys_find_together(cluster: Reef) -> None:
+async def test_boards_that_come_back_with_new_keys_find_together(cluster: InProcessCluster) -> None:
     """Power was cut before anybody had heard of them: no lock-out, since their authority vouches for them."""
     await cluster.grow()
     old = {}
@@ -92,7 +92,7 @@ async def test_boards_that_come_back_with_new_keys_find_together(cluster: Reef) 
 
 @pytest.mark.soak
 async def test_a_key_that_was_renewed_stays_out_when_the_board_is_wiped_and_added_again(
-    cluster: Reef,
+    cluster: InProcessCluster,
 ) -> None:
     leader = await cluster.grow()
     await cluster.stop("n3")
@@ -112,7 +112,7 @@ async def test_a_key_that_was_renewed_stays_out_when_the_board_is_wiped_and_adde
 
 @pytest.mark.soak
 async def test_the_key_of_a_removed_board_is_not_that_of_another_with_its_name(
-    cluster: Reef, caplog: pytest.LogCaptureFixture
+    cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Whoever has the removed board, and learns what data the new one has, could stand in for it."""
     leader = await cluster.grow()
@@ -139,7 +139,7 @@ async def test_the_key_of_a_removed_board_is_not_that_of_another_with_its_name(
 
 
 async def test_a_removed_board_is_added_again_with_its_key(
-    cluster: Reef, caplog: pytest.LogCaptureFixture
+    cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     leader = await cluster.grow()
     key_hash = (await asyncio.to_thread(load_identity, cluster.directory / "tls" / "n3")).key_hash
@@ -161,7 +161,9 @@ def retired(leader: Member, node_id: str, key_hash: bytes) -> bool:
     return members.find(node_id) is not None and is_retired(members.configuration, key_hash)
 
 
-async def test_a_key_that_nobody_has_said_hello_with_is_not_served(cluster: Reef, tmp_path: Path) -> None:
+async def test_a_key_that_nobody_has_said_hello_with_is_not_served(
+    cluster: InProcessCluster, tmp_path: Path
+) -> None:
     """The authority certified it; that it is the board's own is known when the board has come with it."""
     leader = await cluster.grow(2)
     await asyncio.to_thread(partial(issue, cluster.authority, "n2", tmp_path / "other"))

@@ -10,12 +10,12 @@ from shoal.config import Config
 from shoal.node.node import Node
 from shoal.peers.frames import FRAME_BYTES_MAX
 from shoal.types import ANY_VERSION, Limits, NewEvent
-from tests.support.fixtures.cluster import reef, until, voters
+from tests.support.fixtures.cluster import in_process_cluster, until, voters
 
 
 @pytest.mark.soak
 async def test_others_get_what_no_frame_can_carry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with reef(tmp_path, monkeypatch) as cluster:
+    async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         alone = Config(
             data_dir=cluster.directory / "n1",
             node_id="n1",

@@ -24,17 +24,17 @@ from shoal.raft.log import Configuration
 from shoal.raft.log import Member as LogMember
 from shoal.server.shoald import Shoald
 from shoal.storage.tables.schema import SCHEMAS
-from tests.support.fixtures.cluster import Reef, reef, until, voters
+from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, until, voters
 from tests.support.fixtures.http_node import configured
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Reef]:
-    async with reef(tmp_path, monkeypatch) as made:
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:
+    async with in_process_cluster(tmp_path, monkeypatch) as made:
         yield made
 
 
-async def test_one_board_grows_to_three(cluster: Reef) -> None:
+async def test_one_board_grows_to_three(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     view = await leader.view()
     assert (view["cluster_id"], view["leader"], view["role"]) == ("reef", "n1", "leader")
@@ -49,7 +49,7 @@ async def test_one_board_grows_to_three(cluster: Reef) -> None:
         assert (await member.board.call("GET", "/readyz")).status == 200
 
 
-async def test_a_member_does_not_run_as_a_board_alone(cluster: Reef) -> None:
+async def test_a_member_does_not_run_as_a_board_alone(cluster: InProcessCluster) -> None:
     """It would answer, and neither lead nor hear of a leader."""
     leader = await cluster.grow(2)
     await leader.board.append("s", 1)
@@ -61,7 +61,7 @@ async def test_a_member_does_not_run_as_a_board_alone(cluster: Reef) -> None:
 
 
 async def test_a_board_that_lags_for_long_is_told_why_that_may_be(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     watch = (await cluster.grow(1)).node.watch
     for lag_ms, told in ((6_000, False), (61_000, True)):
@@ -70,7 +70,9 @@ async def test_a_board_that_lags_for_long_is_told_why_that_may_be(
         assert ("an old copy of its card" in str(watch.obstacle())) is told
 
 
-async def test_an_empty_board_says_what_it_waits_for(cluster: Reef, caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_empty_board_says_what_it_waits_for(
+    cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
+) -> None:
     with caplog.at_level(logging.INFO, "shoal.cluster"):
         seed = cluster.peer_address("n2")
         await cluster.start("n1", bootstrap_expect=None, seeds=[seed])
@@ -81,7 +83,7 @@ async def test_an_empty_board_says_what_it_waits_for(cluster: Reef, caplog: pyte
         await until(lambda: "this node is a member of the cluster now" in caplog.text)
 
 
-async def test_a_store_that_has_not_come_yet_is_no_missing_one(cluster: Reef) -> None:
+async def test_a_store_that_has_not_come_yet_is_no_missing_one(cluster: InProcessCluster) -> None:
     """A client that is told "not found" gives up; one that is told of no leader asks again, or elsewhere."""
     await cluster.grow()
     behind = cluster.up["n2"]
@@ -93,14 +95,14 @@ async def test_a_store_that_has_not_come_yet_is_no_missing_one(cluster: Reef) ->
     behind.node.node._stores._open["main"] = store
 
 
-async def test_a_follower_passes_changes_on(cluster: Reef) -> None:
+async def test_a_follower_passes_changes_on(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     view = await cluster.up["n2"].change("leave", node_id="n3")
     assert (view["node_id"], len(view["members"])) == ("n1", 2)
     assert voters(leader) == 2
 
 
-async def test_leadership_goes_to_whom_it_is_handed(cluster: Reef) -> None:
+async def test_leadership_goes_to_whom_it_is_handed(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     assert (await leader.change("transfer-leader", node_id="n3"))["leader"] == "n3"
     assert (await cluster.leader()) is cluster.up["n3"]
@@ -110,7 +112,7 @@ async def test_leadership_goes_to_whom_it_is_handed(cluster: Reef) -> None:
 
 @pytest.mark.soak
 async def test_a_removed_board_says_so_and_disturbs_nobody(
-    cluster: Reef, caplog: pytest.LogCaptureFixture
+    cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     leader = await cluster.grow()
     out = cluster.up["n3"]
@@ -130,7 +132,7 @@ async def test_a_removed_board_says_so_and_disturbs_nobody(
     assert {m["id"] for m in (await leader.view())["members"]} == {"n1", "n2"}
 
 
-async def test_a_removed_leader_hands_over_and_is_out(cluster: Reef) -> None:
+async def test_a_removed_leader_hands_over_and_is_out(cluster: InProcessCluster) -> None:
     first = await cluster.grow()
     assert (await first.board.append("s", 1)).status == 201
     await first.change("leave", node_id="n1")
@@ -143,7 +145,7 @@ async def test_a_removed_leader_hands_over_and_is_out(cluster: Reef) -> None:
     await gone.stack.aclose()
 
 
-async def test_a_removed_board_with_its_data_is_not_added_again(cluster: Reef) -> None:
+async def test_a_removed_board_with_its_data_is_not_added_again(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     await leader.change("leave", node_id="n3")
     await cluster.stop("n3")
@@ -159,7 +161,7 @@ async def test_a_removed_board_with_its_data_is_not_added_again(cluster: Reef) -
 
 @pytest.mark.soak
 async def test_a_board_that_was_met_and_turned_off_is_forgotten_after_a_while(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader = await cluster.grow(2)
     await cluster.start("n3", seeds=[cluster.peer_address("n1")])
@@ -176,7 +178,7 @@ async def test_a_board_that_was_met_and_turned_off_is_forgotten_after_a_while(
     await until(leader.node.members.non_members)
 
 
-async def test_a_wiped_board_is_added_in_place_of_what_it_was(cluster: Reef) -> None:
+async def test_a_wiped_board_is_added_in_place_of_what_it_was(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     assert (await leader.board.append("s", 1)).status == 201
     before = leader.node.members.find("n3")
@@ -199,13 +201,13 @@ async def test_a_wiped_board_is_added_in_place_of_what_it_was(cluster: Reef) -> 
     assert [event["data"] for event in read.json["events"]] == [1]
 
 
-async def test_a_name_that_is_taken_by_a_living_board_is_refused(cluster: Reef) -> None:
+async def test_a_name_that_is_taken_by_a_living_board_is_refused(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     again = await leader.board.call("POST", "/v1/cluster/join", {"node_id": "n2"})
     assert (again.status, again.code) == (409, "already-exists")
 
 
-async def test_a_learner_stays_one_until_it_is_promoted(cluster: Reef) -> None:
+async def test_a_learner_stays_one_until_it_is_promoted(cluster: InProcessCluster) -> None:
     leader = await cluster.grow(1)
     await cluster.start("n2")
     await leader.change("join", address=cluster.peer_address("n2"), role="learner")
@@ -218,7 +220,9 @@ async def test_a_learner_stays_one_until_it_is_promoted(cluster: Reef) -> None:
     assert (await leader.view())["members"][1]["role"] == "follower"
 
 
-async def test_nobody_is_added_whom_nobody_met(cluster: Reef, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_nobody_is_added_whom_nobody_met(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("shoal.cluster.members.DISCOVERY_TIMEOUT_S", 0.05)
     leader = await cluster.grow(1)
     reply = await leader.board.call("POST", "/v1/cluster/join", {"node_id": "n7"})
@@ -227,20 +231,20 @@ async def test_nobody_is_added_whom_nobody_met(cluster: Reef, monkeypatch: pytes
 
 
 @pytest.mark.parametrize("address", ["garbage", "127.0.0.1:99999", "127.0.0.1"])
-async def test_what_is_no_address_is_refused_at_once(cluster: Reef, address: str) -> None:
+async def test_what_is_no_address_is_refused_at_once(cluster: InProcessCluster, address: str) -> None:
     leader = await cluster.grow(1)
     reply = await leader.board.call("POST", "/v1/cluster/join", {"address": address})
     assert (reply.status, reply.code, reply.json["pointer"]) == (400, "invalid-request", "address")
 
 
-async def test_a_leader_is_not_added_to_itself(cluster: Reef) -> None:
+async def test_a_leader_is_not_added_to_itself(cluster: InProcessCluster) -> None:
     leader = await cluster.grow(1)
     reply = await leader.board.call("POST", "/v1/cluster/join", {"node_id": "n1"})
     assert (reply.status, reply.code) == (409, "already-exists")
 
 
 @pytest.mark.soak
-async def test_a_board_that_was_removed_and_wiped_is_added_at_once(cluster: Reef) -> None:
+async def test_a_board_that_was_removed_and_wiped_is_added_at_once(cluster: InProcessCluster) -> None:
     """What the leader remembers of it is of its life before."""
     leader = await cluster.grow()
     met = leader.node.members.discovered["n3"]
@@ -256,7 +260,7 @@ async def test_a_board_that_was_removed_and_wiped_is_added_at_once(cluster: Reef
 
 @pytest.mark.soak
 async def test_who_does_not_take_over_in_time_may_still_do_so(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader = await cluster.grow()
     driver: Any = cluster.up["n2"].node._driver
@@ -266,7 +270,7 @@ async def test_who_does_not_take_over_in_time_may_still_do_so(
 
 
 async def test_without_a_leader_for_long_nothing_waits(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What is refused at once was not applied for sure; who waits to the end of its time knows nothing."""
     monkeypatch.setattr(leadership, "PATIENCE_MS", 0)
@@ -290,7 +294,7 @@ async def test_without_a_leader_for_long_nothing_waits(
 
 @pytest.mark.soak
 async def test_a_removed_board_says_so_to_whoever_writes(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leadership, "PATIENCE_MS", 0)
     leader = await cluster.grow()
@@ -302,7 +306,7 @@ async def test_a_removed_board_says_so_to_whoever_writes(
     assert "this node was removed from the cluster" in refused.json["detail"]
 
 
-async def test_the_last_to_end_waits_for_nobody(cluster: Reef) -> None:
+async def test_the_last_to_end_waits_for_nobody(cluster: InProcessCluster) -> None:
     leader = await cluster.grow(2)
     await cluster.stop("n2")
     never = leader.node.node.sequencer.submit(CreateStore("more"), 0, timeout_ms=60_000)
@@ -312,7 +316,7 @@ async def test_the_last_to_end_waits_for_nobody(cluster: Reef) -> None:
     assert isinstance(caught.value, NoLeader) or caught.value.outcome == "unknown"
 
 
-async def test_the_last_voter_stays(cluster: Reef) -> None:
+async def test_the_last_voter_stays(cluster: InProcessCluster) -> None:
     leader = await cluster.grow(1)
     reply = await leader.board.call("POST", "/v1/cluster/leave", {"node_id": "n1"})
     assert (reply.status, reply.code) == (400, "invalid-request")
@@ -321,7 +325,7 @@ async def test_the_last_voter_stays(cluster: Reef) -> None:
 
 @pytest.mark.soak
 async def test_who_adds_a_wiped_board_is_told_when_only_half_of_it_was_done(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader = await cluster.grow()
     await cluster.stop("n3")
@@ -342,7 +346,7 @@ async def test_who_adds_a_wiped_board_is_told_when_only_half_of_it_was_done(
 
 
 async def test_a_defect_in_what_a_node_does_each_second_ends_the_node(
-    cluster: Reef, caplog: pytest.LogCaptureFixture
+    cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A node that goes on without it would look alive and do nothing."""
     member = await cluster.grow(1)
@@ -356,14 +360,14 @@ async def test_a_defect_in_what_a_node_does_each_second_ends_the_node(
     assert "in breaks" in caplog.text
 
 
-async def test_a_follower_tells_how_far_each_board_is(cluster: Reef) -> None:
+async def test_a_follower_tells_how_far_each_board_is(cluster: InProcessCluster) -> None:
     await cluster.grow(2)
     view = (await cluster.up["n2"].board.call("GET", "/v1/cluster/progress")).json
     assert view["node_id"] == "n1"
     assert [member["match_index"] > 0 for member in view["members"]] == [True, True]
 
 
-async def test_a_new_cluster_begins_at_the_latest_feature_level(cluster: Reef) -> None:
+async def test_a_new_cluster_begins_at_the_latest_feature_level(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     level = await leader.board.call("GET", "/v1/cluster/level")
     assert level.json == {
@@ -375,7 +379,7 @@ async def test_a_new_cluster_begins_at_the_latest_feature_level(cluster: Reef) -
 
 
 async def test_a_feature_level_is_confirmed_when_every_member_understands_it(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader = await cluster.grow()
     members = leader.node.members

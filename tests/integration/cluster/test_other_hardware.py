@@ -12,17 +12,19 @@ import pytest
 
 from shoal.cluster.member_starts import MEMBER_STARTS_FILE
 from tests.support.fixtures.cli import run
-from tests.support.fixtures.cluster import Member, Reef, reef, until, voters
+from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster, until, voters
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Reef]:
-    async with reef(tmp_path, monkeypatch) as made:
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:
+    async with in_process_cluster(tmp_path, monkeypatch) as made:
         made.serials = {f"n{number}": (f"board {number}", f"network {number}") for number in (1, 2, 3)}
         yield made
 
 
-def edit_record(cluster: Reef, node_id: str, *, forgets: str, hardware_only: bool = False) -> None:
+def edit_record(
+    cluster: InProcessCluster, node_id: str, *, forgets: str, hardware_only: bool = False
+) -> None:
     """Take what a stopped board knows of itself or another out of its file."""
     path = cluster.directory / node_id / MEMBER_STARTS_FILE
     record = json.loads(path.read_bytes())
@@ -34,7 +36,7 @@ def edit_record(cluster: Reef, node_id: str, *, forgets: str, hardware_only: boo
     path.write_text(json.dumps(record))
 
 
-async def move(cluster: Reef, node_id: str) -> Member:
+async def move(cluster: InProcessCluster, node_id: str) -> Member:
     """Put a board's card into another machine, which also has another address."""
     await cluster.stop(node_id)
     cluster.serials[node_id] = (f"another board for {node_id}",)
@@ -53,7 +55,7 @@ async def shoal(member: Member, *words: str) -> str:
 
 
 async def test_a_member_on_other_hardware_waits_for_one_command_at_any_board(
-    cluster: Reef, caplog: pytest.LogCaptureFixture
+    cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     first = await cluster.grow()
     before = cluster.peer_address("n3")
@@ -87,7 +89,7 @@ async def test_a_member_on_other_hardware_waits_for_one_command_at_any_board(
 
 
 @pytest.mark.soak
-async def test_the_others_remember_what_a_card_does_not(cluster: Reef) -> None:
+async def test_the_others_remember_what_a_card_does_not(cluster: InProcessCluster) -> None:
     """Also one that remembers nothing hears that the board waits, and may be asked."""
     await cluster.grow()
     await cluster.stop("n3")
@@ -105,7 +107,7 @@ async def test_the_others_remember_what_a_card_does_not(cluster: Reef) -> None:
 
 
 async def test_who_waits_acknowledges_nothing_to_boards_that_would_count_it(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An earlier release refuses nobody for his hardware."""
     first = await cluster.grow()
@@ -123,7 +125,9 @@ async def test_who_waits_acknowledges_nothing_to_boards_that_would_count_it(
 
 
 @pytest.mark.soak
-async def test_a_cluster_that_moved_as_a_whole_is_accepted_without_a_leader(cluster: Reef) -> None:
+async def test_a_cluster_that_moved_as_a_whole_is_accepted_without_a_leader(
+    cluster: InProcessCluster,
+) -> None:
     first = await cluster.grow()
     await first.board.append("s", 1)
     for node_id in ("n1", "n2", "n3"):
@@ -141,7 +145,7 @@ async def test_a_cluster_that_moved_as_a_whole_is_accepted_without_a_leader(clus
 
 
 @pytest.mark.soak
-async def test_nobody_is_sent_to_recover_from_a_board_that_only_waits(cluster: Reef) -> None:
+async def test_nobody_is_sent_to_recover_from_a_board_that_only_waits(cluster: InProcessCluster) -> None:
     first = await cluster.grow(2)
     await move(cluster, "n2")
     await until(lambda: "needed" in str(first.node.obstacle()) and first.node.view()["conflict"])
@@ -155,7 +159,9 @@ async def test_nobody_is_sent_to_recover_from_a_board_that_only_waits(cluster: R
         await cluster.ready(node_id)
 
 
-async def test_who_goes_on_alone_after_all_others_are_destroyed_waits_no_more(cluster: Reef) -> None:
+async def test_who_goes_on_alone_after_all_others_are_destroyed_waits_no_more(
+    cluster: InProcessCluster,
+) -> None:
     await cluster.grow(2)
     second = await move(cluster, "n2")
     await until(lambda: waits(second))
@@ -168,7 +174,7 @@ async def test_who_goes_on_alone_after_all_others_are_destroyed_waits_no_more(cl
 
 @pytest.mark.parametrize("now", [("board 3", "another"), ("another", "network 3"), ()], ids=str)
 async def test_a_machine_that_is_the_same_or_unknown_waits_for_nothing(
-    cluster: Reef, now: tuple[str, ...]
+    cluster: InProcessCluster, now: tuple[str, ...]
 ) -> None:
     await cluster.grow()
     await cluster.stop("n3")
@@ -179,7 +185,7 @@ async def test_a_machine_that_is_the_same_or_unknown_waits_for_nothing(
 
 
 @pytest.mark.soak
-async def test_who_is_remembered_without_hardware_moves_without_a_question(cluster: Reef) -> None:
+async def test_who_is_remembered_without_hardware_moves_without_a_question(cluster: InProcessCluster) -> None:
     """As after an update: an earlier release kept nothing of it."""
     await cluster.grow()
     for node_id in ("n1", "n2", "n3"):
@@ -194,7 +200,9 @@ async def test_who_is_remembered_without_hardware_moves_without_a_question(clust
 
 
 @pytest.mark.soak
-async def test_an_old_copy_in_another_machine_is_accepted_and_learns_what_it_forgot(cluster: Reef) -> None:
+async def test_an_old_copy_in_another_machine_is_accepted_and_learns_what_it_forgot(
+    cluster: InProcessCluster,
+) -> None:
     first = await cluster.grow()
     await cluster.stop("n3")
     image = cluster.directory / "image"

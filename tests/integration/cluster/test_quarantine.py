@@ -10,15 +10,15 @@ import pytest
 from shoal.errors import StateDiverged
 from shoal.storage.recovery import mark_damaged
 from shoal.store.pipeline import proposal
-from tests.support.fixtures.cluster import Member, Reef, reef, until
+from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster, until
 
 LOCAL = "/v1/streams/s?consistency=local"
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Reef]:
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:
     monkeypatch.setattr(proposal, "DIGEST_ENTRIES", 4)
-    async with reef(tmp_path, monkeypatch) as made:
+    async with in_process_cluster(tmp_path, monkeypatch) as made:
         yield made
 
 
@@ -28,7 +28,7 @@ async def append(member: Member, count: int, first: int = 0) -> None:
         assert reply.status == 201, reply.body
 
 
-async def quarantined(cluster: Reef) -> Member:
+async def quarantined(cluster: InProcessCluster) -> Member:
     """The leader of three; n3 had another state, and has ended."""
     first = await cluster.grow()
     await append(first, 6)
@@ -48,7 +48,7 @@ async def quarantined(cluster: Reef) -> Member:
     return first
 
 
-async def test_a_board_that_differs_ends_and_comes_back_with_a_copy(cluster: Reef) -> None:
+async def test_a_board_that_differs_ends_and_comes_back_with_a_copy(cluster: InProcessCluster) -> None:
     first = await quarantined(cluster)
     back = await cluster.start("n3")
     refused = await back.board.call("GET", LOCAL)
@@ -71,7 +71,9 @@ async def test_a_board_that_differs_ends_and_comes_back_with_a_copy(cluster: Ree
     assert list((cluster.directory / "n3" / "db").glob("quarantine-*/DIVERGED"))
 
 
-async def test_it_has_nothing_until_the_copy_is_there_however_often_it_starts(cluster: Reef) -> None:
+async def test_it_has_nothing_until_the_copy_is_there_however_often_it_starts(
+    cluster: InProcessCluster,
+) -> None:
     await quarantined(cluster)
     for node_id in ("n1", "n2"):
         await cluster.stop(node_id)
@@ -84,7 +86,7 @@ async def test_it_has_nothing_until_the_copy_is_there_however_often_it_starts(cl
 
 
 @pytest.mark.soak
-async def test_it_votes_and_does_not_lead(cluster: Reef) -> None:
+async def test_it_votes_and_does_not_lead(cluster: InProcessCluster) -> None:
     await quarantined(cluster)
     await cluster.stop("n1")
     await cluster.stop("n2")
@@ -95,7 +97,7 @@ async def test_it_votes_and_does_not_lead(cluster: Reef) -> None:
     await append(second, 2, 12)
 
 
-async def test_a_board_whose_databases_are_damaged_comes_back_with_a_copy(cluster: Reef) -> None:
+async def test_a_board_whose_databases_are_damaged_comes_back_with_a_copy(cluster: InProcessCluster) -> None:
     """Its journal no longer holds everything, but the others do."""
     first = await cluster.grow(**{"storage.segment_bytes": 64 * 1024, "storage.commit_rows": 10})
     for number in range(150):

@@ -9,22 +9,22 @@ from typing import Any
 import pytest
 
 from shoal import telemetry
-from tests.support.fixtures.cluster import Reef, reef, until, voters
+from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, until, voters
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Reef]:
-    async with reef(tmp_path, monkeypatch) as made:
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:
+    async with in_process_cluster(tmp_path, monkeypatch) as made:
         yield made
 
 
-async def destroy(cluster: Reef, *node_ids: str) -> None:
+async def destroy(cluster: InProcessCluster, *node_ids: str) -> None:
     for node_id in node_ids:
         await cluster.stop(node_id)
         await cluster.wipe(node_id)
 
 
-async def test_the_last_of_three_recovers_and_others_are_added(cluster: Reef) -> None:
+async def test_the_last_of_three_recovers_and_others_are_added(cluster: InProcessCluster) -> None:
     await cluster.grow()
     leader = await cluster.leader()
     for number in range(5):
@@ -65,7 +65,7 @@ async def test_the_last_of_three_recovers_and_others_are_added(cluster: Reef) ->
     ],
 )
 async def test_recovering_is_refused_where_it_would_harm(
-    cluster: Reef, body: dict[str, Any], word: str
+    cluster: InProcessCluster, body: dict[str, Any], word: str
 ) -> None:
     leader = await cluster.grow(2)
     refused = await leader.board.call("POST", "/v1/cluster/recover", body)
@@ -74,7 +74,9 @@ async def test_recovering_is_refused_where_it_would_harm(
     assert voters(leader) == 2
 
 
-async def test_a_board_that_the_others_removed_is_not_recovered_beside_them(cluster: Reef) -> None:
+async def test_a_board_that_the_others_removed_is_not_recovered_beside_them(
+    cluster: InProcessCluster,
+) -> None:
     """It was away then, and its own log still says that it is a member."""
     leader = await cluster.grow()
     await cluster.stop("n3")
@@ -89,7 +91,7 @@ async def test_a_board_that_the_others_removed_is_not_recovered_beside_them(clus
     assert voters(leader) == 2
 
 
-async def test_telemetry_and_metrics_follow_the_quorum(cluster: Reef) -> None:
+async def test_telemetry_and_metrics_follow_the_quorum(cluster: InProcessCluster) -> None:
     heard: list[tuple[str, ...]] = []
     names = [
         telemetry.CLUSTER_QUORUM_LOST,
@@ -115,7 +117,7 @@ async def test_telemetry_and_metrics_follow_the_quorum(cluster: Reef) -> None:
         telemetry.detach("test")
 
 
-async def test_boards_outside_with_data_are_a_split_brain(cluster: Reef) -> None:
+async def test_boards_outside_with_data_are_a_split_brain(cluster: InProcessCluster) -> None:
     """Who recovers while the others are not destroyed is told, once they are back."""
     heard: list[Any] = []
     telemetry.attach("test", [telemetry.CLUSTER_SPLIT_BRAIN_DETECTED], lambda *told: heard.append(told[2]))

@@ -10,19 +10,19 @@ import pytest
 
 from shoal.cluster.member_starts import MEMBER_STARTS_FILE
 from shoal.raft import membership
-from tests.support.fixtures.cluster import Reef, reef, until, voters
+from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, until, voters
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Reef]:
-    async with reef(tmp_path, monkeypatch) as made:
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:
+    async with in_process_cluster(tmp_path, monkeypatch) as made:
         yield made
 
 
 class Image:
     """What a stopped board's card held."""
 
-    def __init__(self, cluster: Reef, node_id: str) -> None:
+    def __init__(self, cluster: InProcessCluster, node_id: str) -> None:
         self._card, self._image = cluster.directory / node_id, cluster.directory / f"{node_id}.image"
         shutil.copytree(self._card, self._image)
 
@@ -31,13 +31,13 @@ class Image:
         shutil.copytree(self._image, self._card)
 
 
-async def streams_of(cluster: Reef, node_id: str) -> list[int]:
+async def streams_of(cluster: InProcessCluster, node_id: str) -> list[int]:
     """How a board answers for the stream that is appended to, and to one that nobody knows."""
     board = cluster.up[node_id].board
     return [(await board.call("GET", f"/v1/streams/{name}")).status for name in ("kept", "unknown")]
 
 
-async def grow_and_forget(cluster: Reef) -> None:
+async def grow_and_forget(cluster: InProcessCluster) -> None:
     """n1 and n2 acknowledge an event that n3 never had; then n2 stops, and its card is as it was before."""
     first = await cluster.grow()
     await cluster.stop("n2")
@@ -50,7 +50,7 @@ async def grow_and_forget(cluster: Reef) -> None:
     image.put_back()
 
 
-async def all_is_well(cluster: Reef) -> None:
+async def all_is_well(cluster: InProcessCluster) -> None:
     """All boards have the event, and vote."""
     nodes = [member.node for member in cluster.up.values()]
     await until(lambda: not any(node.stale_members.instance.forgot for node in nodes))
@@ -61,7 +61,7 @@ async def all_is_well(cluster: Reef) -> None:
         assert await streams_of(cluster, node_id) == [200, 404]
 
 
-async def test_an_old_image_that_meets_another_board_first_loses_no_event(cluster: Reef) -> None:
+async def test_an_old_image_that_meets_another_board_first_loses_no_event(cluster: InProcessCluster) -> None:
     """n3 remembers a later start of n2, and does not begin a history with it that lacks the event.
 
     Nor when the copy was started by itself before, so that the number of its start is new.
@@ -80,7 +80,7 @@ async def test_an_old_image_that_meets_another_board_first_loses_no_event(cluste
 
 
 @pytest.mark.soak
-async def test_a_board_that_was_told_that_it_forgot_does_not_forget_that(cluster: Reef) -> None:
+async def test_a_board_that_was_told_that_it_forgot_does_not_forget_that(cluster: InProcessCluster) -> None:
     """n1 tells n2 and goes; after a restart n2 still gives no vote to n3, which knows nothing of it."""
     await grow_and_forget(cluster)
     second = await cluster.start("n2")
@@ -98,7 +98,7 @@ async def test_a_board_that_was_told_that_it_forgot_does_not_forget_that(cluster
     await all_is_well(cluster)
 
 
-async def test_an_old_image_of_one_of_two_boards_needs_nobody(cluster: Reef) -> None:
+async def test_an_old_image_of_one_of_two_boards_needs_nobody(cluster: InProcessCluster) -> None:
     """Whatever is committed is on both, so nothing is lost with what one forgets."""
     first = await cluster.grow(2)
     await cluster.stop("n2")
@@ -115,7 +115,7 @@ async def test_an_old_image_of_one_of_two_boards_needs_nobody(cluster: Reef) -> 
     assert voters(first) == 2
 
 
-async def test_a_restart_is_no_old_image(cluster: Reef) -> None:
+async def test_a_restart_is_no_old_image(cluster: InProcessCluster) -> None:
     await cluster.grow()
     grown = cluster.up["n1"].node._driver.core.log.configuration_index
     for node_id in ("n3", "n2", "n1"):

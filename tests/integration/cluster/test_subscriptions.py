@@ -12,7 +12,7 @@ import pytest_asyncio
 from msgspec import structs
 
 from shoal.http.protocol import cancellation
-from tests.support.fixtures.cluster import Member, Reef, reef, until
+from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster, until
 from tests.support.fixtures.tokens import add, bearer
 from tests.support.simulation.seeds import quick_first
 
@@ -22,8 +22,8 @@ PUBLIC = {"type": "stream", "selector": "pub"}
 
 
 @pytest_asyncio.fixture
-async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Reef]:
-    async with reef(tmp_path, monkeypatch) as made:
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:
+    async with in_process_cluster(tmp_path, monkeypatch) as made:
         yield made
 
 
@@ -52,7 +52,9 @@ async def stays_open(member: Member, call: asyncio.Task[Any]) -> None:
     assert not call.done(), call.result().body
 
 
-async def test_what_a_consumer_has_extended_stays_with_it_when_another_board_leads(cluster: Reef) -> None:
+async def test_what_a_consumer_has_extended_stays_with_it_when_another_board_leads(
+    cluster: InProcessCluster,
+) -> None:
     leader = await cluster.grow()
     await leader.board.call("PUT", ONE, {**ALL, "strategy": "round_robin"})
     await leader.board.append("orders", 1, 2)
@@ -82,7 +84,7 @@ COMMANDS = [
 
 @pytest.mark.parametrize(("method", "path", "body", "status"), quick_first(COMMANDS))
 async def test_a_follower_that_lags_misses_no_subscription(
-    cluster: Reef, method: str, path: str, body: Any, status: int
+    cluster: InProcessCluster, method: str, path: str, body: Any, status: int
 ) -> None:
     leader = await cluster.grow()
     follower = cluster.up["n2"]
@@ -94,7 +96,9 @@ async def test_a_follower_that_lags_misses_no_subscription(
     assert (await call).status == status, (await call).body
 
 
-async def test_a_leader_that_lags_behind_its_own_cluster_misses_no_subscription(cluster: Reef) -> None:
+async def test_a_leader_that_lags_behind_its_own_cluster_misses_no_subscription(
+    cluster: InProcessCluster,
+) -> None:
     """The others may commit, and answer, before the leader's own disk is done."""
     leader = await cluster.grow()
     go_on = lag(leader)
@@ -105,14 +109,14 @@ async def test_a_leader_that_lags_behind_its_own_cluster_misses_no_subscription(
     assert (await pull).json == {"events": []}
 
 
-async def test_what_is_in_no_board_is_not_found_at_once(cluster: Reef) -> None:
+async def test_what_is_in_no_board_is_not_found_at_once(cluster: InProcessCluster) -> None:
     await cluster.grow(2)
     for member in cluster.up.values():
         for method, path, body in (("DELETE", "", None), ("POST", "/pull", {"wait_ms": 0})):
             assert (await member.board.call(method, ONE + path, body)).code == "not-found"
 
 
-async def test_changes_of_several_options_at_once_are_all_kept(cluster: Reef) -> None:
+async def test_changes_of_several_options_at_once_are_all_kept(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     await leader.board.call("PUT", ONE, ALL)
     await until(lambda: all("s" in known(each) for each in cluster.up.values()))
@@ -126,7 +130,7 @@ async def test_changes_of_several_options_at_once_are_all_kept(cluster: Reef) ->
         assert found | change == found
 
 
-async def test_what_was_parked_through_another_board_is_replayed(cluster: Reef) -> None:
+async def test_what_was_parked_through_another_board_is_replayed(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     follower = cluster.up["n2"]
     await leader.board.call("PUT", ONE, ALL)
@@ -143,7 +147,7 @@ async def test_what_was_parked_through_another_board_is_replayed(cluster: Reef) 
 
 @pytest.mark.parametrize(("method", "path", "body", "status"), quick_first(COMMANDS))
 async def test_a_token_for_some_streams_changes_no_other_subscription_through_a_follower_that_lags(
-    cluster: Reef, method: str, path: str, body: Any, status: int
+    cluster: InProcessCluster, method: str, path: str, body: Any, status: int
 ) -> None:
     """What was its own there is, by now, another of the name."""
     leader = await cluster.grow()
@@ -165,7 +169,7 @@ async def test_a_token_for_some_streams_changes_no_other_subscription_through_a_
 
 @pytest.mark.parametrize(("method", "path", "body", "status"), quick_first(COMMANDS[:3]))
 async def test_a_command_that_is_on_its_way_is_for_the_subscription_that_was_seen(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch, method: str, path: str, body: Any, status: int
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, method: str, path: str, body: Any, status: int
 ) -> None:
     leader = await cluster.grow()
     follower = cluster.up["n2"]
@@ -186,7 +190,7 @@ async def test_a_command_that_is_on_its_way_is_for_the_subscription_that_was_see
 
 
 async def test_a_token_for_some_streams_pulls_from_no_other_subscription_with_a_slow_body(
-    cluster: Reef,
+    cluster: InProcessCluster,
 ) -> None:
     board = (await cluster.grow(1)).board
     admin = bearer(await add(cluster.directory / "n1", "admin"))
@@ -208,7 +212,7 @@ async def test_a_token_for_some_streams_pulls_from_no_other_subscription_with_a_
 
 
 async def test_a_waiting_pull_is_of_the_subscription_that_was_checked(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whatever the loop has to do comes before the check, or after the lease."""
     leader = await cluster.grow(1)

@@ -23,16 +23,23 @@ from shoal.server.shoald import require_tokens
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal_host.group import main
-from tests.support.fixtures.cluster import PATIENCE_S, Member, Reef, reef, until, voters
-from tests.support.fixtures.http_node import running_board
+from tests.support.fixtures.cluster import (
+    PATIENCE_S,
+    InProcessCluster,
+    Member,
+    in_process_cluster,
+    until,
+    voters,
+)
+from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.tokens import add, bearer, revoke
 
 INFO = "/v1/info"
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Reef]:
-    async with reef(tmp_path, monkeypatch) as made:
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:
+    async with in_process_cluster(tmp_path, monkeypatch) as made:
         yield made
 
 
@@ -45,7 +52,7 @@ async def lets_in(member: Member, token: str | None) -> bool:
     return (await member.board.call("GET", INFO, headers=headers)).status == 200
 
 
-async def join(cluster: Reef, first: Member, node_id: str, token: str, **more: str) -> Member:
+async def join(cluster: InProcessCluster, first: Member, node_id: str, token: str, **more: str) -> Member:
     """Start a board and add it; where nobody leads for a moment it is asked again."""
     added = await cluster.start(node_id)
     asked = {"address": cluster.peer_address(node_id), **more}
@@ -97,7 +104,9 @@ async def until_reached(member: Member, *waits_for: str) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_a_token_made_on_one_board_is_good_at_all_until_it_is_revoked_on_any(cluster: Reef) -> None:
+async def test_a_token_made_on_one_board_is_good_at_all_until_it_is_revoked_on_any(
+    cluster: InProcessCluster,
+) -> None:
     await cluster.grow()
     token = await add(cluster.directory / "n2", "admin")
     await until_known(cluster.up.values(), token)
@@ -107,7 +116,7 @@ async def test_a_token_made_on_one_board_is_good_at_all_until_it_is_revoked_on_a
     assert [await lets_in(member, None) for member in cluster.up.values()] == [False] * 3, "it was the last"
 
 
-async def test_changes_on_several_boards_at_once_all_count(cluster: Reef) -> None:
+async def test_changes_on_several_boards_at_once_all_count(cluster: InProcessCluster) -> None:
     await cluster.grow()
     places = [place(member) for member in cluster.up.values()]
     old = await asyncio.gather(*(add(directory, "read") for directory in places))
@@ -125,7 +134,7 @@ async def test_changes_on_several_boards_at_once_all_count(cluster: Reef) -> Non
 
 
 async def test_a_board_that_was_off_is_named_and_refuses_a_revoked_token_when_it_is_back(
-    cluster: Reef,
+    cluster: InProcessCluster,
 ) -> None:
     first = await cluster.grow()
     token, other = await add(place(first), "admin"), await add(place(first), "read")
@@ -146,7 +155,7 @@ async def test_a_board_that_was_off_is_named_and_refuses_a_revoked_token_when_it
 
 
 @pytest.mark.soak
-async def test_a_token_revoked_on_a_board_that_was_off_is_out_everywhere(cluster: Reef) -> None:
+async def test_a_token_revoked_on_a_board_that_was_off_is_out_everywhere(cluster: InProcessCluster) -> None:
     first = await cluster.grow()
     token = await add(place(first), "admin")
     await until_known(cluster.up.values(), token)
@@ -158,7 +167,7 @@ async def test_a_token_revoked_on_a_board_that_was_off_is_out_everywhere(cluster
 
 
 @pytest.mark.soak
-async def test_without_a_leader_a_board_lets_in_whom_its_file_names(cluster: Reef) -> None:
+async def test_without_a_leader_a_board_lets_in_whom_its_file_names(cluster: InProcessCluster) -> None:
     first = await cluster.grow()
     token = await add(place(first), "admin")
     await until_known(cluster.up.values(), token)
@@ -172,7 +181,7 @@ async def test_without_a_leader_a_board_lets_in_whom_its_file_names(cluster: Ree
 
 
 @pytest.mark.soak
-async def test_a_witness_has_the_tokens_and_shares_its_own(cluster: Reef) -> None:
+async def test_a_witness_has_the_tokens_and_shares_its_own(cluster: InProcessCluster) -> None:
     first = await cluster.grow(2)
     old = await add(place(first), "admin")
     await until_known(cluster.up.values(), old)
@@ -195,7 +204,9 @@ async def test_a_witness_has_the_tokens_and_shares_its_own(cluster: Reef) -> Non
     await until_known(cluster.up.values(), last)
 
 
-async def test_a_board_added_later_gets_the_tokens_and_brings_no_revoked_one(cluster: Reef) -> None:
+async def test_a_board_added_later_gets_the_tokens_and_brings_no_revoked_one(
+    cluster: InProcessCluster,
+) -> None:
     """Also with a file that was copied there before, and while it applies a log in which the token was still good."""
     first = await cluster.grow(2)
     revoked, good = await add(place(first), "admin"), await add(place(first), "admin")
@@ -215,7 +226,7 @@ async def test_a_board_added_later_gets_the_tokens_and_brings_no_revoked_one(clu
 
 
 @pytest.mark.soak
-async def test_files_as_they_were_before_a_revocation_bring_no_token_back(cluster: Reef) -> None:
+async def test_files_as_they_were_before_a_revocation_bring_no_token_back(cluster: InProcessCluster) -> None:
     """The power may go between the log and the file, or between the file and what is remembered of it."""
     first = await cluster.grow()
     token = await add(place(first), "admin")
@@ -236,7 +247,7 @@ async def test_files_as_they_were_before_a_revocation_bring_no_token_back(cluste
 
 
 @pytest.mark.soak
-async def test_a_board_that_is_copied_anew_has_the_tokens_of_now(cluster: Reef) -> None:
+async def test_a_board_that_is_copied_anew_has_the_tokens_of_now(cluster: InProcessCluster) -> None:
     first = await cluster.grow(2, **{"storage.segment_bytes": 64 * 1024, "storage.commit_rows": 5})
     revoked, good = await add(place(first), "admin"), await add(place(first), "admin")
     await until_known(cluster.up.values(), revoked)
@@ -256,7 +267,7 @@ async def test_a_board_that_is_copied_anew_has_the_tokens_of_now(cluster: Reef) 
     await until_known(cluster.up.values(), revoked, known=False)
 
 
-async def test_a_board_whose_token_file_is_gone_stays_closed(cluster: Reef) -> None:
+async def test_a_board_whose_token_file_is_gone_stays_closed(cluster: InProcessCluster) -> None:
     first = await cluster.grow()
     token = await add(place(first), "admin")
     await until_known(cluster.up.values(), token)
@@ -269,7 +280,7 @@ async def test_a_board_whose_token_file_is_gone_stays_closed(cluster: Reef) -> N
     await until_known([back], token)
 
 
-async def test_a_damaged_token_file_is_left_alone_and_lets_nobody_in(cluster: Reef) -> None:
+async def test_a_damaged_token_file_is_left_alone_and_lets_nobody_in(cluster: InProcessCluster) -> None:
     first = await cluster.grow()
     token = await add(place(first), "admin")
     await until_known(cluster.up.values(), token)
@@ -287,7 +298,7 @@ async def test_a_damaged_token_file_is_left_alone_and_lets_nobody_in(cluster: Re
 
 
 async def test_before_the_level_is_confirmed_each_board_has_its_own_and_a_revoked_one_stays_out(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feature_level, "LATEST_LEVEL", 1)
     first = await cluster.grow()
@@ -315,7 +326,9 @@ async def shoal(*arguments: str) -> Result:
 
 
 @pytest.mark.soak
-async def test_the_command_names_boards_that_do_not_know_yet_and_ends_when_all_do(cluster: Reef) -> None:
+async def test_the_command_names_boards_that_do_not_know_yet_and_ends_when_all_do(
+    cluster: InProcessCluster,
+) -> None:
     first = await cluster.grow()
     where = ("--data-dir", str(place(first)))
     await until_shared(first)
@@ -338,7 +351,7 @@ async def test_the_command_names_boards_that_do_not_know_yet_and_ends_when_all_d
     assert (revoked.exit_code, "every node of the cluster refuses the token" in revoked.stderr) == (0, True)
 
 
-async def test_a_backup_of_a_cluster_has_no_tokens(cluster: Reef, tmp_path: Path) -> None:
+async def test_a_backup_of_a_cluster_has_no_tokens(cluster: InProcessCluster, tmp_path: Path) -> None:
     first = await cluster.grow(2)
     token, revoked = await add(place(first), "admin"), await add(place(first), "read")
     await until_known(cluster.up.values(), token)
@@ -357,12 +370,14 @@ async def test_a_backup_of_a_cluster_has_no_tokens(cluster: Reef, tmp_path: Path
         assert restored.shared_tokens == SharedTokens()
 
 
-async def test_a_board_that_runs_by_itself_again_waits_for_nobody_and_stays_closed(cluster: Reef) -> None:
+async def test_a_board_that_runs_by_itself_again_waits_for_nobody_and_stays_closed(
+    cluster: InProcessCluster,
+) -> None:
     first = await cluster.start("n1", bootstrap_expect=1)
     token = await add(place(first), "admin")
     await until_reached(first)
     await cluster.stop("n1")
-    async with running_board(place(first)) as board:
+    async with running_node(place(first)) as board:
         where = ("--data-dir", str(place(first)))
         listed = json.loads((await shoal("tokens", "list", "--json", *where)).stdout)["tokens"]
         revoked = await shoal("tokens", "revoke", listed[0]["id"], *where)

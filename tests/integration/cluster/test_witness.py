@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.fixtures.cluster import Member, Reef, reef, until, voters
+from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster, until, voters
 
 WITNESS = {"storage.witness_bytes": 512 * 1024}
 EVENT = "x" * 10_000
@@ -17,12 +17,12 @@ ALL = "/v1/streams/s?consistency=linearizable&limit=1000"
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Reef]:
-    async with reef(tmp_path, monkeypatch) as made:
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:
+    async with in_process_cluster(tmp_path, monkeypatch) as made:
         yield made
 
 
-async def site(cluster: Reef, **values: object) -> Member:
+async def site(cluster: InProcessCluster, **values: object) -> Member:
     """n1, which leads, n2, and the witness w."""
     leader = await cluster.grow(2)
     await cluster.start("w", **{**WITNESS, **values})
@@ -48,7 +48,9 @@ def journal_of(member: Member) -> tuple[int, int]:
     return journal.first_index, journal.last_index
 
 
-async def test_what_one_board_and_the_witness_have_committed_outlives_that_board(cluster: Reef) -> None:
+async def test_what_one_board_and_the_witness_have_committed_outlives_that_board(
+    cluster: InProcessCluster,
+) -> None:
     """A + witness commit with B down, A dies, B returns."""
     first = await site(cluster)
     await append(first, 3)
@@ -63,7 +65,7 @@ async def test_what_one_board_and_the_witness_have_committed_outlives_that_board
     assert not cluster.up["w"].node.node._engine.created
 
 
-async def test_the_witness_says_what_it_is_and_serves_no_store(cluster: Reef) -> None:
+async def test_the_witness_says_what_it_is_and_serves_no_store(cluster: InProcessCluster) -> None:
     first = await site(cluster)
     await append(first, 1)
     witness = cluster.up["w"]
@@ -89,7 +91,7 @@ async def test_the_witness_says_what_it_is_and_serves_no_store(cluster: Reef) ->
 
 
 @pytest.mark.soak
-async def test_it_restarts_with_what_it_held(cluster: Reef) -> None:
+async def test_it_restarts_with_what_it_held(cluster: InProcessCluster) -> None:
     first = await site(cluster)
     await cluster.stop("n2")
     await append(first, 3)
@@ -104,7 +106,7 @@ async def test_it_restarts_with_what_it_held(cluster: Reef) -> None:
 
 
 @pytest.mark.soak
-async def test_it_forgets_what_both_boards_hold_and_no_more(cluster: Reef) -> None:
+async def test_it_forgets_what_both_boards_hold_and_no_more(cluster: InProcessCluster) -> None:
     first = await site(cluster)
     witness = cluster.up["w"]
     await append(first, 60)
@@ -117,7 +119,7 @@ async def test_it_forgets_what_both_boards_hold_and_no_more(cluster: Reef) -> No
 
 @pytest.mark.soak
 async def test_at_its_limit_it_acknowledges_no_more_and_forgets_nothing(
-    cluster: Reef, caplog: pytest.LogCaptureFixture
+    cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     first = await site(cluster)
     witness = cluster.up["w"]
@@ -143,7 +145,7 @@ async def test_at_its_limit_it_acknowledges_no_more_and_forgets_nothing(
 
 
 @pytest.mark.soak
-async def test_at_its_limit_it_still_saves_what_it_holds(cluster: Reef) -> None:
+async def test_at_its_limit_it_still_saves_what_it_holds(cluster: InProcessCluster) -> None:
     """The board that had all of it dies: what was acknowledged is there, and without that board they go on."""
     first = await site(cluster)
     witness = cluster.up["w"]
@@ -159,7 +161,7 @@ async def test_at_its_limit_it_still_saves_what_it_holds(cluster: Reef) -> None:
 
 
 @pytest.mark.soak
-async def test_a_witness_that_is_far_behind_takes_no_databases(cluster: Reef) -> None:
+async def test_a_witness_that_is_far_behind_takes_no_databases(cluster: InProcessCluster) -> None:
     """What its journal lacks then, the two boards have committed without it."""
     first = await site(cluster)
     second = cluster.up["n2"]

@@ -17,7 +17,7 @@ from shoal_device.repair import GRACE_S, RepairPort
 from shoal_device.updates.rauc import RaucEngine
 from shoal_device.updates.service import UpdateService
 from tests.support.fixtures.board_files import board_paths, publish
-from tests.support.fixtures.http_node import running_board
+from tests.support.fixtures.http_node import running_node
 
 HOST = socket.inet_ntoa(b"\x7f" + os.getpid().to_bytes(3))
 """The port is fixed, so each test process has its own loopback address."""
@@ -58,7 +58,7 @@ async def test_the_repair_port_listens_only_when_needed_and_only_to_admins(tmp_p
 
 
 async def test_a_node_without_an_agent_says_so(tmp_path):
-    async with running_board(tmp_path / "data") as board:
+    async with running_node(tmp_path / "data") as board:
         answer = await board.call("GET", "/v1/device")
         assert (answer.status, "has no agent" in answer.json["detail"]) == (404, True)
 

@@ -13,7 +13,7 @@ from shoal.model.encoding.names import PRIVATE_PREFIX
 from shoal.model.machine.commands import AppendAndSave, SaveSnapshot
 from shoal.server.shoald import Shoald
 from tests.support.fakes.device_sender import Sender
-from tests.support.fixtures.http_node import Board, configured
+from tests.support.fixtures.http_node import HttpNode, configured
 
 
 async def damage(shoald, name, change):
@@ -31,7 +31,7 @@ async def damage(shoald, name, change):
 @pytest.fixture
 async def devices(tmp_path):
     async with Shoald(configured(tmp_path)) as shoald, aiohttp.ClientSession() as session:
-        board = Board(shoald.urls[0], session)
+        board = HttpNode(shoald.urls[0], session)
         yield shoald, board, await Sender(board, "pump").register(), await Sender(board, "valve").register()
 
 

@@ -19,7 +19,7 @@ from shoal.testing.clock import START_US, FakeClock
 from shoal.types import timestamp
 from tests.support.fakes.device_sender import CLOCK, KEY, NOW_MS, Sender, batch, mac, payload
 from tests.support.fixtures import micropython
-from tests.support.fixtures.http_node import Board, configured, running_board
+from tests.support.fixtures.http_node import HttpNode, configured, running_node
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 START_MS = START_US // 1000
@@ -34,7 +34,7 @@ def clock():
 async def board(tmp_path_factory, clock):
     config = configured(tmp_path_factory.mktemp("devices"))
     async with Shoald(config, Dependencies(clock=clock)) as shoald, aiohttp.ClientSession() as session:
-        made = Board(shoald.urls[0], session)
+        made = HttpNode(shoald.urls[0], session)
         yield made
         assert (await made.call("POST", "/v1/verify")).json["problems"] == []
 
@@ -277,11 +277,11 @@ async def test_a_release_is_offered_until_it_is_withdrawn(pump, board):
 
 async def test_a_damaged_release_holds_up_no_events_and_can_be_replaced(tmp_path, caplog):
     path = "/v1/mp/releases/default"
-    async with running_board(tmp_path) as board:
+    async with running_node(tmp_path) as board:
         await board.call("PUT", path, release("default", 1))
     (file,) = tmp_path.rglob("main-*.db")
     file.write_bytes(file.read_bytes().replace(b'"signature":', b'"signature";'))
-    async with running_board(tmp_path) as board:
+    async with running_node(tmp_path) as board:
         pump = await Sender(board).register()
         assert await pump.send(1) == (200, 1)
         assert "release is damaged" in caplog.text

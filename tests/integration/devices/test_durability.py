@@ -14,8 +14,8 @@ from shoal.server.shoald import Shoald
 from shoal.types import ANY_VERSION
 from tests.support.fakes.device_sender import KEY, Sender, batch, mac, payload
 from tests.support.fixtures.backups import back_up, restored
-from tests.support.fixtures.cluster import reef, until, voters
-from tests.support.fixtures.http_node import Board, configured, running_board
+from tests.support.fixtures.cluster import in_process_cluster, until, voters
+from tests.support.fixtures.http_node import HttpNode, configured, running_node
 from tests.support.fixtures.nodes import commit, image, settle
 from tests.support.released.data import unpack
 
@@ -31,7 +31,7 @@ async def shoald(tmp_path):
 @pytest.fixture
 async def pump(shoald):
     async with aiohttp.ClientSession() as session:
-        yield await Sender(Board(shoald.urls[0], session)).register()
+        yield await Sender(HttpNode(shoald.urls[0], session)).register()
 
 
 @pytest.fixture
@@ -79,7 +79,7 @@ async def test_a_late_command_changes_nothing_even_in_the_replay_after_a_crash(s
     with pytest.raises(TooBusy):
         await store.documents.save(outdated, b"[]", writes=[late])
     await settle(shoald._node)
-    async with running_board(
+    async with running_node(
         await asyncio.to_thread(image, tmp_path / "data", tmp_path / "crashed")
     ) as pump.board:
         assert (await pump.ask()).hwm == 2
@@ -97,7 +97,7 @@ async def test_backups_have_the_marks_but_no_keys(shoald, pump, tmp_path):
     for place, has_key in (("data", True), ("new", False)):
         files = [file for file in (tmp_path / place).rglob("*") if file.is_file()]
         assert any(b64encode(KEY) in file.read_bytes() for file in files) == has_key
-    async with running_board(tmp_path / "new") as pump.board:
+    async with running_node(tmp_path / "new") as pump.board:
         assert (await pump.post("hello")).status == 401
         shown = (await pump.admin("GET")).json
         assert (shown["has_key"], shown["logs"]) == (False, [{"log": pump.log, "hwm": 2}])
@@ -118,24 +118,24 @@ async def test_a_full_disk_refuses_batches_but_not_a_revocation(shoald, pump):
 
 async def test_a_device_has_one_request_in_progress(shoald, pump):
     fleet, (_, body) = shoald._service.context.fleet, pump.signed("events", batch([payload(1)]))
-    both = [fleet.answer("pump", pump.log, "events", body, None) for _ in range(2)]
+    both = [fleet.respond("pump", pump.log, "events", body, None) for _ in range(2)]
     _, second = await asyncio.gather(*both, return_exceptions=True)
     assert "in progress" in str(second)
     assert await pump.stored() == [1]
 
 
 async def test_data_of_the_first_release_needs_its_level_confirmed(tmp_path):
-    async with running_board(await asyncio.to_thread(unpack, "d7668b9", "log", tmp_path)) as board:
+    async with running_node(await asyncio.to_thread(unpack, "d7668b9", "log", tmp_path)) as board:
         refused = await Sender(board).admin("PUT", body={"key": KEY.hex()})
         assert "shoal cluster confirm" in refused.json["detail"]
 
 
 async def test_a_board_answers_probes_while_it_has_devices(tmp_path, port):
     values = {"discovery.device_port": port}
-    async with running_board(tmp_path, values) as board:
+    async with running_node(tmp_path, values) as board:
         await Sender(board).register()
         assert await discovered((GROUP, port)) == {board.url}
-    async with running_board(tmp_path, values | {"advertise": "localhost:80"}) as board:
+    async with running_node(tmp_path, values | {"advertise": "localhost:80"}) as board:
         assert await discovered(("127.0.0.1", port)) == {"http://localhost:80"}
         assert is_bound(port)
         await Sender(board).admin("DELETE")
@@ -144,7 +144,7 @@ async def test_a_board_answers_probes_while_it_has_devices(tmp_path, port):
 
 async def test_every_member_serves_devices_whoever_leads(tmp_path, monkeypatch, port):
     monkeypatch.setattr("shoal.devices.discovery_responder.POLL_S", 0.02)
-    async with reef(tmp_path, monkeypatch) as cluster:
+    async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         await cluster.grow(3, **{"discovery.device_port": port})
         pump = await Sender(cluster.up["n3"].board).register()
         assert await discovered((GROUP, port), 3) == {member.board.url for member in cluster.up.values()}
@@ -159,7 +159,7 @@ async def test_every_member_serves_devices_whoever_leads(tmp_path, monkeypatch, 
 
 @pytest.mark.soak
 async def test_a_member_that_catches_up_by_copy_has_keys_and_marks(tmp_path, monkeypatch):
-    async with reef(tmp_path, monkeypatch) as cluster:
+    async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         first = await cluster.grow(1, **{"storage.commit_rows": 1})
         pump = await Sender(first.board).register()
         await pump.send(1)

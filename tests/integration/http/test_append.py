@@ -11,7 +11,7 @@ from typing import Any
 import cbor2
 import pytest
 
-from tests.support.fixtures.http_node import Board
+from tests.support.fixtures.http_node import HttpNode
 
 EVENT = {"event_type": "reading", "data": {"c": 21.5}}
 CBOR = {"Content-Type": "application/cbor", "Accept": "application/cbor"}
@@ -20,9 +20,9 @@ CBOR = {"Content-Type": "application/cbor", "Accept": "application/cbor"}
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
-async def test_an_append_returns_the_location_of_its_events(board: Board) -> None:
+async def test_an_append_returns_the_location_of_its_events(server: HttpNode) -> None:
     """The response is a 201 with the versions, the position, an ETag and the location of the first event."""
-    reply = await board.append("s", 1, 2)
+    reply = await server.append("s", 1, 2)
     assert reply.status == 201
     assert reply.json == {
         "stream_id": "s",
@@ -32,7 +32,7 @@ async def test_an_append_returns_the_location_of_its_events(board: Board) -> Non
         "duplicate": False,
     }
     assert reply.headers["ETag"] == '"1"'
-    assert (await board.call("GET", reply.headers["Location"])).json["data"] == 1
+    assert (await server.call("GET", reply.headers["Location"])).json["data"] == 1
 
 
 @pytest.mark.parametrize(
@@ -50,11 +50,11 @@ async def test_an_append_returns_the_location_of_its_events(board: Board) -> Non
     ],
 )
 async def test_the_expected_version_is_checked_in_the_query_and_in_headers(
-    board: Board, given: dict[str, Any], status: int
+    server: HttpNode, given: dict[str, Any], status: int
 ) -> None:
-    await board.append("s", 0)
+    await server.append("s", 0)
     query = "&".join(f"{name}={value}" for name, value in given.get("params", {}).items())
-    reply = await board.append(f"s?{query}" if query else "s", 1, headers=given.get("headers", {}))
+    reply = await server.append(f"s?{query}" if query else "s", 1, headers=given.get("headers", {}))
     assert reply.status == status
     if status != 201:
         assert reply.code == "wrong-expected-version"
@@ -85,11 +85,11 @@ async def test_the_expected_version_is_checked_in_the_query_and_in_headers(
     ],
 )
 async def test_an_invalid_expected_version_is_refused(
-    board: Board, query: str, headers: dict[str, str], body: Any
+    server: HttpNode, query: str, headers: dict[str, str], body: Any
 ) -> None:
-    reply = await board.call("POST", f"/v1/streams/s?{query}", body, headers=headers)
+    reply = await server.call("POST", f"/v1/streams/s?{query}", body, headers=headers)
     assert (reply.status, reply.code) == (400, "invalid-request")
-    assert (await board.call("GET", "/v1/streams/s")).status == 404
+    assert (await server.call("GET", "/v1/streams/s")).status == 404
 
 
 @pytest.mark.parametrize(
@@ -115,11 +115,11 @@ async def test_an_invalid_expected_version_is_refused(
         ({"event_type": "t", "data_base64": "e30x", "data_content_type": "application/json"}, "/1/data"),
     ],
 )
-async def test_one_bad_event_refuses_the_batch_and_is_named(board: Board, bad: Any, pointer: str) -> None:
-    reply = await board.append("s", EVENT, bad)
+async def test_one_bad_event_refuses_the_batch_and_is_named(server: HttpNode, bad: Any, pointer: str) -> None:
+    reply = await server.append("s", EVENT, bad)
     assert (reply.status, reply.code) == (400, "invalid-request")
     assert reply.json["pointer"] == pointer
-    assert (await board.call("GET", "/v1/streams/s")).status == 404
+    assert (await server.call("GET", "/v1/streams/s")).status == 404
 
 
 @pytest.mark.parametrize(
@@ -141,42 +141,42 @@ async def test_one_bad_event_refuses_the_batch_and_is_named(board: Board, bad: A
         b'[{"event_type":"t","data":1}] x',
     ],
 )
-async def test_a_body_that_is_not_valid_json_is_refused(board: Board, body: bytes) -> None:
-    reply = await board.call("POST", "/v1/streams/s", body)
+async def test_a_body_that_is_not_valid_json_is_refused(server: HttpNode, body: bytes) -> None:
+    reply = await server.call("POST", "/v1/streams/s", body)
     assert (reply.status, reply.code) == (400, "invalid-request")
-    assert (await board.call("GET", "/v1/streams/s")).status == 404
+    assert (await server.call("GET", "/v1/streams/s")).status == 404
 
 
-async def test_payloads_may_be_nested_up_to_the_limit(board: Board) -> None:
+async def test_payloads_may_be_nested_up_to_the_limit(server: HttpNode) -> None:
     """The payload itself may have 64 levels. The levels around it in the body do not count."""
     body = b'[{"event_type":"t","data":' + b"[" * 64 + b"]" * 64 + b"}]"
-    assert (await board.call("POST", "/v1/streams/s", body)).status == 201
+    assert (await server.call("POST", "/v1/streams/s", body)).status == 201
     body = b'{"events":[{"event_type":"t","data":' + b"[" * 64 + b"]" * 64 + b"}]}"
-    assert (await board.call("POST", "/v1/streams/s", body)).status == 201
+    assert (await server.call("POST", "/v1/streams/s", body)).status == 201
 
 
-async def test_the_same_events_again_are_a_duplicate(board: Board) -> None:
+async def test_the_same_events_again_are_a_duplicate(server: HttpNode) -> None:
     """A repeated append gets 200 and the original result. Different content with the same id is a conflict."""
     event = {"event_type": "t", "data": {"a": 1, "b": 2}, "event_id": "e-1"}
-    first = await board.append("s", event)
-    await board.append("s", 2)
-    again = await board.append("s", event | {"data": {"b": 2, "a": 1}})
+    first = await server.append("s", event)
+    await server.append("s", 2)
+    again = await server.append("s", event | {"data": {"b": 2, "a": 1}})
     assert (first.status, again.status) == (201, 200)
     assert again.json == first.json | {"duplicate": True}
-    other = await board.append("s", event | {"data": 3})
+    other = await server.append("s", event | {"data": 3})
     assert (other.status, other.code) == (409, "event-id-reused")
-    twice = await board.append("s", EVENT | {"event_id": "x"}, EVENT | {"event_id": "x"})
+    twice = await server.append("s", EVENT | {"event_id": "x"}, EVENT | {"event_id": "x"})
     assert (twice.status, twice.json["pointer"]) == (400, "/1/event_id")
 
 
 @pytest.mark.parametrize("where", ["query", "body", "several"])
 async def test_deleted_events_are_stored_again_if_the_request_names_the_deletion(
-    board: Board, where: str
+    server: HttpNode, where: str
 ) -> None:
     events = [EVENT | {"event_id": "once"}]
-    await board.call("POST", "/v1/streams/s", json=events)
-    await board.call("DELETE", "/v1/streams/s")
-    refused = await board.call("POST", "/v1/streams/s", json=events)
+    await server.call("POST", "/v1/streams/s", json=events)
+    await server.call("DELETE", "/v1/streams/s")
+    refused = await server.call("POST", "/v1/streams/s", json=events)
     assert (refused.status, refused.code, refused.json["event_id"]) == (409, "event-deleted", "once")
     deletion = refused.json["reuse_ids"]
     assert f"reuse_ids={deletion}" in refused.json["detail"]
@@ -185,58 +185,58 @@ async def test_deleted_events_are_stored_again_if_the_request_names_the_deletion
         "body": ("/v1/streams/s", {"events": events, "reuse_ids": deletion}),
         "several": ("/v1/append", {"writes": [{"stream_id": "s", "events": events, "reuse_ids": deletion}]}),
     }[where]
-    assert [(await board.call("POST", path, json=body)).status for _ in range(2)] == [201, 200]
-    await board.call("DELETE", "/v1/streams/s")
-    late = await board.call("POST", path, json=body)
+    assert [(await server.call("POST", path, json=body)).status for _ in range(2)] == [201, 200]
+    await server.call("DELETE", "/v1/streams/s")
+    late = await server.call("POST", path, json=body)
     assert (late.code, late.json["reuse_ids"]) == ("event-deleted", deletion + 1)
 
 
 @pytest.mark.parametrize("body", [{"events": [], "reuse_ids": 1}, {"events": [], "reuse_ids": True}])
-async def test_reuse_ids_must_be_a_number_and_given_only_once(board: Board, body: Any) -> None:
-    reply = await board.call("POST", "/v1/streams/s?reuse_ids=1", json=body)
+async def test_reuse_ids_must_be_a_number_and_given_only_once(server: HttpNode, body: Any) -> None:
+    reply = await server.call("POST", "/v1/streams/s?reuse_ids=1", json=body)
     assert reply.status == 400
     assert "reuse_ids" in reply.json["pointer"]
 
 
-async def test_an_empty_batch_returns_the_current_version(board: Board) -> None:
-    assert (await board.append("s")).json["version"] == -1
-    await board.append("s", 1)
-    reply = await board.append("s")
+async def test_an_empty_batch_returns_the_current_version(server: HttpNode) -> None:
+    assert (await server.append("s")).json["version"] == -1
+    await server.append("s", 1)
+    reply = await server.append("s")
     assert (reply.status, reply.json["version"]) == (200, 0)
-    assert (await board.append("s?expected_version=7")).status == 409
+    assert (await server.append("s?expected_version=7")).status == 409
 
 
-async def test_payload_bytes_come_back_as_they_were_sent(board: Board) -> None:
+async def test_payload_bytes_come_back_as_they_were_sent(server: HttpNode) -> None:
     """Large numbers, spaces and key order are preserved. Line breaks between tokens become spaces."""
     body = (
         b'[{"event_type":"t","data":{ "z": 1.50, "a": 123456789012345678901234567890 },"tags":["b","a","b"]}]'
     )
-    assert (await board.call("POST", "/v1/streams/s", body)).status == 201
-    reply = await board.call("GET", "/v1/streams/s/0")
+    assert (await server.call("POST", "/v1/streams/s", body)).status == 201
+    reply = await server.call("GET", "/v1/streams/s/0")
     assert b'{ "z": 1.50, "a": 123456789012345678901234567890 }' in reply.body
     assert reply.json["tags"] == ["b", "a", "b"]
 
 
-async def test_binary_data_travels_as_base64(board: Board) -> None:
+async def test_binary_data_travels_as_base64(server: HttpNode) -> None:
     event = {"event_type": "t", "data_base64": "AAH/", "data_content_type": "image/png"}
-    assert (await board.append("s", event)).status == 201
-    read = (await board.call("GET", "/v1/streams/s/0")).json
+    assert (await server.append("s", event)).status == 201
+    read = (await server.call("GET", "/v1/streams/s/0")).json
     assert (read["data_base64"], read["data_content_type"]) == ("AAH/", "image/png")
     assert "data" not in read
 
 
-async def test_events_can_be_written_and_read_as_cbor(board: Board) -> None:
+async def test_events_can_be_written_and_read_as_cbor(server: HttpNode) -> None:
     """Byte strings anywhere in data or metadata survive."""
     event = {"event_type": "t", "data": {"raw": b"\x00\xff", "n": 1}, "metadata": {"k": b"v"}, "tags": ["a"]}
-    reply = await board.call("POST", "/v1/streams/s", cbor2.dumps({"events": [event]}), headers=CBOR)
+    reply = await server.call("POST", "/v1/streams/s", cbor2.dumps({"events": [event]}), headers=CBOR)
     assert reply.status == 201
     assert cbor2.loads(reply.body)["version"] == 0
     read = cbor2.loads(
-        (await board.call("GET", "/v1/streams/s", headers={"Accept": "application/cbor"})).body
+        (await server.call("GET", "/v1/streams/s", headers={"Accept": "application/cbor"})).body
     )
     assert read["events"][0]["data"] == event["data"]
     assert read["events"][0]["metadata"] == event["metadata"]
-    as_json = (await board.call("GET", "/v1/streams/s/0")).json
+    as_json = (await server.call("GET", "/v1/streams/s/0")).json
     assert cbor2.loads(b64decode(as_json["data_base64"])) == event["data"]
 
 
@@ -244,8 +244,8 @@ async def test_events_can_be_written_and_read_as_cbor(board: Board) -> None:
     "body",
     [b"", b"\xff", cbor2.dumps([EVENT])[:-1], cbor2.dumps([EVENT | {"data": float("nan")}]), cbor2.dumps(7)],
 )
-async def test_a_body_that_is_not_valid_cbor_is_refused(board: Board, body: bytes) -> None:
-    reply = await board.call("POST", "/v1/streams/s", body, headers={"Content-Type": "application/cbor"})
+async def test_a_body_that_is_not_valid_cbor_is_refused(server: HttpNode, body: bytes) -> None:
+    reply = await server.call("POST", "/v1/streams/s", body, headers={"Content-Type": "application/cbor"})
     assert (reply.status, reply.code) == (400, "invalid-request")
 
 
@@ -253,57 +253,57 @@ async def test_a_body_that_is_not_valid_cbor_is_refused(board: Board, body: byte
     "content_type",
     ["text/plain", "application/x-www-form-urlencoded", "application/json; charset=latin-1", "nonsense"],
 )
-async def test_other_media_types_are_refused(board: Board, content_type: str) -> None:
-    reply = await board.call("POST", "/v1/streams/s", b"[]", headers={"Content-Type": content_type})
+async def test_other_media_types_are_refused(server: HttpNode, content_type: str) -> None:
+    reply = await server.call("POST", "/v1/streams/s", b"[]", headers={"Content-Type": content_type})
     assert (reply.status, reply.code) == (415, "unsupported-media-type")
 
 
-async def test_a_compressed_body_is_refused(board: Board) -> None:
+async def test_a_compressed_body_is_refused(server: HttpNode) -> None:
     headers = {"Content-Encoding": "gzip", "Content-Type": "application/json"}
-    reply = await board.call("POST", "/v1/streams/s", b"[]", headers=headers)
+    reply = await server.call("POST", "/v1/streams/s", b"[]", headers=headers)
     assert (reply.status, reply.code) == (415, "unsupported-media-type")
 
 
-async def test_an_unsupported_accept_header_is_refused_before_anything_is_stored(board: Board) -> None:
-    reply = await board.append("s", 1, headers={"Accept": "image/png"})
+async def test_an_unsupported_accept_header_is_refused_before_anything_is_stored(server: HttpNode) -> None:
+    reply = await server.append("s", 1, headers={"Accept": "image/png"})
     assert (reply.status, reply.code) == (406, "not-acceptable")
-    assert (await board.call("GET", "/v1/streams/s")).status == 404
+    assert (await server.call("GET", "/v1/streams/s")).status == 404
 
 
-async def test_clients_cannot_write_to_system_streams(board: Board) -> None:
-    assert (await board.append("%24sys", 1)).code == "invalid-request"
+async def test_clients_cannot_write_to_system_streams(server: HttpNode) -> None:
+    assert (await server.append("%24sys", 1)).code == "invalid-request"
 
 
-async def test_an_append_to_several_streams_is_atomic(board: Board) -> None:
+async def test_an_append_to_several_streams_is_atomic(server: HttpNode) -> None:
     writes = [
         {"stream_id": "a", "expected_version": -1, "events": [EVENT, EVENT]},
         {"stream_id": "b/c", "events": [EVENT | {"tags": ["x"]}]},
     ]
-    reply = await board.call("POST", "/v1/append", {"writes": writes})
+    reply = await server.call("POST", "/v1/append", {"writes": writes})
     assert reply.status == 201
     assert reply.json["position"] == 3
     assert reply.json["results"] == [
         {"stream_id": "a", "first_version": 0, "version": 1},
         {"stream_id": "b/c", "first_version": 0, "version": 0},
     ]
-    conflict = await board.call("POST", "/v1/append", {"writes": [writes[1], writes[0]]})
+    conflict = await server.call("POST", "/v1/append", {"writes": [writes[1], writes[0]]})
     assert (conflict.status, conflict.code) == (409, "wrong-expected-version")
     assert conflict.json["stream_id"] == "a"
-    assert (await board.call("HEAD", "/v1/streams/b%2Fc")).headers["ETag"] == '"0"'
+    assert (await server.call("HEAD", "/v1/streams/b%2Fc")).headers["ETag"] == '"0"'
 
 
-async def test_a_failed_condition_prevents_the_append(board: Board) -> None:
+async def test_a_failed_condition_prevents_the_append(server: HttpNode) -> None:
     """The condition fails if an event after `after` matches. The error names the first such event."""
-    await board.append("a", EVENT | {"tags": ["room:1"]})
+    await server.append("a", EVENT | {"tags": ["room:1"]})
     query = {"items": [{"types": ["reading"], "tags": ["room:1"]}]}
     body: dict[str, Any] = {
         "writes": [{"stream_id": "b", "events": [EVENT]}],
         "condition": {"query": query, "after": 0},
     }
-    refused = await board.call("POST", "/v1/append", body)
+    refused = await server.call("POST", "/v1/append", body)
     assert (refused.status, refused.code, refused.json["position"]) == (409, "condition-failed", 1)
     body["condition"]["after"] = 1
-    assert (await board.call("POST", "/v1/append", body)).status == 201
+    assert (await server.call("POST", "/v1/append", body)).status == 201
 
 
 @pytest.mark.parametrize(
@@ -331,11 +331,11 @@ async def test_a_failed_condition_prevents_the_append(board: Board) -> None:
         ),
     ],
 )
-async def test_a_bad_append_to_several_streams_is_refused(board: Board, body: Any, pointer: str) -> None:
-    reply = await board.call("POST", "/v1/append", body)
+async def test_a_bad_append_to_several_streams_is_refused(server: HttpNode, body: Any, pointer: str) -> None:
+    reply = await server.call("POST", "/v1/append", body)
     assert (reply.status, reply.code) == (400, "invalid-request")
     assert reply.json["pointer"] == pointer
-    assert (await board.call("GET", "/v1/streams/a")).status == 404
+    assert (await server.call("GET", "/v1/streams/a")).status == 404
 
 
 HEAD = b"POST /v1/streams/s HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 29\r\n"
@@ -352,11 +352,11 @@ BODY = b'[{"event_type":"t","data":1}]'
     ],
 )
 async def test_an_append_works_with_and_without_keep_alive(
-    shared_board: Board, head: bytes, status_line: bytes, kept: bool
+    shared_node: HttpNode, head: bytes, status_line: bytes, kept: bool
 ) -> None:
     """A persistent connection accepts further requests, including pipelined ones."""
     request = head + b"\r\n" + BODY
-    reader, writer = await asyncio.open_connection(*shared_board.address)
+    reader, writer = await asyncio.open_connection(*shared_node.address)
     writer.write(request * 3 if kept else request)
     for _ in range(3 if kept else 1):
         lines = (await reader.readuntil(b"\r\n\r\n")).split(b"\r\n")
@@ -371,8 +371,8 @@ async def test_an_append_works_with_and_without_keep_alive(
     writer.close()
 
 
-async def test_an_idempotency_key_is_refused_rather_than_ignored(board: Board) -> None:
+async def test_an_idempotency_key_is_refused_rather_than_ignored(server: HttpNode) -> None:
     """A client that sends the header expects retries to be safe, but only event ids make them safe."""
-    reply = await board.append("keyed", 1, headers={"Idempotency-Key": "session/1"})
+    reply = await server.append("keyed", 1, headers={"Idempotency-Key": "session/1"})
     assert (reply.status, reply.code, reply.json["pointer"]) == (400, "invalid-request", "Idempotency-Key")
-    assert (await board.call("GET", "/v1/streams/keyed")).status == 404
+    assert (await server.call("GET", "/v1/streams/keyed")).status == 404

@@ -21,12 +21,12 @@ from shoal.storage.transfer.backup_file import BackupFile, encode_since
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION
 from tests.support.fixtures.backups import back_up, fill, restored
-from tests.support.fixtures.http_node import Board, running_board
+from tests.support.fixtures.http_node import HttpNode, running_node
 from tests.support.fixtures.nodes import FailingFiles, events, everything, opened, small
 from tests.support.fixtures.tokens import add, bearer
 
 
-async def saved(node: Board, path: Path, query: str = "") -> BackupFile:
+async def saved(node: HttpNode, path: Path, query: str = "") -> BackupFile:
     """Downloads a backup into a file."""
     reply = await node.call("GET", f"/v1/backup{query}")
     assert reply.status == 200, reply.body
@@ -39,7 +39,7 @@ async def test_the_response_is_a_backup_file_and_needs_an_admin_for_all_streams(
     data_dir = tmp_path / "data"
     admin, confined = await add(data_dir, "admin"), await add(data_dir, "admin", streams=["a"])
     append = await add(data_dir, "append")
-    async with running_board(data_dir) as server:
+    async with running_node(data_dir) as server:
         assert (await server.append("a", 1, headers=bearer(admin))).status == 201
         for text, status in ((append, 403), (confined, 403), ("nobody", 401)):
             assert (await server.call("GET", "/v1/backup", headers=bearer(text))).status == status
@@ -59,7 +59,7 @@ async def test_the_response_is_a_backup_file_and_needs_an_admin_for_all_streams(
 
 
 async def test_a_client_that_disconnects_lets_the_next_backup_start(tmp_path: Path) -> None:
-    async with running_board(tmp_path / "data") as node:
+    async with running_node(tmp_path / "data") as node:
         for number in range(8):
             assert (await node.append("s", "x" * 1_000_000 + str(number))).status == 201
         for _ in range(3):
@@ -77,7 +77,7 @@ async def test_a_client_that_disconnects_lets_the_next_backup_start(tmp_path: Pa
 
 async def test_a_node_that_closes_ends_the_backup_at_once(tmp_path: Path) -> None:
     async with aiohttp.ClientSession() as session:
-        async with running_board(tmp_path / "data") as node:
+        async with running_node(tmp_path / "data") as node:
             for number in range(8):
                 assert (await node.append("s", "x" * 1_000_000 + str(number))).status == 201
             response = await session.get(f"{node.url}/v1/backup")
@@ -131,7 +131,7 @@ async def test_a_slow_reader_does_not_block_sqlite_checkpoints_unless_the_disk_i
 
 class TestSince:
     async def test_since_requests_an_incremental_backup_over_http(self, tmp_path: Path) -> None:
-        async with running_board(tmp_path / "data") as server:
+        async with running_node(tmp_path / "data") as server:
             await server.append("s", 1)
             whole = await saved(server, tmp_path / "whole")
             await server.append("s", 2)

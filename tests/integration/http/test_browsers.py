@@ -9,7 +9,7 @@ import pytest
 from shoal.errors import ConfigError
 from shoal.http.protocol.routing import Route
 from shoal.http.service import ROUTES
-from tests.support.fixtures.http_node import Board, configured, running_board
+from tests.support.fixtures.http_node import HttpNode, configured, running_node
 from tests.support.fixtures.tokens import add, bearer
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -74,47 +74,47 @@ def _called(route: Route[object]) -> str:
 
 
 @pytest.mark.parametrize("who", ADMITTED)
-async def test_programs_and_the_nodes_own_pages_are_admitted(shared_board: Board, who: str) -> None:
-    node = await shared_board.fresh()
+async def test_programs_and_the_nodes_own_pages_are_admitted(shared_node: HttpNode, who: str) -> None:
+    node = await shared_node.fresh()
     assert (await node.append("s", 1, headers=ADMITTED[who])).status == 201
     assert (await node.call("GET", "/v1/events", headers=ADMITTED[who])).json["head"] == 1
 
 
 @pytest.mark.parametrize("who", REFUSED)
-async def test_pages_of_other_sites_neither_read_nor_write(shared_board: Board, who: str) -> None:
-    node = await shared_board.fresh()
+async def test_pages_of_other_sites_neither_read_nor_write(shared_node: HttpNode, who: str) -> None:
+    node = await shared_node.fresh()
     assert (await node.append("s", 1, headers=REFUSED[who])).code == "forbidden"
     assert (await node.call("GET", "/v1/events", headers=REFUSED[who])).code == "forbidden"
     assert (await node.call("GET", "/v1/events")).json["head"] == 0
 
 
-async def test_no_route_is_open_to_a_page_of_another_site(shared_board: Board) -> None:
+async def test_no_route_is_open_to_a_page_of_another_site(shared_node: HttpNode) -> None:
     for route in ROUTES:
         for headers in ({"Sec-Fetch-Site": "cross-site"}, {"Host": "news.example"}):
-            reply = await shared_board.call(route.method, _called(route), headers=headers)
+            reply = await shared_node.call(route.method, _called(route), headers=headers)
             assert reply.status == 403, (route.method, route.path, reply)
 
 
-async def test_a_second_host_header_hides_no_foreign_one(shared_board: Board) -> None:
+async def test_a_second_host_header_hides_no_foreign_one(shared_node: HttpNode) -> None:
     for hosts in (b"Host: localhost\r\nHost: news.example", b"Host: news.example\r\nHost: localhost"):
-        response = await shared_board.raw(
+        response = await shared_node.raw(
             b"GET /livez HTTP/1.1\r\n" + hosts + b"\r\nConnection: close\r\n\r\n"
         )
         assert response.split()[1] in {b"400", b"403"}
 
 
-async def test_a_refusal_names_the_setting_that_allows_the_request(shared_board: Board) -> None:
-    by_name = await shared_board.call("GET", "/v1/info", headers={"Host": "board.lan"})
+async def test_a_refusal_names_the_setting_that_allows_the_request(shared_node: HttpNode) -> None:
+    by_name = await shared_node.call("GET", "/v1/info", headers={"Host": "board.lan"})
     assert "'board.lan'" in by_name.json["detail"]
     assert "http.allowed_hosts" in by_name.json["detail"]
-    by_page = await shared_board.call("GET", "/v1/info", headers={"Origin": FOREIGN})
+    by_page = await shared_node.call("GET", "/v1/info", headers={"Origin": FOREIGN})
     assert FOREIGN in by_page.json["detail"]
     assert "http.allowed_origins" in by_page.json["detail"]
 
 
 async def test_with_tokens_any_host_and_origin_is_accepted(tmp_path: Path) -> None:
     token = bearer(await add(tmp_path, "append"))
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         for number, headers in enumerate((ADMITTED | REFUSED).values()):
             reply = await node.append(f"s{number}", 1, headers=headers | token)
             assert reply.status == 201
@@ -122,14 +122,14 @@ async def test_with_tokens_any_host_and_origin_is_accepted(tmp_path: Path) -> No
 
 
 async def test_allowed_hosts_are_served(tmp_path: Path) -> None:
-    async with running_board(tmp_path, {"http.allowed_hosts": ["board.lan"]}) as node:
+    async with running_node(tmp_path, {"http.allowed_hosts": ["board.lan"]}) as node:
         assert (await node.call("GET", "/v1/info", headers={"Host": "Board.LAN:80"})).status == 200
         assert (await node.call("GET", "/v1/info", headers={"Host": "other.lan"})).status == 403
 
 
 async def test_an_allowed_origin_can_use_every_route_and_read_every_response(tmp_path: Path) -> None:
     page = CHROME | SCRIPT | {"Sec-Fetch-Site": "cross-site", "Origin": NAMED}
-    async with running_board(tmp_path, {"http.allowed_origins": [f"{NAMED}:443"]}) as node:
+    async with running_node(tmp_path, {"http.allowed_origins": [f"{NAMED}:443"]}) as node:
         appended = await node.append("t", *["x" * 50_000] * 3, headers=page)
         assert (appended.status, appended.headers["Access-Control-Allow-Origin"]) == (201, NAMED)
         for media in ("application/json", "application/x-ndjson"):
@@ -158,7 +158,7 @@ async def test_a_preflight_from_an_allowed_origin_succeeds(tmp_path: Path) -> No
         "Access-Control-Request-Method": "POST",
         "Access-Control-Request-Headers": "authorization,content-type",
     }
-    async with running_board(tmp_path, {"http.allowed_origins": NAMED}) as node:
+    async with running_node(tmp_path, {"http.allowed_origins": NAMED}) as node:
         allowed = await node.call("OPTIONS", "/v1/streams/s", headers=asks)
         assert allowed.status == 204
         assert allowed.headers["Access-Control-Allow-Origin"] == NAMED

@@ -18,7 +18,7 @@ from shoal.http.service import ROUTES, Service
 from shoal.security.tokens import TokenFile
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_node import MemoryNode
-from tests.support.fixtures.http_node import Board, configured, running_board
+from tests.support.fixtures.http_node import HttpNode, configured, running_node
 
 READS = sorted(
     {
@@ -54,7 +54,7 @@ class Recorder:
 class Recorded(NamedTuple):
     """A node, and the calls that its store received."""
 
-    board: Board
+    board: HttpNode
     node: Any
     store: Any
     seen: list[tuple[str, str | None]]
@@ -83,7 +83,7 @@ async def recorded_node(data_dir: Path) -> AsyncIterator[Recorded]:
     server = await asyncio.get_running_loop().create_server(connections, "127.0.0.1", 0)
     with closing(server):
         async with aiohttp.ClientSession() as session:
-            board = Board("http://127.0.0.1:%d" % server.sockets[0].getsockname()[1], session)
+            board = HttpNode("http://127.0.0.1:%d" % server.sockets[0].getsockname()[1], session)
             assert (await board.append("s", {"event_type": "t", "data": 1, "event_id": "e"})).status == 201
             assert (await board.call("PUT", "/v1/streams/s/snapshots/0", {"data": {}})).status == 204
             seen.clear()
@@ -91,7 +91,7 @@ async def recorded_node(data_dir: Path) -> AsyncIterator[Recorded]:
         await connections.shutdown()
 
 
-async def read(node: Board, method: str, path: str, query: str, **settings: Any) -> Any:
+async def read(node: HttpNode, method: str, path: str, query: str, **settings: Any) -> Any:
     ids = {"stream_id": "s", "version": "0", "event_id": "e"}
     query += QUERIES.get(path, "")
     return await node.call(method, f"/v1{path.format(**ids)}?{query}", BODIES.get(path), **settings)
@@ -205,7 +205,7 @@ async def test_a_locally_unknown_store_is_looked_up_at_the_leader(
 
 
 async def test_an_invalid_consistency_is_refused_with_the_valid_values(tmp_path: Path) -> None:
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         refused = await node.call("GET", "/v1/streams/s?consistency=exact")
         assert (refused.code, refused.json["pointer"]) == ("invalid-request", "consistency")
         assert "it is one of leader, linearizable, local" in refused.json["detail"]

@@ -17,8 +17,8 @@ from shoal.observe import wear
 from shoal.security.identity import issue
 from shoal.security.tokens import TokenFile
 from shoal.server import shoald
-from tests.support.fixtures.cluster import reef
-from tests.support.fixtures.http_node import Board, running_board
+from tests.support.fixtures.cluster import in_process_cluster
+from tests.support.fixtures.http_node import HttpNode, running_node
 from tests.support.fixtures.tokens import add, bearer
 from tests.support.processes.shoald import Shoald
 
@@ -26,7 +26,7 @@ from tests.support.processes.shoald import Shoald
 async def test_a_token_can_query_its_own_rights(tmp_path: Path) -> None:
     named = await asyncio.to_thread(TokenFile(tmp_path).add, "append", name="barn", streams=["barn-*"])
     plain = await add(tmp_path, "read")
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         reported = [
             (await node.call("GET", "/v1/access", headers=bearer(each))).json for each in (named, plain)
         ]
@@ -39,7 +39,7 @@ async def test_a_token_can_query_its_own_rights(tmp_path: Path) -> None:
 async def test_a_new_node_describes_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shoald, "WARM_UP_S", 0)
     monkeypatch.setattr(wear, "SAMPLE_S", 1e-9)
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         assert (await node.call("GET", "/v1/access")).json == {"role": "admin", "streams": [], "name": None}
         await node.append("s", "x" * 100)
         reported, metrics = (await node.call("GET", "/v1/board")).json, await node.call("GET", "/metrics")
@@ -52,7 +52,7 @@ async def test_a_new_node_describes_itself(tmp_path: Path, monkeypatch: pytest.M
 async def test_the_reported_certificates_are_those_in_use(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with reef(tmp_path, monkeypatch) as cluster:
+    async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         member, keys = await cluster.start("n1", **{"http.tls": "cluster"}), tmp_path / "tls" / "n1"
 
         async def certificates() -> list[dict[str, str]]:
@@ -81,7 +81,7 @@ async def test_a_process_shows_its_log_and_loads_no_cryptography_without_certifi
     try:
         await process.start()
         async with aiohttp.ClientSession() as session, asyncio.timeout(20):
-            node = Board(process.url, session)
+            node = HttpNode(process.url, session)
             ready = (await node.call("GET", "/v1/log")).json["lines"][-1]
             assert ready["message"].startswith(f"shoald ready on {process.url}")
             os.kill(process.pid, signal.SIGHUP)

@@ -23,7 +23,7 @@ from shoal.http.protocol.pacing import LARGE_BYTES
 from shoal.raft.membership import is_retired
 from shoal.security.identity import TlsIdentity, issue, load_identity
 from shoal_host.local.cluster_layout import free_ports
-from tests.support.fixtures.cluster import Member, Reef, reef, until
+from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster, until
 from tests.support.fixtures.http_node import Reply
 from tests.support.fixtures.tokens import add, bearer, revoke
 
@@ -33,12 +33,12 @@ LEADER_ONLY = f"{ONE}/stats"
 
 
 @pytest_asyncio.fixture
-async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Reef]:
-    async with reef(tmp_path, monkeypatch) as made:
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:
+    async with in_process_cluster(tmp_path, monkeypatch) as made:
         yield made
 
 
-async def two(cluster: Reef, **values: Any) -> tuple[Member, Member]:
+async def two(cluster: InProcessCluster, **values: Any) -> tuple[Member, Member]:
     """The leader and a follower."""
     leader = await cluster.grow(2, **values)
     return leader, cluster.up["n2"]
@@ -65,7 +65,7 @@ async def pushed(member: Member, headers: dict[str, str]) -> AsyncIterator[aioht
         yield response
 
 
-async def test_a_consumer_can_pull_and_ack_through_a_follower(cluster: Reef) -> None:
+async def test_a_consumer_can_pull_and_ack_through_a_follower(cluster: InProcessCluster) -> None:
     _, follower = await two(cluster)
     node = follower.board
     made = await node.call("PUT", ONE, ALL)
@@ -79,7 +79,7 @@ async def test_a_consumer_can_pull_and_ack_through_a_follower(cluster: Reef) -> 
     assert (await node.call("GET", "/v1/subscriptions/none")).code == "not-found"
 
 
-async def test_the_history_header_is_forwarded_in_both_directions(cluster: Reef) -> None:
+async def test_the_history_header_is_forwarded_in_both_directions(cluster: InProcessCluster) -> None:
     _, follower = await two(cluster)
     node = follower.board
     made = await node.call("PUT", ONE, ALL)
@@ -94,7 +94,7 @@ async def test_the_history_header_is_forwarded_in_both_directions(cluster: Reef)
         assert response.code == "other-history"
 
 
-async def test_a_follower_forwards_a_request_with_an_absolute_url(cluster: Reef) -> None:
+async def test_a_follower_forwards_a_request_with_an_absolute_url(cluster: InProcessCluster) -> None:
     _, follower = await two(cluster)
     await follower.board.call("PUT", ONE, ALL)
     host, port = follower.board.address
@@ -105,7 +105,7 @@ async def test_a_follower_forwards_a_request_with_an_absolute_url(cluster: Reef)
 
 
 @pytest.mark.soak
-async def test_waiting_pulls_do_not_block_a_forwarded_ack(cluster: Reef) -> None:
+async def test_waiting_pulls_do_not_block_a_forwarded_ack(cluster: InProcessCluster) -> None:
     leader, follower = await two(cluster)
     node = follower.board
     await node.call("PUT", ONE, {**ALL, "strategy": "round_robin"})
@@ -136,7 +136,7 @@ async def test_waiting_pulls_do_not_block_a_forwarded_ack(cluster: Reef) -> None
 
 
 async def test_a_push_through_a_follower_ends_when_its_token_is_revoked(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The leader does not know the follower's token yet, and trusts the follower's authorization."""
     monkeypatch.setattr(token_sync, "POLL_S", 3_600)
@@ -161,7 +161,7 @@ async def test_a_push_through_a_follower_ends_when_its_token_is_revoked(
 
 
 async def test_the_rights_of_a_token_are_forwarded_and_clients_cannot_forge_them(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(auth, "FRESH_S", 0.0)
     _, follower = await two(cluster)
@@ -176,7 +176,9 @@ async def test_the_rights_of_a_token_are_forwarded_and_clients_cannot_forge_them
     assert (await node.call("POST", f"{ONE}/pull", pull, headers=reader)).status == 200
 
 
-async def test_a_forwarded_request_without_a_valid_access_header_is_refused(cluster: Reef) -> None:
+async def test_a_forwarded_request_without_a_valid_access_header_is_refused(
+    cluster: InProcessCluster,
+) -> None:
     leader, follower = await two(cluster)
     url = f"https://{cluster.peer_address('n1')}{LEADER_ONLY}"
     context = follower.node.http_context()
@@ -189,7 +191,7 @@ async def test_a_forwarded_request_without_a_valid_access_header_is_refused(clus
 
 
 async def test_a_request_to_an_unreachable_leader_is_not_applied(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, follower = await two(cluster)
     (port,) = free_ports(1)
@@ -199,7 +201,7 @@ async def test_a_request_to_an_unreachable_leader_is_not_applied(
 
 
 async def test_a_request_whose_connection_to_the_leader_times_out_is_not_applied(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Connecting has a timeout, and a request that was never sent cannot have been applied."""
     _, follower = await two(cluster)
@@ -215,7 +217,7 @@ def _never_connected(*_arguments: Any, **_options: Any) -> Any:
     raise aiohttp.ConnectionTimeoutError("connection timeout")
 
 
-async def test_a_leadership_transfer_ends_a_forwarded_pull_as_not_applied(cluster: Reef) -> None:
+async def test_a_leadership_transfer_ends_a_forwarded_pull_as_not_applied(cluster: InProcessCluster) -> None:
     leader, follower = await two(cluster)
     await follower.board.call("PUT", ONE, ALL)
     pull = asyncio.create_task(follower.board.call("POST", f"{ONE}/pull", {"wait_ms": 60_000}))
@@ -228,14 +230,14 @@ async def test_a_leadership_transfer_ends_a_forwarded_pull_as_not_applied(cluste
     assert (await follower.board.call("POST", f"{ONE}/pull", {"wait_ms": 0})).status == 200
 
 
-async def test_removing_the_leader_through_a_follower_reports_success(cluster: Reef) -> None:
+async def test_removing_the_leader_through_a_follower_reports_success(cluster: InProcessCluster) -> None:
     await cluster.grow(3)
     view = await cluster.up["n3"].change("leave", node_id="n1")
     assert [member["id"] for member in view["members"]] == ["n2", "n3"]
 
 
 async def test_a_leader_change_ends_requests_to_an_unresponsive_former_leader(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader, follower = await two(cluster)
     await follower.board.call("PUT", ONE, ALL)
@@ -248,7 +250,9 @@ async def test_a_leader_change_ends_requests_to_an_unresponsive_former_leader(
     await until(lambda: forwarded_to(leader) == 0)
 
 
-async def test_a_closing_follower_responds_to_the_requests_that_it_forwarded(cluster: Reef) -> None:
+async def test_a_closing_follower_responds_to_the_requests_that_it_forwarded(
+    cluster: InProcessCluster,
+) -> None:
     leader, follower = await two(cluster)
     await follower.board.call("PUT", ONE, ALL)
     pull = asyncio.create_task(follower.board.call("POST", f"{ONE}/pull", {"wait_ms": 60_000}))
@@ -259,7 +263,7 @@ async def test_a_closing_follower_responds_to_the_requests_that_it_forwarded(clu
     await until(lambda: forwarded_to(leader) == 0)
 
 
-async def test_a_large_response_is_forwarded_whole_with_its_length(cluster: Reef) -> None:
+async def test_a_large_response_is_forwarded_whole_with_its_length(cluster: InProcessCluster) -> None:
     _, follower = await two(cluster)
     node = follower.board
     await node.call("PUT", ONE, ALL)
@@ -269,7 +273,7 @@ async def test_a_large_response_is_forwarded_whole_with_its_length(cluster: Reef
     assert int(pulled.headers["Content-Length"]) == len(pulled.body) > LARGE_BYTES
 
 
-async def renew_key(cluster: Reef, leader: Member, follower: Member) -> TlsIdentity:
+async def renew_key(cluster: InProcessCluster, leader: Member, follower: Member) -> TlsIdentity:
     """Gives the leader a new key, waits until both nodes are connected with it, and returns the former identity."""
     tls_dir = cluster.directory / "tls" / "n1"
     former = await asyncio.to_thread(load_identity, tls_dir)
@@ -289,7 +293,7 @@ async def renew_key(cluster: Reef, leader: Member, follower: Member) -> TlsIdent
 
 
 async def test_nothing_is_forwarded_to_a_server_that_is_not_the_leader(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A server has the leader's address and a key of the cluster: another node's key, or the leader's former key."""
     leader, follower = await two(cluster)
@@ -314,7 +318,7 @@ async def test_nothing_is_forwarded_to_a_server_that_is_not_the_leader(
     await until(lambda: received == [b"", b""])
 
 
-async def test_connections_are_reopened_after_the_leaders_key_is_renewed(cluster: Reef) -> None:
+async def test_connections_are_reopened_after_the_leaders_key_is_renewed(cluster: InProcessCluster) -> None:
     leader, follower = await two(cluster)
     node = follower.board
     assert (await node.call("PUT", ONE, ALL)).status == 201
@@ -326,7 +330,7 @@ async def test_connections_are_reopened_after_the_leaders_key_is_renewed(cluster
     assert (await node.call("POST", f"{ONE}/pull", {"wait_ms": 0})).status == 200
 
 
-async def test_a_head_request_is_forwarded_and_has_no_effect(cluster: Reef) -> None:
+async def test_a_head_request_is_forwarded_and_has_no_effect(cluster: InProcessCluster) -> None:
     _, follower = await two(cluster)
     await follower.board.call("PUT", ONE, ALL)
     whole = await follower.board.call("GET", f"{ONE}/stats")

@@ -12,7 +12,7 @@ import pytest_asyncio
 
 from shoal.http.protocol.context import HISTORY
 from shoal.http.service import ROUTES
-from tests.support.fakes.served_subscriptions import Served, subscription_board
+from tests.support.fakes.served_subscriptions import Served, subscription_node
 
 STORE_ROUTES = [route for route in ROUTES if route.of_store]
 REQUIRED = {"/streams/{stream_id}/version_at": "?at=1", "/scavenge": "?pattern=s", "/series": "?field=n"}
@@ -25,7 +25,7 @@ def path_of(route: Any) -> str:
 
 @pytest_asyncio.fixture
 async def served(tmp_path: Path) -> AsyncIterator[Served]:
-    async with subscription_board(tmp_path, {"http.heartbeat_ms": 100}) as made:
+    async with subscription_node(tmp_path, {"http.heartbeat_ms": 100}) as made:
         assert (await made.board.append("orders", 1, 2)).status == 201
         yield made
 

@@ -18,20 +18,20 @@ from shoal.security.tokens import TokenFile
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_node import MemoryNode
 from shoal_host.local.cluster_layout import free_ports, issue_identities
-from tests.support.fixtures.http_node import Board, configured, running_board
+from tests.support.fixtures.http_node import HttpNode, configured, running_node
 from tests.support.fixtures.tokens import add, bearer
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
-async def test_a_running_node_is_alive_and_ready(board: Board) -> None:
-    assert (await board.call("GET", "/livez")).json == {"status": "alive"}
-    ready = await board.call("GET", "/readyz?leader=true&lag_ms=0")
+async def test_a_running_node_is_alive_and_ready(server: HttpNode) -> None:
+    assert (await server.call("GET", "/livez")).json == {"status": "alive"}
+    ready = await server.call("GET", "/readyz?leader=true&lag_ms=0")
     assert (ready.status, ready.json["role"]) == (200, "leader")
 
 
-async def test_info_describes_the_node(shared_board: Board) -> None:
-    info = (await shared_board.call("GET", "/v1/info")).json
+async def test_info_describes_the_node(shared_node: HttpNode) -> None:
+    info = (await shared_node.call("GET", "/v1/info")).json
     assert info["version"] == shoal.__version__
     assert info["node"]["mode"] == "single"
     assert info["node"]["node_id"]
@@ -40,8 +40,8 @@ async def test_info_describes_the_node(shared_board: Board) -> None:
     assert info["peers"] == []
 
 
-async def test_health_is_read_from_the_machine(shared_board: Board) -> None:
-    health = (await shared_board.call("GET", "/v1/health")).json
+async def test_health_is_read_from_the_machine(shared_node: HttpNode) -> None:
+    health = (await shared_node.call("GET", "/v1/health")).json
     assert health["level"] in {"ok", "elevated", "critical"}
     assert 0 < health["memory"]["available_bytes"] <= health["memory"]["total_bytes"]
     assert health["disk"]["total_bytes"] > 0
@@ -49,7 +49,7 @@ async def test_health_is_read_from_the_machine(shared_board: Board) -> None:
 
 
 async def test_metrics_count_what_happened(tmp_path: Path) -> None:
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         await node.append("s", 1, 2)
         await node.append("s?expected_version=9", 1)
         page = await node.call("GET", "/metrics")
@@ -61,7 +61,7 @@ async def test_metrics_count_what_happened(tmp_path: Path) -> None:
 
 
 async def test_an_intact_node_passes_verification_and_a_changed_byte_is_found(tmp_path: Path) -> None:
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         await node.append("s", *range(3))
         await node.call("PUT", "/v1/streams/s/snapshots/1", {"data": {"n": 1}})
         found = (await node.call("POST", "/v1/verify")).json
@@ -85,7 +85,7 @@ async def change_an_event(database: Path) -> None:
 
 
 async def test_stores_are_created_used_and_dropped(tmp_path: Path) -> None:
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         assert (await node.call("PUT", "/v1/stores/two")).status == 201
         assert (await node.call("PUT", "/v1/stores/two")).status == 200
         await node.append("s", 1)
@@ -116,12 +116,12 @@ async def test_cluster_nodes_list_the_peers_that_they_discovered(tmp_path: Path)
     }
     keys = await asyncio.to_thread(issue_identities, tmp_path / "tls", ["a", "b"])
     (port,) = free_ports(1)
-    first = running_board(
+    first = running_node(
         tmp_path / "a",
         values | {"tls_dir": keys["a"], "peer_listen": f"127.0.0.1:{port}", "bootstrap_expect": 0},
     )
     other_values = values | {"tls_dir": keys["b"], "peer_listen": "127.0.0.1:0", "bootstrap_expect": 0}
-    async with first as one, running_board(tmp_path / "b", other_values) as other:
+    async with first as one, running_node(tmp_path / "b", other_values) as other:
         async with asyncio.timeout(20):
             while not (peers := (await other.call("GET", "/v1/info")).json["peers"]):
                 pass
@@ -130,14 +130,14 @@ async def test_cluster_nodes_list_the_peers_that_they_discovered(tmp_path: Path)
 
 
 @pytest.mark.parametrize("name", ["", ".", "-a", "a%20b", "a%2Fb", "%C3%BC", "x" * 65, "%00"])
-async def test_a_store_needs_a_plain_name(board: Board, name: str) -> None:
-    reply = await board.call("PUT", f"/v1/stores/{name}")
+async def test_a_store_needs_a_plain_name(server: HttpNode, name: str) -> None:
+    reply = await server.call("PUT", f"/v1/stores/{name}")
     assert (reply.status, reply.code, reply.json["pointer"]) == (400, "invalid-request", "store")
-    assert (await board.call("GET", f"/v1/stores/{name}/events")).status == 400
+    assert (await server.call("GET", f"/v1/stores/{name}/events")).status == 400
 
 
 async def test_the_number_of_stores_is_limited(tmp_path: Path) -> None:
-    async with running_board(tmp_path, {"http.max_stores": 2}) as node:
+    async with running_node(tmp_path, {"http.max_stores": 2}) as node:
         assert (await node.call("PUT", "/v1/stores/two")).status == 201
         assert (await node.call("PUT", "/v1/stores/three")).code == "invalid-request"
         assert (await node.call("PUT", "/v1/stores/two")).status == 200
@@ -156,8 +156,8 @@ async def test_the_number_of_stores_is_limited(tmp_path: Path) -> None:
         ("GET", "/livez/"),
     ],
 )
-async def test_an_unknown_path_is_404(shared_board: Board, method: str, path: str) -> None:
-    reply = await shared_board.call(method, path)
+async def test_an_unknown_path_is_404(shared_node: HttpNode, method: str, path: str) -> None:
+    reply = await shared_node.call(method, path)
     assert (reply.status, reply.code) == (404, "not-found")
 
 
@@ -172,15 +172,15 @@ async def test_an_unknown_path_is_404(shared_board: Board, method: str, path: st
     ],
 )
 async def test_an_unsupported_method_is_405_with_the_allowed_methods(
-    board: Board, method: str, path: str, allowed: str
+    server: HttpNode, method: str, path: str, allowed: str
 ) -> None:
-    reply = await board.call(method, path)
+    reply = await server.call(method, path)
     assert (reply.status, reply.code, reply.headers["Allow"]) == (405, "invalid-request", allowed)
 
 
-async def test_an_absolute_url_is_accepted_as_the_request_target(shared_board: Board) -> None:
+async def test_an_absolute_url_is_accepted_as_the_request_target(shared_node: HttpNode) -> None:
     """Clients of proxies send this form (RFC 9112, section 3.2.2)."""
-    response = await shared_board.raw(
+    response = await shared_node.raw(
         b"GET http://x/livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
     )
     assert b" 200 " in response.splitlines()[0]
@@ -195,12 +195,12 @@ class Counting(MemoryNode):
 
 
 @asynccontextmanager
-async def served(node: MemoryNode, data_dir: Path) -> AsyncIterator[tuple[Service, Board]]:
+async def served(node: MemoryNode, data_dir: Path) -> AsyncIterator[tuple[Service, HttpNode]]:
     service = Service(node, configured(data_dir), TokenFile(data_dir), now_ms=lambda: 0)
     connections = Connections(service.handle, limit=9, header_timeout_s=9)
     server = await asyncio.get_running_loop().create_server(connections, "127.0.0.1", 0)
     async with aiohttp.ClientSession() as session:
-        yield service, Board("http://127.0.0.1:%d" % server.sockets[0].getsockname()[1], session)
+        yield service, HttpNode("http://127.0.0.1:%d" % server.sockets[0].getsockname()[1], session)
     server.close()
 
 
@@ -210,13 +210,13 @@ async def test_metrics_are_read_on_the_event_loop(tmp_path: Path) -> None:
         assert (await node.call("GET", "/metrics")).status == 200
 
 
-async def test_metrics_use_the_requested_format(shared_board: Board) -> None:
+async def test_metrics_use_the_requested_format(shared_node: HttpNode) -> None:
     """The Accept headers are those that Prometheus sends."""
     newest = "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.3,*/*;q=0.2"
-    page = await shared_board.call("GET", "/metrics", headers={"Accept": newest})
+    page = await shared_node.call("GET", "/metrics", headers={"Accept": newest})
     assert page.headers["Content-Type"].startswith("application/openmetrics-text;")
     assert page.body.endswith(b"# EOF\n")
-    page = await shared_board.call(
+    page = await shared_node.call(
         "GET", "/metrics", headers={"Accept": "text/plain;version=0.0.4;q=1,*/*;q=0.1"}
     )
     assert page.headers["Content-Type"].startswith("text/plain;")
@@ -224,7 +224,7 @@ async def test_metrics_use_the_requested_format(shared_board: Board) -> None:
 
 async def test_metrics_reveal_no_names_to_a_limited_token(tmp_path: Path) -> None:
     admin, some = await add(tmp_path, "admin"), await add(tmp_path, "read", ["mine-*"])
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         await node.call("PUT", "/v1/stores/hidden", headers=bearer(admin))
         await node.call("PUT", "/v1/subscriptions/secret", {"type": "all"}, headers=bearer(admin))
         every, few = [

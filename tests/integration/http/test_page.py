@@ -6,7 +6,7 @@ import re
 
 from shoal.http.page import FILES
 from tests.support.fixtures import tokens
-from tests.support.fixtures.http_node import running_board
+from tests.support.fixtures.http_node import running_node
 
 CONTENTS = {path.relative_to(FILES).as_posix(): path.read_bytes() for path in FILES.rglob("*.*")}
 
@@ -18,7 +18,7 @@ def test_the_page_is_small_and_never_parses_text_as_html() -> None:
 
 
 async def test_every_file_is_served_with_its_policy_and_can_be_cached(tmp_path) -> None:
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         for name, content in CONTENTS.items():
             path = "/" if name == "index.html" else f"/page/{name}"
             reply = await node.call("GET", path, headers={"If-None-Match": '"of an earlier release"'})
@@ -31,27 +31,27 @@ async def test_every_file_is_served_with_its_policy_and_can_be_cached(tmp_path) 
 
 
 async def test_nothing_else_is_served(tmp_path) -> None:
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         for path in ("/page/none.js", "/page/", "/page/../types.py", "/page/../page/api.js", "/page/%00.js"):
             assert (await node.call("GET", path)).code == "not-found"
         assert (await node.call("POST", "/")).status == 405
 
 
 async def test_other_sites_may_link_to_the_page_but_not_serve_it_under_their_name(tmp_path) -> None:
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         assert (await node.call("GET", "/", headers={"Sec-Fetch-Site": "cross-site"})).status == 200
         assert (await node.call("GET", "/", headers={"Host": "other.example"})).code == "forbidden"
 
 
 async def test_a_node_with_tokens_serves_a_page_that_asks_for_one(tmp_path) -> None:
     await tokens.add(tmp_path, "admin")
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         assert (
             b"<body data-needs-token>" in (await node.call("GET", "/", headers={"Host": "barn.local"})).body
         )
 
 
 async def test_the_page_can_be_switched_off(tmp_path) -> None:
-    async with running_board(tmp_path, {"http.page": False}) as node:
+    async with running_node(tmp_path, {"http.page": False}) as node:
         for path in ("/", "/page/main.js"):
             assert (await node.call("GET", path)).code == "not-found"

@@ -11,8 +11,8 @@ import pytest_asyncio
 from shoal.http.protocol.context import HISTORY
 from shoal.http.protocol.preconditions import MATCH, NONE_MATCH
 from shoal.http.service import ROUTES
-from tests.support.fakes.served_subscriptions import Served, subscription_board
-from tests.support.fixtures.http_node import Board
+from tests.support.fakes.served_subscriptions import Served, subscription_node
+from tests.support.fixtures.http_node import HttpNode
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -46,7 +46,7 @@ def path_of(route: Any) -> str:
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def served(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Served]:
     """One node for all tests. No test changes anything that another test reads."""
-    async with subscription_board(tmp_path_factory.mktemp("served"), {}) as made:
+    async with subscription_node(tmp_path_factory.mktemp("served"), {}) as made:
         assert (
             await made.board.append("s", {"event_type": "t", "data": 1, "event_id": "id"}, 2)
         ).status == 201
@@ -91,53 +91,53 @@ async def test_unsupported_headers_are_refused_only_by_writes(served: Served, he
     ],
 )
 async def test_a_stream_is_deleted_only_at_the_version_that_is_expected(
-    board: Board, headers: dict[str, str], query: str, status: int
+    server: HttpNode, headers: dict[str, str], query: str, status: int
 ) -> None:
-    await board.append("s", 1, 2)
-    reply = await board.call("DELETE", f"/v1/streams/s{query}", headers=headers)
+    await server.append("s", 1, 2)
+    reply = await server.call("DELETE", f"/v1/streams/s{query}", headers=headers)
     assert reply.status == status
     if status in {409, 412}:
         assert (reply.code, reply.json["actual_version"]) == ("wrong-expected-version", 1)
-    left = await board.call("GET", "/v1/streams/s")
+    left = await server.call("GET", "/v1/streams/s")
     assert (left.status == 200) is (status != 204)
 
 
-async def test_a_missing_stream_matches_no_version(board: Board) -> None:
+async def test_a_missing_stream_matches_no_version(server: HttpNode) -> None:
     for condition in ('"0"', "*"):
-        assert (await board.call("DELETE", "/v1/streams/s", headers={MATCH: condition})).status == 412
-    assert (await board.call("DELETE", "/v1/streams/s", headers={NONE_MATCH: "*"})).status == 204
+        assert (await server.call("DELETE", "/v1/streams/s", headers={MATCH: condition})).status == 412
+    assert (await server.call("DELETE", "/v1/streams/s", headers={NONE_MATCH: "*"})).status == 204
 
 
 @pytest.mark.parametrize("accept", ["application/json", "application/cbor", "application/x-ndjson"])
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
-async def test_an_unchanged_stream_is_304_without_a_body(board: Board, method: str, accept: str) -> None:
-    await board.append("s", 1, 2)
-    whole = await board.call(method, "/v1/streams/s", headers={"Accept": accept})
+async def test_an_unchanged_stream_is_304_without_a_body(server: HttpNode, method: str, accept: str) -> None:
+    await server.append("s", 1, 2)
+    whole = await server.call(method, "/v1/streams/s", headers={"Accept": accept})
     etag = whole.headers["ETag"]
     for known in (etag, f"W/{etag}", f'"0", {etag}', "*"):
-        same = await board.call(method, "/v1/streams/s", headers={"Accept": accept, NONE_MATCH: known})
+        same = await server.call(method, "/v1/streams/s", headers={"Accept": accept, NONE_MATCH: known})
         assert (same.status, same.body, same.headers["ETag"]) == (304, b"", etag)
         assert same.headers[HISTORY] == whole.headers[HISTORY]
         assert same.headers["Vary"] == "Accept"
-    await board.append("s", 3)
+    await server.append("s", 3)
     for header in ({NONE_MATCH: etag}, {MATCH: '"2"'}, {MATCH: "*"}):
-        changed = await board.call(method, "/v1/streams/s", headers={"Accept": accept, **header})
+        changed = await server.call(method, "/v1/streams/s", headers={"Accept": accept, **header})
         assert (changed.status, changed.headers["ETag"]) == (200, '"2"')
     for header, status in (({MATCH: etag}, 412), ({NONE_MATCH: "2"}, 400), ({MATCH: "x"}, 400)):
-        assert (await board.call(method, "/v1/streams/s", headers=header)).status == status
-    assert (await board.call(method, "/v1/streams/none", headers={NONE_MATCH: "*"})).status == 404
+        assert (await server.call(method, "/v1/streams/s", headers=header)).status == status
+    assert (await server.call(method, "/v1/streams/none", headers={NONE_MATCH: "*"})).status == 404
 
 
 async def test_a_route_without_an_etag_ignores_if_none_match_and_refuses_other_conditions(
-    board: Board,
+    server: HttpNode,
 ) -> None:
-    await board.append("s", 1)
+    await server.append("s", 1)
     for path in ("/v1/events", "/v1/streams/s/0", "/v1/streams"):
-        assert (await board.call("GET", path, headers={NONE_MATCH: '"0"'})).status == 200
+        assert (await server.call("GET", path, headers={NONE_MATCH: '"0"'})).status == 200
         for header in ({NONE_MATCH: "*"}, {MATCH: '"0"'}):
-            assert (await board.call("GET", path, headers=header)).code == "invalid-request"
+            assert (await server.call("GET", path, headers=header)).code == "invalid-request"
     live = {"Accept": "text/event-stream", MATCH: '"0"'}
-    assert (await board.call("GET", "/v1/streams/s", headers=live)).code == "invalid-request"
+    assert (await server.call("GET", "/v1/streams/s", headers=live)).code == "invalid-request"
 
 
 @pytest.mark.parametrize("route", READING, ids=named)
@@ -168,13 +168,15 @@ async def test_a_negotiated_response_has_vary_accept(served: Served, route: Any)
     assert reply.headers["Vary"] == "Accept"
 
 
-async def test_an_append_response_has_vary_accept(board: Board) -> None:
-    assert (await board.append("s", 1)).headers["Vary"] == "Accept"
+async def test_an_append_response_has_vary_accept(server: HttpNode) -> None:
+    assert (await server.append("s", 1)).headers["Vary"] == "Accept"
 
 
 @pytest.mark.parametrize("accept", ["application/json", "application/cbor", "application/x-ndjson"])
-async def test_caches_may_not_keep_a_page_whose_etag_outlives_its_events(board: Board, accept: str) -> None:
+async def test_caches_may_not_keep_a_page_whose_etag_outlives_its_events(
+    server: HttpNode, accept: str
+) -> None:
     """Otherwise a browser would revalidate with the ETag, get 304, and continue to show events that were removed."""
-    await board.append("s", 1, 2)
-    page = await board.call("GET", "/v1/streams/s", headers={"Accept": accept})
+    await server.append("s", 1, 2)
+    page = await server.call("GET", "/v1/streams/s", headers={"Accept": accept})
     assert page.headers.get("Cache-Control") == "no-store"

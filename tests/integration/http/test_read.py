@@ -10,7 +10,7 @@ from urllib.parse import quote
 import pytest
 
 from shoal.store.pipeline.context import StoreContext
-from tests.support.fixtures.http_node import Board
+from tests.support.fixtures.http_node import HttpNode
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -20,25 +20,25 @@ def payloads(reply: Any) -> list[Any]:
     return [event["data"] for event in reply.json["events"]]
 
 
-async def test_a_stream_is_read_in_pages_both_ways(board: Board) -> None:
-    await board.append("s", *range(5))
-    first = await board.call("GET", "/v1/streams/s?limit=2")
+async def test_a_stream_is_read_in_pages_both_ways(server: HttpNode) -> None:
+    await server.append("s", *range(5))
+    first = await server.call("GET", "/v1/streams/s?limit=2")
     assert (payloads(first), first.json["next"], first.json["version"]) == ([0, 1], 2, 4)
     assert first.headers["ETag"] == '"4"'
     link = first.headers["Link"].removeprefix("<").partition(">")[0]
-    assert payloads(await board.call("GET", link)) == [2, 3]
-    last = await board.call("GET", "/v1/streams/s?from=4&limit=2")
+    assert payloads(await server.call("GET", link)) == [2, 3]
+    last = await server.call("GET", "/v1/streams/s?from=4&limit=2")
     assert (payloads(last), last.json["next"]) == ([4], None)
     assert "Link" not in last.headers
-    backward = await board.call("GET", "/v1/streams/s?direction=backward&limit=2")
+    backward = await server.call("GET", "/v1/streams/s?direction=backward&limit=2")
     assert (payloads(backward), backward.json["next"]) == ([4, 3], 2)
-    beyond = await board.call("GET", "/v1/streams/s?direction=backward&from=99&limit=10")
+    beyond = await server.call("GET", "/v1/streams/s?direction=backward&from=99&limit=10")
     assert payloads(beyond) == [4, 3, 2, 1, 0]
 
 
-async def test_reading_past_the_head_is_an_empty_page(board: Board) -> None:
-    await board.append("s", 1)
-    reply = await board.call("GET", "/v1/streams/s?from=7")
+async def test_reading_past_the_head_is_an_empty_page(server: HttpNode) -> None:
+    await server.append("s", 1)
+    reply = await server.call("GET", "/v1/streams/s?from=7")
     assert (reply.status, reply.json["events"], reply.json["next"], reply.json["version"]) == (
         200,
         [],
@@ -47,55 +47,55 @@ async def test_reading_past_the_head_is_an_empty_page(board: Board) -> None:
     )
 
 
-async def test_an_event_has_all_its_fields(board: Board) -> None:
+async def test_an_event_has_all_its_fields(server: HttpNode) -> None:
     sent = {"event_type": "t", "data": {"a": 1}, "metadata": {"m": 2}, "tags": ["x"], "event_id": "id-1"}
-    await board.append("s", sent)
-    event = (await board.call("GET", "/v1/streams/s/0")).json
+    await server.append("s", sent)
+    event = (await server.call("GET", "/v1/streams/s/0")).json
     assert sent.items() <= event.items()
     assert event["stream_id"] == "s"
     assert (event["version"], event["position"]) == (0, 1)
     assert "clock_time" not in event  # it equals the timestamp
     assert event["timestamp"].endswith("Z")
     assert event["data_content_type"] == event["metadata_content_type"] == "application/json"
-    assert (await board.call("GET", "/v1/events/id-1")).json == event
+    assert (await server.call("GET", "/v1/events/id-1")).json == event
 
 
-async def test_responses_name_the_node_its_role_and_its_position(board: Board) -> None:
-    await board.append("s", 1, 2)
+async def test_responses_name_the_node_its_role_and_its_position(server: HttpNode) -> None:
+    await server.append("s", 1, 2)
     for method, path in (("GET", "/v1/streams/s"), ("HEAD", "/v1/streams/s"), ("GET", "/v1/events")):
-        headers = (await board.call(method, path)).headers
+        headers = (await server.call(method, path)).headers
         assert headers["Shoal-Position"] == "2"
         assert headers["Shoal-Role"] == "leader"
         assert headers["Shoal-Node"]
 
 
-async def test_a_missing_stream_is_404_and_a_permanently_deleted_one_is_410(board: Board) -> None:
-    await board.append("s", 1)
-    assert (await board.call("GET", "/v1/streams/nope")).code == "stream-not-found"
-    assert (await board.call("GET", "/v1/streams/s/9")).code == "not-found"
-    assert (await board.call("GET", "/v1/events/nope")).code == "not-found"
-    assert (await board.call("HEAD", "/v1/streams/nope")).status == 404
-    assert (await board.call("DELETE", "/v1/streams/s?expected_version=3")).code == "wrong-expected-version"
-    assert (await board.call("DELETE", "/v1/streams/s")).status == 204
-    assert (await board.call("DELETE", "/v1/streams/s")).status == 204
-    assert (await board.call("GET", "/v1/streams/s")).code == "stream-not-found"
-    assert (await board.append("s?expected_version=-1", 2)).json["version"] == 1
-    assert payloads(await board.call("GET", "/v1/streams/s")) == [2]
-    assert (await board.call("DELETE", "/v1/streams/s?hard=true")).status == 204
-    gone = await board.append("s", 3)
+async def test_a_missing_stream_is_404_and_a_permanently_deleted_one_is_410(server: HttpNode) -> None:
+    await server.append("s", 1)
+    assert (await server.call("GET", "/v1/streams/nope")).code == "stream-not-found"
+    assert (await server.call("GET", "/v1/streams/s/9")).code == "not-found"
+    assert (await server.call("GET", "/v1/events/nope")).code == "not-found"
+    assert (await server.call("HEAD", "/v1/streams/nope")).status == 404
+    assert (await server.call("DELETE", "/v1/streams/s?expected_version=3")).code == "wrong-expected-version"
+    assert (await server.call("DELETE", "/v1/streams/s")).status == 204
+    assert (await server.call("DELETE", "/v1/streams/s")).status == 204
+    assert (await server.call("GET", "/v1/streams/s")).code == "stream-not-found"
+    assert (await server.append("s?expected_version=-1", 2)).json["version"] == 1
+    assert payloads(await server.call("GET", "/v1/streams/s")) == [2]
+    assert (await server.call("DELETE", "/v1/streams/s?hard=true")).status == 204
+    gone = await server.append("s", 3)
     assert (gone.status, gone.code) == (410, "stream-tombstoned")
-    assert (await board.call("GET", "/v1/streams/s")).status == 410
-    assert (await board.call("HEAD", "/v1/streams/s")).status == 410
+    assert (await server.call("GET", "/v1/streams/s")).status == 410
+    assert (await server.call("HEAD", "/v1/streams/s")).status == 410
 
 
-async def test_one_id_in_two_streams_is_ambiguous(board: Board) -> None:
+async def test_one_id_in_two_streams_is_ambiguous(server: HttpNode) -> None:
     event = {"event_type": "t", "data": 1, "event_id": "same"}
-    await board.append("a", event)
-    await board.append("b", event)
-    reply = await board.call("GET", "/v1/events/same")
+    await server.append("a", event)
+    await server.append("b", event)
+    reply = await server.call("GET", "/v1/events/same")
     assert (reply.status, reply.code) == (409, "ambiguous")
     assert {candidate["stream_id"] for candidate in reply.json["candidates"]} == {"a", "b"}
-    assert (await board.call("GET", "/v1/events/same?stream=b")).json["stream_id"] == "b"
+    assert (await server.call("GET", "/v1/events/same?stream=b")).json["stream_id"] == "b"
 
 
 STRANGE = [
@@ -116,12 +116,12 @@ STRANGE = [
 
 
 @pytest.mark.parametrize("stream", STRANGE)
-async def test_strange_ids_are_carried_percent_encoded(board: Board, stream: str) -> None:
+async def test_strange_ids_are_carried_percent_encoded(server: HttpNode, stream: str) -> None:
     encoded = quote(stream, safe="")
-    reply = await board.append(encoded, 1)
+    reply = await server.append(encoded, 1)
     assert (reply.status, reply.json["stream_id"]) == (201, stream)
-    assert (await board.call("GET", reply.headers["Location"])).json["stream_id"] == stream
-    assert (await board.call("GET", "/v1/streams")).json["streams"] == [{"stream_id": stream, "version": 0}]
+    assert (await server.call("GET", reply.headers["Location"])).json["stream_id"] == stream
+    assert (await server.call("GET", "/v1/streams")).json["streams"] == [{"stream_id": stream, "version": 0}]
 
 
 @pytest.mark.parametrize(
@@ -143,12 +143,12 @@ async def test_strange_ids_are_carried_percent_encoded(board: Board, stream: str
         "%C3%BC" * 257,
     ],
 )
-async def test_bad_ids_are_400_whatever_the_method(board: Board, raw: str) -> None:
+async def test_bad_ids_are_400_whatever_the_method(server: HttpNode, raw: str) -> None:
     for method, body in (("GET", None), ("POST", [])):
-        reply = await board.call(method, f"/v1/streams/{raw}", body)
+        reply = await server.call(method, f"/v1/streams/{raw}", body)
         assert (reply.status, reply.code) == (400, "invalid-request"), raw
         assert reply.json["pointer"] == "stream_id"
-    assert (await board.call("GET", f"/v1/streams/{raw}/snapshots")).status == 400
+    assert (await server.call("GET", f"/v1/streams/{raw}/snapshots")).status == 400
 
 
 @pytest.mark.parametrize(
@@ -185,18 +185,20 @@ async def test_bad_ids_are_400_whatever_the_method(board: Board, raw: str) -> No
         ("/livez?x=1", "x"),
     ],
 )
-async def test_a_bad_parameter_is_400_and_named(board: Board, path: str, pointer: str) -> None:
-    await board.append("s", 1)
-    reply = await board.call("GET", path)
+async def test_a_bad_parameter_is_400_and_named(server: HttpNode, path: str, pointer: str) -> None:
+    await server.append("s", 1)
+    reply = await server.call("GET", path)
     assert (reply.status, reply.code) == (400, "invalid-request")
     assert reply.json["pointer"].split("/")[0] == pointer
     assert pointer in reply.json["detail"]
 
 
 @pytest.mark.parametrize("consistency", ["local", "leader", "linearizable"])
-async def test_every_consistency_gives_the_same_result_on_one_node(board: Board, consistency: str) -> None:
-    await board.append("s", 1)
-    assert payloads(await board.call("GET", f"/v1/streams/s?consistency={consistency}")) == [1]
+async def test_every_consistency_gives_the_same_result_on_one_node(
+    server: HttpNode, consistency: str
+) -> None:
+    await server.append("s", 1)
+    assert payloads(await server.call("GET", f"/v1/streams/s?consistency={consistency}")) == [1]
 
 
 @pytest.mark.parametrize(
@@ -216,11 +218,9 @@ async def test_every_consistency_gives_the_same_result_on_one_node(board: Board,
     ],
 )
 async def test_a_read_passes_the_requested_consistency_to_the_barrier(
-    board: Board, monkeypatch: pytest.MonkeyPatch, method: str, path: str
+    server: HttpNode, monkeypatch: pytest.MonkeyPatch, method: str, path: str
 ) -> None:
     """On a single node, the consistency levels differ only in this argument."""
-    await board.append("s", {"event_type": "t", "data": {}, "event_id": "an-id"})
-    assert (await board.call("PUT", "/v1/streams/s/snapshots/0", {"data": {}})).status == 204
     settled: list[str | None] = []
     barrier = StoreContext.read_barrier
 
@@ -229,31 +229,35 @@ async def test_a_read_passes_the_requested_consistency_to_the_barrier(
         await barrier(self, consistency)
 
     monkeypatch.setattr(StoreContext, "read_barrier", read_barrier)
+    server = await server.fresh()  # a store binds the method when it is opened
+    await server.append("s", {"event_type": "t", "data": {}, "event_id": "an-id"})
+    assert (await server.call("PUT", "/v1/streams/s/snapshots/0", {"data": {}})).status == 204
+    settled.clear()
     body = {"items": [{"types": ["t"]}]} if method == "POST" else None
     for consistency in ("local", "leader", "linearizable"):
-        reply = await board.call(method, f"{path}consistency={consistency}", body)
+        reply = await server.call(method, f"{path}consistency={consistency}", body)
         assert reply.status == 200
         assert settled.pop(0) == consistency
         assert set(settled) <= {"local"}  # after the first barrier, all reads are local
         settled.clear()
-    await board.call(method, path.rstrip("?"), body)
+    await server.call(method, path.rstrip("?"), body)
     assert settled[0] == "linearizable"
 
 
-async def test_a_read_can_wait_for_a_position(board: Board) -> None:
+async def test_a_read_can_wait_for_a_position(server: HttpNode) -> None:
     """The read responds when the position is reached, or with 503 if it is not reached in time."""
-    waiting = asyncio.create_task(board.call("GET", "/v1/events?wait_for=1&wait_ms=10000"))
-    await board.append("s", 1)
+    waiting = asyncio.create_task(server.call("GET", "/v1/events?wait_for=1&wait_ms=10000"))
+    await server.append("s", 1)
     assert payloads(await waiting) == [1]
-    late = await board.call("GET", "/v1/events?wait_for=2&wait_ms=1")
+    late = await server.call("GET", "/v1/events?wait_for=2&wait_ms=1")
     assert (late.status, late.code, late.json["retryable"]) == (503, "timeout", True)
     assert late.headers["Retry-After"] == "1"
 
 
-async def test_ndjson_ends_with_an_end_marker(board: Board) -> None:
-    await board.append("s", *range(3))
-    await board.call("POST", "/v1/streams/s", b'[{"event_type":"t","data":{"a":\n1,\r\n"b":[]}}]')
-    reply = await board.call("GET", "/v1/streams/s?from=1", headers={"Accept": "application/x-ndjson"})
+async def test_ndjson_ends_with_an_end_marker(server: HttpNode) -> None:
+    await server.append("s", *range(3))
+    await server.call("POST", "/v1/streams/s", b'[{"event_type":"t","data":{"a":\n1,\r\n"b":[]}}]')
+    reply = await server.call("GET", "/v1/streams/s?from=1", headers={"Accept": "application/x-ndjson"})
     assert reply.headers["Content-Type"] == "application/x-ndjson"
     *events, end = [json.loads(line) for line in reply.body.splitlines()]
     assert [event["data"] for event in events] == [1, 2, {"a": 1, "b": []}]
@@ -261,28 +265,28 @@ async def test_ndjson_ends_with_an_end_marker(board: Board) -> None:
 
 
 @pytest.mark.parametrize("accept", ["image/png", "text/event-stream;q=0", "application/json;q=0"])
-async def test_an_unsupported_accept_header_is_406(board: Board, accept: str) -> None:
-    await board.append("s", 1)
-    reply = await board.call("GET", "/v1/streams/s", headers={"Accept": accept})
+async def test_an_unsupported_accept_header_is_406(server: HttpNode, accept: str) -> None:
+    await server.append("s", 1)
+    reply = await server.call("GET", "/v1/streams/s", headers={"Accept": accept})
     assert (reply.status, reply.code) == (406, "not-acceptable")
 
 
-async def test_streams_are_listed_by_id(board: Board) -> None:
+async def test_streams_are_listed_by_id(server: HttpNode) -> None:
     for stream in ("b", "a", "ab", "c"):
-        await board.append(stream, 1)
-    first = await board.call("GET", "/v1/streams?limit=2")
+        await server.append(stream, 1)
+    first = await server.call("GET", "/v1/streams?limit=2")
     assert [stream["stream_id"] for stream in first.json["streams"]] == ["a", "ab"]
-    rest = await board.call("GET", first.headers["Link"].removeprefix("<").partition(">")[0])
+    rest = await server.call("GET", first.headers["Link"].removeprefix("<").partition(">")[0])
     assert [stream["stream_id"] for stream in rest.json["streams"]] == ["b", "c"]
     for query in ("prefix=a", "pattern=a*"):
-        found = await board.call("GET", f"/v1/streams?{query}")
+        found = await server.call("GET", f"/v1/streams?{query}")
         assert [stream["stream_id"] for stream in found.json["streams"]] == ["a", "ab"]
 
 
-async def test_all_events_are_read_by_position_and_selected(board: Board) -> None:
-    await board.append("a", {"event_type": "x", "data": 0, "tags": ["p", "q"]})
-    await board.append("b", {"event_type": "y", "data": 1, "tags": ["q"]}, {"event_type": "z", "data": 2})
-    await board.append("ab", {"event_type": "x", "data": 3})
+async def test_all_events_are_read_by_position_and_selected(server: HttpNode) -> None:
+    await server.append("a", {"event_type": "x", "data": 0, "tags": ["p", "q"]})
+    await server.append("b", {"event_type": "y", "data": 1, "tags": ["q"]}, {"event_type": "z", "data": 2})
+    await server.append("ab", {"event_type": "x", "data": 3})
     cases = {
         "": [0, 1, 2, 3],
         "?after=1&limit=2": [1, 2],
@@ -297,14 +301,14 @@ async def test_all_events_are_read_by_position_and_selected(board: Board) -> Non
         "?types=nothing": [],
     }
     for query, expected in cases.items():
-        assert payloads(await board.call("GET", f"/v1/events{query}")) == expected, query
-    moved = (await board.call("GET", "/v1/events?types=nothing")).json
+        assert payloads(await server.call("GET", f"/v1/events{query}")) == expected, query
+    moved = (await server.call("GET", "/v1/events?types=nothing")).json
     assert (moved["head"], moved["next"]) == (4, 4)
 
 
-async def test_a_query_selects_by_items(board: Board) -> None:
+async def test_a_query_selects_by_items(server: HttpNode) -> None:
     """An event matches an item if it has any of the types and all of the tags. Any item may match."""
-    await board.append(
+    await server.append(
         "s",
         *(
             {"event_type": t, "data": t, "tags": list(tags)}
@@ -318,7 +322,7 @@ async def test_a_query_selects_by_items(board: Board) -> None:
         ({"items": [{}], "after": 1, "limit": 1}, ["y"]),
     ]
     for query, expected in cases:
-        assert payloads(await board.call("POST", "/v1/query", query)) == expected, query
+        assert payloads(await server.call("POST", "/v1/query", query)) == expected, query
 
 
 @pytest.mark.parametrize(
@@ -337,47 +341,47 @@ async def test_a_query_selects_by_items(board: Board) -> None:
         None,
     ],
 )
-async def test_a_bad_query_is_refused(board: Board, body: Any) -> None:
-    reply = await board.call("POST", "/v1/query", json.dumps(body).encode())
+async def test_a_bad_query_is_refused(server: HttpNode, body: Any) -> None:
+    reply = await server.call("POST", "/v1/query", json.dumps(body).encode())
     assert (reply.status, reply.code) == (400, "invalid-request")
 
 
-async def test_snapshots_are_saved_listed_and_deleted(board: Board) -> None:
-    await board.append("s", *range(4))
+async def test_snapshots_are_saved_listed_and_deleted(server: HttpNode) -> None:
+    await server.append("s", *range(4))
     base = "/v1/streams/s/snapshots"
     for version in (2, 0, 1):
         state = {"data": {"sum": version}, "metadata": {"by": "test"}}
-        assert (await board.call("PUT", f"{base}/{version}", state)).status == 204
-    listed = (await board.call("GET", base)).json["snapshots"]
+        assert (await server.call("PUT", f"{base}/{version}", state)).status == 204
+    listed = (await server.call("GET", base)).json["snapshots"]
     assert [each["version"] for each in listed] == [0, 1, 2]
     assert (listed[0]["stream_id"], listed[0]["data"], listed[0]["metadata"]) == (
         "s",
         {"sum": 0},
         {"by": "test"},
     )
-    assert (await board.call("GET", f"{base}/latest")).json == listed[2]
-    assert (await board.call("GET", f"{base}/1")).json == listed[1]
-    assert (await board.call("DELETE", f"{base}/1")).status == 204
-    assert (await board.call("GET", f"{base}/1")).code == "not-found"
-    assert (await board.call("DELETE", base)).status == 204
-    assert (await board.call("GET", base)).json == {"snapshots": []}
-    assert (await board.call("GET", f"{base}/latest")).status == 404
+    assert (await server.call("GET", f"{base}/latest")).json == listed[2]
+    assert (await server.call("GET", f"{base}/1")).json == listed[1]
+    assert (await server.call("DELETE", f"{base}/1")).status == 204
+    assert (await server.call("GET", f"{base}/1")).code == "not-found"
+    assert (await server.call("DELETE", base)).status == 204
+    assert (await server.call("GET", base)).json == {"snapshots": []}
+    assert (await server.call("GET", f"{base}/latest")).status == 404
 
 
 @pytest.mark.parametrize("body", [{}, {"data": 1, "extra": 2}, {"data": 1, "metadata": 3}, []])
-async def test_a_bad_snapshot_is_refused(board: Board, body: Any) -> None:
-    await board.append("s", 1)
-    assert (await board.call("PUT", "/v1/streams/s/snapshots/0", body)).code == "invalid-request"
-    assert (await board.call("PUT", "/v1/streams/s/snapshots/-1", {"data": 1})).status == 400
-    assert (await board.call("GET", "/v1/streams/s/snapshots")).json == {"snapshots": []}
+async def test_a_bad_snapshot_is_refused(server: HttpNode, body: Any) -> None:
+    await server.append("s", 1)
+    assert (await server.call("PUT", "/v1/streams/s/snapshots/0", body)).code == "invalid-request"
+    assert (await server.call("PUT", "/v1/streams/s/snapshots/-1", {"data": 1})).status == 400
+    assert (await server.call("GET", "/v1/streams/s/snapshots")).json == {"snapshots": []}
 
 
-async def test_a_stream_is_folded(board: Board) -> None:
+async def test_a_stream_is_folded(server: HttpNode) -> None:
     """Operators such as `$sum` are objects with one `$` key. They are unwrapped unless `finalize` is false."""
-    await board.append("s", {"event_type": "t", "data": {"name": "a", "n": {"$sum": 2}}})
-    await board.append("s", {"event_type": "t", "data": {"n": {"$sum": 3}}})
-    folded = await board.call("GET", "/v1/streams/s/aggregate")
+    await server.append("s", {"event_type": "t", "data": {"name": "a", "n": {"$sum": 2}}})
+    await server.append("s", {"event_type": "t", "data": {"n": {"$sum": 3}}})
+    folded = await server.call("GET", "/v1/streams/s/aggregate")
     assert folded.json == {"version": 1, "state": {"name": "a", "n": 5}}
-    kept = await board.call("GET", "/v1/streams/s/aggregate?finalize=false&at=0")
+    kept = await server.call("GET", "/v1/streams/s/aggregate?finalize=false&at=0")
     assert kept.json == {"version": 0, "state": {"name": "a", "n": {"$sum": 2}}}
-    assert (await board.call("GET", "/v1/streams/nope/aggregate")).code == "stream-not-found"
+    assert (await server.call("GET", "/v1/streams/nope/aggregate")).code == "stream-not-found"

@@ -21,7 +21,7 @@ from shoal.security.tokens import TokenFile
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_node import MemoryNode
 from shoal.types import Limits
-from tests.support.fixtures.http_node import Board, Reply, configured, running_board
+from tests.support.fixtures.http_node import HttpNode, Reply, configured, running_node
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -30,13 +30,13 @@ TO_CBOR = {"Accept": "application/cbor"}
 
 
 @asynccontextmanager
-async def memory_node(data_dir: Path, node: MemoryNode) -> AsyncIterator[Board]:
+async def memory_node(data_dir: Path, node: MemoryNode) -> AsyncIterator[HttpNode]:
     """An HTTP server for an in-memory node, which a test may break."""
     service = Service(node, configured(data_dir), TokenFile(data_dir), now_ms=lambda: 0)
     connections = Connections(service.handle, limit=9, header_timeout_s=9)
     server = await asyncio.get_running_loop().create_server(connections, "127.0.0.1", 0)
     async with aiohttp.ClientSession() as session:
-        yield Board("http://127.0.0.1:%d" % server.sockets[0].getsockname()[1], session)
+        yield HttpNode("http://127.0.0.1:%d" % server.sockets[0].getsockname()[1], session)
     server.close()
     await connections.shutdown()
 
@@ -52,7 +52,7 @@ async def memory_node(data_dir: Path, node: MemoryNode) -> AsyncIterator[Board]:
 async def test_a_request_with_an_unsupported_accept_header_has_no_effect(
     tmp_path: Path, method: str, path: str, body: Any
 ) -> None:
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         reply = await node.call(method, path, body, headers={"Accept": "image/png"})
         assert (reply.status, reply.code, reply.json["outcome"]) == (406, "not-acceptable", "not-applied")
         assert (await node.call("GET", "/v1/events")).json["head"] == 0
@@ -60,7 +60,7 @@ async def test_a_request_with_an_unsupported_accept_header_has_no_effect(
 
 
 async def test_a_page_is_no_larger_than_configured_whatever_is_asked_for(tmp_path: Path) -> None:
-    async with running_board(tmp_path, {"limits.page_events": 3}) as node:
+    async with running_node(tmp_path, {"limits.page_events": 3}) as node:
         await node.append("s", *range(5))
         for stream in "abcd":
             await node.append(stream, 1)
@@ -83,32 +83,32 @@ async def test_a_page_is_no_larger_than_configured_whatever_is_asked_for(tmp_pat
             assert tail.status == 200
 
 
-async def test_an_integer_of_any_size_comes_back_in_the_form_it_may_be_sent(board: Board) -> None:
+async def test_an_integer_of_any_size_comes_back_in_the_form_it_may_be_sent(server: HttpNode) -> None:
     """A CBOR response can be sent back unchanged."""
     large = [2**64, -(2**64) - 1, 10**4299, 2**63]
-    assert (await board.append("s", {"event_type": "t", "data": large})).status == 201
-    read = await board.call("GET", "/v1/streams/s/0", headers=TO_CBOR)
+    assert (await server.append("s", {"event_type": "t", "data": large})).status == 201
+    read = await server.call("GET", "/v1/streams/s/0", headers=TO_CBOR)
     again = decode_cbor(read.body, Limits())["data"]
     assert again == large
     headers = {"Content-Type": "application/cbor"}
     sent = cbor2.dumps([{"event_type": "t", "data": again}])
-    assert (await board.call("POST", "/v1/streams/s", sent, headers=headers)).status == 201
-    assert (await board.call("GET", "/v1/streams/s/1")).json["data"] == large
+    assert (await server.call("POST", "/v1/streams/s", sent, headers=headers)).status == 201
+    assert (await server.call("GET", "/v1/streams/s/1")).json["data"] == large
 
 
 @pytest.mark.parametrize("accept", ["application/json", "application/cbor"])
 @pytest.mark.parametrize("finalize", ["true", "false"])
 async def test_a_sum_with_too_many_digits_is_refused_with_the_remedy(
-    board: Board, accept: str, finalize: str
+    server: HttpNode, accept: str, finalize: str
 ) -> None:
     nines = b"9" * 4300
     event = b'{"event_type":"t","data":{"a":{"$sum":%b},"b":1}}' % nines
-    assert (await board.call("POST", "/v1/streams/s", b"[%b,%b]" % (event, event))).status == 201
+    assert (await server.call("POST", "/v1/streams/s", b"[%b,%b]" % (event, event))).status == 201
     path = f"/v1/streams/s/aggregate?finalize={finalize}"
-    reply = await board.call("GET", path, headers={"Accept": accept})
+    reply = await server.call("GET", path, headers={"Accept": accept})
     assert (reply.status, reply.code, reply.json["outcome"]) == (400, "invalid-request", "not-applied")
     assert "at=" in reply.json["detail"]
-    one = await board.call("GET", f"{path}&at=0", headers={"Accept": accept})
+    one = await server.call("GET", f"{path}&at=0", headers={"Accept": accept})
     assert one.status == 200
 
 
@@ -190,5 +190,5 @@ async def test_a_tail_that_the_store_refuses_at_once_gets_a_status(
     assert (reply.status, reply.code) == (503, "timeout")
 
 
-async def _tail(node: Board) -> Reply:
+async def _tail(node: HttpNode) -> Reply:
     return await node.call("GET", "/v1/events", headers={"Accept": "text/event-stream"})

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.fixtures.http_node import running_board
+from tests.support.fixtures.http_node import running_node
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
 
 # The parameters are fixed because a read that waits for an unreached position gets its 503 only slowly, and because
@@ -65,7 +65,7 @@ async def test_the_node_behaves_as_its_openapi_document_describes(tmp_path: Path
     """Statuses, media types, headers and bodies match the document. Invalid requests are refused without a crash."""
     config = tmp_path / "schemathesis.toml"
     command = Path(sys.executable).with_name("schemathesis")
-    async with running_board(tmp_path / "data") as node:
+    async with running_node(tmp_path / "data") as node:
         history = (await node.call("GET", "/v1/events")).headers["Shoal-History"]
         config.write_text(CONFIG.replace("{history}", history))
         process = await asyncio.create_subprocess_exec(

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from tests.support.fixtures.http_node import Board, running_board
+from tests.support.fixtures.http_node import HttpNode, running_node
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -25,17 +25,17 @@ def reading(second: int, value: float, **metadata: str) -> dict[str, object]:
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Board]:
+async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[HttpNode]:
     """A node with two events in SQLite and one in memory."""
     folder = tmp_path_factory.mktemp("scans")
-    async with running_board(folder) as first:
+    async with running_node(folder) as first:
         await first.append("a", reading(1, 5, correlation_id="x"), reading(2, 3.5, causation_id="x"))
-    async with running_board(folder) as second:
+    async with running_node(folder) as second:
         await second.append("b", reading(45, 7, correlation_id="x"))
         yield second
 
 
-async def test_a_series_has_the_intervals_with_values(node: Board) -> None:
+async def test_a_series_has_the_intervals_with_values(node: HttpNode) -> None:
     minute = f"from=2026-12-12T13:00:00+01:00&until={NOON_US + 60_000_000}"
     reply = await node.call("GET", f"/v1/series?type=t&field=/disks/~1data&points=6&{minute}")
     first = {"time": "2026-12-12T12:00:00.000000Z", "epoch_us": NOON_US}
@@ -52,7 +52,7 @@ async def test_a_series_has_the_intervals_with_values(node: Board) -> None:
 
 @pytest.mark.parametrize(("selection", "events"), [("stream=a", 2), ("stream=b", 1), ("type=t", 3)])
 async def test_a_wrong_field_is_distinguished_from_a_range_without_events(
-    node: Board, selection: str, events: int
+    node: HttpNode, selection: str, events: int
 ) -> None:
     found = (await node.call("GET", f"/v1/series?{selection}&field=celsius")).json
     assert (found["points"], found["events_without_value"]) == ([], events)
@@ -61,19 +61,19 @@ async def test_a_wrong_field_is_distinguished_from_a_range_without_events(
     assert set(found) == {"points", "interval_us", "sampled"}
 
 
-async def test_summaries_give_their_own_minimum_and_maximum(node: Board) -> None:
+async def test_summaries_give_their_own_minimum_and_maximum(node: HttpNode) -> None:
     path = "/v1/series?stream=a&field=disks./data&min_field=range.0&max_field=range.1&points=1"
     (point,) = (await node.call("GET", path)).json["points"]
     assert (point["min"], point["max"], point["last"]) == (2.5, 6, 3.5)
 
 
 @pytest.mark.parametrize(("asked", "points"), [("", 200), ("&points=9999", 500)])
-async def test_points_have_a_default_and_a_limit(node: Board, asked: str, points: int) -> None:
+async def test_points_have_a_default_and_a_limit(node: HttpNode, asked: str, points: int) -> None:
     reply = await node.call("GET", f"/v1/series?type=t&field=range.0{asked}")
     assert reply.json["interval_us"] == 44_000_000 // points
 
 
-async def test_a_series_may_span_all_times(node: Board) -> None:
+async def test_a_series_may_span_all_times(node: HttpNode) -> None:
     path = "/v1/series?type=t&field=range.0&points=1&from=0001-01-01T00:00:00Z&until=9999-12-31T23:59:59Z"
     (point,) = (await node.call("GET", path)).json["points"]
     assert (point["time"], point["count"]) == ("0001-01-01T00:00:00.000000Z", 3)
@@ -91,7 +91,7 @@ async def test_a_series_may_span_all_times(node: Board) -> None:
     ],
 )
 async def test_related_events_come_in_pages(
-    node: Board, query: str, positions: list[int], following: int
+    node: HttpNode, query: str, positions: list[int], following: int
 ) -> None:
     events = (await node.call("GET", "/v1/events")).json["events"]
     reply = await node.call("GET", f"/v1/related?{query}")
@@ -113,12 +113,12 @@ async def test_related_events_come_in_pages(
         ("related?correlation_id=x&after=4", "after"),
     ],
 )
-async def test_a_refusal_names_the_parameter(node: Board, path: str, parameter: str) -> None:
+async def test_a_refusal_names_the_parameter(node: HttpNode, path: str, parameter: str) -> None:
     reply = await node.call("GET", f"/v1/{path}")
     assert (reply.code, reply.json["pointer"]) == ("invalid-request", parameter)
 
 
 @pytest.mark.parametrize("path", ["series?type=t&field=n", "related?causation_id=x"])
-async def test_scans_wait_for_a_position_like_other_reads(node: Board, path: str) -> None:
+async def test_scans_wait_for_a_position_like_other_reads(node: HttpNode, path: str) -> None:
     assert (await node.call("GET", f"/v1/{path}&consistency=leader&wait_for=3")).status == 200
     assert (await node.call("GET", f"/v1/{path}&wait_for=4&wait_ms=1")).code == "timeout"

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.fixtures.cluster import reef
-from tests.support.fixtures.http_node import Board
+from tests.support.fixtures.cluster import in_process_cluster
+from tests.support.fixtures.http_node import HttpNode
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -18,7 +18,7 @@ def batch(ids: str) -> list[dict[str, Any]]:
 
 
 async def test_skip_known_is_accepted_in_the_query_or_body_and_skipped_events_are_counted(
-    board: Board,
+    server: HttpNode,
 ) -> None:
     writes = [{"stream_id": "s", "events": batch("cde")}]
     for path, body, status, skipped in (
@@ -30,16 +30,16 @@ async def test_skip_known_is_accepted_in_the_query_or_body_and_skipped_events_ar
         ("streams/s?skip_known=false", batch("ef"), 409, None),
         ("streams/s?skip_known=true", {"events": batch("ef"), "skip_known": False}, 400, None),
     ):
-        reply = await board.call("POST", f"/v1/{path}", body)
+        reply = await server.call("POST", f"/v1/{path}", body)
         assert (reply.status, reply.json.get("skipped")) == (status, skipped), path
-    reply = await board.call("POST", "/v1/streams/s?skip_known=true", batch("ef"))
-    assert (await board.call("GET", reply.headers["Location"])).json["event_id"] == "f"
+    reply = await server.call("POST", "/v1/streams/s?skip_known=true", batch("ef"))
+    assert (await server.call("GET", reply.headers["Location"])).json["event_id"] == "f"
 
 
 async def test_a_follower_forwards_skip_known_and_stores_the_same_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with reef(tmp_path, monkeypatch) as cluster:
+    async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         leader = await cluster.grow(2)
         await leader.board.append("s", *batch("ab"))
         reply = await cluster.up["n2"].board.append("s?skip_known=true", *batch("bc"))

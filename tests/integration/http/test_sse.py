@@ -14,7 +14,7 @@ import aiohttp
 import pytest
 
 from shoal.server.shoald import Shoald
-from tests.support.fixtures.http_node import Board, configured, running_board
+from tests.support.fixtures.http_node import HttpNode, configured, running_node
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 SSE = {"Accept": "text/event-stream"}
@@ -38,7 +38,7 @@ class Tail:
 
 
 @asynccontextmanager
-async def tail(node: Board, path: str, headers: dict[str, str] | None = None) -> AsyncIterator[Tail]:
+async def tail(node: HttpNode, path: str, headers: dict[str, str] | None = None) -> AsyncIterator[Tail]:
     async with node.session.get(node.url + path, headers=SSE | (headers or {})) as response:
         assert response.status == 200, await response.text()
         assert response.content_type == "text/event-stream"
@@ -46,7 +46,7 @@ async def tail(node: Board, path: str, headers: dict[str, str] | None = None) ->
 
 
 async def test_a_tail_catches_up_reports_it_once_and_continues_live(tmp_path: Path) -> None:
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         await node.append("a", 1)
         await node.append("b", 2)
         async with tail(node, "/v1/events") as events:
@@ -62,7 +62,7 @@ async def test_a_tail_catches_up_reports_it_once_and_continues_live(tmp_path: Pa
 
 
 async def test_a_tail_resumes_after_the_last_event_id(tmp_path: Path) -> None:
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         await node.append("a", *range(1, 6))
         async with tail(node, "/v1/events?after=1", {"Last-Event-ID": "3"}) as events:
             assert [await events.data(), await events.data()] == [4, 5]
@@ -74,7 +74,7 @@ async def test_a_tail_resumes_after_the_last_event_id(tmp_path: Path) -> None:
 
 async def test_a_tail_of_a_stream_has_only_its_events(tmp_path: Path) -> None:
     """The tail starts at the requested version, and waits for a stream that does not exist yet."""
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         await node.append("a", 0, 1, 2)
         await node.append("b", 9)
         async with tail(node, "/v1/streams/a?from=1") as events:
@@ -94,7 +94,7 @@ async def test_a_tail_of_a_stream_has_only_its_events(tmp_path: Path) -> None:
 
 
 async def test_a_tail_filters_by_event_type(tmp_path: Path) -> None:
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         await node.append("a", {"event_type": "x", "data": 1}, {"event_type": "y", "data": 2})
         async with tail(node, "/v1/events?types=y") as events:
             assert await events.data() == 2
@@ -102,7 +102,7 @@ async def test_a_tail_filters_by_event_type(tmp_path: Path) -> None:
 
 
 async def test_line_breaks_inside_a_payload_do_not_break_the_stream(tmp_path: Path) -> None:
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         body = b'[{"event_type":"t","data":{"a":\n\n1},"metadata":{\r\n"b":2}}]'
         assert (await node.call("POST", "/v1/streams/a", body)).status == 201
         async with tail(node, "/v1/events") as events:
@@ -111,7 +111,7 @@ async def test_line_breaks_inside_a_payload_do_not_break_the_stream(tmp_path: Pa
 
 async def test_an_idle_tail_sends_heartbeat_comments(tmp_path: Path) -> None:
     async with (
-        running_board(tmp_path, {"http.heartbeat_ms": 20}) as node,
+        running_node(tmp_path, {"http.heartbeat_ms": 20}) as node,
         tail(node, "/v1/events") as events,
     ):
         assert (await events.block())["event"] == "caught-up"
@@ -132,14 +132,16 @@ async def test_an_idle_tail_sends_heartbeat_comments(tmp_path: Path) -> None:
         ("/v1/events", {"Last-Event-ID": "9007199254740992"}),
     ],
 )
-async def test_invalid_tail_parameters_are_refused(board: Board, path: str, headers: dict[str, str]) -> None:
-    reply = await board.call("GET", path, headers=SSE | headers)
+async def test_invalid_tail_parameters_are_refused(
+    server: HttpNode, path: str, headers: dict[str, str]
+) -> None:
+    reply = await server.call("GET", path, headers=SSE | headers)
     assert (reply.status, reply.code) == (400, "invalid-request")
 
 
 async def test_a_stalled_reader_loses_nothing(tmp_path: Path) -> None:
     """More events are appended than the buffers hold. When the reader continues, it gets every event in order."""
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         stalled = socket.create_connection(node.address)
         stalled.sendall(b"GET /v1/events HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n")
         filler = "x" * 20_000

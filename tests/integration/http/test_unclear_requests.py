@@ -8,7 +8,7 @@ import cbor2
 import pytest
 
 from tests.support.fixtures import tokens as token_kit
-from tests.support.fixtures.http_node import Board, running_board
+from tests.support.fixtures.http_node import HttpNode, running_node
 
 SECONDS = 1_768_039_200
 
@@ -16,11 +16,11 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
 @pytest.mark.parametrize("time", [SECONDS, str(SECONDS * 10**3), SECONDS * 10**9, SECONDS + 0.5])
-async def test_occurred_at_is_refused_with_its_unit_in_json_and_cbor(board: Board, time: object) -> None:
+async def test_occurred_at_is_refused_with_its_unit_in_json_and_cbor(server: HttpNode, time: object) -> None:
     events = [{"event_type": "t", "data": 1, "occurred_at": time}]
     for path, body in (("streams/s", events), ("append", {"writes": [{"stream_id": "s", "events": events}]})):
         for sent, headers in ((body, {}), (cbor2.dumps(body), {"Content-Type": "application/cbor"})):
-            refused = await board.call("POST", f"/v1/{path}", sent, headers=headers)
+            refused = await server.call("POST", f"/v1/{path}", sent, headers=headers)
             assert refused.status == 400
             assert refused.json["pointer"].endswith("/0/occurred_at")
             assert "microseconds since 1970" in refused.json["detail"]
@@ -36,20 +36,20 @@ async def test_occurred_at_is_refused_with_its_unit_in_json_and_cbor(board: Boar
         ("series?stream=s&field=n&", "from"),
     ],
 )
-async def test_a_bound_in_milliseconds_is_refused_by_name(board: Board, path: str, name: str) -> None:
-    await board.append("s", 1)
-    refused = await board.call("GET", f"/v1/{path}{name}={SECONDS}000")
+async def test_a_bound_in_milliseconds_is_refused_by_name(server: HttpNode, path: str, name: str) -> None:
+    await server.append("s", 1)
+    refused = await server.call("GET", f"/v1/{path}{name}={SECONDS}000")
     assert (refused.status, refused.json["pointer"]) == (400, name)
     assert "looks like milliseconds" in refused.json["detail"]
 
 
-async def test_a_live_read_is_refused_before_it_begins(board: Board) -> None:
-    refused = await board.call("GET", f"/v1/events?since={SECONDS}", headers={"Accept": "text/event-stream"})
+async def test_a_live_read_is_refused_before_it_begins(server: HttpNode) -> None:
+    refused = await server.call("GET", f"/v1/events?since={SECONDS}", headers={"Accept": "text/event-stream"})
     assert refused.status == 400
 
 
 async def test_a_token_does_not_learn_that_other_streams_have_events_of_1970(tmp_path: Path) -> None:
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         await node.append("own", 1)
         await node.append("other", {"event_type": "t", "data": 1, "occurred_at": "1970-01-02T00:00:00Z"})
         tokens = [await token_kit.add(tmp_path, "admin", streams) for streams in ((), ("own",))]
@@ -70,8 +70,8 @@ async def test_a_token_does_not_learn_that_other_streams_have_events_of_1970(tmp
 @pytest.mark.parametrize(
     "path", ["streams/a/b", "streams/a/b/c", "stores/main/streams/a/b/aggregate", "events/a/b"]
 )
-async def test_a_slash_in_an_id_is_explained(board: Board, method: str, path: str) -> None:
-    refused = await board.call(method, f"/v1/{path}")
+async def test_a_slash_in_an_id_is_explained(server: HttpNode, method: str, path: str) -> None:
+    refused = await server.call(method, f"/v1/{path}")
     assert refused.status in {400, 404, 405}
     assert "%2F" in refused.json["detail"]
-    assert "%2F" not in (await board.call("PUT", "/v1/streams/a")).json["detail"]
+    assert "%2F" not in (await server.call("PUT", "/v1/streams/a")).json["detail"]

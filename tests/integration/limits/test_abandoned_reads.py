@@ -18,7 +18,7 @@ from shoal.storage.queries import queries
 from shoal.store.common.scan_limiter import ReadLimiter
 from shoal.store.streams.streams import LocalStreams
 from shoal.types import ANY_VERSION, NewEvent
-from tests.support.fixtures.http_node import Board, running_board
+from tests.support.fixtures.http_node import HttpNode, running_node
 from tests.support.fixtures.nodes import commit, opened, small
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -50,7 +50,7 @@ def endless_verification(*_: object, progress: Callable[[str, int], None], **__:
         progress("events", 0)
 
 
-async def request_and_disconnect(node: Board, request: str, began: asyncio.Event, body: str = "") -> None:
+async def request_and_disconnect(node: HttpNode, request: str, began: asyncio.Event, body: str = "") -> None:
     _, writer = await asyncio.open_connection(*node.address)
     head = f"{request} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: {len(body)}"
     writer.write(f"{head}\r\n\r\n{body}".encode())
@@ -71,7 +71,7 @@ async def request_and_disconnect(node: Board, request: str, began: asyncio.Event
 async def test_a_disconnect_interrupts_the_sql_statement_and_appends_continue(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str, query: str
 ) -> None:
-    async with running_board(tmp_path, {"timeout_ms": 30_000}) as node:
+    async with running_node(tmp_path, {"timeout_ms": 30_000}) as node:
         await node.append("s", 1)
         endless = Endless(endless_statement)
         monkeypatch.setattr(queries, query, endless)
@@ -84,7 +84,7 @@ async def test_a_disconnect_interrupts_the_sql_statement_and_appends_continue(
 async def test_a_verification_ends_when_its_client_disconnects(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         endless = Endless(endless_verification)
         with monkeypatch.context() as patched:
             patched.setattr(node_module, "verify_file", endless)
@@ -105,7 +105,7 @@ async def test_a_write_continues_when_its_client_disconnects(
         ended.set()
 
     monkeypatch.setattr(LocalStreams, "delete", late)
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         await node.append("s", 1)
         await request_and_disconnect(node, "DELETE /v1/streams/s", began)
         assert (await node.call("GET", "/v1/streams/s")).status == 200

@@ -11,7 +11,7 @@ import pytest
 from aiohttp import web
 
 from shoal.http.protocol.connections import Connection, Connections
-from tests.support.fixtures.http_node import Board, running_board
+from tests.support.fixtures.http_node import HttpNode, running_node
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -20,7 +20,7 @@ HEAD = b"POST /v1/streams/s HTTP/1.1\r\nHost: localhost\r\nContent-Type: applica
 EVENT = b'[{"event_type":"t","data":1}]'
 
 
-async def nothing_stored(node: Board) -> bool:
+async def nothing_stored(node: HttpNode) -> bool:
     """Whether the store is still empty and the node still responds."""
     reply = await node.call("GET", "/v1/events")
     return reply.status == 200 and reply.json["head"] == 0
@@ -31,7 +31,7 @@ async def nothing_stored(node: Board) -> bool:
     [b"", b"G", b"GET /livez HTTP/1.1\r\nHost: localhost\r\n", HEAD + b"X: 1\r\n", b"\r\n\r\n"],
 )
 async def test_headers_that_do_not_arrive_in_time_close_the_connection(tmp_path: Path, sent: bytes) -> None:
-    async with running_board(tmp_path, DEADLINES) as node:
+    async with running_node(tmp_path, DEADLINES) as node:
         began = time.monotonic()
         assert await asyncio.wait_for(node.raw(sent), 5) == b""
         assert time.monotonic() - began >= 0.1
@@ -40,7 +40,7 @@ async def test_headers_that_do_not_arrive_in_time_close_the_connection(tmp_path:
 
 async def test_headers_sent_byte_by_byte_have_one_deadline(tmp_path: Path) -> None:
     """Each byte arrives in time, but the headers as a whole take too long."""
-    async with running_board(tmp_path, DEADLINES) as node:
+    async with running_node(tmp_path, DEADLINES) as node:
         reader, writer = await asyncio.open_connection(*node.address)
         closed = asyncio.create_task(reader.read())
         began = time.monotonic()
@@ -56,7 +56,7 @@ async def test_headers_sent_byte_by_byte_have_one_deadline(tmp_path: Path) -> No
 
 async def test_a_second_request_has_its_own_deadline(tmp_path: Path) -> None:
     """An idle connection may outlast the header timeout, which starts when the next request begins."""
-    async with running_board(tmp_path, DEADLINES) as node:
+    async with running_node(tmp_path, DEADLINES) as node:
         reader, writer = await asyncio.open_connection(*node.address)
         for _ in range(2):
             writer.write(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
@@ -80,7 +80,7 @@ async def test_a_second_request_has_its_own_deadline(tmp_path: Path) -> None:
     ],
 )
 async def test_a_half_sent_body_times_out_and_nothing_is_stored(tmp_path: Path, sent: bytes) -> None:
-    async with running_board(tmp_path, DEADLINES) as node:
+    async with running_node(tmp_path, DEADLINES) as node:
         raw_response = await asyncio.wait_for(node.raw(sent), 10)
         assert b" 408 " in raw_response.splitlines()[0]
         assert b"invalid-request" in raw_response
@@ -88,7 +88,7 @@ async def test_a_half_sent_body_times_out_and_nothing_is_stored(tmp_path: Path, 
 
 
 async def test_a_client_that_disconnects_in_the_middle_of_its_body_stores_nothing(tmp_path: Path) -> None:
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         _, writer = await asyncio.open_connection(*node.address)
         writer.write(HEAD + b"Content-Length: 29\r\n\r\n" + EVENT[:-1])
         await writer.drain()
@@ -112,7 +112,7 @@ async def test_a_client_that_disconnects_in_the_middle_of_its_body_stores_nothin
     ],
 )
 async def test_invalid_http_gets_a_problem_document_and_is_closed(tmp_path: Path, sent: bytes) -> None:
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         raw_response = await asyncio.wait_for(node.raw(sent), 5)
         assert raw_response.startswith((b"HTTP/1.1 400 ", b"HTTP/1.0 400 "))
         assert b"application/problem+json" in raw_response
@@ -121,7 +121,7 @@ async def test_invalid_http_gets_a_problem_document_and_is_closed(tmp_path: Path
 
 async def test_a_body_over_the_limit_is_refused_before_it_is_read(tmp_path: Path) -> None:
     """The limit applies to Content-Length or, without that header, to the bytes as they arrive."""
-    async with running_board(tmp_path, {"limits.body_bytes": 1024, "limits.event_bytes": 512}) as node:
+    async with running_node(tmp_path, {"limits.body_bytes": 1024, "limits.event_bytes": 512}) as node:
         with_length = await node.raw(HEAD + b"Content-Length: 999999999\r\n\r\n", until_closed=False)
         assert b" 413 " in with_length.splitlines()[0]
         body = b"".join(b"80\r\n" + b" " * 128 + b"\r\n" for _ in range(20))
@@ -144,7 +144,7 @@ async def test_a_body_over_the_limit_is_refused_before_it_is_read(tmp_path: Path
 async def test_events_over_a_limit_are_413(
     tmp_path: Path, limit: str, value: int, events: list[object]
 ) -> None:
-    async with running_board(tmp_path, {limit: value}) as node:
+    async with running_node(tmp_path, {limit: value}) as node:
         reply = await node.append("s", *events)
         assert (reply.status, reply.code) == (413, "body-too-large")
         assert await nothing_stored(node)
@@ -152,7 +152,7 @@ async def test_events_over_a_limit_are_413(
 
 async def test_a_body_without_a_length_is_cut_off_while_it_arrives(tmp_path: Path) -> None:
     """The body exceeds the limit after the node has begun to read it, and it never ends."""
-    async with running_board(tmp_path, {"limits.body_bytes": 1024, "limits.event_bytes": 512}) as node:
+    async with running_node(tmp_path, {"limits.body_bytes": 1024, "limits.event_bytes": 512}) as node:
         reader, writer = await asyncio.open_connection(*node.address)
         writer.write(HEAD + b"Expect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n")
         assert b" 100 " in await reader.readuntil(b"\r\n\r\n")
@@ -165,7 +165,7 @@ async def test_a_body_without_a_length_is_cut_off_while_it_arrives(tmp_path: Pat
 
 async def test_expect_100_continue_is_supported(tmp_path: Path) -> None:
     """Clients such as curl send this header with large bodies."""
-    async with running_board(tmp_path, {"limits.body_bytes": 1024, "limits.event_bytes": 512}) as node:
+    async with running_node(tmp_path, {"limits.body_bytes": 1024, "limits.event_bytes": 512}) as node:
         reader, writer = await asyncio.open_connection(*node.address)
         writer.write(HEAD + b"Expect: 100-continue\r\nContent-Length: 29\r\n\r\n")
         assert b" 100 " in await reader.readuntil(b"\r\n\r\n")
@@ -178,7 +178,7 @@ async def test_expect_100_continue_is_supported(tmp_path: Path) -> None:
 
 async def test_connections_over_the_limit_get_503(tmp_path: Path) -> None:
     """The extra connection is closed. When another connection ends, a new one is accepted."""
-    async with running_board(tmp_path, {"http.max_connections": 3}) as node, AsyncExitStack() as held:
+    async with running_node(tmp_path, {"http.max_connections": 3}) as node, AsyncExitStack() as held:
         connections = [await asyncio.open_connection(*node.address) for _ in range(3)]
         for _, writer in connections:
             held.callback(writer.close)

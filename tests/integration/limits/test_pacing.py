@@ -22,7 +22,7 @@ from shoal.http.protocol.connections import Connection, Connections
 from shoal.http.protocol.pacing import LARGE_BYTES as LARGE_RESPONSE
 from shoal.http.protocol.pacing import ByteBudget, Paced
 from shoal.types import Limits
-from tests.support.fixtures.http_node import Board, Reply, running_board
+from tests.support.fixtures.http_node import HttpNode, Reply, running_node
 from tests.support.simulation.seeds import quick_first
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -33,12 +33,12 @@ SMALL_PAGES = {"limits.page_bytes": PAGE}
 NDJSON = b"Accept: application/x-ndjson\r\n"
 
 
-async def send(node: Board, method: str, path: str, raw: bytes, media: str = "application/json") -> Reply:
+async def send(node: HttpNode, method: str, path: str, raw: bytes, media: str = "application/json") -> Reply:
     """Sends a body of any size. aiohttp requires large bodies to be files."""
     return await node.call(method, path, headers={"Content-Type": media}, data=io.BytesIO(raw))
 
 
-async def large_stream(node: Board) -> None:
+async def large_stream(node: HttpNode) -> None:
     """Writes a stream in which every page has the maximum size."""
     for _ in range(2):
         events = [{"event_type": "t", "data": letter * 3_900_000} for letter in "xy"]
@@ -47,7 +47,7 @@ async def large_stream(node: Board) -> None:
 
 
 async def ask(
-    node: Board, path: str, headers: bytes = b""
+    node: HttpNode, path: str, headers: bytes = b""
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """Sends a request, and reads at most a few kilobytes of the response."""
     reader, writer = await asyncio.open_connection(*node.address, limit=1024)
@@ -62,7 +62,7 @@ async def test_unread_responses_block_further_large_responses_but_not_small_ones
     tmp_path: Path, headers: bytes
 ) -> None:
     """With four pages in flight, another large response is refused before it begins. Started responses complete."""
-    async with running_board(tmp_path, SMALL_PAGES) as node, AsyncExitStack() as stack:
+    async with running_node(tmp_path, SMALL_PAGES) as node, AsyncExitStack() as stack:
         await large_stream(node)
         statuses, taken = [], []
         for _ in range(8):
@@ -87,7 +87,7 @@ async def test_unread_responses_block_further_large_responses_but_not_small_ones
 
 
 async def test_a_reader_that_disconnects_releases_its_budget(tmp_path: Path) -> None:
-    async with running_board(tmp_path, SMALL_PAGES) as node:
+    async with running_node(tmp_path, SMALL_PAGES) as node:
         await large_stream(node)
         for _ in range(12):
             reader, writer = await ask(node, "/v1/streams/big?limit=2")
@@ -146,7 +146,7 @@ async def hold(budget: ByteBudget, size: int) -> None:
 
 
 async def test_a_list_of_snapshots_beyond_a_page_is_refused_with_their_versions(tmp_path: Path) -> None:
-    async with running_board(tmp_path, SMALL_PAGES) as node:
+    async with running_node(tmp_path, SMALL_PAGES) as node:
         await node.append("s", 1, 2, 3)
         for version in range(3):
             body = json.dumps({"data": "x" * 3_900_000}).encode()
@@ -193,7 +193,7 @@ async def test_a_large_body_does_not_block_the_event_loop(
     tmp_path: Path, method: str, path: str, body: Any
 ) -> None:
     raw = cbor2.dumps(body)
-    async with running_board(tmp_path, {"storage.segment_bytes": 16 * 1024 * 1024}) as node:
+    async with running_node(tmp_path, {"storage.segment_bytes": 16 * 1024 * 1024}) as node:
         await node.append("s", 1)
         began = time.perf_counter()
         call = asyncio.create_task(send(node, method, path, raw, "application/cbor"))
@@ -223,7 +223,7 @@ async def test_a_large_body_gets_the_same_response_as_a_small_one(
     tmp_path: Path, body: str, event_bytes: int
 ) -> None:
     """White space makes the body large, in one case larger than the limit for an event."""
-    async with running_board(tmp_path, {"limits.event_bytes": event_bytes}) as node:
+    async with running_node(tmp_path, {"limits.event_bytes": event_bytes}) as node:
         small = await node.call("POST", "/v1/streams/a", body.encode())
         large = await node.call("POST", "/v1/streams/b", body.encode() + b" " * (LARGE_BYTES + 1))
         assert large.status == small.status
@@ -240,11 +240,11 @@ async def test_a_large_body_gets_the_same_response_as_a_small_one(
     ],
 )
 async def test_an_event_over_the_size_limit_is_refused_with_its_pointer(
-    board: Board, path: str, before: str, after: str, pointer: str
+    server: HttpNode, path: str, before: str, after: str, pointer: str
 ) -> None:
     event = '{"event_type":"t","data":%s,"metadata":{"a":1}}'
     body = before + event % 1 + "," + event % json.dumps("x" * 4 * 1024 * 1024) + after
-    reply = await send(board, "POST", path, body.encode())
+    reply = await send(server, "POST", path, body.encode())
     assert (reply.status, reply.code, reply.json["pointer"]) == (413, "body-too-large", pointer)
 
 
@@ -261,10 +261,10 @@ async def test_the_queue_of_large_bodies_is_limited() -> None:
     assert await reader.in_thread(len, b"x") == 1
 
 
-async def test_a_long_cbor_array_of_small_numbers_is_decoded_correctly(board: Board) -> None:
+async def test_a_long_cbor_array_of_small_numbers_is_decoded_correctly(server: HttpNode) -> None:
     """Runs of small numbers are decoded in bulk, and other items may appear anywhere between them."""
     numbers = [each % 24 for each in range(200_000)] + [24, -1] + [1] * 17 + ["a"] + [2] * 300
     body = cbor2.dumps([{"event_type": "t", "data": numbers}])
     headers = {"Content-Type": "application/cbor"}
-    assert (await board.call("POST", "/v1/streams/s", body, headers=headers)).status == 201
-    assert (await board.call("GET", "/v1/streams/s/0")).json["data"] == numbers
+    assert (await server.call("POST", "/v1/streams/s", body, headers=headers)).status == 201
+    assert (await server.call("GET", "/v1/streams/s/0")).json["data"] == numbers

@@ -19,8 +19,8 @@ import pytest
 from shoal.http import leader_proxy
 from shoal.http.protocol import live_writer, pacing
 from shoal.http.protocol.connections import Connection
-from tests.support.fixtures.cluster import reef, until
-from tests.support.fixtures.http_node import Board, running_board
+from tests.support.fixtures.cluster import in_process_cluster, until
+from tests.support.fixtures.http_node import HttpNode, running_node
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 SETTINGS = {"storage.segment_bytes": 16 * 1024 * 1024, "http.heartbeat_ms": 20}
@@ -66,7 +66,7 @@ def traced() -> Iterator[None]:
     gc.enable()
 
 
-async def fill(node: Board, count: int, size: int) -> list[Any]:
+async def fill(node: HttpNode, count: int, size: int) -> list[Any]:
     data = [[number, "x" * size] for number in range(count)]
     body = io.BytesIO(json.dumps([{"event_type": "t", "data": each} for each in data]).encode())
     reply = await node.call("POST", STREAM, headers={"Content-Type": "application/json"}, data=body)
@@ -74,13 +74,13 @@ async def fill(node: Board, count: int, size: int) -> list[Any]:
     return data
 
 
-async def subscribe(node: Board, name: str) -> None:
+async def subscribe(node: HttpNode, name: str) -> None:
     reply = await node.call("PUT", f"/v1/subscriptions/{name}", {"type": "stream", "selector": "s"})
     assert reply.status == 201
 
 
 @asynccontextmanager
-async def asked(node: Board, path: str) -> AsyncIterator[socket.socket]:
+async def asked(node: HttpNode, path: str) -> AsyncIterator[socket.socket]:
     """A socket that has requested a live response and reads nothing by itself. HTTP/1.0 avoids chunked encoding."""
     loop = asyncio.get_running_loop()
     with socket.socket() as sock:
@@ -115,7 +115,7 @@ async def events_of(sock: socket.socket, count: int) -> list[dict[str, Any]]:
 async def test_dropped_events_arrive_whole_and_in_order(
     tmp_path: Path, stalls: Stalls, path: str, count: int, size: int
 ) -> None:
-    async with running_board(tmp_path, SETTINGS) as node:
+    async with running_node(tmp_path, SETTINGS) as node:
         data = await fill(node, count, size)
         await subscribe(node, "jobs")
         async with asked(node, f"{path}?prefetch=1000" if path == PUSH else path) as sock:
@@ -130,10 +130,10 @@ async def test_dropped_events_arrive_whole_and_in_order(
 
 @pytest.mark.usefixtures("traced")
 async def test_stalled_readers_hold_no_events_and_delay_nobody(tmp_path: Path, stalls: Stalls) -> None:
-    async with running_board(tmp_path, SETTINGS) as node:
+    async with running_node(tmp_path, SETTINGS) as node:
         data = await fill(node, 2, 2_000_000)
     # After a restart the events are in SQLite only, so each reader gets its own copy.
-    async with running_board(tmp_path, SETTINGS) as node, AsyncExitStack() as stack:
+    async with running_node(tmp_path, SETTINGS) as node, AsyncExitStack() as stack:
         for number in range(4):
             await subscribe(node, f"jobs{number}")
         tracemalloc.start()
@@ -151,7 +151,7 @@ async def test_an_event_that_is_deleted_while_half_sent_ends_the_connection(
     tmp_path: Path, stalls: Stalls, path: str
 ) -> None:
     """The part that was already sent must not be continued with another event."""
-    async with running_board(tmp_path, SETTINGS) as node:
+    async with running_node(tmp_path, SETTINGS) as node:
         await fill(node, 1, 2_000_000)
         await subscribe(node, "jobs")
         async with asked(node, path) as sock:
@@ -174,7 +174,7 @@ async def test_events_wait_for_a_stalled_reader_only_briefly(
                 free.put_nowait(value)
 
     monkeypatch.setattr(pacing, "LiveBudget", Watched)
-    async with running_board(tmp_path, SETTINGS) as node:
+    async with running_node(tmp_path, SETTINGS) as node:
         await fill(node, 1, 2_000_000)
         async with asked(node, STREAM), asyncio.timeout(20):
             whole, holding, after = [await free.get() for _ in range(3)]
@@ -186,7 +186,7 @@ async def test_events_wait_for_a_stalled_reader_only_briefly(
 async def test_a_pull_whose_client_leaves_frees_its_response_without_a_garbage_collection(
     tmp_path: Path,
 ) -> None:
-    async with running_board(tmp_path, SETTINGS | {"limits.event_bytes": 9_000_000}) as node:
+    async with running_node(tmp_path, SETTINGS | {"limits.event_bytes": 9_000_000}) as node:
         await fill(node, 1, 8_000_000)
         await subscribe(node, "jobs")
         gc.disable()
@@ -204,7 +204,7 @@ async def test_a_follower_limits_the_number_of_stalled_responses(
 ) -> None:
     monkeypatch.setattr(leader_proxy, "MOST_STALLED", 1)
     monkeypatch.setattr(leader_proxy, "STALLED_AFTER_S", 0.05)
-    async with reef(tmp_path, monkeypatch) as cluster, AsyncExitStack() as stack:
+    async with in_process_cluster(tmp_path, monkeypatch) as cluster, AsyncExitStack() as stack:
         leader = await cluster.grow(2)
         for _ in range(8):
             await fill(leader.board, 1, 100_000)
@@ -221,7 +221,7 @@ async def test_a_follower_limits_the_number_of_stalled_responses(
 async def test_a_follower_limits_the_number_of_waiting_large_requests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with reef(tmp_path, monkeypatch) as cluster:
+    async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         leader = await cluster.grow(2, **{"limits.body_bytes": 150_000, "limits.event_bytes": 100_000})
         await subscribe(leader.board, "jobs")
         body = b'{"wait_ms":20000}' + b" " * 100_000

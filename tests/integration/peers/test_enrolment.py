@@ -19,21 +19,23 @@ from shoal.errors import ConfigError, EnrolmentRefused, Unreachable
 from shoal.peers.frames import ControlMessage, encode, pack
 from shoal.security.certificates import CertificateError, make_ca, make_key, make_request, subject_of
 from shoal.security.identity import CERTIFICATE_FILE, KEY_FILE, joining_context, load_identity, node_key
-from tests.support.fixtures.enrolment import Asker, Desk, desk, make_token
-from tests.support.fixtures.peers import Reef, until
+from tests.support.fixtures.enrolment import Asker, EnrolmentServer, enrolment_server, make_token
+from tests.support.fixtures.peers import PeerNetwork, until
 
 
 @pytest.fixture
-async def issuer(tmp_path: Path) -> AsyncIterator[Desk]:
-    async with desk(tmp_path / "desk") as made:
+async def issuer(tmp_path: Path) -> AsyncIterator[EnrolmentServer]:
+    async with enrolment_server(tmp_path / "desk") as made:
         yield made
 
 
-async def token_of(issuer: Desk, *arguments: Any, **options: Any) -> str:
+async def token_of(issuer: EnrolmentServer, *arguments: Any, **options: Any) -> str:
     return await asyncio.to_thread(issuer.token, *arguments, **options)
 
 
-async def refusal(issuer: Desk, token: str, directory: Path, node_id: str = "board") -> EnrolmentRefused:
+async def refusal(
+    issuer: EnrolmentServer, token: str, directory: Path, node_id: str = "board"
+) -> EnrolmentRefused:
     with pytest.raises(EnrolmentRefused) as caught:
         await enrol([issuer.address], token, directory, node_id)
     assert not (directory / CERTIFICATE_FILE).exists()
@@ -44,7 +46,7 @@ async def refusal(issuer: Desk, token: str, directory: Path, node_id: str = "boa
 
 
 async def test_a_board_with_a_token_gets_its_identity_and_can_talk_as_a_member(
-    issuer: Desk, tmp_path: Path
+    issuer: EnrolmentServer, tmp_path: Path
 ) -> None:
     token = await token_of(issuer)
     subject = await enrol([issuer.address], token, tmp_path / "new", "board")
@@ -53,7 +55,7 @@ async def test_a_board_with_a_token_gets_its_identity_and_can_talk_as_a_member(
         (subject.cluster_id, subject.node_id) == (identity.cluster_id, identity.node_id) == ("reef", "board")
     )
     assert (tmp_path / "new" / KEY_FILE).stat().st_mode & 0o777 == 0o600
-    reef = Reef(tmp_path / "reef")
+    reef = PeerNetwork(tmp_path / "reef")
     board = await reef.node("board", identity)
     try:
         board.admit(issuer.node)
@@ -64,9 +66,9 @@ async def test_a_board_with_a_token_gets_its_identity_and_can_talk_as_a_member(
         await reef.close()
 
 
-async def test_an_enrolled_board_is_no_member_yet(issuer: Desk, tmp_path: Path) -> None:
+async def test_an_enrolled_board_is_no_member_yet(issuer: EnrolmentServer, tmp_path: Path) -> None:
     await enrol([issuer.address], await token_of(issuer), tmp_path / "new", "board")
-    reef = Reef(tmp_path / "reef")
+    reef = PeerNetwork(tmp_path / "reef")
     board = await reef.node("board", await asyncio.to_thread(load_identity, tmp_path / "new"))
     try:
         board.admit(issuer.node)
@@ -77,17 +79,19 @@ async def test_an_enrolled_board_is_no_member_yet(issuer: Desk, tmp_path: Path) 
         await reef.close()
 
 
-async def test_without_a_name_a_board_is_named_after_its_key(issuer: Desk, tmp_path: Path) -> None:
+async def test_without_a_name_a_board_is_named_after_its_key(issuer: EnrolmentServer, tmp_path: Path) -> None:
     subject = await enrol([issuer.address], await token_of(issuer), tmp_path / "new")
     assert subject.node_id == f"board-{subject.key_hash.hex()[:12]}"
 
 
-async def test_the_first_address_that_answers_is_enough(issuer: Desk, tmp_path: Path) -> None:
+async def test_the_first_address_that_answers_is_enough(issuer: EnrolmentServer, tmp_path: Path) -> None:
     addresses = ["127.0.0.1:1", "no address", issuer.address]
     assert (await enrol(addresses, await token_of(issuer), tmp_path / "new", "board")).node_id == "board"
 
 
-async def test_the_same_board_may_ask_again_when_the_answer_was_lost(issuer: Desk, tmp_path: Path) -> None:
+async def test_the_same_board_may_ask_again_when_the_answer_was_lost(
+    issuer: EnrolmentServer, tmp_path: Path
+) -> None:
     token = await token_of(issuer)
     await enrol([issuer.address], token, tmp_path / "new", "board")
     (tmp_path / "new" / CERTIFICATE_FILE).unlink()  # as if power had been cut before it was written
@@ -97,7 +101,7 @@ async def test_the_same_board_may_ask_again_when_the_answer_was_lost(issuer: Des
 # -- who does not ----------------------------------------------------------------------------------
 
 
-async def test_a_used_token_is_no_token_for_another_key(issuer: Desk, tmp_path: Path) -> None:
+async def test_a_used_token_is_no_token_for_another_key(issuer: EnrolmentServer, tmp_path: Path) -> None:
     token = await token_of(issuer)
     await enrol([issuer.address], token, tmp_path / "first", "board")
     error = await refusal(issuer, token, tmp_path / "second")
@@ -106,7 +110,7 @@ async def test_a_used_token_is_no_token_for_another_key(issuer: Desk, tmp_path: 
 
 
 async def test_a_used_token_is_no_token_for_another_name_of_the_same_key(
-    issuer: Desk, tmp_path: Path
+    issuer: EnrolmentServer, tmp_path: Path
 ) -> None:
     token = await token_of(issuer)
     await enrol([issuer.address], token, tmp_path / "new", "board")
@@ -114,20 +118,22 @@ async def test_a_used_token_is_no_token_for_another_name_of_the_same_key(
     assert (await refusal(issuer, token, tmp_path / "new", "other")).reason == "used-token"
 
 
-async def test_of_two_boards_at_once_with_one_token_one_is_enrolled(issuer: Desk, tmp_path: Path) -> None:
+async def test_of_two_boards_at_once_with_one_token_one_is_enrolled(
+    issuer: EnrolmentServer, tmp_path: Path
+) -> None:
     token = await token_of(issuer)
     tries = [enrol([issuer.address], token, tmp_path / name, name) for name in ("one", "two")]
     results = await asyncio.gather(*tries, return_exceptions=True)
     assert sorted(type(result).__name__ for result in results) == ["EnrolmentRefused", "Subject"]
 
 
-async def test_a_token_for_another_node_is_refused(issuer: Desk, tmp_path: Path) -> None:
+async def test_a_token_for_another_node_is_refused(issuer: EnrolmentServer, tmp_path: Path) -> None:
     token = await token_of(issuer, "kitchen")
     assert (await refusal(issuer, token, tmp_path / "new")).reason == "other-node"
     assert (await enrol([issuer.address], token, tmp_path / "new", "kitchen")).node_id == "kitchen"
 
 
-async def test_a_revoked_token_is_refused(issuer: Desk, tmp_path: Path) -> None:
+async def test_a_revoked_token_is_refused(issuer: EnrolmentServer, tmp_path: Path) -> None:
     token = await token_of(issuer)
     tokens = JoinTokens(issuer.directory)
     (kept,) = await asyncio.to_thread(tokens.tokens)
@@ -135,7 +141,9 @@ async def test_a_revoked_token_is_refused(issuer: Desk, tmp_path: Path) -> None:
     assert (await refusal(issuer, token, tmp_path / "new")).reason == "unknown-token"
 
 
-async def test_a_token_expires_by_running_time_where_no_clock_is_right(issuer: Desk, tmp_path: Path) -> None:
+async def test_a_token_expires_by_running_time_where_no_clock_is_right(
+    issuer: EnrolmentServer, tmp_path: Path
+) -> None:
     issuer.clock.set_wall(0, "unknown")
     token = await token_of(issuer, lifetime_s=5 * AGE_S, created_us=0)
     for _ in range(5):
@@ -144,13 +152,15 @@ async def test_a_token_expires_by_running_time_where_no_clock_is_right(issuer: D
     assert (await refusal(issuer, token, tmp_path / "new")).reason == "unknown-token"
 
 
-async def test_a_token_expires_by_the_clock_where_it_is_right(issuer: Desk, tmp_path: Path) -> None:
+async def test_a_token_expires_by_the_clock_where_it_is_right(
+    issuer: EnrolmentServer, tmp_path: Path
+) -> None:
     token = await token_of(issuer)
     issuer.clock.advance(3600 * 1000)
     assert (await refusal(issuer, token, tmp_path / "new")).reason == "unknown-token"
 
 
-async def pass_a_minute(issuer: Desk) -> None:
+async def pass_a_minute(issuer: EnrolmentServer) -> None:
     def left() -> int:
         return JoinTokens(issuer.directory).tokens()[0].left_s
 
@@ -161,14 +171,18 @@ async def pass_a_minute(issuer: Desk) -> None:
     assert await asyncio.to_thread(left) == before - AGE_S
 
 
-async def test_the_name_of_a_member_needs_a_token_for_that_very_name(issuer: Desk, tmp_path: Path) -> None:
+async def test_the_name_of_a_member_needs_a_token_for_that_very_name(
+    issuer: EnrolmentServer, tmp_path: Path
+) -> None:
     issuer.members["board"] = b"the member's key"
     assert (await refusal(issuer, await token_of(issuer), tmp_path / "new")).reason == "taken"
     token = await token_of(issuer, "board")
     assert (await enrol([issuer.address], token, tmp_path / "new", "board")).node_id == "board"
 
 
-async def test_a_removed_node_needs_a_token_as_a_stranger_does(issuer: Desk, tmp_path: Path) -> None:
+async def test_a_removed_node_needs_a_token_as_a_stranger_does(
+    issuer: EnrolmentServer, tmp_path: Path
+) -> None:
     """Its certificate is of the authority still; at this door it counts for nothing."""
     await enrol([issuer.address], await token_of(issuer), tmp_path / "removed", "board")
     identity = await asyncio.to_thread(load_identity, tmp_path / "removed")
@@ -180,7 +194,7 @@ async def test_a_removed_node_needs_a_token_as_a_stranger_does(issuer: Desk, tmp
     assert answer.reason == "unknown-token"
 
 
-async def asked(issuer: Desk, join: Join, context: Any = None) -> Any:
+async def asked(issuer: EnrolmentServer, join: Join, context: Any = None) -> Any:
     """The answer to a join that a test made by hand."""
     asker = await Asker.call(issuer.address, context or joining_context())
     offer = await receive(asker.reader, Offer)
@@ -203,7 +217,7 @@ async def asked(issuer: Desk, join: Join, context: Any = None) -> Any:
     ids=["none", "noise", "of another node", "an id that is none", "no id"],
 )
 async def test_a_bad_request_is_refused_and_does_not_use_the_token_up(
-    issuer: Desk, tmp_path: Path, request_pem: bytes, node_id: str
+    issuer: EnrolmentServer, tmp_path: Path, request_pem: bytes, node_id: str
 ) -> None:
     token = await token_of(issuer)
     answer = await asked(issuer, Join(read_token(token).secret, node_id, request_pem))
@@ -213,7 +227,7 @@ async def test_a_bad_request_is_refused_and_does_not_use_the_token_up(
 
 
 async def test_a_request_is_not_looked_at_without_a_token(
-    issuer: Desk, monkeypatch: pytest.MonkeyPatch
+    issuer: EnrolmentServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     looked: list[bytes] = []
     monkeypatch.setattr(enroller_module, "request_key_hash", looked.append)
@@ -236,7 +250,7 @@ FRAMES = {
 
 
 @pytest.mark.parametrize("frame", FRAMES.values(), ids=FRAMES)
-async def test_a_bad_frame_ends_the_connection_without_a_word(issuer: Desk, frame: bytes) -> None:
+async def test_a_bad_frame_ends_the_connection_without_a_word(issuer: EnrolmentServer, frame: bytes) -> None:
     asker = await Asker.call(issuer.address, joining_context())
     await receive(asker.reader, Offer)
     asker.writer.write(frame)
@@ -246,7 +260,7 @@ async def test_a_bad_frame_ends_the_connection_without_a_word(issuer: Desk, fram
 
 
 @pytest.mark.parametrize("frame", [b"", encode(ControlMessage(pack(Join(b"x", "board", b"request"))))[:-1]])
-async def test_who_leaves_in_the_middle_leaves_nothing_behind(issuer: Desk, frame: bytes) -> None:
+async def test_who_leaves_in_the_middle_leaves_nothing_behind(issuer: EnrolmentServer, frame: bytes) -> None:
     asker = await Asker.call(issuer.address, joining_context())
     await receive(asker.reader, Offer)
     asker.writer.write(frame)
@@ -256,13 +270,13 @@ async def test_who_leaves_in_the_middle_leaves_nothing_behind(issuer: Desk, fram
 
 
 async def test_who_says_nothing_is_dropped(tmp_path: Path) -> None:
-    async with desk(tmp_path / "desk", timeout_s=0.05) as issuer:
+    async with enrolment_server(tmp_path / "desk", timeout_s=0.05) as issuer:
         asker = await Asker.call(issuer.address, joining_context())
         await asker.rest()
         assert not issuer.enroller._serving
 
 
-async def test_a_crowd_at_the_desk_is_bounded(issuer: Desk, tmp_path: Path) -> None:
+async def test_a_crowd_at_the_desk_is_bounded(issuer: EnrolmentServer, tmp_path: Path) -> None:
     token = await token_of(issuer)
     first = [await Asker.call(issuer.address, joining_context()) for _ in range(2)]
     for asker in first:
@@ -276,7 +290,7 @@ async def test_a_crowd_at_the_desk_is_bounded(issuer: Desk, tmp_path: Path) -> N
     assert not issuer.enroller._in_flight
 
 
-async def test_who_fails_too_often_waits_for_the_next_minute(issuer: Desk, tmp_path: Path) -> None:
+async def test_who_fails_too_often_waits_for_the_next_minute(issuer: EnrolmentServer, tmp_path: Path) -> None:
     await until(lambda: issuer.sleeps.waiting)  # the first minute has begun
     request = make_request("board", make_key())
     for _ in range(5):
@@ -294,8 +308,10 @@ async def test_who_fails_too_often_waits_for_the_next_minute(issuer: Desk, tmp_p
 # -- whom the board believes -----------------------------------------------------------------------
 
 
-async def test_a_token_of_another_authority_says_nothing_to_this_one(issuer: Desk, tmp_path: Path) -> None:
-    async with desk(tmp_path / "lagoon", "reef") as other:  # the same name, another authority
+async def test_a_token_of_another_authority_says_nothing_to_this_one(
+    issuer: EnrolmentServer, tmp_path: Path
+) -> None:
+    async with enrolment_server(tmp_path / "lagoon", "reef") as other:  # the same name, another authority
         token = await token_of(other)
         heard: list[Any] = []
         real = issuer.enroller._enrol
@@ -311,7 +327,9 @@ async def test_a_token_of_another_authority_says_nothing_to_this_one(issuer: Des
         assert heard == []
 
 
-async def test_a_node_without_the_authoritys_key_cannot_stand_between(issuer: Desk, tmp_path: Path) -> None:
+async def test_a_node_without_the_authoritys_key_cannot_stand_between(
+    issuer: EnrolmentServer, tmp_path: Path
+) -> None:
     """A removed or stolen node has a certificate and may have heard an offer, and still is not believed."""
     token = await token_of(issuer)
     asker = await Asker.call(issuer.address, joining_context())
@@ -335,7 +353,7 @@ async def test_a_node_without_the_authoritys_key_cannot_stand_between(issuer: De
 
 
 async def test_what_is_given_must_be_what_was_asked_for(
-    issuer: Desk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    issuer: EnrolmentServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other = make_request("other", make_key())
     real = enroller_module.sign
@@ -350,10 +368,10 @@ async def test_what_is_given_must_be_what_was_asked_for(
 
 
 async def test_a_node_that_holds_no_key_enrols_nobody(tmp_path: Path) -> None:
-    reef = Reef(tmp_path / "reef")
+    reef = PeerNetwork(tmp_path / "reef")
     node = await reef.node("one")
     try:
-        async with desk(tmp_path / "desk") as issuer:
+        async with enrolment_server(tmp_path / "desk") as issuer:
             token = await token_of(issuer)
         with pytest.raises(Unreachable):
             await enrol([node.address], token, tmp_path / "new", "board")
@@ -365,7 +383,7 @@ async def test_a_node_that_holds_no_key_enrols_nobody(tmp_path: Path) -> None:
 
 
 async def test_a_directory_with_a_certificate_is_left_alone_unless_it_is_renewed(
-    issuer: Desk, tmp_path: Path
+    issuer: EnrolmentServer, tmp_path: Path
 ) -> None:
     first = await enrol([issuer.address], await token_of(issuer), tmp_path / "new", "board")
     token = await token_of(issuer)
@@ -378,7 +396,7 @@ async def test_a_directory_with_a_certificate_is_left_alone_unless_it_is_renewed
 
 
 async def test_a_damaged_token_file_enrols_nobody_and_is_told_here_only(
-    issuer: Desk, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    issuer: EnrolmentServer, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     token = await token_of(issuer)
     await asyncio.to_thread((issuer.directory / "join-tokens.json").write_text, "{")
@@ -390,7 +408,9 @@ async def test_a_damaged_token_file_enrols_nobody_and_is_told_here_only(
     assert "repair or remove it" in caplog.text
 
 
-async def test_a_board_enrols_at_its_first_start_and_erases_the_token(issuer: Desk, tmp_path: Path) -> None:
+async def test_a_board_enrols_at_its_first_start_and_erases_the_token(
+    issuer: EnrolmentServer, tmp_path: Path
+) -> None:
     file = tmp_path / "token"
     file.write_text(f"\ufeff{await token_of(issuer)}\r\n")
     never = asyncio.Event()
@@ -402,7 +422,7 @@ async def test_a_board_enrols_at_its_first_start_and_erases_the_token(issuer: De
     assert not file.exists()
 
 
-async def test_a_board_waits_for_the_one_that_enrols_it(issuer: Desk, tmp_path: Path) -> None:
+async def test_a_board_waits_for_the_one_that_enrols_it(issuer: EnrolmentServer, tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text(await token_of(issuer))
     addresses = ["127.0.0.1:1"]
@@ -434,14 +454,14 @@ async def test_a_file_without_a_join_token_stops_the_start(tmp_path: Path, conte
         await enrol_at_first_start(tmp_path / "new", file, ["a:1"], "board", stop=asyncio.Event())
 
 
-async def test_a_board_without_anybody_to_ask_says_so(issuer: Desk, tmp_path: Path) -> None:
+async def test_a_board_without_anybody_to_ask_says_so(issuer: EnrolmentServer, tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text(await token_of(issuer))
     with pytest.raises(ConfigError, match="seeds"):
         await enrol_at_first_start(tmp_path / "new", file, [], "board", stop=asyncio.Event())
 
 
-async def test_a_board_that_is_refused_does_not_try_for_ever(issuer: Desk, tmp_path: Path) -> None:
+async def test_a_board_that_is_refused_does_not_try_for_ever(issuer: EnrolmentServer, tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text(await token_of(issuer, "kitchen"))
     with pytest.raises(EnrolmentRefused, match="kitchen"):

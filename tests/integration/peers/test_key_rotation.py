@@ -23,7 +23,7 @@ from shoal.security.identity import (
 from shoal.security.key_watch import POLL_S, KeyWatch
 from shoal.system.durable import write_durably
 from tests.support.fixtures.enrolment import make_authority
-from tests.support.fixtures.peers import Node, Reef, Sleeps, until
+from tests.support.fixtures.peers import Node, PeerNetwork, Sleeps, until
 from tests.support.simulation.seeds import quick_first
 
 NAMES = ("one", "two", "three")
@@ -35,7 +35,7 @@ class Boards:
     def __init__(self, place: Path) -> None:
         self.place = place
         self.ca_dir = place / "ca"
-        self.reef = Reef(place / "nodes")
+        self.reef = PeerNetwork(place / "nodes")
         self.nodes: dict[str, Node] = {}
         self.sent = 0
 
@@ -202,7 +202,7 @@ async def test_files_that_do_not_fit_together_wait_until_they_do(
 
 async def test_files_of_another_node_are_not_taken(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     authority = await asyncio.to_thread(make_authority, tmp_path / "ca")
-    reef = Reef(tmp_path / "nodes")
+    reef = PeerNetwork(tmp_path / "nodes")
     await asyncio.to_thread(issue, authority, "board", tmp_path / "board")
     node = await reef.node("board", await asyncio.to_thread(load_identity, tmp_path / "board"))
     sleeps = Sleeps()

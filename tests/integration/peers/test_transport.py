@@ -16,16 +16,16 @@ from msgspec import structs
 from shoal.peers import acceptor
 from shoal.peers.frames import encode, pack, unpack
 from shoal.peers.hello import PeerSeen, ProcessInstance
-from tests.support.fixtures.peers import Node, Note, Reef, reef, until
+from tests.support.fixtures.peers import Node, Note, PeerNetwork, peer_network, until
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[Reef]:
-    async with reef(tmp_path) as made:
+async def cluster(tmp_path: Path) -> AsyncIterator[PeerNetwork]:
+    async with peer_network(tmp_path) as made:
         yield made
 
 
-async def test_messages_arrive_in_order_as_they_were(cluster: Reef) -> None:
+async def test_messages_arrive_in_order_as_they_were(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     await until(lambda: one.transport.send("two", pack(Note("first", b"\x00\xff")), bulk=True))
     for number in range(100):
@@ -38,7 +38,7 @@ async def test_messages_arrive_in_order_as_they_were(cluster: Reef) -> None:
 
 
 async def test_what_one_turn_sends_leaves_in_one_write(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+    cluster: PeerNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, _ = await cluster.pair()
     control = one.transport._diallers["two"].control
@@ -53,7 +53,7 @@ async def test_what_one_turn_sends_leaves_in_one_write(
     assert len(writes) == 1
 
 
-async def test_what_would_wait_too_long_is_dropped(cluster: Reef) -> None:
+async def test_what_would_wait_too_long_is_dropped(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     sent = [one.transport.send("two", random_bytes(1024 * 1024)) for _ in range(20)]
     assert sent == [True] * 8 + [False] * 12
@@ -62,21 +62,21 @@ async def test_what_would_wait_too_long_is_dropped(cluster: Reef) -> None:
     await until(lambda: two.received[-1] == ("one", "again"))
 
 
-async def test_a_large_message_arrives(cluster: Reef) -> None:
+async def test_a_large_message_arrives(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     large = random_bytes(20 * 1024 * 1024)
     assert one.transport.send("two", large)
     await until(lambda: two.received == [("one", large)])
 
 
-async def test_nothing_is_sent_to_whom_there_is_no_connection(cluster: Reef) -> None:
+async def test_nothing_is_sent_to_whom_there_is_no_connection(cluster: PeerNetwork) -> None:
     one = await cluster.node("one")
     assert not one.transport.send("two", "hello")
     assert not one.transport.connected("two")
     assert one.transport.rtt_ms("two") is None
 
 
-async def test_round_trips_are_measured(cluster: Reef) -> None:
+async def test_round_trips_are_measured(cluster: PeerNetwork) -> None:
     one, _ = await cluster.pair()
     await one.tick()
     await until(lambda: one.transport._diallers["two"]._round_trips._sent_ms is not None)
@@ -85,7 +85,7 @@ async def test_round_trips_are_measured(cluster: Reef) -> None:
     assert one.transport.rtt_ms("two") == 7
 
 
-async def test_a_break_that_mends_loses_nobody(cluster: Reef) -> None:
+async def test_a_break_that_mends_loses_nobody(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     await one.tick()
     first = one.transport._diallers["two"].control
@@ -98,7 +98,7 @@ async def test_a_break_that_mends_loses_nobody(cluster: Reef) -> None:
     assert "two" in one.broken  # what was on its way may be lost
 
 
-async def test_a_process_that_is_gone_is_told_at_once(cluster: Reef) -> None:
+async def test_a_process_that_is_gone_is_told_at_once(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     await one.tick()
     await two.transport.close()
@@ -111,7 +111,7 @@ async def test_a_process_that_is_gone_is_told_at_once(cluster: Reef) -> None:
     assert one.lost == ["two"]
 
 
-async def test_pauses_between_tries_grow_and_vary(cluster: Reef) -> None:
+async def test_pauses_between_tries_grow_and_vary(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     await two.transport.close()
     pauses = []
@@ -123,7 +123,7 @@ async def test_pauses_between_tries_grow_and_vary(cluster: Reef) -> None:
     assert pauses[-1] != pauses[-2]
 
 
-async def test_a_peer_that_comes_back_and_connects_is_dialled_at_once(cluster: Reef) -> None:
+async def test_a_peer_that_comes_back_and_connects_is_dialled_at_once(cluster: PeerNetwork) -> None:
     """Until then it hears nothing from here, so a board that was started again would wait for its leader."""
     one, two = await cluster.pair()
     await two.transport.close()
@@ -135,7 +135,7 @@ async def test_a_peer_that_comes_back_and_connects_is_dialled_at_once(cluster: R
     await until(lambda: one.transport.connected("two"))
 
 
-async def test_a_peer_does_not_respond_from_a_short_silence_until_its_next_pong(cluster: Reef) -> None:
+async def test_a_peer_does_not_respond_from_a_short_silence_until_its_next_pong(cluster: PeerNetwork) -> None:
     one, _ = await cluster.pair()
     await until(lambda: sum(link.ready for link in one.transport._links) == 2)
     one.clock.advance(1_200)
@@ -146,7 +146,7 @@ async def test_a_peer_does_not_respond_from_a_short_silence_until_its_next_pong(
     await until(lambda: one.transport.responds("two"))  # without a tick: asking has sent a ping
 
 
-async def test_a_silent_peer_is_dropped_and_dialled_again(cluster: Reef) -> None:
+async def test_a_silent_peer_is_dropped_and_dialled_again(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     control = one.transport._diallers["two"].control
     assert control is not None
@@ -159,7 +159,7 @@ async def test_a_silent_peer_is_dropped_and_dialled_again(cluster: Reef) -> None
     assert one.lost == []
 
 
-async def test_a_message_may_take_longer_than_silence(cluster: Reef) -> None:
+async def test_a_message_may_take_longer_than_silence(cluster: PeerNetwork) -> None:
     """As a large event does on a slow network: the pings that are to be answered are behind it."""
     one, two = await cluster.pair()
     await until(lambda: one.transport._diallers["two"].bulk)
@@ -180,7 +180,7 @@ async def test_a_message_may_take_longer_than_silence(cluster: Reef) -> None:
     await until(lambda: two.received == [("one", "a large event")])
 
 
-async def test_a_caller_that_goes_silent_is_dropped(cluster: Reef) -> None:
+async def test_a_caller_that_goes_silent_is_dropped(cluster: PeerNetwork) -> None:
     _, two = await cluster.pair()
     await until(lambda: len([link for link in two.transport._links if link.ready]) == 2)
     links = list(two.transport._links)
@@ -188,7 +188,7 @@ async def test_a_caller_that_goes_silent_is_dropped(cluster: Reef) -> None:
     await until(lambda: all(link.ended.done() for link in links))
 
 
-async def test_connections_that_are_used_live_on(cluster: Reef) -> None:
+async def test_connections_that_are_used_live_on(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     control = one.transport._diallers["two"].control
     assert control is not None
@@ -202,14 +202,14 @@ async def test_connections_that_are_used_live_on(cluster: Reef) -> None:
     assert control.ready
 
 
-async def test_who_is_not_dialled_any_more_is_closed(cluster: Reef) -> None:
+async def test_who_is_not_dialled_any_more_is_closed(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     one.transport.dial({})
     await until(lambda: not two.transport._links)
     assert not one.transport.connected("two")
 
 
-async def test_a_node_that_moved_is_found_at_its_new_address(cluster: Reef) -> None:
+async def test_a_node_that_moved_is_found_at_its_new_address(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     await one.tick()
     await two.transport.close()
@@ -220,7 +220,7 @@ async def test_a_node_that_moved_is_found_at_its_new_address(cluster: Reef) -> N
     await one.until_connected("two")
 
 
-async def test_a_probe_finds_who_is_there_and_leaves(cluster: Reef) -> None:
+async def test_a_probe_finds_who_is_there_and_leaves(cluster: PeerNetwork) -> None:
     one, two = await cluster.node("one"), await cluster.node("two")
     one.transport.probe([two.address, two.address, one.address])
     await until(lambda: one.seen and two.seen)
@@ -234,13 +234,13 @@ async def test_a_probe_finds_who_is_there_and_leaves(cluster: Reef) -> None:
     await until(lambda: len(one.seen) == 2)
 
 
-async def test_of_many_addresses_eight_are_tried_at_a_time(cluster: Reef) -> None:
+async def test_of_many_addresses_eight_are_tried_at_a_time(cluster: PeerNetwork) -> None:
     one = await cluster.node("one")
     one.transport.probe([f"127.0.0.1:{port}" for port in range(1, 2000)])
     assert len(one.transport._probing) == 8
 
 
-async def test_addresses_that_nobody_answers_at_keep_no_other_from_its_turn(cluster: Reef) -> None:
+async def test_addresses_that_nobody_answers_at_keep_no_other_from_its_turn(cluster: PeerNetwork) -> None:
     """Of a LAN's addresses most are nobody's, and the one that counts may be told last."""
     one, two = await cluster.node("one"), await cluster.node("two")
     told = [f"127.0.0.1:{port}" for port in range(1, 20)] + [two.address]
@@ -252,7 +252,7 @@ async def test_addresses_that_nobody_answers_at_keep_no_other_from_its_turn(clus
 
 
 async def test_another_node_at_the_address_is_not_talked_to(
-    cluster: Reef, caplog: pytest.LogCaptureFixture
+    cluster: PeerNetwork, caplog: pytest.LogCaptureFixture
 ) -> None:
     one, two = await cluster.node("one"), await cluster.node("two")
     one.admit(two)
@@ -263,7 +263,7 @@ async def test_another_node_at_the_address_is_not_talked_to(
     assert not one.transport.connected("three")
 
 
-async def test_a_clone_of_this_node_is_told_from_itself(cluster: Reef) -> None:
+async def test_a_clone_of_this_node_is_told_from_itself(cluster: PeerNetwork) -> None:
     twins: list[PeerSeen] = []
     one = await cluster.node("one", duplicate=twins.append)
     clone = await cluster.node("one", one.identity)
@@ -275,7 +275,7 @@ async def test_a_clone_of_this_node_is_told_from_itself(cluster: Reef) -> None:
     assert one.seen == []
 
 
-async def test_a_new_key_is_used_for_new_connections_and_drops_no_old_ones(cluster: Reef) -> None:
+async def test_a_new_key_is_used_for_new_connections_and_drops_no_old_ones(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     control = one.transport._diallers["two"].control
     assert control is not None
@@ -292,7 +292,7 @@ async def test_a_new_key_is_used_for_new_connections_and_drops_no_old_ones(clust
     assert two.seen[-1].key_hash == renewed.key_hash
 
 
-async def test_a_connection_for_http_is_handed_to_it(cluster: Reef) -> None:
+async def test_a_connection_for_http_is_handed_to_it(cluster: PeerNetwork) -> None:
     two = await cluster.node("two", http=Echo)
     one = await cluster.node("one")
     assert await http_answer(one, two) == b""  # nobody said hello before
@@ -302,7 +302,7 @@ async def test_a_connection_for_http_is_handed_to_it(cluster: Reef) -> None:
     assert await http_answer(one, two) == b""
 
 
-async def test_http_of_a_removed_node_is_closed(cluster: Reef) -> None:
+async def test_http_of_a_removed_node_is_closed(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair(http=Echo)
     reader, writer = await open_http(one, two)
     writer.write(b"GET /")
@@ -315,7 +315,7 @@ async def test_http_of_a_removed_node_is_closed(cluster: Reef) -> None:
     await until(lambda: all(not link.handed_over for link in two.transport._links))
 
 
-async def test_http_that_closes_its_connection_twice_stops_nothing(cluster: Reef) -> None:
+async def test_http_that_closes_its_connection_twice_stops_nothing(cluster: PeerNetwork) -> None:
     """As aiohttp does. asyncio forgets TLS at the second time, and then has no answer to anything."""
     one, two = await cluster.pair(http=Impatient)
     reader, writer = await open_http(one, two)
@@ -371,7 +371,7 @@ def random_bytes(count: int) -> bytes:
 
 
 async def test_a_door_that_could_not_open_is_tried_again(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    cluster: PeerNetwork, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     one, two = await cluster.node("one"), await cluster.node("two")
 

@@ -28,12 +28,12 @@ from shoal.peers.hello import Hello
 from shoal.peers.link import HELLO_BYTES_MAX
 from shoal.security.identity import CERTIFICATE_FILE, KEY_FILE, TlsIdentity, load_identity
 from tests.support.fakes.tcp_server import tcp_server
-from tests.support.fixtures.peers import CLUSTER, Node, Reef, incarnation, reef, until
+from tests.support.fixtures.peers import CLUSTER, Node, PeerNetwork, incarnation, peer_network, until
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[Reef]:
-    async with reef(tmp_path / "reef") as made:
+async def cluster(tmp_path: Path) -> AsyncIterator[PeerNetwork]:
+    async with peer_network(tmp_path / "reef") as made:
         yield made
 
 
@@ -71,7 +71,7 @@ def hello(node_id: str, cluster_id: str = CLUSTER, **changes: Any) -> ControlMes
     return ControlMessage(pack(msgspec.structs.replace(said, **changes)))
 
 
-async def member(cluster: Reef) -> tuple[Node, TlsIdentity]:
+async def member(cluster: PeerNetwork) -> tuple[Node, TlsIdentity]:
     """A node, and the identity of another that it trusts."""
     two = await cluster.node("two")
     identity = await asyncio.to_thread(cluster.identity, "one")
@@ -90,7 +90,7 @@ async def refused(two: Node, context: ssl.SSLContext, *values: Any) -> list[Any]
     return heard
 
 
-async def test_a_member_that_says_hello_is_heard(cluster: Reef) -> None:
+async def test_a_member_that_says_hello_is_heard(cluster: PeerNetwork) -> None:
     two, identity = await member(cluster)
     caller = await Caller.call(two, identity.dial)
     caller.say(hello("one"))
@@ -115,14 +115,14 @@ async def test_a_member_that_says_hello_is_heard(cluster: Reef) -> None:
     ids=["version", "cluster", "node", "incarnation", "no incarnation", "long", "control", "many", "known"],
 )
 async def test_a_hello_that_does_not_fit_is_refused_and_told_why(
-    cluster: Reef, said: ControlMessage, reason: str
+    cluster: PeerNetwork, said: ControlMessage, reason: str
 ) -> None:
     two, identity = await member(cluster)
     heard = await refused(two, identity.dial, said, "message")
     assert heard[-1][:2] == ["refused", reason]
 
 
-async def test_a_key_that_is_not_the_members_is_refused(cluster: Reef) -> None:
+async def test_a_key_that_is_not_the_members_is_refused(cluster: PeerNetwork) -> None:
     two, _ = await member(cluster)
     other = await asyncio.to_thread(cluster.identity, "one", "another key")
     heard = await refused(two, other.dial, hello("one"), "message")
@@ -130,7 +130,7 @@ async def test_a_key_that_is_not_the_members_is_refused(cluster: Reef) -> None:
 
 
 async def test_a_stranger_is_logged_once_and_backs_off(
-    cluster: Reef, caplog: pytest.LogCaptureFixture
+    cluster: PeerNetwork, caplog: pytest.LogCaptureFixture
 ) -> None:
     one, two = await cluster.node("one"), await cluster.node("two")
     one.admit(two)
@@ -147,7 +147,7 @@ async def test_a_stranger_is_logged_once_and_backs_off(
 
 
 async def test_who_is_refused_and_dialled_again_and_again_is_logged_once(
-    cluster: Reef, caplog: pytest.LogCaptureFixture
+    cluster: PeerNetwork, caplog: pytest.LogCaptureFixture
 ) -> None:
     """As a board with a new card: it takes the member, which dials it, and the member refuses it either way."""
     new, member = await cluster.node("new"), await cluster.node("member")
@@ -159,7 +159,7 @@ async def test_who_is_refused_and_dialled_again_and_again_is_logged_once(
     assert len(caplog.records) == 2  # one on each side
 
 
-async def test_a_removed_node_is_cut_off(cluster: Reef) -> None:
+async def test_a_removed_node_is_cut_off(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     two.members.clear()
     two.transport.recheck()
@@ -169,7 +169,7 @@ async def test_a_removed_node_is_cut_off(cluster: Reef) -> None:
     assert two.received == []
 
 
-async def test_who_is_not_trusted_any_more_is_not_dialled_through(cluster: Reef) -> None:
+async def test_who_is_not_trusted_any_more_is_not_dialled_through(cluster: PeerNetwork) -> None:
     one, _ = await cluster.pair()
     one.members.clear()
     one.transport.recheck()
@@ -178,10 +178,10 @@ async def test_who_is_not_trusted_any_more_is_not_dialled_through(cluster: Reef)
 
 
 async def test_another_cluster_cannot_connect(
-    cluster: Reef, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    cluster: PeerNetwork, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     two = await cluster.node("two")
-    async with reef(tmp_path / "lagoon", "lagoon") as lagoon:
+    async with peer_network(tmp_path / "lagoon", "lagoon") as lagoon:
         one = await lagoon.node("one")
         with caplog.at_level(logging.WARNING, "shoal.transport"):
             one.transport.probe([two.address])
@@ -202,29 +202,31 @@ def unverifying(directory: Path | None = None, alpn: tuple[str, ...] = ("shoal/1
     return context
 
 
-async def test_who_has_no_certificate_hears_nothing(cluster: Reef) -> None:
+async def test_who_has_no_certificate_hears_nothing(cluster: PeerNetwork) -> None:
     two, _ = await member(cluster)
     assert await refused(two, unverifying(), hello("one"), "message") == []
     assert two.seen == []
 
 
-async def test_a_self_signed_certificate_is_no_certificate(cluster: Reef, tmp_path: Path) -> None:
+async def test_a_self_signed_certificate_is_no_certificate(cluster: PeerNetwork, tmp_path: Path) -> None:
     two, _ = await member(cluster)
     await asyncio.to_thread(forge, cluster, tmp_path / "forged", self_signed=True)
     assert await refused(two, unverifying(tmp_path / "forged"), hello("one"), "message") == []
     assert two.seen == []
 
 
-async def test_a_certificate_of_another_authority_is_no_certificate(cluster: Reef, tmp_path: Path) -> None:
+async def test_a_certificate_of_another_authority_is_no_certificate(
+    cluster: PeerNetwork, tmp_path: Path
+) -> None:
     two, _ = await member(cluster)
-    async with reef(tmp_path / "lagoon") as same_name:
+    async with peer_network(tmp_path / "lagoon") as same_name:
         await asyncio.to_thread(same_name.identity, "one")
     context = unverifying(tmp_path / "lagoon" / "one")
     assert await refused(two, context, hello("one"), "message") == []
     assert two.seen == []
 
 
-async def test_an_expired_certificate_is_taken(cluster: Reef, tmp_path: Path) -> None:
+async def test_an_expired_certificate_is_taken(cluster: PeerNetwork, tmp_path: Path) -> None:
     """A board without a clock believes to live in 1970 or whenever; membership decides, not time."""
     one, two = await expired(cluster, tmp_path, "one"), await expired(cluster, tmp_path, "two")
     one.admit(two)
@@ -233,12 +235,12 @@ async def test_an_expired_certificate_is_taken(cluster: Reef, tmp_path: Path) ->
     await until(lambda: one.transport.connected("two"))
 
 
-async def expired(cluster: Reef, tmp_path: Path, node_id: str) -> Node:
+async def expired(cluster: PeerNetwork, tmp_path: Path, node_id: str) -> Node:
     await asyncio.to_thread(forge, cluster, tmp_path / node_id, node_id=node_id)
     return await cluster.node(node_id, await asyncio.to_thread(load_identity, tmp_path / node_id))
 
 
-def forge(cluster: Reef, directory: Path, *, node_id: str = "one", self_signed: bool = False) -> None:
+def forge(cluster: PeerNetwork, directory: Path, *, node_id: str = "one", self_signed: bool = False) -> None:
     """An identity whose certificate expired in 1999, by the cluster's authority or by itself."""
     key = Ed25519PrivateKey.generate()
     authority = load_pem_private_key(cluster.authority.key, None)
@@ -265,12 +267,12 @@ def forge(cluster: Reef, directory: Path, *, node_id: str = "one", self_signed: 
 
 
 @pytest.mark.parametrize("alpn", [(), ("h2",), ("shoal/2",)])
-async def test_another_protocol_is_not_spoken(cluster: Reef, alpn: tuple[str, ...]) -> None:
+async def test_another_protocol_is_not_spoken(cluster: PeerNetwork, alpn: tuple[str, ...]) -> None:
     two, _ = await member(cluster)
     assert await refused(two, unverifying(cluster.directory / "one", alpn), hello("one"), "message") == []
 
 
-async def test_tls_older_than_1_3_is_not_spoken(cluster: Reef) -> None:
+async def test_tls_older_than_1_3_is_not_spoken(cluster: PeerNetwork) -> None:
     two, _ = await member(cluster)
     context = unverifying(cluster.directory / "one")
     context.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -292,7 +294,7 @@ BAD_FRAMES = {
 
 
 @pytest.mark.parametrize("frame", BAD_FRAMES.values(), ids=BAD_FRAMES)
-async def test_a_bad_frame_ends_the_connection(cluster: Reef, frame: bytes) -> None:
+async def test_a_bad_frame_ends_the_connection(cluster: PeerNetwork, frame: bytes) -> None:
     two, identity = await member(cluster)
     caller = await Caller.call(two, identity.dial)
     caller.writer.write(frame)
@@ -303,7 +305,7 @@ async def test_a_bad_frame_ends_the_connection(cluster: Reef, frame: bytes) -> N
 
 
 @pytest.mark.parametrize("frame", list(BAD_FRAMES.values())[:6], ids=list(BAD_FRAMES)[:6])
-async def test_a_bad_frame_of_a_member_ends_its_connection(cluster: Reef, frame: bytes) -> None:
+async def test_a_bad_frame_of_a_member_ends_its_connection(cluster: PeerNetwork, frame: bytes) -> None:
     two, identity = await member(cluster)
     caller = await Caller.call(two, identity.dial)
     caller.say(hello("one"))
@@ -315,7 +317,7 @@ async def test_a_bad_frame_of_a_member_ends_its_connection(cluster: Reef, frame:
     assert two.received == [("one", "before")]
 
 
-async def test_before_the_hello_a_frame_has_64_kib_at_most(cluster: Reef) -> None:
+async def test_before_the_hello_a_frame_has_64_kib_at_most(cluster: PeerNetwork) -> None:
     two, identity = await member(cluster)
     fits = encode(ControlMessage(["hello", bytes(HELLO_BYTES_MAX)]))
     assert fits[4] == 3  # small by LZ4, so it is what it would become that counts
@@ -327,7 +329,7 @@ async def test_before_the_hello_a_frame_has_64_kib_at_most(cluster: Reef) -> Non
     assert {word[0] for word in await caller.is_connected_from()} <= {"hello"}
 
 
-async def test_a_frame_that_is_cut_short_is_nothing(cluster: Reef) -> None:
+async def test_a_frame_that_is_cut_short_is_nothing(cluster: PeerNetwork) -> None:
     two, identity = await member(cluster)
     caller = await Caller.call(two, identity.dial)
     caller.say(hello("one"))
@@ -337,7 +339,7 @@ async def test_a_frame_that_is_cut_short_is_nothing(cluster: Reef) -> None:
     assert two.received == []
 
 
-async def test_a_recorded_connection_played_again_says_nothing(cluster: Reef) -> None:
+async def test_a_recorded_connection_played_again_says_nothing(cluster: PeerNetwork) -> None:
     one, two = await cluster.node("one"), await cluster.node("two")
     one.admit(two)
     two.admit(one)
@@ -382,7 +384,7 @@ async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, taken
         pass
 
 
-async def test_who_never_says_hello_is_dropped(cluster: Reef) -> None:
+async def test_who_never_says_hello_is_dropped(cluster: PeerNetwork) -> None:
     two, identity = await member(cluster)
     caller = await Caller.call(two, identity.dial)
     await until(lambda: two.transport._links)
@@ -391,7 +393,7 @@ async def test_who_never_says_hello_is_dropped(cluster: Reef) -> None:
     await until(lambda: not two.transport._links)
 
 
-async def test_who_never_begins_tls_is_dropped(cluster: Reef) -> None:
+async def test_who_never_begins_tls_is_dropped(cluster: PeerNetwork) -> None:
     two = await cluster.node("two", handshake_timeout_s=0.01)
     host, port = two.address.split(":")
     reader, writer = await asyncio.open_connection(host, int(port))
@@ -400,7 +402,7 @@ async def test_who_never_begins_tls_is_dropped(cluster: Reef) -> None:
     assert not two.transport._acceptor._unproven
 
 
-async def test_a_node_that_never_answers_holds_up_nothing(cluster: Reef) -> None:
+async def test_a_node_that_never_answers_holds_up_nothing(cluster: PeerNetwork) -> None:
     one = await cluster.node("one", handshake_timeout_s=0.01)
     gone = asyncio.Event()
 
@@ -414,7 +416,7 @@ async def test_a_node_that_never_answers_holds_up_nothing(cluster: Reef) -> None
         gone.set()
 
 
-async def test_noise_instead_of_tls_is_dropped(cluster: Reef) -> None:
+async def test_noise_instead_of_tls_is_dropped(cluster: PeerNetwork) -> None:
     two = await cluster.node("two")
     host, port = two.address.split(":")
     reader, writer = await asyncio.open_connection(host, int(port))
@@ -430,7 +432,7 @@ async def test_noise_instead_of_tls_is_dropped(cluster: Reef) -> None:
 
 
 async def test_a_crowd_at_the_door_is_bounded_and_a_member_gets_in_later(
-    cluster: Reef, monkeypatch: pytest.MonkeyPatch
+    cluster: PeerNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(acceptor, "UNPROVEN_PER_SECOND_MAX", 1000)
     one, two = await cluster.node("one"), await cluster.node("two")
@@ -448,7 +450,7 @@ async def test_a_crowd_at_the_door_is_bounded_and_a_member_gets_in_later(
     await one.until_connected("two")
 
 
-async def test_of_one_host_so_many_a_second_who_are_trusted_not_counted(cluster: Reef) -> None:
+async def test_of_one_host_so_many_a_second_who_are_trusted_not_counted(cluster: PeerNetwork) -> None:
     two, identity = await member(cluster)
     for _ in range(30):
         caller = await Caller.call(two, identity.dial)
@@ -470,7 +472,9 @@ async def test_of_one_host_so_many_a_second_who_are_trusted_not_counted(cluster:
     caller.writer.close()
 
 
-async def test_a_caller_that_does_not_end_its_side_holds_up_no_board_that_closes(cluster: Reef) -> None:
+async def test_a_caller_that_does_not_end_its_side_holds_up_no_board_that_closes(
+    cluster: PeerNetwork,
+) -> None:
     """Asyncio closes a connection a second time when its handshake is given up, and then it cannot be aborted."""
     two, identity = await member(cluster)
     caller = await Caller.call(two, identity.dial)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.fakes.tcp_server import tcp_server
-from tests.support.fixtures.http_node import running_board
+from tests.support.fixtures.http_node import running_node
 
 FORK = """
 import asyncio, multiprocessing, os, signal, sys, time
@@ -100,7 +100,7 @@ for store in (embedded, remote):
     loop.run_until_complete(store.close())
 loop.close()
 """
-    async with running_board(tmp_path / "board") as node:
+    async with running_node(tmp_path / "board") as node:
         lines = (await outcome(script, tmp_path / "own", node.url)).splitlines()
     assert len(lines) == 12
     for line in lines:
@@ -125,7 +125,7 @@ for store in (shoal.sync.open(data_dir=directory), shoal.sync.connect(url)):
             sys.exit(0)
         print("child", os.waitpid(child, 0)[1], "parent", store.streams.append("s", 0, EVENT))
 """
-    async with running_board(tmp_path / "board") as node:
+    async with running_node(tmp_path / "board") as node:
         printed = await outcome(script, tmp_path / "own", node.url)
     assert printed == "OtherProcess\nchild 0 parent 1\n" * 2
 
@@ -149,7 +149,7 @@ for worker in workers:
     worker.join()
 print(*(worker.exitcode for worker in workers), shoal.sync.connect(url).streams.get_version("s"))
 """
-    async with running_board(tmp_path / "board") as node:
+    async with running_node(tmp_path / "board") as node:
         assert await outcome(script, tmp_path, node.url) == "0 0 0 0 3\n"
 
 

@@ -20,7 +20,7 @@ from shoal.storage.transfer.incoming_generation import IncomingGeneration
 from shoal.testing import Image, PowerCutDisk, WriteLog, build_image, images
 from shoal.testing.power_cut import scratch_root
 from shoal.testing.write_log import Mark
-from tests.support.power_cut.install import FED, Installed, judge, open_target, record, verified
+from tests.support.power_cut.install import FED, Installed, check_image, open_target, record, verified
 from tests.support.simulation.seeds import FIRST_SEED, quick_first
 
 IMAGES = int(os.environ.get("SHOAL_POWER_CUT_INSTALL_IMAGES", "45"))
@@ -56,7 +56,7 @@ def cut_everywhere(installed: Installed, target: Path, count: int) -> Counter[st
     seen: Counter[str] = Counter()
     for number, image in enumerate(every_image(installed, target, count)):
         try:
-            seen[judge(installed, image)] += 1
+            seen[check_image(installed, image)] += 1
             if number % 10 == 0:
                 verified(image)
         except Exception as error:
@@ -89,7 +89,7 @@ def test_a_start_that_finishes_an_install_may_be_cut_too(path: Path) -> None:
         for again in images(disk.log, path / "again", 8, seed=rng.randrange(1 << 20)):
             second = Image(again.path, again.cut, again.seed, image.marks, again.decisions, again.last)
             try:
-                assert judge(installed, second) == "new"
+                assert check_image(installed, second) == "new"
             except Exception as error:
                 raise AssertionError(f"{image.describe()}, then {again.describe()}") from error
     assert begun > 5

@@ -15,7 +15,7 @@ from shoal.storage.transfer.backup_file import BackupFile
 from shoal.types import ANY_VERSION, CaughtUp, Condition, EventFilter, NewEvent, Query, QueryItem, StreamWrite
 from shoal_host.local.cluster_layout import free_ports
 from tests.support.fixtures.backups import restored
-from tests.support.fixtures.http_node import configured, running_board
+from tests.support.fixtures.http_node import configured, running_node
 
 ALL = EventFilter()
 CONDITION = Condition(Query((QueryItem(("other",)),)), 3)
@@ -30,7 +30,7 @@ async def test_who_has_seen_more_than_a_restored_board_had_is_told(tmp_path: Pat
     url = f"http://{values['listen']}"
     async with shoal.connect(url) as store, aclosing(store.streams.tail(ALL, 0)) as tail:
         consumer = store.subscriptions.subscribe("all", None, "mail")
-        async with running_board(tmp_path / "old", values) as board:
+        async with running_node(tmp_path / "old", values) as board:
             await append(store, 1, 2)
             (tmp_path / "backup").write_bytes((await board.call("GET", "/v1/backup")).body)
             await append(store, 3)
@@ -43,7 +43,7 @@ async def test_who_has_seen_more_than_a_restored_board_had_is_told(tmp_path: Pat
 
         backup = await asyncio.to_thread(BackupFile, tmp_path / "backup")
         await restored([backup], tmp_path / "new", configured(tmp_path / "new", values))
-        async with running_board(tmp_path / "new", values), shoal.connect(url) as later:
+        async with running_node(tmp_path / "new", values), shoal.connect(url) as later:
             await append(later, "another third", 4, 5)
             for call in (
                 anext(tail),

@@ -14,7 +14,7 @@ import pytest_asyncio
 
 from shoal.errors import AlreadyExists, InvalidRequest, LeaseExpired, NotFound, ShoalError
 from shoal.http.routes.store.subscriptions import ROUTES
-from tests.support.fakes.served_subscriptions import STATS, Served, delivered, stored, subscription_board
+from tests.support.fakes.served_subscriptions import STATS, Served, delivered, stored, subscription_node
 
 SHOWN = {
     "name": "s",
@@ -55,7 +55,7 @@ STREAM = {"type": "stream", "selector": "orders"}
 
 @pytest_asyncio.fixture
 async def served(tmp_path: Path) -> AsyncIterator[Served]:
-    async with subscription_board(tmp_path) as made:
+    async with subscription_node(tmp_path) as made:
         yield made
 
 

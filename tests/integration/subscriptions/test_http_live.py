@@ -18,7 +18,7 @@ import pytest_asyncio
 from shoal.errors import AlreadyExists, LeaseExpired, NoLeader, NotFound, ShuttingDown, StorageError
 from shoal.http.formats import sse
 from shoal.http.protocol import auth
-from tests.support.fakes.served_subscriptions import Served, delivered, subscription_board
+from tests.support.fakes.served_subscriptions import Served, delivered, subscription_node
 from tests.support.fixtures.tokens import add, bearer, revoke
 
 SSE = {"Accept": "text/event-stream"}
@@ -29,7 +29,7 @@ WAITING = {"wait_ms": 60_000}
 
 @pytest_asyncio.fixture
 async def served(tmp_path: Path) -> AsyncIterator[Served]:
-    async with subscription_board(tmp_path, {"http.heartbeat_ms": 600_000}) as made:
+    async with subscription_node(tmp_path, {"http.heartbeat_ms": 600_000}) as made:
         yield made
 
 
@@ -110,7 +110,7 @@ async def test_a_server_that_closes_ends_the_wait_at_once(served: Served) -> Non
 async def test_a_token_that_is_revoked_ends_the_wait_soon(tmp_path: Path) -> None:
     await add(tmp_path, "admin")
     text = await add(tmp_path, "read")
-    async with subscription_board(tmp_path) as served:
+    async with subscription_node(tmp_path) as served:
         call = asyncio.create_task(served.board.call("POST", f"{ONE}/pull", WAITING, headers=bearer(text)))
         await asyncio.wait_for(served.subscriptions.pulling.wait(), 5)
         await revoke(tmp_path, text)
@@ -197,7 +197,7 @@ async def test_a_batch_is_pushed_in_one_write_with_its_leases(served: Served) ->
 
 async def test_an_idle_push_sends_its_headers_and_heartbeats(tmp_path: Path) -> None:
     async with (
-        subscription_board(tmp_path, {"http.heartbeat_ms": 20}) as served,
+        subscription_node(tmp_path, {"http.heartbeat_ms": 20}) as served,
         pushed(served) as response,
     ):
         assert response.headers["Cache-Control"] == "no-store"
@@ -227,7 +227,7 @@ async def test_a_server_that_closes_ends_a_push_cleanly(served: Served) -> None:
 async def test_a_push_ends_soon_after_its_token_is_revoked(tmp_path: Path, flowing: bool) -> None:
     await add(tmp_path, "admin")
     text = await add(tmp_path, "read")
-    async with subscription_board(tmp_path, {"http.heartbeat_ms": 600_000}) as served:
+    async with subscription_node(tmp_path, {"http.heartbeat_ms": 600_000}) as served:
         async with pushed(served, headers=bearer(text)) as response:
             began = time.monotonic()
             await revoke(tmp_path, text)

@@ -9,7 +9,7 @@ import pytest
 
 from shoal.store.subscriptions import lag
 from shoal.types import ANY_VERSION, NewEvent
-from tests.support.fixtures.http_node import running_board
+from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.nodes import commit, opened, small
 
 SELECTORS = {
@@ -63,10 +63,10 @@ async def test_the_lag_equals_a_count_of_all_events(tmp_path: Path, monkeypatch,
 
 
 async def test_metrics_count_the_lag_without_a_consumer_or_an_earlier_request(tmp_path: Path) -> None:
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         await node.call("PUT", "/v1/subscriptions/doors", {"type": "stream", "selector": "door"})
         await node.append("door", 1)
         await node.append("kitchen", *range(50))
-    async with running_board(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         lines = (await node.call("GET", "/metrics")).body.decode().splitlines()
     assert [line.split()[-1] for line in lines if line.startswith("shoal_subscription_lag")] == ["1.0"]

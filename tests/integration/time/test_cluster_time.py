@@ -24,8 +24,8 @@ from shoal.types import timestamp
 from shoal_host.admin.time_corrections import TimeSpan, read_shift, shown_shift
 from shoal_host.commands.cluster import cluster_time
 from shoal_host.group import main
-from tests.support.fixtures.cluster import Member, reef, until
-from tests.support.fixtures.http_node import Board, configured
+from tests.support.fixtures.cluster import Member, in_process_cluster, until
+from tests.support.fixtures.http_node import HttpNode, configured
 
 NEAR_US = 5_000_000
 """The tolerance for delays on a busy machine."""
@@ -51,7 +51,7 @@ def off_us(event: dict[str, Any]) -> int:
     return abs(int((at - datetime.now(UTC)).total_seconds() * 1_000_000))
 
 
-async def appended(node: Board) -> Any:
+async def appended(node: HttpNode) -> Any:
     """Appends an event, and returns it as read back."""
     sent = await node.append("s", 1)
     return (await node.call("GET", f"/v1/streams/s/{sent.json['version']}")).json
@@ -61,7 +61,7 @@ async def test_the_time_of_a_single_node_can_be_set(tmp_path: Path, monkeypatch:
     monkeypatch.setattr(cluster_time, "kernel_synchronised", lambda: False)
     dependencies = Dependencies(clock=WrongClock(OFF_US, "unknown"))
     async with Shoald(configured(tmp_path), dependencies) as shoald, aiohttp.ClientSession() as session:
-        node = Board(shoald.urls[0], session)
+        node = HttpNode(shoald.urls[0], session)
 
         async def doctor() -> str:
             command = ("doctor", "--url", node.url)
@@ -86,7 +86,7 @@ async def test_the_time_of_a_single_node_can_be_set(tmp_path: Path, monkeypatch:
         assert (reported["source"], reported["ahead_ms"]) == ("told", 0)
     async with Shoald(configured(tmp_path), dependencies) as shoald, aiohttp.ClientSession() as session:
         # The machine has not rebooted, so the time is still known.
-        assert off_us(await appended(Board(shoald.urls[0], session))) < NEAR_US
+        assert off_us(await appended(HttpNode(shoald.urls[0], session))) < NEAR_US
     monkeypatch.setattr("shoal.server.shoald.boot_id", lambda: "another")
     async with Shoald(configured(tmp_path), dependencies) as shoald:
         assert shoald._node.clock.time_message().source == "unknown"
@@ -106,7 +106,7 @@ def test_a_damaged_time_file_is_ignored(tmp_path: Path) -> None:
 
 async def test_implausible_and_malformed_times_are_refused(tmp_path: Path) -> None:
     async with Shoald(configured(tmp_path)) as shoald, aiohttp.ClientSession() as session:
-        node = Board(shoald.urls[0], session)
+        node = HttpNode(shoald.urls[0], session)
         for wrong in ("1970-01-01T00:00:00Z", timestamp(4 * 10**15), "2027-01-01T00:00:00", "now", 5, None):
             reply = await node.call("POST", "/v1/cluster/time", {"time": wrong})
             assert (reply.status, reply.code, reply.json["pointer"]) == (400, "invalid-request", "/time")
@@ -115,7 +115,7 @@ async def test_implausible_and_malformed_times_are_refused(tmp_path: Path) -> No
 async def test_the_time_that_is_set_on_one_node_spreads_to_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with reef(tmp_path, monkeypatch) as made:
+    async with in_process_cluster(tmp_path, monkeypatch) as made:
         made.clock = lambda: WrongClock(OFF_US, "unknown")
         first = await made.grow(2)
         assert off_us(await appended(first.board)) > NEAR_US
@@ -147,7 +147,7 @@ async def test_a_range_with_wrong_times_is_found_and_corrected_and_the_correctio
         Shoald(configured(tmp_path), Dependencies(clock=clock)) as shoald,
         aiohttp.ClientSession() as session,
     ):
-        node = Board(shoald.urls[0], session)
+        node = HttpNode(shoald.urls[0], session)
 
         async def shoal(*arguments: str, code: int = 0, stdin: str | None = None) -> Any:
             command = ("cluster", "time", "--url", node.url, *arguments)

@@ -17,13 +17,13 @@ from shoal.testing.clock import START_US, FakeClock
 from shoal.testing.memory_store import MemoryStore
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.backups import back_up, restored
-from tests.support.fixtures.http_node import Board, configured
+from tests.support.fixtures.http_node import HttpNode, configured
 from tests.support.fixtures.nodes import events, opened, small
 
 DAY_US = 86_400_000_000
 
 
-async def days(node: Board, path: str = "/v1/events", **asked: str) -> list[float]:
+async def days(node: HttpNode, path: str = "/v1/events", **asked: str) -> list[float]:
     """The times of the events that a read returns, in days since the start."""
     reply = await node.call("GET", f"{path}?" + "&".join(f"{name}={value}" for name, value in asked.items()))
     assert reply.status == 200, reply.body
@@ -41,7 +41,7 @@ async def test_a_correction_applies_to_every_read_and_can_be_undone(tmp_path: Pa
     clock = FakeClock(START_US)
     config = configured(tmp_path)
     async with Shoald(config, Dependencies(clock=clock)) as shoald, aiohttp.ClientSession() as session:
-        node = Board(shoald.urls[0], session)
+        node = HttpNode(shoald.urls[0], session)
         await node.append("s", 1)
         clock.set_wall(START_US + 400 * DAY_US)
         await node.append("s", 2)
@@ -64,7 +64,7 @@ async def test_a_correction_applies_to_every_read_and_can_be_undone(tmp_path: Pa
             event.pop("clock_time", None)
         assert before == after
     async with Shoald(config, Dependencies(clock=clock)) as shoald, aiohttp.ClientSession() as session:
-        node = Board(shoald.urls[0], session)
+        node = HttpNode(shoald.urls[0], session)
         assert await days(node) == [0, 0.5, 0.5, 1]
         assert (await shoald._node.verify()).problems == []
         assert (await node.call("GET", "/v1/corrections")).json == {"corrections": [sent]}
@@ -75,7 +75,7 @@ async def test_a_correction_applies_to_every_read_and_can_be_undone(tmp_path: Pa
 
 async def test_an_invalid_correction_is_refused(tmp_path: Path) -> None:
     async with Shoald(configured(tmp_path)) as shoald, aiohttp.ClientSession() as session:
-        node = Board(shoald.urls[0], session)
+        node = HttpNode(shoald.urls[0], session)
         await node.append("s", 1, 2, 3)
 
         async def status_of(**changed: Any) -> int:
@@ -103,7 +103,7 @@ async def test_at_feature_level_1_a_correction_is_refused_before_it_is_proposed(
 ) -> None:
     monkeypatch.setattr(feature_level, "LATEST_LEVEL", 1)
     async with Shoald(configured(tmp_path)) as shoald, aiohttp.ClientSession() as session:
-        node = Board(shoald.urls[0], session)
+        node = HttpNode(shoald.urls[0], session)
         await node.append("s", 1)
         index = shoald._node.info()["commit_index"]
         sent = {"from_position": 1, "to_position": 1, "shift_us": 5}
@@ -119,7 +119,7 @@ async def test_the_time_index_finds_events_by_their_corrected_times(tmp_path: Pa
         Shoald(configured(tmp_path), Dependencies(clock=clock)) as shoald,
         aiohttp.ClientSession() as session,
     ):
-        node = Board(shoald.urls[0], session)
+        node = HttpNode(shoald.urls[0], session)
         for _ in range(3):
             await node.append("s", *range(BLOCK))
             clock.advance(DAY_US / 1000)

@@ -14,7 +14,7 @@ from shoal.server.shoald import Shoald
 from shoal.testing.clock import START_US, FakeClock
 from shoal.types import ANY_VERSION, Event
 from shoal_host.commands.cluster.doctor import event_times
-from tests.support.fixtures.http_node import Board, configured
+from tests.support.fixtures.http_node import HttpNode, configured
 from tests.support.fixtures.nodes import events, opened, small
 
 DAY_US = 86_400_000_000
@@ -55,7 +55,7 @@ async def test_health_and_doctor_report_that_clocks_disagree(tmp_path: Path) -> 
         Shoald(configured(tmp_path), Dependencies(clock=clock)) as shoald,
         aiohttp.ClientSession() as session,
     ):
-        node = Board(shoald.urls[0], session)
+        node = HttpNode(shoald.urls[0], session)
 
         async def clock_health() -> tuple[Any, list[str]]:
             await node.append("s", 1)

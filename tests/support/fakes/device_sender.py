@@ -8,7 +8,7 @@ import struct
 from binascii import crc32
 from typing import Any, NamedTuple
 
-from tests.support.fixtures.http_node import Board, Reply
+from tests.support.fixtures.http_node import HttpNode, Reply
 
 KEY = bytes(range(32))
 CLOCK = 7
@@ -48,7 +48,7 @@ class Ack(NamedTuple):
 class Sender:
     """One log of a device."""
 
-    def __init__(self, board: Board, name: str = "pump", parent: str = "00" * 8) -> None:
+    def __init__(self, board: HttpNode, name: str = "pump", parent: str = "00" * 8) -> None:
         self.board, self.name, self.parent = board, name, parent
         self.log = os.urandom(8).hex()
         self.key = KEY

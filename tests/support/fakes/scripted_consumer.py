@@ -26,10 +26,10 @@ class ScriptedSubscriptions:
     def __init__(self, *batches: Sequence[Delivered] | Exception, **options: Any) -> None:
         self.batches = list(batches)
         self.options = SubscriptionOptions(**options)
-        self.ack_answers: list[Exception | None] = []
-        self.nack_answers: list[Exception | None] = []
-        self.extend_answers: list[Exception | None] = []
-        self.leave_answers: list[Exception | None] = []
+        self.ack_responses: list[Exception | None] = []
+        self.nack_responses: list[Exception | None] = []
+        self.extend_responses: list[Exception | None] = []
+        self.leave_responses: list[Exception | None] = []
         self.calls: list[tuple[Any, ...]] = []
         self.now_ms = 1_000
         self.more = asyncio.Event()
@@ -71,24 +71,24 @@ class ScriptedSubscriptions:
 
     async def ack_leases(self, name: str, leases: Sequence[str]) -> int:
         self.calls.append(("ack", list(leases)))
-        self._next(self.ack_answers)
+        self._next(self.ack_responses)
         return 0
 
     async def nack(
         self, name: str, leases: Sequence[str], action: str, delay_ms: int | None, reason: str
     ) -> int:
         self.calls.append(("nack", list(leases), action, delay_ms, reason))
-        self._next(self.nack_answers)
+        self._next(self.nack_responses)
         return 0
 
     async def extend(self, name: str, leases: Sequence[str]) -> int:
         self.calls.append(("extend", list(leases)))
-        self._next(self.extend_answers)
+        self._next(self.extend_responses)
         return 0
 
     async def leave(self, name: str, consumer: str) -> None:
         self.calls.append(("leave", consumer))
-        self._next(self.leave_answers)
+        self._next(self.leave_responses)
 
     def _next(self, script: list[Any]) -> Any:
         answer = script.pop(0) if script else None

@@ -27,7 +27,7 @@ class Seen(NamedTuple):
 Step = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
 
-class ScriptedBoard:
+class ScriptedNode:
     """Takes one step of its script for each request, the last one again and again.
 
     What a client asks beside its calls is no part of the script: `GET /v1/cluster` is answered by `cluster`, as a
@@ -41,7 +41,7 @@ class ScriptedBoard:
         self.asked_for_members = 0
         self.cluster = problem(404, "not-found")
         self.attended = problem(404, "not-found")
-        self.alive = answer({"status": "alive"})
+        self.alive = json_response({"status": "alive"})
         self.url = ""
         self._tls = tls
         self._stack = AsyncExitStack()
@@ -75,7 +75,7 @@ class ScriptedBoard:
         return await step(request)
 
 
-def answer(document: Any, status: int = 200, **headers: str) -> Step:
+def json_response(document: Any, status: int = 200, **headers: str) -> Step:
     """A JSON answer."""
 
     async def step(request: web.BaseRequest) -> web.StreamResponse:
@@ -90,7 +90,7 @@ def answer(document: Any, status: int = 200, **headers: str) -> Step:
 
 def problem(status: int, code: str, outcome: str = "not-applied", **facts: Any) -> Step:
     """A problem document."""
-    return answer({"code": code, "detail": f"scripted {code}", "outcome": outcome, **facts}, status)
+    return json_response({"code": code, "detail": f"scripted {code}", "outcome": outcome, **facts}, status)
 
 
 async def hang_up(request: web.BaseRequest) -> web.StreamResponse:
@@ -100,7 +100,7 @@ async def hang_up(request: web.BaseRequest) -> web.StreamResponse:
     return web.Response()
 
 
-async def say_nothing(request: web.BaseRequest) -> web.StreamResponse:
+async def never_respond(request: web.BaseRequest) -> web.StreamResponse:
     """Never answer."""
     await asyncio.Event().wait()
     return web.Response()

@@ -21,7 +21,7 @@ from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION
 
 
-class Board:
+class SequencerHarness:
     """Consensus, applier and fetcher in one, each answering when told; the database is what was applied."""
 
     def __init__(self, name: str = "board", send: Callable[[str, Any], bool] = lambda *_: False) -> None:
@@ -41,7 +41,7 @@ class Board:
         self.read_at = 0
         """What the leader answers to who wants to read."""
         self.failures: list[BaseException] = []
-        self.hand_overs: list[int] = []
+        self.flushes: list[int] = []
         self.sequencer = Sequencer(
             consensus=self,
             applier=self,
@@ -66,7 +66,7 @@ class Board:
 
     def apply(self, entries):
         self.applied += entries
-        self.hand_overs.append(len(entries))
+        self.flushes.append(len(entries))
         for change in (change for entry in entries for part in entry.stores for change in part.changes):
             if isinstance(change, RowsAppended):
                 self.heads.update(change.heads)
@@ -85,7 +85,7 @@ class Board:
             raise found
         return found
 
-    def answer_fetch(self):
+    def complete_fetch(self):
         needs, done = self.fetches.pop(0)
         found = {}
         for need in needs:
@@ -111,7 +111,7 @@ class Board:
         await self.turn()
         while self.done is not None:
             if self.fetches:
-                self.answer_fetch()
+                self.complete_fetch()
             self.sync()
             await self.turn()
 

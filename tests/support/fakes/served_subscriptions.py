@@ -27,7 +27,7 @@ from shoal.types import (
     SubscriptionOptions,
     SubscriptionStats,
 )
-from tests.support.fixtures.http_node import Board, configured
+from tests.support.fixtures.http_node import HttpNode, configured
 
 STATS = SubscriptionStats("s", 3, 9, 6, 2, 1, 4, 17, 5, ["default"], 3)
 _HEAD: tuple[Any, ...] = (b"\x01" * 16, "t", 1_700_000_000_000_000)
@@ -191,15 +191,13 @@ class ScriptedSubscriptions:
 class Served(NamedTuple):
     """A board over scripted subscriptions, with what a test may reach into."""
 
-    board: Board
+    board: HttpNode
     subscriptions: ScriptedSubscriptions
     service: Service
 
 
 @asynccontextmanager
-async def subscription_board(
-    data_dir: Path, values: Mapping[str, Any] | None = None
-) -> AsyncIterator[Served]:
+async def subscription_node(data_dir: Path, values: Mapping[str, Any] | None = None) -> AsyncIterator[Served]:
     """A board whose store `main` has scripted subscriptions, the subscription `s` among them."""
     node, scripted = MemoryNode(FakeClock()), ScriptedSubscriptions()
     scripted.stored["s"] = stored()
@@ -209,6 +207,6 @@ async def subscription_board(
     server = await asyncio.get_running_loop().create_server(connections, "127.0.0.1", 0)
     async with aiohttp.ClientSession() as session:
         url = "http://127.0.0.1:%d" % server.sockets[0].getsockname()[1]
-        yield Served(Board(url, session), scripted, service)
+        yield Served(HttpNode(url, session), scripted, service)
     server.close()
     await connections.shutdown()

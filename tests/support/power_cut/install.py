@@ -9,7 +9,7 @@ from shoal.model.machine.commands import CreateStore
 from shoal.raft.log import HardState
 from shoal.storage.verify import verify
 from shoal.testing import Image, PowerCutDisk, WriteLog
-from tests.support.fixtures.transfers import RECEIVER, Board, append, chunks, copy, feed, fill, proposal
+from tests.support.fixtures.transfers import RECEIVER, StorageNode, append, chunks, copy, feed, fill, proposal
 
 SEGMENT_BYTES = 16 * 1024
 FED, FINISHED = "everything has come", "finished"
@@ -28,17 +28,17 @@ class Installed(NamedTuple):
     """Entries that follow the snapshot's in the journal."""
 
 
-def open_target(root: Path, disk: PowerCutDisk | None = None) -> Board:
+def open_target(root: Path, disk: PowerCutDisk | None = None) -> StorageNode:
     """Opens the replica that receives the snapshot."""
     files, vfs = (None, None) if disk is None else (disk.files, disk.vfs_name)
-    return Board(
+    return StorageNode(
         root / "data", RECEIVER, files=files, vfs=vfs, own=root / "own" / "db", segment_bytes=SEGMENT_BYTES
     )
 
 
 def record(path: Path, *, follows: bool, again: bool = False) -> Installed:
     """Records an install. With `follows`, the receiver's log extends past the snapshot. `again` installs twice."""
-    source = Board(path / "source", own=path / "source-own")
+    source = StorageNode(path / "source", own=path / "source-own")
     fill(source)
     disk = PowerCutDisk(path / "live")
     for directory in ("data", "own/db"):
@@ -82,7 +82,7 @@ def record(path: Path, *, follows: bool, again: bool = False) -> Installed:
     return Installed(disk.log, before, after, voted, generation, index, kept)
 
 
-def judge(installed: Installed, image: Image) -> str:
+def check_image(installed: Installed, image: Image) -> str:
     """Opens an image and returns whether it is "old" or "new". Raises AssertionError or an error from opening."""
     target = open_target(image.path)
     try:

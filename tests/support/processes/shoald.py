@@ -134,7 +134,7 @@ def by_stream(events: list[dict[str, Any]]) -> Iterator[tuple[str, list[dict[str
     yield from streams.items()
 
 
-class Board:
+class BlockingNode:
     """A `shoald` process for tests that have no event loop."""
 
     def __init__(self, place: Place, places: list[Place]) -> None:
@@ -159,10 +159,10 @@ class Board:
 
 
 @contextmanager
-def running(directory: Path, *names: str) -> Iterator[list[Board]]:
+def running(directory: Path, *names: str) -> Iterator[list[BlockingNode]]:
     """Run one node, or a cluster if several names are given."""
     places = places_on_free_ports(directory, names)
-    boards = [Board(place, places) for place in places]
+    boards = [BlockingNode(place, places) for place in places]
     with ExitStack() as stack:
         for board in boards:
             stack.callback(board.kill)

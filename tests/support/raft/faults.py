@@ -13,7 +13,7 @@ LEADER_MS = 15_000
 COMMIT_MS = 20_000
 
 
-def live(seed: int, trace: Callable[[str], None] | None = None) -> Simulation:
+def run_simulation(seed: int, trace: Callable[[str], None] | None = None) -> Simulation:
     """Run one simulation. Raises an AssertionError that names the invariant if one is violated."""
     scenario = Scenario(seed, trace)
     try:
@@ -149,7 +149,7 @@ class Scenario:
             board.hung_until_ms = 0
             sim.start(board)
         assert sim.run_until(sim.now_ms + LEADER_MS, self._has_serving_leader), "liveness: no leader"
-        acknowledged = sim.laws.acknowledgements
+        acknowledged = sim.invariants.acknowledgements
         until_ms = sim.now_ms + COMMIT_MS
 
         def propose_again() -> None:
@@ -159,13 +159,13 @@ class Scenario:
 
         propose_again()
         sim.read()
-        assert sim.run_until(until_ms, lambda: sim.laws.acknowledgements >= acknowledged + 3), (
+        assert sim.run_until(until_ms, lambda: sim.invariants.acknowledgements >= acknowledged + 3), (
             "liveness: nothing is committed"
         )
         until_ms = sim.now_ms
         assert sim.run_until(sim.now_ms + COMMIT_MS, self._all_agree), "liveness: a member does not catch up"
         for board in self._members():
-            sim.laws.nothing_lost(board.name, board.journal)
+            sim.invariants.nothing_lost(board.name, board.journal)
         sim.run_until(sim.now_ms + 12_000)
         for board in sim.boards.values():
             assert not board.reads, f"liveness: reads of {board.name} never complete"
@@ -174,8 +174,8 @@ class Scenario:
         return any(node.serves for _, node in self.sim.leaders())
 
     def _members(self) -> list[SimBoard]:
-        _, configuration = self.sim.laws.configuration_at(self.sim.laws.last)
+        _, configuration = self.sim.invariants.configuration_at(self.sim.invariants.last)
         return [self.sim.boards[member.node_id] for member in configuration.members]
 
     def _all_agree(self) -> bool:
-        return all(board.applied == self.sim.laws.last for board in self._members())
+        return all(board.applied == self.sim.invariants.last for board in self._members())

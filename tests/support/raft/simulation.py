@@ -65,7 +65,7 @@ class Simulation:
         self._events: list[tuple[int, int, Callable[[], None]]] = []
         self._order = count()
         self._ids = count(1)
-        self.laws = Invariants()
+        self.invariants = Invariants()
         self.cuts: set[tuple[str, str]] = set()
         self.loss = self.random.choice((0.0, 0.02, 0.15))
         self.twice = self.random.choice((0.0, 0.05))
@@ -78,8 +78,8 @@ class Simulation:
         witness = len(names) == 3 and self.random.random() < 0.25
         founders = configuration("AB", witnesses="C") if witness else configuration(names)
         self.boards: dict[str, SimBoard] = {}
-        self.laws.created(founding(founders), 0)
-        self.laws.commit(founding(founders), 1)
+        self.invariants.created(founding(founders), 0)
+        self.invariants.commit(founding(founders), 1)
         for name in names + SPARE:
             entries = [founding(founders)] if name in names else []
             board = SimBoard(name, Journal(entries, HardState(len(entries))))
@@ -143,7 +143,7 @@ class Simulation:
             self._write(board, structs.replace(ready, entries=entries))
 
     def _write(self, board: SimBoard, ready: Ready) -> None:
-        self.laws.written(board.name, board.journal, ready.entries)
+        self.invariants.written(board.name, board.journal, ready.entries)
         board.journal.write(ready)
 
     def wipe(self, board: SimBoard) -> None:
@@ -157,10 +157,10 @@ class Simulation:
     def process_ready(self, board: SimBoard) -> None:
         node = board.node
         assert node is not None
-        self.laws.poll(board.name, node, self.boards)
+        self.invariants.poll(board.name, node, self.boards)
         while (ready := node.ready()) is not None:
             self._process(board, ready)
-            self.laws.poll(board.name, node, self.boards)
+            self.invariants.poll(board.name, node, self.boards)
         self._set_timer(board, node)
 
     def _process(self, board: SimBoard, ready: Ready) -> None:
@@ -176,7 +176,7 @@ class Simulation:
         for entry in ready.committed:
             self._apply(board, entry)
         for state in ready.reads:
-            self.laws.read(board.name, board.reads.pop(state.read_id), state.index)
+            self.invariants.read(board.name, board.reads.pop(state.read_id), state.index)
         for to, index in ready.fetch:
             self.later(
                 board, self.random.randrange(20), lambda to=to, index=index: self._fetch(board, to, index)
@@ -209,12 +209,12 @@ class Simulation:
         self.process_ready(board)
 
     def _apply(self, board: SimBoard, entry: Entry) -> None:
-        self.laws.applied(board.name, board.journal, board.applied, entry)
+        self.invariants.applied(board.name, board.journal, board.applied, entry)
         board.applied = entry.index
         if self.random.random() < 0.3:
             board.synced = entry.index
         if board.proposals.pop((entry.index, entry.term), None) == entry.data:
-            self.laws.acknowledged(entry)
+            self.invariants.acknowledged(entry)
         if entry.kind == Kind.CONFIGURATION:
             self.after(self.random.randrange(5_000), self._wipe_removed)
 
@@ -229,7 +229,7 @@ class Simulation:
         index = source.synced
         if source.node is None or index <= board.applied:
             return
-        term = self.laws.committed[index].term
+        term = self.invariants.committed[index].term
         self.crash(board)
         journal = board.journal
         if (
@@ -239,7 +239,7 @@ class Simulation:
             journal.drop(index + 1)
         else:
             journal.entries, journal.first_index, journal.previous_term = [], index + 1, term
-        journal.configuration = self.laws.configuration_at(index)
+        journal.configuration = self.invariants.configuration_at(index)
         board.synced = index
         self.note(f"{board.name} has a snapshot of {source.name} to {index}/{term}")
         self.start(board)
@@ -307,7 +307,7 @@ class Simulation:
         board = self.random.choice(list(self.boards.values()))
         if board.node is not None:
             number = next(self._ids)
-            board.reads[number] = self.laws.acknowledged_to
+            board.reads[number] = self.invariants.acknowledged_to
             board.node.read_index(number, board.clock(self.now_ms))
             self.process_ready(board)
 
@@ -327,7 +327,7 @@ class Simulation:
         non_members = [
             b
             for b in self.boards.values()
-            if b.name not in voters + learners and not self.laws.was_removed(b.name, b.generation)
+            if b.name not in voters + learners and not self.invariants.was_removed(b.name, b.generation)
         ]
         chance = self.random.random()
         if learners and chance < 0.5:
@@ -344,6 +344,6 @@ class Simulation:
     def _wipe_removed(self) -> None:
         """Wipe the data directory of every member that the last committed configuration has removed."""
         for board in self.boards.values():
-            if self.laws.was_removed(board.name, board.generation):
+            if self.invariants.was_removed(board.name, board.generation):
                 self.note(f"{board.name} is wiped")
                 self.wipe(board)

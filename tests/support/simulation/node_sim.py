@@ -140,8 +140,8 @@ class Simulation:
 
     def _bury(self) -> None:
         for node in self.nodes:
-            if node.life is not None:
-                self.loop.kill(node.life)
+            if node.process is not None:
+                self.loop.kill(node.process)
                 node.bury()
         self.loop.close()
 

@@ -22,7 +22,7 @@ from shoal.errors import (
 )
 from shoal.node.node import Node
 from shoal.testing.history import Operation, Placed, placed
-from shoal.testing.sim_loop import Life, SimLoop
+from shoal.testing.sim_loop import SimLoop, SimProcess
 from shoal.testing.sim_network import SimNetwork
 from shoal.testing.sim_node import SimNode
 from shoal.types import ANY_VERSION, NO_STREAM, Consistency, Delivered, Event, EventFilter, NewEvent
@@ -58,11 +58,11 @@ class ClientNetwork:
 
     async def call_with_process(
         self, host: SimNode, work: Callable[[Node], Awaitable[Any]]
-    ) -> tuple[Any, Life]:
+    ) -> tuple[Any, SimProcess]:
         """Like `call`, but also returns the process instance that responded."""
         await asyncio.sleep(self.network.rest_s())
-        life, node = host.listening, host.node
-        if life is None or node is None:
+        process, node = host.listening, host.node
+        if process is None or node is None:
             raise Unreachable("the node is not listening")
         response: asyncio.Future[Any] = self.loop.create_future()
 
@@ -74,7 +74,7 @@ class ClientNetwork:
             self.loop.call_soon(_set, response, outcome, context=own)
 
         own = copy_context()
-        self.loop.spawn(life, serve())
+        self.loop.spawn(process, serve())
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 outcome = await response
@@ -83,7 +83,7 @@ class ClientNetwork:
         await asyncio.sleep(self.network.rest_s())
         if isinstance(outcome, BaseException):
             raise outcome
-        return outcome, life
+        return outcome, process
 
 
 def _set(future: asyncio.Future[Any], outcome: Any) -> None:
@@ -99,7 +99,7 @@ class Client:
         self.rng = random.Random(client_network.rng.getrandbits(64))
         self.name = name
         self._seen: dict[str, int] = {}
-        self._own: dict[tuple[Life, str], int] = {}
+        self._own: dict[tuple[SimProcess, str], int] = {}
         self._count = 0
 
     async def run(self, until: Callable[[], bool], pause_s: float) -> None:
@@ -144,7 +144,7 @@ class Client:
         sent = tuple(Placed(stream, str(e.event_id), msgspec.json.encode(e.data).decode()) for e in new)
         facts: dict[str, Any] = {"kind": "append", "stream_id": stream, "expected_version": expected}
         try:
-            response, life = await self._record_call(
+            response, process = await self._record_call(
                 host, facts | {"events": sent}, lambda node: _streams(node).append(stream, expected, new)
             )
         except WrongExpectedVersion as error:
@@ -153,7 +153,7 @@ class Client:
         except ShoalError as error:
             return error.outcome
         self._remember_version(stream, int(response))
-        self._own[life, stream] = int(response)
+        self._own[process, stream] = int(response)
         return "applied"
 
     def _remember_version(self, stream: str, version: int) -> None:
@@ -165,10 +165,10 @@ class Client:
         wrote = dict(self._own)
         call = lambda node: _streams(node).read_page(stream, start, 50, consistency=_requested(consistency))  # noqa: E731
         try:
-            page, life = await self._record_call(host, facts, call)
+            page, process = await self._record_call(host, facts, call)
         except ShoalError:
             return
-        own = wrote.get((life, stream), NO_STREAM)
+        own = wrote.get((process, stream), NO_STREAM)
         if page.version < own and not self._deletes(stream):
             self.client_network.violations.append(
                 f"{self.name} read {stream} on {host.name} at {page.version}, but wrote {own} there"
@@ -206,7 +206,7 @@ class Client:
 
     async def _record_call(
         self, host: SimNode, facts: dict[str, Any], work: Callable[[Node], Awaitable[Any]]
-    ) -> tuple[Any, Life]:
+    ) -> tuple[Any, SimProcess]:
         """Runs the operation and records it in the history."""
         client_network = self.client_network
         number = len(client_network.operations)
@@ -220,7 +220,7 @@ class Client:
             client_network.trace(f"{self.name} {host.name} {_shown(client_network.operations[number])}")
 
         try:
-            response, life = await client_network.call_with_process(host, work)
+            response, process = await client_network.call_with_process(host, work)
         except StreamNotFound:
             note(completed_us=client_network.now_us(), outcome="applied", version=NO_STREAM)
             raise
@@ -232,7 +232,7 @@ class Client:
             raise
         client_network.tally[f"{operation.kind} applied"] += 1
         note(completed_us=client_network.now_us(), outcome="applied", **_response_fields(operation, response))
-        return response, life
+        return response, process
 
 
 def _response_fields(operation: Operation, response: Any) -> dict[str, Any]:

@@ -71,17 +71,17 @@ class Faults:
         self._network.heal()
         for node in self._nodes:
             node.faults = node.usual
-            if node.life is not None:
-                self._loop.resume(node.life)
+            if node.process is not None:
+                self._loop.resume(node.process)
         while self._pending:
             await asyncio.wait(self._pending)
         for node in self._nodes:
-            if node.life is None:
+            if node.process is None:
                 node.start()
 
     def restart_if_failed(self, node: SimNode) -> None:
         """Restarts a process that has failed, as systemd does."""
-        if node.failure is not None and node.life is not None:
+        if node.failure is not None and node.process is not None:
             self._off(node, self._rng.random())
 
     # -- what may happen -------------------------------------------------------------------------
@@ -104,31 +104,31 @@ class Faults:
 
     def _off(self, node: SimNode, most_s: float) -> None:
         node.power_off()
-        self._after(most_s, lambda: node.start() if node.life is None else None)
+        self._after(most_s, lambda: node.start() if node.process is None else None)
 
     def _power_cut(self) -> None:
         node = self._some()
-        if node.life is not None:
+        if node.process is not None:
             self._off(node, self._rng.choice((0.2, 2, 6)))
 
     def _many_lose_power(self) -> None:
         chosen = self._rng.sample(self._nodes, self._rng.randint(len(self._nodes) // 2 + 1, len(self._nodes)))
         self._trace(f"{', '.join(node.name for node in chosen)} lose power")
         for node in chosen:
-            if node.life is not None:
+            if node.process is not None:
                 self._off(node, self._rng.choice((0.2, 2, 8)))
 
     def _restart(self) -> None:
         node = self._some()
-        life = node.life
-        if life is None or node.node is None or life.stopped:
+        process = node.process
+        if process is None or node.node is None or process.stopped:
             return
         self._trace(f"{node.name} is restarted")
 
         async def restart() -> None:
-            stopping = self._loop.spawn(life, node.stop())
+            stopping = self._loop.spawn(process, node.stop())
             await asyncio.wait({stopping}, timeout=15)
-            if node.life is not life:
+            if node.process is not process:
                 return
             if not stopping.done():
                 self._trace(f"{node.name} does not end and is killed")
@@ -168,12 +168,12 @@ class Faults:
 
     def _stop_process(self) -> None:
         node = self._some()
-        life = node.life
-        if life is None or life.stopped:
+        process = node.process
+        if process is None or process.stopped:
             return
         self._trace(f"{node.name} is stopped")
-        self._loop.stop_life(life)
-        self._after(self._rng.choice((0.5, 3, 8)), lambda: self._loop.resume(life))
+        self._loop.pause(process)
+        self._after(self._rng.choice((0.5, 3, 8)), lambda: self._loop.resume(process))
 
     def _slow_disk(self) -> None:
         node = self._some()
@@ -203,9 +203,9 @@ class Faults:
 
     def _transfer(self) -> None:
         for host in self._nodes:
-            if host.node is not None and host.life is not None and host.node.driver.serves:
+            if host.node is not None and host.process is not None and host.node.driver.serves:
                 try:
-                    chosen = host.life.context.copy().run(host.node.driver.transfer, None)
+                    chosen = host.process.context.copy().run(host.node.driver.transfer, None)
                 except (ShoalError, ChangeRefused):
                     continue
                 self._trace(f"{host.name} transfers leadership to {chosen}")

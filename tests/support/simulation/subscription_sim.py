@@ -279,7 +279,7 @@ class Report(NamedTuple):
     """The result of a block of seeds."""
 
     tally: Counter[str]
-    lost_answers: int
+    lost_responses: int
     delivered: int
 
 
@@ -292,7 +292,7 @@ def simulate_block(directory: str, seeds: range, steps: int) -> Report:
         shutil.rmtree(place)
         report = Report(
             report.tally + simulation.tally,
-            report.lost_answers + simulation.link.lost_answers,
+            report.lost_responses + simulation.link.lost_responses,
             report.delivered + sum(simulation.had.values()),
         )
     return report

@@ -25,13 +25,24 @@ from shoal.errors import (
     WrongExpectedVersion,
 )
 from shoal.types import ANY_VERSION, Condition, EventFilter, NewEvent, Query, QueryItem, StreamWrite
-from tests.support.fakes.scripted_node import ScriptedBoard, Step, answer, hang_up, problem, say_nothing
+from tests.support.fakes.scripted_node import (
+    ScriptedNode,
+    Step,
+    hang_up,
+    json_response,
+    never_respond,
+    problem,
+)
 from tests.support.fixtures.clients import Clients
 from tests.support.fixtures.peers import until
 
-STORED = answer({"stream_id": "s", "first_version": 0, "version": 0, "position": 1, "duplicate": False}, 201)
-DUPLICATE = answer({"stream_id": "s", "first_version": 0, "version": 0, "position": 1, "duplicate": True})
-EMPTY_PAGE = answer({"events": [], "head": 0, "next": 0})
+STORED = json_response(
+    {"stream_id": "s", "first_version": 0, "version": 0, "position": 1, "duplicate": False}, 201
+)
+DUPLICATE = json_response(
+    {"stream_id": "s", "first_version": 0, "version": 0, "position": 1, "duplicate": True}
+)
+EMPTY_PAGE = json_response({"events": [], "head": 0, "next": 0})
 CONFLICT = problem(409, "wrong-expected-version", stream_id="s", expected_version=3, actual_version=4)
 EVENT = NewEvent("happened", {"n": 1})
 
@@ -55,7 +66,7 @@ def dead_url() -> str:
 
 
 async def test_an_append_carries_ids_generated_by_the_client(clients):
-    async with ScriptedBoard(STORED) as node:
+    async with ScriptedNode(STORED) as node:
         version = await clients.connect(node, token="t-1").streams.append("a/b c?%#é", 3, [EVENT, EVENT])
         sent = json.loads(node.seen[0].body)
     assert (version, version.position, version.duplicate) == (0, 1, False)
@@ -69,7 +80,7 @@ async def test_an_append_carries_ids_generated_by_the_client(clients):
 
 
 async def test_bytes_are_sent_as_base64_and_binary_metadata_makes_the_body_cbor(clients):
-    async with ScriptedBoard(STORED) as node:
+    async with ScriptedNode(STORED) as node:
         store = clients.connect(node)
         await store.streams.append(
             "s", ANY_VERSION, [NewEvent("e", b"\0\xff", data_content_type="image/png")]
@@ -98,8 +109,8 @@ async def test_several_streams_and_a_condition(clients):
         {"stream_id": "a", "first_version": 0, "version": 1},
         {"stream_id": "b", "first_version": 5, "version": 5},
     ]
-    done = answer({"position": 9, "results": parts})
-    async with ScriptedBoard(done) as node:
+    done = json_response({"position": 9, "results": parts})
+    async with ScriptedNode(done) as node:
         result = await clients.connect(node).streams.append_many(
             [StreamWrite("a", -1, [EVENT, EVENT]), StreamWrite("b", -2, [EVENT])],
             Condition(Query((QueryItem(("x",), ("t",)),)), 4),
@@ -123,7 +134,7 @@ async def test_several_streams_and_a_condition(clients):
     ],
 )
 async def test_an_invalid_event_is_refused_before_anything_is_sent(clients, event):
-    async with ScriptedBoard(STORED) as node:
+    async with ScriptedNode(STORED) as node:
         with pytest.raises(InvalidRequest) as caught:
             await clients.connect(node).streams.append("s", -2, [EVENT, event])
         assert caught.value.pointer.startswith("/events/1")
@@ -140,7 +151,7 @@ async def test_ids_that_a_url_cannot_carry_are_refused(clients, stream_id, dead_
 
 
 async def test_a_type_with_a_comma_is_sent_as_a_query(clients):
-    async with ScriptedBoard(EMPTY_PAGE) as node:
+    async with ScriptedNode(EMPTY_PAGE) as node:
         streams = clients.connect(node).streams
         await streams.read_by_event_types(["a", "b"], 5, 2)
         await streams.read_by_event_types(["a,b"], 5, 2)
@@ -155,7 +166,7 @@ async def test_a_type_with_a_comma_is_sent_as_a_query(clients):
 
 
 async def test_an_append_whose_response_was_lost_is_resent_unchanged(clients):
-    async with ScriptedBoard(hang_up, DUPLICATE) as node:
+    async with ScriptedNode(hang_up, DUPLICATE) as node:
         version = await clients.connect(node).streams.append("s", -1, [EVENT])
         first, second = node.seen
     assert version == 0
@@ -165,15 +176,15 @@ async def test_an_append_whose_response_was_lost_is_resent_unchanged(clients):
 
 @pytest.mark.parametrize("code", ["too-busy", "disk-full", "no-leader", "shutting-down"])
 async def test_transient_errors_are_retried_with_exponential_backoff(clients, code):
-    async with ScriptedBoard(problem(503, code), problem(503, code), STORED) as node:
+    async with ScriptedNode(problem(503, code), problem(503, code), STORED) as node:
         await clients.connect(node).streams.append("s", -1, [EVENT])
         assert len(node.seen) == 3
     assert clients.pauses.ms == [100, 200]
 
 
 async def test_the_retry_after_header_of_a_busy_node_is_honoured(clients):
-    busy = answer({"code": "too-busy", "detail": "d", "outcome": "not-applied"}, 429, Retry_After="2")
-    async with ScriptedBoard(busy, STORED) as node:
+    busy = json_response({"code": "too-busy", "detail": "d", "outcome": "not-applied"}, 429, Retry_After="2")
+    async with ScriptedNode(busy, STORED) as node:
         await clients.connect(node).streams.append("s", -1, [EVENT])
     assert clients.pauses.ms == [2_000]
 
@@ -188,7 +199,7 @@ async def test_the_retry_after_header_of_a_busy_node_is_honoured(clients):
     ],
 )
 async def test_a_permanent_error_is_raised_at_once(clients, step: Step, error: type[ShoalError]):
-    async with ScriptedBoard(step) as node:
+    async with ScriptedNode(step) as node:
         with pytest.raises(error):
             await clients.connect(node).streams.append("s", 3, [EVENT])
         assert len(node.seen) == 1
@@ -196,7 +207,7 @@ async def test_a_permanent_error_is_raised_at_once(clients, step: Step, error: t
 
 
 async def test_a_conflict_comes_with_its_facts(clients):
-    async with ScriptedBoard(CONFLICT) as node:
+    async with ScriptedNode(CONFLICT) as node:
         with pytest.raises(WrongExpectedVersion) as caught:
             await clients.connect(node).streams.append("s", 3, [EVENT])
     assert (caught.value.stream_id, caught.value.expected, caught.value.actual) == ("s", 3, 4)
@@ -204,7 +215,7 @@ async def test_a_conflict_comes_with_its_facts(clients):
 
 
 async def test_attempts_are_limited_and_the_outcome_covers_all_of_them(clients):
-    async with ScriptedBoard(hang_up, problem(429, "too-busy")) as node:
+    async with ScriptedNode(hang_up, problem(429, "too-busy")) as node:
         store = clients.connect(node, retry=RetryPolicy(attempts=3, base_ms=10))
         with pytest.raises(OutcomeUnknown, match="too-busy") as caught:
             await store.streams.append("s", -1, [EVENT])
@@ -216,7 +227,7 @@ async def test_attempts_are_limited_and_the_outcome_covers_all_of_them(clients):
 
 
 async def test_retries_stop_at_the_timeout(clients):
-    async with ScriptedBoard(problem(503, "no-leader")) as node:
+    async with ScriptedNode(problem(503, "no-leader")) as node:
         store = clients.connect(node, timeout_ms=1_000, retry=RetryPolicy(attempts=100, base_ms=400))
         with pytest.raises(ShoalError, match="no-leader"):
             await store.streams.append("s", -1, [EVENT])
@@ -225,7 +236,7 @@ async def test_retries_stop_at_the_timeout(clients):
 
 @pytest.mark.parametrize("call", ["delete", "save", "delete_at"])
 async def test_a_write_without_ids_is_not_repeated_when_its_response_is_lost(clients, call):
-    async with ScriptedBoard(hang_up) as node:
+    async with ScriptedNode(hang_up) as node:
         store = clients.connect(node)
         with pytest.raises(OutcomeUnknown) as caught:
             match call:
@@ -240,19 +251,19 @@ async def test_a_write_without_ids_is_not_repeated_when_its_response_is_lost(cli
 
 
 async def test_a_write_without_ids_is_repeated_when_it_was_not_applied(clients):
-    async with ScriptedBoard(problem(429, "too-busy"), answer(None, 204)) as node:
+    async with ScriptedNode(problem(429, "too-busy"), json_response(None, 204)) as node:
         await clients.connect(node).streams.delete("s")
         assert len(node.seen) == 2
 
 
 async def test_a_hard_delete_is_retried(clients):
-    async with ScriptedBoard(hang_up, answer(None, 204)) as node:
+    async with ScriptedNode(hang_up, json_response(None, 204)) as node:
         await clients.connect(node).streams.delete("s", hard=True)
         assert dict(node.seen[1].query) == {"hard": "true"}
 
 
 async def test_a_missing_response_is_an_unknown_outcome(clients):
-    async with ScriptedBoard(say_nothing) as node:
+    async with ScriptedNode(never_respond) as node:
         with pytest.raises(OutcomeUnknown) as caught:
             await clients.connect(node, timeout_ms=30, retry=RetryPolicy(attempts=1)).streams.append(
                 "s", -1, [EVENT]
@@ -269,7 +280,7 @@ async def test_a_refused_connection_means_not_applied(clients, dead_url):
 
 
 async def test_a_malformed_response_is_an_error(clients):
-    async with ScriptedBoard(answer({"hello": "world"})) as node:
+    async with ScriptedNode(json_response({"hello": "world"})) as node:
         with pytest.raises(InternalError, match="not understood"):
             await clients.connect(node).streams.append("s", -1, [EVENT])
 
@@ -278,7 +289,7 @@ async def test_a_malformed_response_is_an_error(clients):
 
 
 async def test_nodes_take_turns_and_a_dead_one_is_skipped(clients, dead_url):
-    async with ScriptedBoard(EMPTY_PAGE) as one, ScriptedBoard(EMPTY_PAGE) as two:
+    async with ScriptedNode(EMPTY_PAGE) as one, ScriptedNode(EMPTY_PAGE) as two:
         store = clients.connect(one, dead_url, two)
         for _ in range(6):
             await store.streams.read_all()
@@ -288,14 +299,14 @@ async def test_nodes_take_turns_and_a_dead_one_is_skipped(clients, dead_url):
 
 
 async def test_a_hung_node_gets_only_its_share_of_the_timeout(clients):
-    async with ScriptedBoard(say_nothing) as stuck, ScriptedBoard(DUPLICATE) as healthy:
+    async with ScriptedNode(never_respond) as stuck, ScriptedNode(DUPLICATE) as healthy:
         version = await clients.connect(stuck, healthy, timeout_ms=2_000).streams.append("s", -1, [EVENT])
         assert version.duplicate
         assert stuck.seen[0].body == healthy.seen[0].body
 
 
 async def test_reads_wait_for_the_last_seen_position_only_with_several_nodes(clients):
-    async with ScriptedBoard(STORED, EMPTY_PAGE) as one, ScriptedBoard(EMPTY_PAGE) as two:
+    async with ScriptedNode(STORED, EMPTY_PAGE) as one, ScriptedNode(EMPTY_PAGE) as two:
         several = clients.connect(one, two)
         await several.streams.append("s", -1, [EVENT])
         await several.streams.read_all()
@@ -310,7 +321,7 @@ async def test_reads_wait_for_the_last_seen_position_only_with_several_nodes(cli
 
 
 async def test_a_missing_store_is_not_mistaken_for_a_missing_stream(clients):
-    async with ScriptedBoard(problem(404, "not-found")) as node:
+    async with ScriptedNode(problem(404, "not-found")) as node:
         store = clients.connect(node)
         for call in (store.streams.get_version("s"), store.streams.exists("s"), store.snapshots.exists("s")):
             with pytest.raises(NotFound):
@@ -318,13 +329,13 @@ async def test_a_missing_store_is_not_mistaken_for_a_missing_stream(clients):
 
 
 async def test_the_version_of_a_missing_stream_is_minus_one(clients):
-    async with ScriptedBoard(problem(404, "stream-not-found", stream_id="s")) as node:
+    async with ScriptedNode(problem(404, "stream-not-found", stream_id="s")) as node:
         assert await clients.connect(node).streams.get_version("s") == -1
         assert not await clients.connect(node).streams.exists("s")
 
 
 async def test_the_version_comes_as_etag(clients):
-    async with ScriptedBoard(answer(None, ETag='"41"')) as node:
+    async with ScriptedNode(json_response(None, ETag='"41"')) as node:
         assert await clients.connect(node).streams.get_version("s") == 41
         assert [seen.method for seen in node.seen] == ["HEAD"]
 
@@ -355,7 +366,7 @@ async def test_a_closed_store_raises_shutting_down(clients, dead_url):
 
 
 async def test_closing_ends_the_calls_in_flight(clients):
-    async with ScriptedBoard(say_nothing) as node:
+    async with ScriptedNode(never_respond) as node:
         store = clients.connect(node)
         calls = [
             asyncio.create_task(store.streams.read_all()),
@@ -379,7 +390,7 @@ async def test_the_timeout_of_a_call_is_not_rounded_up(clients, monkeypatch):
         return request(self, *arguments, **options)
 
     monkeypatch.setattr(aiohttp.ClientSession, "request", note)
-    async with ScriptedBoard(EMPTY_PAGE) as node:
+    async with ScriptedNode(EMPTY_PAGE) as node:
         await clients.connect(node, timeout_ms=6_500).streams.read_all()
     for timeout in given:
         assert timeout.ceil_threshold > timeout.total
@@ -392,7 +403,7 @@ async def test_connections_are_reused(clients):
         ports.add(request.transport.get_extra_info("peername"))
         return await EMPTY_PAGE(request)
 
-    async with ScriptedBoard(note) as node:
+    async with ScriptedNode(note) as node:
         store = clients.connect(node)
         await store.streams.read_events(EventFilter())
         await store._transport.members.wait_for_refresh()

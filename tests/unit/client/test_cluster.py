@@ -30,18 +30,18 @@ from shoal.errors import (
 )
 from shoal.types import ANY_VERSION, NO_STREAM, CaughtUp, EventFilter, NewEvent
 from tests.support.fakes.scripted_node import (
-    ScriptedBoard,
+    ScriptedNode,
     Step,
-    answer,
     event_stream,
     hang_up,
+    json_response,
+    never_respond,
     problem,
-    say_nothing,
 )
 from tests.support.fixtures.clients import Clients
 
 DONE = {"stream_id": "s", "first_version": 0, "version": 0, "position": 1, "duplicate": False}
-STORED, DUPLICATE = answer(DONE, 201), answer(DONE | {"duplicate": True})
+STORED, DUPLICATE = json_response(DONE, 201), json_response(DONE | {"duplicate": True})
 PAGE = {"events": [], "head": 0, "next": 0}
 EVENT = NewEvent("happened", {"n": 1})
 SOON_MS = 200
@@ -80,7 +80,7 @@ SUBSCRIPTION = {
 
 def by(node_id: str, role: str, document: Any, status: int = 200) -> Step:
     """Returns a response whose headers carry the given node id and role."""
-    return answer(document, status, Shoal_Node=node_id, Shoal_Role=role)
+    return json_response(document, status, Shoal_Node=node_id, Shoal_Role=role)
 
 
 def no_leader(leader: str | None = None) -> Step:
@@ -99,7 +99,7 @@ async def clients():
 
 async def test_writes_and_consistent_reads_go_to_the_leader_and_other_reads_take_turns(clients):
     follower, leader = by("A", "follower", PAGE), by("B", "leader", PAGE)
-    async with ScriptedBoard(follower) as one, ScriptedBoard(leader) as two:
+    async with ScriptedNode(follower) as one, ScriptedNode(leader) as two:
         streams = clients.connect(one, two).streams
         await streams.read_all()
         await streams.read_all()
@@ -131,15 +131,15 @@ async def test_writes_and_consistent_reads_go_to_the_leader_and_other_reads_take
     ],
 )
 async def test_the_consistency_level_is_sent_with_each_read(clients, call, document, consistency):
-    async with ScriptedBoard(answer(document, ETag='"0"')) as node:
+    async with ScriptedNode(json_response(document, ETag='"0"')) as node:
         await call(clients.connect(node), consistency)
         assert node.seen[0].query.get("consistency") == consistency
 
 
 @pytest.mark.parametrize("dead_first", [False, True])
 async def test_the_error_of_a_live_node_is_preferred_to_a_connection_error(clients, dead_first):
-    async with ScriptedBoard(no_leader()) as alive:
-        async with ScriptedBoard() as gone:
+    async with ScriptedNode(no_leader()) as alive:
+        async with ScriptedNode() as gone:
             dead = gone.url
         store = clients.connect(*([dead, alive] if dead_first else [alive, dead]), timeout_ms=3_000)
         with pytest.raises(NoLeader) as caught:
@@ -149,9 +149,9 @@ async def test_the_error_of_a_live_node_is_preferred_to_a_connection_error(clien
 
 async def test_a_leader_change_during_a_call_is_followed(clients):
     async with (
-        ScriptedBoard(by("A", "leader", PAGE), no_leader("C")) as one,
-        ScriptedBoard(by("B", "follower", PAGE)) as two,
-        ScriptedBoard(by("C", "follower", PAGE), STORED) as three,
+        ScriptedNode(by("A", "leader", PAGE), no_leader("C")) as one,
+        ScriptedNode(by("B", "follower", PAGE)) as two,
+        ScriptedNode(by("C", "follower", PAGE), STORED) as three,
     ):
         streams = clients.connect(one, two, three).streams
         for _ in range(3):
@@ -164,9 +164,9 @@ async def test_a_leader_change_during_a_call_is_followed(clients):
 
 async def test_a_read_also_follows_the_leader_hint(clients):
     async with (
-        ScriptedBoard(by("A", "leader", PAGE), no_leader("C")) as one,
-        ScriptedBoard(by("B", "follower", PAGE)) as two,
-        ScriptedBoard(by("C", "follower", PAGE)) as three,
+        ScriptedNode(by("A", "leader", PAGE), no_leader("C")) as one,
+        ScriptedNode(by("B", "follower", PAGE)) as two,
+        ScriptedNode(by("C", "follower", PAGE)) as three,
     ):
         streams = clients.connect(one, two, three).streams
         for _ in range(4):
@@ -176,12 +176,12 @@ async def test_a_read_also_follows_the_leader_hint(clients):
 
 async def test_a_call_retries_with_short_pauses_during_an_election_until_its_timeout(clients):
     elections = [no_leader()] * 8
-    async with ScriptedBoard(*elections, STORED) as one, ScriptedBoard(*elections, STORED) as two:
+    async with ScriptedNode(*elections, STORED) as one, ScriptedNode(*elections, STORED) as two:
         store = clients.connect(one, two, timeout_ms=60_000, retry=RetryPolicy(attempts=2))
         await store.streams.append("s", NO_STREAM, [EVENT])
     assert len(clients.pauses.ms) > 10
     assert max(clients.pauses.ms) == 200
-    async with ScriptedBoard(no_leader()) as one, ScriptedBoard(no_leader()) as two:
+    async with ScriptedNode(no_leader()) as one, ScriptedNode(no_leader()) as two:
         began_ms = clients.clock.monotonic_ms()
         with pytest.raises(NoLeader) as caught:
             await clients.connect(one, two, timeout_ms=3_000).streams.append("s", NO_STREAM, [EVENT])
@@ -190,8 +190,10 @@ async def test_a_call_retries_with_short_pauses_during_an_election_until_its_tim
 
 
 async def test_the_retry_after_header_of_a_no_leader_error_is_honoured(clients):
-    waiting = answer({"code": "no-leader", "detail": "d", "outcome": "not-applied"}, 503, Retry_After="1")
-    async with ScriptedBoard(waiting, STORED) as node:
+    waiting = json_response(
+        {"code": "no-leader", "detail": "d", "outcome": "not-applied"}, 503, Retry_After="1"
+    )
+    async with ScriptedNode(waiting, STORED) as node:
         await clients.connect(node).streams.append("s", NO_STREAM, [EVENT])
     assert clients.pauses.ms == [1_000]
 
@@ -200,7 +202,7 @@ async def test_the_retry_after_header_of_a_no_leader_error_is_honoured(clients):
 
 
 async def test_a_paused_leader_delays_a_write_by_one_attempt_only(clients):
-    async with ScriptedBoard(say_nothing) as paused, ScriptedBoard(DUPLICATE) as healthy:
+    async with ScriptedNode(never_respond) as paused, ScriptedNode(DUPLICATE) as healthy:
         store = clients.connect(paused, healthy, attempt_ms=SOON_MS, timeout_ms=600_000)
         async with asyncio.timeout(5):
             assert (await store.streams.append("s", NO_STREAM, [EVENT])).duplicate
@@ -211,7 +213,7 @@ async def test_a_paused_leader_delays_a_write_by_one_attempt_only(clients):
 
 
 async def test_a_paused_node_delays_a_read_by_one_attempt_only(clients):
-    async with ScriptedBoard(say_nothing) as paused, ScriptedBoard(answer(PAGE)) as healthy:
+    async with ScriptedNode(never_respond) as paused, ScriptedNode(json_response(PAGE)) as healthy:
         store = clients.connect(paused, healthy, attempt_ms=SOON_MS, timeout_ms=600_000)
         async with asyncio.timeout(5):
             assert await store.streams.read_all() == []
@@ -229,7 +231,7 @@ async def test_the_first_successful_response_is_used_even_from_an_earlier_attemp
         asked_another.set()
         return await problem(429, "too-busy")(request)
 
-    async with ScriptedBoard(late) as slow, ScriptedBoard(busy) as other:
+    async with ScriptedNode(late) as slow, ScriptedNode(busy) as other:
         store = clients.connect(slow, other, attempt_ms=SOON_MS, timeout_ms=600_000)
         async with asyncio.timeout(5):
             assert not (await store.streams.append("s", NO_STREAM, [EVENT])).duplicate
@@ -237,7 +239,7 @@ async def test_the_first_successful_response_is_used_even_from_an_earlier_attemp
 
 
 async def test_a_call_that_is_not_idempotent_is_sent_to_one_node_only(clients):
-    async with ScriptedBoard(say_nothing) as paused, ScriptedBoard(answer(None, 204)) as healthy:
+    async with ScriptedNode(never_respond) as paused, ScriptedNode(json_response(None, 204)) as healthy:
         store = clients.connect(paused, healthy, attempt_ms=5, timeout_ms=60)
         with pytest.raises(OutcomeUnknown, match="did not respond within 30 ms"):
             await store.streams.delete("s")
@@ -249,9 +251,9 @@ async def test_a_call_that_is_cancelled_leaves_nothing_behind(clients):
 
     async def hang(request):
         reached.set()
-        return await say_nothing(request)
+        return await never_respond(request)
 
-    async with ScriptedBoard(hang) as one, ScriptedBoard(hang) as two:
+    async with ScriptedNode(hang) as one, ScriptedNode(hang) as two:
         store = clients.connect(one, two, attempt_ms=5)
         before = asyncio.all_tasks()
         call = asyncio.create_task(store.streams.append("s", NO_STREAM, [EVENT]))
@@ -268,9 +270,9 @@ async def test_a_call_that_is_cancelled_leaves_nothing_behind(clients):
 
 async def test_every_attempt_on_every_node_carries_the_same_ids(clients):
     async with (
-        ScriptedBoard(hang_up) as one,
-        ScriptedBoard(say_nothing) as two,
-        ScriptedBoard(DUPLICATE) as three,
+        ScriptedNode(hang_up) as one,
+        ScriptedNode(never_respond) as two,
+        ScriptedNode(DUPLICATE) as three,
     ):
         store = clients.connect(one, two, three, attempt_ms=SOON_MS, timeout_ms=600_000)
         async with asyncio.timeout(5):
@@ -281,7 +283,7 @@ async def test_every_attempt_on_every_node_carries_the_same_ids(clients):
 
 
 async def test_the_outcome_is_unknown_and_lists_the_ids_if_no_node_responds(clients):
-    async with ScriptedBoard(say_nothing) as one, ScriptedBoard(say_nothing) as two:
+    async with ScriptedNode(never_respond) as one, ScriptedNode(never_respond) as two:
         store = clients.connect(one, two, attempt_ms=5, timeout_ms=60)
         with pytest.raises(OutcomeUnknown) as caught:
             await store.streams.append("s", NO_STREAM, [EVENT])
@@ -291,7 +293,7 @@ async def test_the_outcome_is_unknown_and_lists_the_ids_if_no_node_responds(clie
     assert caught.value.facts["event_ids"] == [event["event_id"] for event in sent]
 
 
-@pytest.mark.parametrize("first", [hang_up, problem(503, "timeout", "unknown"), say_nothing])
+@pytest.mark.parametrize("first", [hang_up, problem(503, "timeout", "unknown"), never_respond])
 @pytest.mark.parametrize(
     ("then", "error", "outcome"),
     [
@@ -313,7 +315,7 @@ async def test_the_outcome_is_unknown_and_lists_the_ids_if_no_node_responds(clie
     ],
 )
 async def test_the_outcome_covers_what_the_first_node_may_have_done(clients, first, then, error, outcome):
-    async with ScriptedBoard(first) as one, ScriptedBoard(then) as two:
+    async with ScriptedNode(first) as one, ScriptedNode(then) as two:
         store = clients.connect(one, two, attempt_ms=SOON_MS, timeout_ms=500, retry=RetryPolicy(attempts=2))
         with pytest.raises(error) as caught:
             await store.streams.append("s", NO_STREAM, [EVENT])
@@ -323,7 +325,7 @@ async def test_the_outcome_covers_what_the_first_node_may_have_done(clients, fir
 
 @pytest.mark.parametrize("first", [no_leader(), problem(429, "too-busy"), problem(503, "shutting-down")])
 async def test_the_outcome_is_not_applied_if_every_attempt_was_refused(clients, first):
-    async with ScriptedBoard(first) as one, ScriptedBoard(problem(429, "too-busy")) as two:
+    async with ScriptedNode(first) as one, ScriptedNode(problem(429, "too-busy")) as two:
         store = clients.connect(one, two, timeout_ms=500, retry=RetryPolicy(attempts=1))
         with pytest.raises(TooBusy) as caught:
             await store.streams.append("s", NO_STREAM, [EVENT])
@@ -338,10 +340,10 @@ def delivering(events: list[dict[str, Any]]) -> Step:
 
     async def step(request):
         if request.path.endswith("/pull"):
-            return await answer({"events": [events.pop(0)]})(request)
+            return await json_response({"events": [events.pop(0)]})(request)
         if request.path.endswith("/ack"):
-            return await answer({"checkpoint": 9})(request)
-        return await answer(SUBSCRIPTION)(request)
+            return await json_response({"checkpoint": 9})(request)
+        return await json_response(SUBSCRIPTION)(request)
 
     return step
 
@@ -349,7 +351,7 @@ def delivering(events: list[dict[str, Any]]) -> Step:
 async def test_a_consumer_continues_on_another_node_when_its_node_hangs(clients, monkeypatch):
     monkeypatch.setattr("shoal.client.subscriptions.PULL_SLICE_MS", 1)
     events = [DELIVERED | {"position": n, "lease": f"l-{n}"} for n in range(1, 7)]
-    async with ScriptedBoard(delivering(events)) as one, ScriptedBoard(delivering(events)) as two:
+    async with ScriptedNode(delivering(events)) as one, ScriptedNode(delivering(events)) as two:
         store = clients.connect(one, two, attempt_ms=SOON_MS, timeout_ms=600_000)
         positions = []
         async with asyncio.timeout(10), store.subscriptions.subscribe("all", None, "sub") as consumer:
@@ -357,7 +359,7 @@ async def test_a_consumer_continues_on_another_node_when_its_node_hangs(clients,
                 positions.append(event.position)
                 await consumer.ack(event)
                 if len(positions) == 3:
-                    one.script = [say_nothing]
+                    one.script = [never_respond]
                     asked = len(one.seen)
                 if not events:
                     break
@@ -376,7 +378,7 @@ async def test_a_tail_leaves_a_hung_node_but_stays_with_an_idle_one(clients):
         return b"id: %d\ndata: %b\n\n" % (position, json.dumps(fields | {"position": position}).encode())
 
     first, second = event_stream(event(1), hang=True), event_stream(event(1) + event(2), hang=True)
-    async with ScriptedBoard(first) as paused, ScriptedBoard(second) as healthy:
+    async with ScriptedNode(first) as paused, ScriptedNode(second) as healthy:
         store = clients.connect(paused, healthy, attempt_ms=SOON_MS)
         tail = store.streams.tail(EventFilter(), 0)
         positions = []
@@ -386,7 +388,7 @@ async def test_a_tail_leaves_a_hung_node_but_stays_with_an_idle_one(clients):
             await asyncio.wait([following], timeout=3 * SOON_MS / 1000)
             assert not following.done()
             assert healthy.seen == []
-            paused.alive = say_nothing
+            paused.alive = never_respond
             positions.append(_position(await following))
         await tail.aclose()
         assert positions == [1, 2]
@@ -398,10 +400,10 @@ async def test_a_single_node_gets_no_liveness_probe(clients):
 
     async def alive(request):
         asked.set()
-        return await say_nothing(request)
+        return await never_respond(request)
 
     caught_up = b'event: caught-up\nid: 2\ndata: {"position":2}\n\n'
-    async with ScriptedBoard(event_stream(caught_up, hang=True)) as node:
+    async with ScriptedNode(event_stream(caught_up, hang=True)) as node:
         node.alive = alive
         tail = clients.connect(node, attempt_ms=5).streams.tail(EventFilter(), 0)
         assert await anext(tail) == CaughtUp(2)
@@ -439,7 +441,7 @@ def certificate(directory: Path) -> tuple[ssl.SSLContext, str]:
 
 async def test_the_certificate_is_verified_with_the_given_tls_context(clients, tmp_path):
     server_context, pem = certificate(tmp_path)
-    async with ScriptedBoard(STORED, tls=server_context) as node:
+    async with ScriptedNode(STORED, tls=server_context) as node:
         trusting = clients.connect(node, tls=ssl.create_default_context(cadata=pem))
         assert await trusting.streams.append("s", NO_STREAM, [EVENT]) == 0
         other = clients.connect(node, retry=RetryPolicy(attempts=1))

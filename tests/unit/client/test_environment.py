@@ -9,7 +9,7 @@ import pytest_asyncio
 
 from shoal.client import connect
 from shoal.errors import ConfigError
-from tests.support.fakes.scripted_node import ScriptedBoard, answer
+from tests.support.fakes.scripted_node import ScriptedNode, json_response
 
 
 @pytest.fixture(autouse=True)
@@ -20,7 +20,7 @@ def environment(monkeypatch):
 
 @pytest_asyncio.fixture
 async def node():
-    async with ScriptedBoard(*[answer({})] * 4) as running:
+    async with ScriptedNode(*[json_response({})] * 4) as running:
         yield running
 
 

@@ -8,12 +8,12 @@ import pytest
 
 from shoal.errors import OtherHistory
 from shoal.types import ANY_VERSION, Condition, EventFilter, NewEvent, Query, QueryItem, StreamWrite
-from tests.support.fakes.scripted_node import ScriptedBoard, answer, event_stream, problem
+from tests.support.fakes.scripted_node import ScriptedNode, event_stream, json_response, problem
 from tests.support.fixtures.clients import Clients
 
-PAGE = answer({"events": [], "head": 9, "next": 9}, Shoal_History="before")
-MANY = answer({"position": 9, "results": [{"stream_id": "s", "first_version": 0, "version": 0}]})
-SETTLED = answer({"checkpoint": 9})
+PAGE = json_response({"events": [], "head": 9, "next": 9}, Shoal_History="before")
+MANY = json_response({"position": 9, "results": [{"stream_id": "s", "first_version": 0, "version": 0}]})
+SETTLED = json_response({"checkpoint": 9})
 RESTORED = problem(409, "other-history", expected_history="before", actual_history="after")
 WRITES = [StreamWrite("s", ANY_VERSION, [NewEvent("e", 1)])]
 
@@ -25,14 +25,14 @@ async def clients():
     await made.close()
 
 
-def sent(node: ScriptedBoard) -> list[str | None]:
+def sent(node: ScriptedNode) -> list[str | None]:
     """Returns the history header of each request."""
     return [seen.headers.get("Shoal-History") for seen in node.seen]
 
 
 async def test_reads_send_the_first_history_received(clients):
-    later = answer({"events": [], "head": 9, "next": 9}, Shoal_History="after")
-    async with ScriptedBoard(PAGE, later, later) as node:
+    later = json_response({"events": [], "head": 9, "next": 9}, Shoal_History="after")
+    async with ScriptedNode(PAGE, later, later) as node:
         store = clients.connect(node)
         assert store.history == ""
         await store.streams.read_events(EventFilter())
@@ -44,7 +44,7 @@ async def test_reads_send_the_first_history_received(clients):
 
 async def test_only_writes_that_name_a_position_or_a_lease_send_the_history(clients):
     query = Query((QueryItem(("x",)),))
-    async with ScriptedBoard(PAGE, MANY, MANY, MANY, SETTLED) as node:
+    async with ScriptedNode(PAGE, MANY, MANY, MANY, SETTLED) as node:
         store = clients.connect(node)
         await store.streams.read_events(EventFilter())
         await store.streams.append_many(WRITES)
@@ -57,7 +57,7 @@ async def test_only_writes_that_name_a_position_or_a_lease_send_the_history(clie
 
 async def test_a_reconnecting_tail_detects_that_its_store_was_restored(clients):
     caught_up = b'event: caught-up\nid: 9\ndata: {"position":9}\n\n'
-    async with ScriptedBoard(event_stream(caught_up, Shoal_History="before"), RESTORED) as node:
+    async with ScriptedNode(event_stream(caught_up, Shoal_History="before"), RESTORED) as node:
         async with aclosing(clients.connect(node).streams.tail(EventFilter(), 0)) as tail:
             await anext(tail)
             with pytest.raises(OtherHistory) as refused:
@@ -68,8 +68,8 @@ async def test_a_reconnecting_tail_detects_that_its_store_was_restored(clients):
 
 async def test_a_consumer_learns_at_its_next_pull_that_its_store_was_restored(clients):
     subscription = {"name": "s", "type": "all", "selector": None, "start_from": "beginning", "checkpoint": 0}
-    made = answer(subscription | {"created": "2026-01-01T00:00:00Z"}, 201, Shoal_History="before")
-    async with ScriptedBoard(made, RESTORED) as node:
+    made = json_response(subscription | {"created": "2026-01-01T00:00:00Z"}, 201, Shoal_History="before")
+    async with ScriptedNode(made, RESTORED) as node:
         consumer = clients.connect(node).subscriptions.subscribe("all", None, "s")
         with pytest.raises(OtherHistory):
             async with consumer:
@@ -78,7 +78,7 @@ async def test_a_consumer_learns_at_its_next_pull_that_its_store_was_restored(cl
 
 
 async def test_the_history_of_a_stored_position_goes_with_the_first_request(clients):
-    async with ScriptedBoard(RESTORED) as node:
+    async with ScriptedNode(RESTORED) as node:
         store = clients.connect(node)
         with pytest.raises(OtherHistory):
             await store.streams.read_events(EventFilter(), 9, history="before")
@@ -88,7 +88,7 @@ async def test_the_history_of_a_stored_position_goes_with_the_first_request(clie
 
 
 async def test_a_client_refuses_a_position_of_another_history(clients):
-    async with ScriptedBoard(PAGE) as node:
+    async with ScriptedNode(PAGE) as node:
         store = clients.connect(node)
         await store.streams.read_events(EventFilter())
         with pytest.raises(OtherHistory):

@@ -20,7 +20,14 @@ from shoal.errors import (
     Unreachable,
 )
 from shoal.types import Subscription, SubscriptionOptions, SubscriptionStats
-from tests.support.fakes.scripted_node import ScriptedBoard, Step, answer, hang_up, problem, say_nothing
+from tests.support.fakes.scripted_node import (
+    ScriptedNode,
+    Step,
+    hang_up,
+    json_response,
+    never_respond,
+    problem,
+)
 from tests.support.fixtures.clients import Clients
 
 OPTIONS = {
@@ -54,8 +61,8 @@ SUBSCRIPTION = Subscription(
     6,
     1_798_761_600_000_001,
 )
-FOUND = answer(DOCUMENT)
-CHECKPOINT = answer({"checkpoint": 6})
+FOUND = json_response(DOCUMENT)
+CHECKPOINT = json_response({"checkpoint": 6})
 MISSING = problem(404, "not-found", subscription="sub")
 EVENT = {
     "stream_id": "s",
@@ -69,13 +76,13 @@ EVENT = {
     "epoch_us": 7,
     "timestamp": "1970-01-01T00:00:00.000007Z",
 }
-NOTHING = answer({"events": []})
+NOTHING = json_response({"events": []})
 
 
 class Subscribers(Clients):
     """Test clients whose `connect` returns the subscriptions API."""
 
-    def connect(self, *nodes: ScriptedBoard | str, **options: Any) -> Any:
+    def connect(self, *nodes: ScriptedNode | str, **options: Any) -> Any:
         return super().connect(*nodes, **options).subscriptions
 
 
@@ -86,7 +93,7 @@ async def clients():
     await made.close()
 
 
-def sent(node: ScriptedBoard) -> list[tuple[str, str, Any]]:
+def sent(node: ScriptedNode) -> list[tuple[str, str, Any]]:
     """Returns the method, the path below `/subscriptions`, and the body or query of each request."""
     return [
         (
@@ -102,7 +109,7 @@ def sent(node: ScriptedBoard) -> list[tuple[str, str, Any]]:
 
 
 async def test_definitions(clients):
-    async with ScriptedBoard(FOUND) as node:
+    async with ScriptedNode(FOUND) as node:
         subscriptions = clients.connect(node)
         made = await subscriptions.create(
             "tags", {"all": ["a"]}, "a/b é", start_from="end", backoff_ms=(1, 2)
@@ -128,8 +135,11 @@ async def test_definitions(clients):
 
 
 async def test_listing_and_deleting(clients):
-    async with ScriptedBoard(
-        answer({"subscriptions": [DOCUMENT]}), answer(None, 204), FOUND, answer(None, 204)
+    async with ScriptedNode(
+        json_response({"subscriptions": [DOCUMENT]}),
+        json_response(None, 204),
+        FOUND,
+        json_response(None, 204),
     ) as node:
         subscriptions = clients.connect(node)
         assert await subscriptions.list() == [SUBSCRIPTION]
@@ -144,7 +154,7 @@ async def test_listing_and_deleting(clients):
 
 
 async def test_a_subscription_of_another_type_is_not_found_and_not_deleted(clients):
-    async with ScriptedBoard(FOUND) as node:
+    async with ScriptedNode(FOUND) as node:
         subscriptions = clients.connect(node)
         for call in (subscriptions.get("all", "sub"), subscriptions.unsubscribe("all", "sub")):
             with pytest.raises(NotFound, match="not of type 'all'"):
@@ -155,8 +165,8 @@ async def test_a_subscription_of_another_type_is_not_found_and_not_deleted(clien
 
 
 async def test_delivery(clients):
-    pulled = answer({"events": [EVENT | {"lease": "l-1", "attempt": 2}]})
-    async with ScriptedBoard(pulled) as node:
+    pulled = json_response({"events": [EVENT | {"lease": "l-1", "attempt": 2}]})
+    async with ScriptedNode(pulled) as node:
         (event,) = await clients.connect(node).pull("sub", 5, 20, "me")
         assert sent(node) == [("POST", "/sub/pull", {"count": 5, "wait_ms": 20, "consumer": "me"})]
     assert (event.lease, event.attempt) == ("l-1", 2)
@@ -166,7 +176,7 @@ async def test_delivery(clients):
 
 
 async def test_settling(clients):
-    async with ScriptedBoard(CHECKPOINT) as node:
+    async with ScriptedNode(CHECKPOINT) as node:
         subscriptions = clients.connect(node)
         for call in (
             subscriptions.ack("s", "sub", 3),
@@ -198,14 +208,14 @@ async def test_leaving_parked_events_and_stats(clients):
     page = {"events": [EVENT | parked], "next": 9}
     last = {"events": [], "next": None}
     script = [
-        answer(None, 204),
-        answer(page),
-        answer(last),
-        answer(page),
-        answer({"replayed": 2}),
-        answer({"replayed": 0}),
+        json_response(None, 204),
+        json_response(page),
+        json_response(last),
+        json_response(page),
+        json_response({"replayed": 2}),
+        json_response({"replayed": 0}),
     ]
-    async with ScriptedBoard(*script, answer(fields)) as node:
+    async with ScriptedNode(*script, json_response(fields)) as node:
         subscriptions = clients.connect(node)
         await subscriptions.leave("sub", "me")
         (event,) = await subscriptions.parked("sub")
@@ -226,8 +236,8 @@ async def test_leaving_parked_events_and_stats(clients):
 
 
 async def test_a_consumer(clients):
-    first = answer({"events": [EVENT | {"lease": "l-1", "attempt": 1}]})
-    async with ScriptedBoard(FOUND, first, CHECKPOINT, CHECKPOINT, answer(None, 204)) as node:
+    first = json_response({"events": [EVENT | {"lease": "l-1", "attempt": 1}]})
+    async with ScriptedNode(FOUND, first, CHECKPOINT, CHECKPOINT, json_response(None, 204)) as node:
         subscribe = clients.connect(node).subscribe
         async with subscribe("tags", "a", "sub", consumer="me", start_from=3, pool_size=4) as consumer:
             event = await anext(consumer)
@@ -243,7 +253,7 @@ async def test_a_consumer(clients):
 
 
 async def test_unnamed_consumers_get_different_names(clients):
-    async with ScriptedBoard(FOUND) as node:
+    async with ScriptedNode(FOUND) as node:
         for _ in range(2):
             async with clients.connect(node).subscribe("tags", "a", "sub"):
                 pass
@@ -256,7 +266,7 @@ async def test_unnamed_consumers_get_different_names(clients):
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a\0b", "\ud800", 7])
 async def test_names_that_a_url_cannot_carry_are_refused(clients, name):
-    async with ScriptedBoard(FOUND) as node:
+    async with ScriptedNode(FOUND) as node:
         subscriptions = clients.connect(node)
         for call in (
             subscriptions.get(name),
@@ -288,7 +298,7 @@ async def test_names_that_a_url_cannot_carry_are_refused(clients, name):
     ],
 )
 async def test_invalid_arguments_are_refused_before_anything_is_sent(clients, call):
-    async with ScriptedBoard(FOUND) as node:
+    async with ScriptedNode(FOUND) as node:
         with pytest.raises(InvalidRequest):
             await call(clients.connect(node))
         assert node.seen == []
@@ -306,14 +316,14 @@ async def test_invalid_arguments_are_refused_before_anything_is_sent(clients, ca
     ],
 )
 async def test_errors_come_back_with_their_facts(clients, step, error, facts):
-    async with ScriptedBoard(step) as node:
+    async with ScriptedNode(step) as node:
         with pytest.raises(error) as caught:
             await clients.connect(node).ack_leases("sub", ["l-1"])
     assert caught.value.facts.items() >= facts.items()
 
 
 async def test_a_missing_store_is_not_mistaken_for_a_missing_subscription(clients):
-    async with ScriptedBoard(MISSING, problem(404, "not-found")) as node:
+    async with ScriptedNode(MISSING, problem(404, "not-found")) as node:
         subscriptions = clients.connect(node)
         assert not await subscriptions.exists("sub")
         with pytest.raises(NotFound):
@@ -327,27 +337,27 @@ REPEATED = {
     "ack": (lambda s: s.ack("s", "sub", 1), CHECKPOINT),
     "ack_leases": (lambda s: s.ack_leases("sub", ["l"]), CHECKPOINT),
     "nack": (lambda s: s.nack("sub", ["l"]), CHECKPOINT),
-    "leave": (lambda s: s.leave("sub", "me"), answer(None, 204)),
-    "unsubscribe": (lambda s: s.unsubscribe("sub"), answer(None, 204)),
-    "parked": (lambda s: s.parked("sub"), answer({"events": [], "next": None})),
+    "leave": (lambda s: s.leave("sub", "me"), json_response(None, 204)),
+    "unsubscribe": (lambda s: s.unsubscribe("sub"), json_response(None, 204)),
+    "parked": (lambda s: s.parked("sub"), json_response({"events": [], "next": None})),
 }
 ONCE = {
     "update": (lambda s: s.update("sub", ordered=True), FOUND),
-    "replay_parked": (lambda s: s.replay_parked("sub"), answer({"replayed": 1})),
+    "replay_parked": (lambda s: s.replay_parked("sub"), json_response({"replayed": 1})),
     "reset": (lambda s: s.reset("sub", "end"), FOUND),
 }
 
 
 @pytest.mark.parametrize(("call", "done"), REPEATED.values(), ids=REPEATED)
 async def test_an_idempotent_call_is_resent_unchanged(clients, call, done: Step):
-    async with ScriptedBoard(hang_up, done) as node:
+    async with ScriptedNode(hang_up, done) as node:
         await call(clients.connect(node))
         assert node.seen[0].body == node.seen[1].body
 
 
 @pytest.mark.parametrize(("call", "done"), ONCE.values(), ids=ONCE)
 async def test_a_call_that_is_not_idempotent_is_not_resent(clients, call, done: Step):
-    async with ScriptedBoard(hang_up, done) as node:
+    async with ScriptedNode(hang_up, done) as node:
         with pytest.raises(OutcomeUnknown) as caught:
             await call(clients.connect(node))
         assert len(node.seen) == 1
@@ -355,14 +365,14 @@ async def test_a_call_that_is_not_idempotent_is_not_resent(clients, call, done: 
 
 
 async def test_a_delete_succeeds_if_its_retry_after_a_lost_response_finds_nothing(clients):
-    async with ScriptedBoard(hang_up, MISSING) as node:
+    async with ScriptedNode(hang_up, MISSING) as node:
         await clients.connect(node).unsubscribe("sub")
         assert len(node.seen) == 2
 
 
 @pytest.mark.parametrize("before", [[], [problem(429, "too-busy")]])
 async def test_deleting_a_missing_subscription_raises_not_found(clients, before):
-    async with ScriptedBoard(*before, MISSING) as node:
+    async with ScriptedNode(*before, MISSING) as node:
         with pytest.raises(NotFound):
             await clients.connect(node).unsubscribe("sub")
 
@@ -371,7 +381,7 @@ async def test_deleting_a_missing_subscription_raises_not_found(clients, before)
 
 
 async def test_a_long_poll_adds_its_wait_to_the_timeout(clients):
-    async with ScriptedBoard(say_nothing) as node:
+    async with ScriptedNode(never_respond) as node:
         subscriptions = clients.connect(node, timeout_ms=30, retry=RetryPolicy(attempts=1))
         with pytest.raises(Timeout, match="did not respond within 80 ms"):
             await subscriptions.pull("sub", wait_ms=50)
@@ -384,7 +394,7 @@ async def test_a_long_poll_gets_its_full_wait_on_the_next_node_after_one_hangs(c
         clients.clock.advance(1_000 + 2_500)  # the real time after which this attempt is abandoned
         return await hang_up(request)
 
-    async with ScriptedBoard(hang) as stuck, ScriptedBoard(NOTHING) as healthy:
+    async with ScriptedNode(hang) as stuck, ScriptedNode(NOTHING) as healthy:
         subscriptions = clients.connect(stuck, healthy, timeout_ms=5_000)
         assert await subscriptions.pull("sub", wait_ms=1_000) == []
         assert stuck.seen[0].body == healthy.seen[0].body
@@ -395,7 +405,7 @@ async def test_a_long_poll_is_not_retried_after_its_deadline(clients):
         clients.clock.advance(10_000 + 5_000)
         return await hang_up(request)
 
-    async with ScriptedBoard(hang) as node:
+    async with ScriptedNode(hang) as node:
         with pytest.raises(ShoalError):
             await clients.connect(node).pull("sub", wait_ms=10_000)
         assert len(node.seen) == 1
@@ -403,9 +413,17 @@ async def test_a_long_poll_is_not_retried_after_its_deadline(clients):
 
 async def test_a_consumer_waits_for_an_unavailable_node_and_reports_it_once(clients):
     reported: list[ShoalError | None] = []
-    came = answer({"events": [EVENT | {"lease": "l-1", "attempt": 1}]})
-    script = [FOUND, hang_up, hang_up, problem(503, "shutting-down"), came, CHECKPOINT, answer(None, 204)]
-    async with ScriptedBoard(*script) as node:
+    came = json_response({"events": [EVENT | {"lease": "l-1", "attempt": 1}]})
+    script = [
+        FOUND,
+        hang_up,
+        hang_up,
+        problem(503, "shutting-down"),
+        came,
+        CHECKPOINT,
+        json_response(None, 204),
+    ]
+    async with ScriptedNode(*script) as node:
         subscriptions = clients.connect(node, retry=RetryPolicy(attempts=1), on_tail=reported.append)
         async with subscriptions.subscribe("all", None, "sub") as consumer:
             await consumer.ack(await anext(consumer))
@@ -416,17 +434,17 @@ async def test_a_consumer_waits_for_an_unavailable_node_and_reports_it_once(clie
 
 async def test_a_read_only_token_can_use_an_existing_subscription(clients):
     refused = problem(403, "forbidden")
-    came = answer({"events": [EVENT | {"lease": "l-1", "attempt": 1}]})
-    async with ScriptedBoard(refused, FOUND, came, CHECKPOINT, answer(None, 204)) as node:
+    came = json_response({"events": [EVENT | {"lease": "l-1", "attempt": 1}]})
+    async with ScriptedNode(refused, FOUND, came, CHECKPOINT, json_response(None, 204)) as node:
         subscriptions = clients.connect(node)
         async with subscriptions.subscribe("tags", {"all": ["a"]}, "sub", ordered=True) as consumer:
             await consumer.ack(await anext(consumer))
     for given, options in ((["a", "b"], {}), ({"all": ["a"]}, {"ordered": False})):
-        async with ScriptedBoard(refused, FOUND) as node:
+        async with ScriptedNode(refused, FOUND) as node:
             with pytest.raises(AlreadyExists):
                 async with clients.connect(node).subscribe("tags", given, "sub", **options):
                     pass
-    async with ScriptedBoard(refused, MISSING) as node:
+    async with ScriptedNode(refused, MISSING) as node:
         with pytest.raises(Forbidden):
             async with clients.connect(node).subscribe("tags", {"all": ["a"]}, "sub"):
                 pass

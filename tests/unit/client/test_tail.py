@@ -11,7 +11,14 @@ from shoal.client import RemoteStore, RetryPolicy, connect
 from shoal.errors import InvalidRequest, ShoalError, StreamTombstoned, Unauthorized, Unreachable
 from shoal.testing.clock import FakeClock
 from shoal.types import CaughtUp, Event, EventFilter, Query, QueryItem
-from tests.support.fakes.scripted_node import Pauses, ScriptedBoard, answer, event_stream, hang_up, problem
+from tests.support.fakes.scripted_node import (
+    Pauses,
+    ScriptedNode,
+    event_stream,
+    hang_up,
+    json_response,
+    problem,
+)
 
 CAUGHT_UP = b'event: caught-up\nid: 2\ndata: {"position":2}\n\n'
 EVERYTHING = EventFilter()
@@ -22,7 +29,7 @@ def event(position: int, event_type: str = "e") -> bytes:
     return b"id: %d\ndata: %b\n\n" % (position, json.dumps(fields | {"event_type": event_type}).encode())
 
 
-def client(*nodes: ScriptedBoard, **options: object) -> tuple[RemoteStore, Pauses]:
+def client(*nodes: ScriptedNode, **options: object) -> tuple[RemoteStore, Pauses]:
     clock = FakeClock()
     pauses = Pauses(clock)
     given = {"clock": clock, "sleep": pauses, "random": lambda: 1.0} | options
@@ -41,7 +48,7 @@ async def take(store: RemoteStore, count: int, *args: object, **options: object)
 
 
 async def test_catch_up_then_live_in_order():
-    async with ScriptedBoard(event_stream(event(1) + event(2), CAUGHT_UP, event(3), hang=True)) as node:
+    async with ScriptedNode(event_stream(event(1) + event(2), CAUGHT_UP, event(3), hang=True)) as node:
         store, _ = client(node)
         async with store:
             assert await take(store, 4, EVERYTHING, 0) == [1, 2, "caught up", 3]
@@ -53,7 +60,7 @@ async def test_catch_up_then_live_in_order():
 async def test_a_broken_stream_is_resumed_after_the_last_event_and_overlap_is_dropped():
     first = event_stream(event(1), CAUGHT_UP, event(3))
     again = event_stream(event(3) + event(4), CAUGHT_UP.replace(b"2", b"4"), event(5), hang=True)
-    async with ScriptedBoard(first, hang_up, again) as node:
+    async with ScriptedNode(first, hang_up, again) as node:
         store, pauses = client(node)
         async with store:
             assert await take(store, 5, EVERYTHING, 0) == [1, "caught up", 3, 4, 5]
@@ -62,7 +69,7 @@ async def test_a_broken_stream_is_resumed_after_the_last_event_and_overlap_is_dr
 
 
 async def test_half_a_message_is_not_delivered():
-    async with ScriptedBoard(event_stream(event(1)[:-1]), event_stream(event(1), hang=True)) as node:
+    async with ScriptedNode(event_stream(event(1)[:-1]), event_stream(event(1), hang=True)) as node:
         store, _ = client(node)
         async with store:
             assert await take(store, 1, EVERYTHING, 0) == [1]
@@ -70,7 +77,7 @@ async def test_half_a_message_is_not_delivered():
 
 
 async def test_caught_up_advances_the_resume_position():
-    async with ScriptedBoard(event_stream(CAUGHT_UP), event_stream(event(3), hang=True)) as node:
+    async with ScriptedNode(event_stream(CAUGHT_UP), event_stream(event(3), hang=True)) as node:
         store, _ = client(node)
         async with store:
             assert await take(store, 2, EVERYTHING, 0) == ["caught up", 3]
@@ -78,7 +85,7 @@ async def test_caught_up_advances_the_resume_position():
 
 
 async def test_a_tail_reconnects_after_the_heartbeat_timeout():
-    async with ScriptedBoard(event_stream(event(1), hang=True), event_stream(event(2), hang=True)) as node:
+    async with ScriptedNode(event_stream(event(1), hang=True), event_stream(event(2), hang=True)) as node:
         store, _ = client(node, heartbeat_timeout_ms=30)
         async with store:
             assert await take(store, 2, EVERYTHING, 0) == [1, 2]
@@ -87,8 +94,8 @@ async def test_a_tail_reconnects_after_the_heartbeat_timeout():
 
 async def test_another_node_takes_over_at_once():
     async with (
-        ScriptedBoard(event_stream(event(1))) as one,
-        ScriptedBoard(event_stream(event(2), hang=True)) as two,
+        ScriptedNode(event_stream(event(1))) as one,
+        ScriptedNode(event_stream(event(2), hang=True)) as two,
     ):
         store, pauses = client(one, two)
         async with store:
@@ -97,8 +104,8 @@ async def test_another_node_takes_over_at_once():
 
 
 async def test_a_tail_without_a_position_fetches_the_head_first():
-    page = answer({"events": [], "head": 7, "next": 7})
-    async with ScriptedBoard(page, event_stream(event(8), hang=True)) as node:
+    page = json_response({"events": [], "head": 7, "next": 7})
+    async with ScriptedNode(page, event_stream(event(8), hang=True)) as node:
         store, _ = client(node)
         async with store:
             assert await take(store, 1, EVERYTHING) == [8]
@@ -109,7 +116,7 @@ async def test_a_filter_that_query_parameters_cannot_express_is_applied_by_the_c
     events = event(1, "x,y") + event(2, "other") + event(3, "x,y")
     query = EventFilter(query=Query((QueryItem(("x,y",)),)))
     for selection in (query, EventFilter(types=("x,y",))):
-        async with ScriptedBoard(event_stream(events, hang=True)) as node:
+        async with ScriptedNode(event_stream(events, hang=True)) as node:
             store, _ = client(node)
             async with store:
                 assert await take(store, 2, selection, 0) == [1, 3]
@@ -117,7 +124,7 @@ async def test_a_filter_that_query_parameters_cannot_express_is_applied_by_the_c
 
 
 async def test_one_stream_is_followed_by_its_own_path():
-    async with ScriptedBoard(event_stream(event(1) + event(2, "x"), hang=True)) as node:
+    async with ScriptedNode(event_stream(event(1) + event(2, "x"), hang=True)) as node:
         store, _ = client(node)
         async with store:
             assert await take(store, 1, EventFilter(types=("x",)), 0, stream_id="a/b") == [2]
@@ -125,7 +132,7 @@ async def test_one_stream_is_followed_by_its_own_path():
 
 
 async def test_data_is_decoded_on_access():
-    async with ScriptedBoard(event_stream(event(1), hang=True)) as node:
+    async with ScriptedNode(event_stream(event(1), hang=True)) as node:
         store, _ = client(node)
         async with store, aclosing(store.streams.tail(EVERYTHING, 0)) as tail:
             first = await anext(tail)
@@ -135,7 +142,7 @@ async def test_data_is_decoded_on_access():
 
 async def test_a_refusal_on_reconnecting_ends_the_tail():
     gone = problem(410, "stream-tombstoned", stream_id="s")
-    async with ScriptedBoard(event_stream(event(1)), gone) as node:
+    async with ScriptedNode(event_stream(event(1)), gone) as node:
         store, _ = client(node)
         async with store:
             with pytest.raises(StreamTombstoned):
@@ -143,7 +150,7 @@ async def test_a_refusal_on_reconnecting_ends_the_tail():
 
 
 async def test_a_refusal_at_the_beginning_is_raised():
-    async with ScriptedBoard(problem(401, "unauthorized")) as node:
+    async with ScriptedNode(problem(401, "unauthorized")) as node:
         store, _ = client(node)
         async with store:
             with pytest.raises(Unauthorized):
@@ -151,7 +158,7 @@ async def test_a_refusal_at_the_beginning_is_raised():
 
 
 async def test_a_tail_gives_up_on_a_node_that_never_responded():
-    async with ScriptedBoard(hang_up) as node:
+    async with ScriptedNode(hang_up) as node:
         store, pauses = client(node, retry=RetryPolicy(attempts=3, base_ms=10))
         async with store:
             with pytest.raises(Unreachable):
@@ -163,7 +170,7 @@ async def test_a_tail_gives_up_on_a_node_that_never_responded():
 async def test_a_disconnect_and_a_reconnect_are_each_reported_once():
     reported: list[ShoalError | None] = []
     again = event_stream(event(2), hang=True)
-    async with ScriptedBoard(event_stream(event(1)), hang_up, hang_up, again) as node:
+    async with ScriptedNode(event_stream(event(1)), hang_up, hang_up, again) as node:
         store, _ = client(node, on_tail=reported.append)
         async with store:
             assert await take(store, 2, EVERYTHING, 0) == [1, 2]

@@ -13,11 +13,13 @@ from shoal.client import RetryPolicy
 from shoal.client.transport import CALLS_AT_ONCE
 from shoal.errors import OutcomeUnknown, Timeout, Unreachable
 from shoal.types import ANY_VERSION, EventFilter, NewEvent
-from tests.support.fakes.scripted_node import ScriptedBoard, answer, event_stream, say_nothing
+from tests.support.fakes.scripted_node import ScriptedNode, event_stream, json_response, never_respond
 from tests.support.fixtures.clients import Clients
 from tests.support.fixtures.peers import until
 
-STORED = answer({"stream_id": "s", "first_version": 0, "version": 0, "position": 1, "duplicate": False}, 201)
+STORED = json_response(
+    {"stream_id": "s", "first_version": 0, "version": 0, "position": 1, "duplicate": False}, 201
+)
 EVENT = NewEvent("happened", {"n": 1})
 MANY = CALLS_AT_ONCE + 5
 
@@ -46,7 +48,7 @@ def backlogged_url() -> Iterator[str]:
 async def serving(request):
     """Acts as a node without new events: tails and pulls wait, and other requests get a response."""
     if request.path.endswith("/pull"):
-        return await say_nothing(request)
+        return await never_respond(request)
     if "text/event-stream" in request.headers.get("Accept", ""):
         return await event_stream(hang=True)(request)
     return await STORED(request)
@@ -54,7 +56,7 @@ async def serving(request):
 
 @pytest.mark.parametrize("waiting", ["tails", "pulls"])
 async def test_waiting_tails_and_pulls_do_not_block_appends(clients, waiting):
-    async with ScriptedBoard(serving) as node:
+    async with ScriptedNode(serving) as node:
         store = clients.connect(node)
         if waiting == "tails":
             calls = [anext(store.streams.tail(EventFilter(), 0)) for _ in range(MANY)]
@@ -69,7 +71,7 @@ async def test_waiting_tails_and_pulls_do_not_block_appends(clients, waiting):
 
 
 async def test_concurrent_calls_are_limited_and_unsent_ones_are_not_applied(clients):
-    async with ScriptedBoard(say_nothing) as node:
+    async with ScriptedNode(never_respond) as node:
         store = clients.connect(node, timeout_ms=500, retry=RetryPolicy(attempts=1))
         results = await asyncio.gather(
             *(store.streams.append("s", ANY_VERSION, [EVENT]) for _ in range(MANY)), return_exceptions=True
@@ -108,9 +110,9 @@ async def test_idle_tails_share_one_liveness_probe_per_node(clients):
     async def alive(request):
         nonlocal probes
         probes += 1
-        return await answer({"status": "alive"})(request)
+        return await json_response({"status": "alive"})(request)
 
-    async with ScriptedBoard(serving) as node, ScriptedBoard(serving) as other:
+    async with ScriptedNode(serving) as node, ScriptedNode(serving) as other:
         node.alive = other.alive = alive
         store = clients.connect(node, other, attempt_ms=50)
         tails = [asyncio.ensure_future(anext(store.streams.tail(EventFilter(), 0))) for _ in range(20)]

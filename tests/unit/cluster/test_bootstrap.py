@@ -27,7 +27,7 @@ from shoal.consensus.log_io import configuration_record
 from shoal.errors import StorageError
 from shoal.raft.log import Configuration, Kind
 from shoal.raft.membership import MEMBERS_MAX
-from tests.support.fixtures.bootstrap import Board, Fleet, candidate
+from tests.support.fixtures.bootstrap import BootstrapNetwork, BootstrapNode, candidate
 
 MEMBERS = tuple(candidate(name).member() for name in "abc")
 ALL = ["a", "b", "c"]
@@ -49,14 +49,14 @@ class TestClusterFormation:
     """All nodes are present and no message is lost."""
 
     def test_all_nodes_form_the_same_cluster(self) -> None:
-        fleet = Fleet("c", "a", "b")
+        fleet = BootstrapNetwork("c", "a", "b")
         fleet.meet_all()
         fleet.settle()
         assert fleet.groups() == [ALL] * 3
         assert len(fleet.begun) == 1
 
     def test_nine_nodes_form_a_cluster(self) -> None:
-        fleet = Fleet(*"abcdefghi")
+        fleet = BootstrapNetwork(*"abcdefghi")
         fleet.meet_all()
         fleet.settle()
         assert fleet.groups() == [list("abcdefghi")] * MEMBERS_MAX
@@ -146,7 +146,7 @@ class TestGrants:
         assert "contains data" in response.reason
 
     def test_a_candidate_of_an_earlier_incarnation_no_longer_counts(self) -> None:
-        fleet = Fleet("a", "b", "c")
+        fleet = BootstrapNetwork("a", "b", "c")
         fleet.meet_all()
         fleet.boards["c"].wipe("c")
         fleet.settle()
@@ -221,7 +221,7 @@ class TestBegin:
         assert (machine.deadline_ms, machine.begun) == (None, MEMBERS)
 
     def test_the_initiator_may_be_wiped_after_it_began(self) -> None:
-        fleet = Fleet("a", "b", "c")
+        fleet = BootstrapNetwork("a", "b", "c")
         fleet.boards["a"].crash()
         for name in ("b", "c"):
             fleet.boards[name].saved = Promise(MEMBERS, begun=name == "c")
@@ -234,7 +234,7 @@ class TestCounts:
     """Too few nodes, too many nodes, and nodes of other clusters."""
 
     def test_more_nodes_than_expected_form_no_cluster_and_report_why(self) -> None:
-        fleet = Fleet("a", "b", "c", "d", expect=3)
+        fleet = BootstrapNetwork("a", "b", "c", "d", expect=3)
         fleet.meet_all()
         fleet.settle()
         assert fleet.groups() == [[]] * 4
@@ -305,7 +305,7 @@ class TestRestart:
     """The state after a crash."""
 
     def test_a_promise_that_was_not_saved_was_never_sent(self) -> None:
-        node = Board("a", 3)
+        node = BootstrapNode("a", 3)
         for name in "bc":
             node.machine.receive(candidate(name), 0)
         node.machine.handle_deadline(STABLE_MS)

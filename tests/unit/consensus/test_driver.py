@@ -102,7 +102,7 @@ def append(term: int, prev: tuple[int, int], *entries: tuple[int, int], commit: 
     return Append(term, *prev, made, commit, 0, 1_000)
 
 
-async def test_what_promises_leaves_only_when_the_disk_is_done() -> None:
+async def test_acknowledgements_and_votes_are_sent_only_after_the_write() -> None:
     """Ready, step 3: an acknowledgement or a vote follows the write that it confirms (paper, figure 2)."""
     for message in (append(4, (1, 1), (2, 4)), AskVote(4, 9, 9, incarnation("B"))):
         node = FakeNode("B")
@@ -115,7 +115,7 @@ async def test_what_promises_leaves_only_when_the_disk_is_done() -> None:
         assert node.sent(Appended if isinstance(message, Append) else Vote)[-1].term == 4
 
 
-async def test_term_and_vote_are_written_before_the_entries_with_them() -> None:
+async def test_term_and_vote_are_written_before_the_entries_of_the_batch() -> None:
     """Paper, figure 2: one batch writes the hard state first and then the entries."""
     node = FakeNode("B")
     await node.receive("A", append(4, (1, 1), (2, 4)))
@@ -126,7 +126,7 @@ async def test_term_and_vote_are_written_before_the_entries_with_them() -> None:
     ]
 
 
-async def test_entries_leave_while_the_leaders_disk_writes() -> None:
+async def test_entries_are_sent_while_the_leader_writes_them() -> None:
     """Ready, step 1 (thesis 10.2.1): replication does not wait for the leader's disk."""
     node = FakeNode()
     await node.acknowledge(await node.lead())
@@ -136,7 +136,7 @@ async def test_entries_leave_while_the_leaders_disk_writes() -> None:
     assert "write" not in [action[0] for action in node.actions]
 
 
-async def test_a_proposal_is_done_when_it_is_committed_and_durable_here() -> None:
+async def test_a_proposal_completes_when_it_is_committed_and_locally_durable() -> None:
     """Consensus.propose: neither the leader's disk alone nor the followers alone are enough."""
     node = FakeNode()
     await node.acknowledge(await node.lead())
@@ -155,7 +155,7 @@ async def test_a_proposal_is_done_when_it_is_committed_and_durable_here() -> Non
     assert ("done", Proposed(4, 4)) in node.actions
 
 
-async def test_what_is_committed_is_handed_out_in_the_order_of_the_log() -> None:
+async def test_committed_entries_are_delivered_in_log_order() -> None:
     """State-machine safety: local proposals and the entries of other leaders are applied in one order."""
     node = FakeNode(terms=[3, 3])
     assert await node.lead() == 4
@@ -188,7 +188,7 @@ async def test_no_proposal_is_accepted_before_earlier_commits_are_delivered() ->
     assert node.driver.serves
 
 
-async def test_a_proposal_whose_place_another_leader_took_is_superseded() -> None:
+async def test_a_proposal_overwritten_by_another_leader_is_superseded() -> None:
     """An entry is identified by its index and its term, not by its index alone (paper 5.3)."""
     node = FakeNode()
     await node.acknowledge(await node.lead())
@@ -204,7 +204,7 @@ async def test_a_proposal_whose_place_another_leader_took_is_superseded() -> Non
     assert ("take", 3) in node.actions
 
 
-async def test_a_disk_that_fails_ends_the_node_and_nothing_is_promised() -> None:
+async def test_a_disk_failure_stops_the_node_and_nothing_is_acknowledged() -> None:
     """After a failed sync, it is unknown which data is durable."""
     node = FakeNode("B")
     node.error = OSError("I/O error")
@@ -216,7 +216,9 @@ async def test_a_disk_that_fails_ends_the_node_and_nothing_is_promised() -> None
     assert (node.actions, node.jobs) == ([], [])
 
 
-async def test_a_full_disk_promises_nothing_and_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_write_to_a_full_disk_is_retried_and_not_acknowledged(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The other members continue. This member acknowledges the entry only when it has had space to write it."""
     later: list[Callable[[], None]] = []
     node = FakeNode("B")
@@ -256,7 +258,7 @@ async def test_a_write_is_not_retried_while_the_node_becomes_the_sole_voter(
     assert len(node.jobs) == 2
 
 
-async def test_two_leaders_in_a_term_end_the_node() -> None:
+async def test_two_leaders_in_a_term_stop_the_driver() -> None:
     """A protocol violation that the core detects is fatal."""
     node = FakeNode()
     await node.lead()

@@ -40,7 +40,7 @@ def test_entries_replaced_while_they_were_written_do_not_become_durable() -> Non
     assert [e.term for e in cluster.boards["B"].journal.entries] == [1, 3]
 
 
-def test_entries_that_replace_durable_ones_are_not_durable_by_it() -> None:
+def test_entries_that_replace_durable_ones_need_their_own_write() -> None:
     """Paper, figure 2: the durable entry at that index is a different entry."""
     cluster = Cluster(logs={"A": [3], "B": [2, 2]}, terms={"B": 3})
     cluster.slow.add("B")
@@ -66,7 +66,7 @@ def test_a_leader_sends_entries_while_it_writes_them_and_counts_itself_after() -
     assert cluster["A"].log.commit == index
 
 
-def test_followers_may_commit_before_the_leaders_disk_is_done_and_it_applies_after() -> None:
+def test_followers_may_commit_before_the_leaders_write_completes() -> None:
     """Thesis 10.2.1: an entry commits without the leader's disk, but the leader applies it after its write."""
     cluster = led_by_a()
     cluster.slow.add("A")
@@ -124,7 +124,7 @@ def test_entries_lost_in_a_power_cut_are_sent_again() -> None:
     assert cluster.boards["B"].applied == index
 
 
-def test_a_leader_whose_disk_hangs_hands_over() -> None:
+def test_a_leader_whose_disk_hangs_transfers_leadership() -> None:
     """Heartbeats do not wait for the disk, so they would otherwise keep a stalled leader in place."""
     cluster = led_by_a()
     cluster.slow.add("A")
@@ -170,7 +170,7 @@ def test_a_leader_whose_disk_hangs_and_whose_successor_does_not_take_over_steps_
     assert cluster["B"].leader == "A"
 
 
-def test_one_that_is_alone_waits_for_its_disk() -> None:
+def test_a_sole_voter_waits_for_its_disk() -> None:
     """No other member could lead. The node must not busy-wait for the disk."""
     cluster = led_by_a("A", members=configuration("A"))
     cluster.slow.add("A")
@@ -183,7 +183,7 @@ def test_one_that_is_alone_waits_for_its_disk() -> None:
     assert (cluster["A"].role, cluster["A"].term, cluster.boards["A"].applied) == ("leader", 2, index)
 
 
-def test_one_whose_disk_hangs_does_not_campaign() -> None:
+def test_a_member_whose_disk_hangs_does_not_campaign() -> None:
     """It could not persist its own vote, so it also ignores TimeoutNow from the leader."""
     cluster = led_by_a()
     cluster.slow.add("B")
@@ -210,7 +210,7 @@ def test_one_whose_disk_hangs_does_not_campaign() -> None:
         ({"A": 300, "B": 60_000, "C": 300}, TIMEOUT_MS_MAX),
     ],
 )
-def test_the_longest_timeout_that_anybody_needs_holds_for_all(preferred: dict[str, int], agreed: int) -> None:
+def test_all_members_use_the_longest_preferred_timeout(preferred: dict[str, int], agreed: int) -> None:
     """Heartbeats carry the longest preferred timeout, limited to between 0.3 s and 5 s."""
     cluster = led_by_a()
     assert [cluster[name].timeout_ms for name in "ABC"] == [1_000] * 3

@@ -19,7 +19,7 @@ def votes_from(cluster: Cluster, sender: str) -> list[Vote]:
     return [sent.message for sent in cluster.take(Vote, sender)]
 
 
-def test_a_board_that_hears_nobody_does_not_raise_its_term_nor_disturb_when_it_is_back() -> None:
+def test_a_partitioned_node_keeps_its_term_and_rejoins_without_disruption() -> None:
     """Pre-vote (thesis 9.6)."""
     cluster = led_by_a()
     cluster.cut("C")
@@ -48,7 +48,7 @@ def test_a_pre_vote_for_a_term_that_is_not_new_is_refused() -> None:
     assert votes_from(cluster, "A") == [Vote(5, granted=False, pre=True)]
 
 
-def test_who_hears_a_leader_does_not_even_raise_its_term_for_a_candidate() -> None:
+def test_a_member_with_an_active_leader_ignores_a_candidates_term() -> None:
     """Leader stickiness (thesis 4.2.3): removed members must not disrupt the cluster."""
     cluster = led_by_a()
     cluster.wait(500)
@@ -60,7 +60,7 @@ def test_who_hears_a_leader_does_not_even_raise_its_term_for_a_candidate() -> No
         assert cluster[voter].term == 2
 
 
-def test_who_heard_no_leader_for_a_timeout_votes() -> None:
+def test_a_member_votes_after_a_timeout_without_a_leader() -> None:
     """Leader stickiness ends with the minimum election timeout (thesis 4.2.3)."""
     cluster = led_by_a()
     cluster.wait(cluster["B"].timeout_ms)
@@ -76,7 +76,7 @@ def test_a_leader_without_a_quorum_steps_down() -> None:
     assert cluster["A"].role != "leader"
 
 
-def test_a_leader_with_a_quorum_leads_on() -> None:
+def test_a_leader_with_a_quorum_remains_the_leader() -> None:
     """Check quorum (thesis 6.2): a majority that includes the leader is enough."""
     cluster = led_by_a("ABCDE")
     cluster.cut("D", "E")
@@ -86,7 +86,7 @@ def test_a_leader_with_a_quorum_leads_on() -> None:
 
 
 @pytest.mark.parametrize("pre", [True, False])
-def test_a_vote_counts_once_for_each_board(pre: bool) -> None:
+def test_a_vote_counts_once_for_each_member(pre: bool) -> None:
     """Paper 5.2: a majority of the servers, not of the messages."""
     cluster = Cluster("ABCDE")
     cluster.due("A")
@@ -132,7 +132,9 @@ def test_votes_that_do_not_count() -> None:
     [(4, 3, True), (5, 3, True), (2, 4, True), (3, 3, False), (9, 2, False), (4, 2, False)],
 )
 @pytest.mark.parametrize("pre", [True, False])
-def test_only_a_log_as_up_to_date_gets_a_vote(index: int, term: int, granted: bool, pre: bool) -> None:
+def test_only_a_candidate_with_an_up_to_date_log_gets_a_vote(
+    index: int, term: int, granted: bool, pre: bool
+) -> None:
     """Paper 5.4.1: the later last term wins, then the longer log."""
     cluster = Cluster(logs={"A": [1, 2, 3]})
     cluster.inject("A", "B", vote_request("A", 9, index, term, pre=pre))
@@ -148,7 +150,7 @@ def test_one_vote_in_a_term() -> None:
     assert [vote.granted for vote in votes_from(cluster, "A")] == [True, False, True]
 
 
-def test_a_vote_leaves_only_when_it_is_durable_and_is_remembered() -> None:
+def test_a_vote_is_sent_only_when_it_is_durable_and_survives_a_restart() -> None:
     """Paper, figure 2: persistent state is updated before responding to RPCs."""
     cluster = Cluster()
     cluster.slow.add("A")
@@ -178,7 +180,7 @@ def test_a_vote_in_a_term_that_is_durable_is_written_too() -> None:
     assert votes_from(cluster, "A") == [Vote(2, granted=False)]
 
 
-def test_who_steps_down_in_its_term_remembers_its_vote() -> None:
+def test_a_leader_that_steps_down_remembers_its_vote() -> None:
     """Paper 5.2: the leader voted for itself. A second vote could elect a second leader in the same term."""
     cluster = led_by_a()
     cluster["A"].step_down()
@@ -186,7 +188,7 @@ def test_who_steps_down_in_its_term_remembers_its_vote() -> None:
     assert votes_from(cluster, "A") == [Vote(2, granted=False)]
 
 
-def test_a_term_leaves_only_when_it_is_durable() -> None:
+def test_a_term_is_sent_only_when_it_is_durable() -> None:
     """Paper, figure 2, for the term in an acknowledgement."""
     cluster = Cluster()
     cluster.slow.add("B")
@@ -226,7 +228,7 @@ def test_a_candidate_counts_its_own_vote_only_when_it_is_durable() -> None:
     assert alone["A"].role == "leader"
 
 
-def test_an_own_vote_that_is_not_durable_elects_nobody_though_all_others_agree() -> None:
+def test_a_candidate_with_all_other_votes_waits_until_its_own_is_durable() -> None:
     """Paper, figure 2: a leader must not send messages in a term that it could lose in a restart."""
     cluster = Cluster()
     cluster.slow.add("A")
@@ -264,7 +266,7 @@ def test_every_message_of_an_old_term_is_refused_with_the_new_one() -> None:
     assert cluster["A"].leader is None
 
 
-def test_a_leader_that_hears_of_a_higher_term_follows() -> None:
+def test_a_leader_that_sees_a_higher_term_becomes_a_follower() -> None:
     """Paper 5.1."""
     cluster = led_by_a()
     cluster.inject("A", "B", Appended(9, 0, 0, 1_000))
@@ -283,7 +285,7 @@ def test_a_candidate_follows_the_leader_of_its_term() -> None:
     assert (cluster["A"].role, cluster["A"].leader) == ("follower", "B")
 
 
-def test_two_leaders_in_one_term_end_the_node() -> None:
+def test_two_leaders_in_one_term_are_a_protocol_violation() -> None:
     """Both the leader and its followers check election safety (paper 5.2)."""
     cluster = led_by_a()
     for name in "AB":
@@ -291,7 +293,7 @@ def test_two_leaders_in_one_term_end_the_node() -> None:
             cluster.inject(name, "C", Append(2, 1, 1, [], 1, 0, 1_000))
 
 
-def test_one_that_has_forgotten_neither_votes_nor_campaigns() -> None:
+def test_a_member_that_has_lost_data_neither_votes_nor_campaigns() -> None:
     """An old copy of its data may lack entries that it acknowledged and votes that it granted."""
     cluster = Cluster()
     cluster["B"].abstains = True
@@ -353,7 +355,7 @@ def test_a_learner_does_not_campaign() -> None:
     assert (cluster["C"].role, cluster.wire) == ("follower", [])
 
 
-def test_election_timeouts_are_drawn_at_random_from_one_to_two() -> None:
+def test_election_timeouts_are_random_between_one_and_two_times_the_base() -> None:
     """Paper 5.2 and 9.3: otherwise split votes could repeat indefinitely."""
     cluster = Cluster("ABCDE")
     drawn = {cluster[name].deadline_ms() for name in "ABCDE"}
@@ -373,7 +375,7 @@ def test_a_heartbeat_or_a_granted_vote_resets_the_election_timer() -> None:
     assert cluster["B"].deadline_ms() >= cluster.now_ms + 1_000
 
 
-def test_who_gives_a_vote_in_the_term_it_is_in_waits_anew() -> None:
+def test_a_vote_granted_in_the_current_term_resets_the_election_timer() -> None:
     """Paper 5.2: otherwise the voter would campaign against the candidate that it voted for."""
     cluster = Cluster()
     cluster.inject("B", "A", vote_request("B", 3, 0, 0))

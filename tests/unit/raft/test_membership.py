@@ -178,7 +178,7 @@ def test_only_a_leader_changes_members() -> None:
     assert caught.value.leader == "A"
 
 
-def test_a_wiped_board_comes_back_as_a_learner_after_it_was_removed() -> None:
+def test_a_wiped_node_rejoins_as_a_learner_after_it_was_removed() -> None:
     """The leader must discard the replication progress of the previous incarnation."""
     cluster = led_by_a("ABCD", members=configuration("ABC", "D"))
     cluster.crash("D")

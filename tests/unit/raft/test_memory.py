@@ -33,7 +33,7 @@ def test_entries_that_left_memory_come_from_the_journal() -> None:
     assert cluster["B"].log.commit == cluster["A"].log.commit == 33
 
 
-def test_entries_fetched_for_another_place_or_another_log_are_not_sent() -> None:
+def test_entries_fetched_for_another_index_or_another_log_are_not_sent() -> None:
     """A fetch is asynchronous, so the member's progress or the log may have changed when it completes."""
     cluster = led_from_the_journal()
     cluster["A"].fetched("B", cluster.boards["A"].journal.from_index(9), cluster.now_ms)
@@ -78,7 +78,7 @@ def test_the_cache_of_entries_that_a_member_lacks_is_bounded() -> None:
     assert log.from_index(3) is None
 
 
-def test_what_every_member_holds_is_known_everywhere() -> None:
+def test_a_witness_learns_the_index_that_all_full_members_hold() -> None:
     """A witness may compact the entries that all full members hold. The progress of witnesses does not count."""
     cluster = led_by_a("ABW", members=configuration("AB", witnesses="W"))
     cluster.cut("W")

@@ -18,7 +18,7 @@ def test_a_read_is_served_when_a_quorum_confirms_the_leader() -> None:
     assert cluster.boards["A"].reads == [ReadState(7, index)]
 
 
-def test_an_acknowledgement_of_before_confirms_no_read() -> None:
+def test_an_earlier_acknowledgement_confirms_no_read() -> None:
     """Thesis 6.4: the round must begin after the read. A response that is already in flight proves nothing."""
     cluster = led_by_a()
     cluster.due("A")
@@ -72,7 +72,7 @@ def test_a_follower_asks_the_leader() -> None:
     assert cluster["B"].log.commit == index, "the response also advances the commit index"
 
 
-def test_an_answer_commits_no_further_than_what_was_compared() -> None:
+def test_a_read_response_commits_only_entries_known_to_match() -> None:
     """Paper, figure 2, AppendEntries 5: later entries in the follower's log may come from another leader."""
     cluster = led_by_a()
     cluster.read("B", 1)
@@ -85,7 +85,7 @@ def test_an_answer_commits_no_further_than_what_was_compared() -> None:
     assert cluster["B"].log.commit == index - 1
 
 
-def test_an_answer_commits_nothing_that_was_compared_with_an_old_leader() -> None:
+def test_a_read_response_commits_no_entries_matched_with_an_old_leader() -> None:
     """Paper 5.3: B holds entries from A, which the new leader C may lack."""
     cluster = Cluster(logs={"A": [2], "B": [2, 2, 2], "C": [2]}, terms=dict.fromkeys("ABC", 2))
     cluster.inject("B", "A", Append(2, 4, 2, [], 1, 0, 1_000))
@@ -122,7 +122,7 @@ def test_a_read_request_confirms_the_leader_if_both_form_a_quorum() -> None:
     assert cluster.boards["B"].reads == [ReadState(7, index)]
 
 
-def test_one_that_asks_is_not_enough_in_a_larger_cluster() -> None:
+def test_a_read_request_does_not_confirm_the_leader_of_a_larger_cluster() -> None:
     """Two of five are not a quorum: the other three may follow another leader."""
     cluster = led_by_a("ABCDE")
     cluster.cut("C", "D", "E")
@@ -131,7 +131,7 @@ def test_one_that_asks_is_not_enough_in_a_larger_cluster() -> None:
     assert cluster.boards["B"].reads == []
 
 
-def test_a_learner_that_asks_confirms_nothing() -> None:
+def test_a_read_request_from_a_learner_confirms_nothing() -> None:
     """Thesis 4.2.1: a learner has no vote, so it cannot prevent the election of another leader."""
     cluster = led_by_a("ABCD", members=configuration("ABC", "D"))
     cluster.cut("B", "C")
@@ -140,7 +140,7 @@ def test_a_learner_that_asks_confirms_nothing() -> None:
     assert cluster.boards["D"].reads == []
 
 
-def test_a_wiped_board_that_asks_confirms_nothing() -> None:
+def test_a_read_request_from_a_wiped_member_confirms_nothing() -> None:
     """The member may have voted in a later term and lost that vote."""
     cluster = led_by_a()
     for generation, responds in ((2, False), (1, True)):
@@ -148,7 +148,7 @@ def test_a_wiped_board_that_asks_confirms_nothing() -> None:
         assert (cluster.waiting(ReadAt) != []) is responds
 
 
-def test_a_leader_that_is_being_removed_does_not_count_itself_for_one_that_asks() -> None:
+def test_a_leader_being_removed_does_not_count_itself_for_a_read_request() -> None:
     """Thesis 4.2.2: the leader continues to lead, but the quorum is that of the remaining members."""
     cluster = led_by_a()
     cluster.change("A", configuration("BC"))
@@ -234,7 +234,7 @@ def test_a_follower_refuses_a_read_request() -> None:
     assert cluster.waiting(ReadAt) == [ReadAt(2, 5, -1)]
 
 
-def test_a_question_of_an_old_term_is_answered() -> None:
+def test_a_read_request_of_an_old_term_gets_a_response() -> None:
     """Paper 5.1: otherwise the sender would wait indefinitely."""
     cluster = Cluster(terms={"A": 5})
     cluster.inject("A", "B", AskRead(4, 5, confirmed=True))
@@ -262,7 +262,7 @@ def test_reads_fail_at_once_when_the_leader_steps_down() -> None:
     assert cluster.boards["A"].reads == [ReadState(1, -1)]
 
 
-def test_a_question_that_is_lost_fails_after_a_while() -> None:
+def test_a_read_whose_request_is_lost_times_out() -> None:
     """A message may be lost silently. The read fails so that the caller can retry."""
     cluster = led_by_a()
     cluster.read("B", 1)
@@ -284,7 +284,7 @@ def test_a_learner_whose_leader_is_gone_fails_its_reads_too() -> None:
     assert cluster["C"].leader is None
 
 
-def test_an_answer_to_an_earlier_life_answers_nothing() -> None:
+def test_a_response_to_a_request_from_before_a_restart_is_ignored() -> None:
     """Read ids restart with the process, and a response that was in flight carries an older commit index."""
     cluster = led_by_a()
     cluster.read("B", 1)
@@ -303,7 +303,7 @@ def test_an_answer_to_an_earlier_life_answers_nothing() -> None:
     assert cluster.boards["B"].reads == [ReadState(1, index)]
 
 
-def test_an_answer_counts_once_and_from_the_leader_that_was_asked() -> None:
+def test_a_response_counts_once_and_only_from_the_leader_that_was_asked() -> None:
     """Duplicates and responses from other members are dropped."""
     cluster = led_by_a()
     cluster.read("B", 1)
@@ -315,7 +315,7 @@ def test_an_answer_counts_once_and_from_the_leader_that_was_asked() -> None:
     assert cluster.boards["B"].reads == [ReadState(1, 2)]
 
 
-def test_a_round_ends_when_the_members_become_fewer() -> None:
+def test_a_round_completes_when_a_smaller_configuration_has_a_quorum() -> None:
     """Thesis 4.1: the configuration in force counts, for reads as well."""
     cluster = led_by_a("AB")
     cluster.cut("B")

@@ -27,7 +27,7 @@ def acks(cluster: Cluster, sender: str) -> list[Appended]:
 # -- a follower -----------------------------------------------------------------------------------
 
 
-def test_entries_that_are_there_already_cut_off_nothing() -> None:
+def test_duplicate_entries_do_not_truncate_the_log() -> None:
     """Paper, figure 2, AppendEntries 3: only a conflict truncates, as later entries may be acknowledged."""
     cluster = Cluster(logs={"B": [2, 2, 2]})
     cluster.inject("B", "A", append(2, (1, 1), (2, 2)))
@@ -63,7 +63,7 @@ def test_entries_with_a_hole_are_refused() -> None:
         cluster.inject("B", "A", append(2, (1, 1), (2, 2), (4, 2)))
 
 
-def test_commit_reaches_no_further_than_what_was_compared() -> None:
+def test_a_follower_commits_only_entries_known_to_match() -> None:
     """Paper, figure 2, AppendEntries 5: entries after the last new entry may come from another leader."""
     cluster = Cluster(logs={"B": [2, 2, 2]})
     cluster.inject("B", "A", append(3, (1, 1), commit=4))
@@ -76,7 +76,7 @@ def test_commit_reaches_no_further_than_what_was_compared() -> None:
     assert (cluster["B"].log.commit, cluster.boards["B"].applied) == (2, 2)
 
 
-def test_an_acknowledgement_reaches_no_further_than_what_was_compared() -> None:
+def test_a_follower_acknowledges_only_entries_known_to_match() -> None:
     """Paper 5.3: entries from an old leader may differ from the current leader's, even if they are durable."""
     cluster = Cluster(logs={"B": [2, 2, 2]})
     cluster.inject("B", "A", append(3, (1, 1)))
@@ -84,7 +84,7 @@ def test_an_acknowledgement_reaches_no_further_than_what_was_compared() -> None:
     assert [a.matched for a in acks(cluster, "B")] == [1, 2]
 
 
-def test_what_was_compared_with_an_old_leader_does_not_count_for_a_new_one() -> None:
+def test_a_match_with_an_old_leader_does_not_count_for_a_new_one() -> None:
     """Paper 5.3: log matching compares two logs, and the next leader has a different log."""
     cluster = Cluster(logs={"B": [2, 2, 2]})
     cluster.inject("B", "A", append(2, (4, 2)))
@@ -92,7 +92,7 @@ def test_what_was_compared_with_an_old_leader_does_not_count_for_a_new_one() -> 
     assert [a.matched for a in acks(cluster, "B")] == [4, 2]
 
 
-def test_a_message_that_does_not_fit_changes_nothing() -> None:
+def test_an_append_that_does_not_match_the_log_changes_nothing() -> None:
     """Paper, figure 2, AppendEntries 2."""
     cluster = Cluster(logs={"B": [2, 2]})
     cluster.inject("B", "A", append(3, (5, 3), (6, 3), commit=6))
@@ -116,7 +116,7 @@ def test_duplicated_and_reordered_messages_do_no_harm() -> None:
     assert cluster.commits() == {"A": 5, "B": 5, "C": 5}
 
 
-def test_entries_from_before_the_own_log_begins_are_committed_ones() -> None:
+def test_entries_before_the_start_of_the_log_count_as_committed() -> None:
     """Paper 7: the entries that a snapshot covers match the log of every leader."""
     cluster = Cluster(logs={"B": [1, 1, 2, 2]})
     cluster.inject("B", "A", append(2, (5, 2), commit=5))
@@ -222,7 +222,7 @@ def test_a_stale_rejection_does_not_move_a_probe() -> None:
     assert [m.prev_index for m in cluster.waiting(Append, to="B")] == [5]
 
 
-def test_one_that_has_forgotten_entries_is_sent_them_again() -> None:
+def test_a_member_that_has_lost_entries_is_sent_them_again() -> None:
     """An old copy of the member's card was restored so quickly that the leader has not changed."""
     cluster = Cluster()
     cluster.due("A")
@@ -239,7 +239,7 @@ def test_one_that_has_forgotten_entries_is_sent_them_again() -> None:
     assert [m.prev_index for m in cluster.waiting(Append, to="B")] == [2]
 
 
-def test_until_the_logs_agree_one_message_is_under_way() -> None:
+def test_one_message_is_in_flight_until_the_logs_match() -> None:
     """Probe, then replicate (etcd-raft's progress): a node that is down is not flooded with entries."""
     cluster = Cluster()
     cluster.due("A")
@@ -254,7 +254,7 @@ def test_until_the_logs_agree_one_message_is_under_way() -> None:
     assert [len(m.entries) for m in cluster.waiting(Append, to="B")] == [1, 1]
 
 
-def test_so_many_messages_are_under_way_and_no_more() -> None:
+def test_the_number_of_messages_in_flight_is_limited() -> None:
     """The limit bounds the memory used for a member that does not respond."""
     cluster = led_by_a()
     for _ in range(IN_FLIGHT_MESSAGES + 10):
@@ -266,7 +266,7 @@ def test_so_many_messages_are_under_way_and_no_more() -> None:
     assert [len(m.entries) for m in cluster.waiting(Append, to="B")] == [10]
 
 
-def test_so_many_bytes_are_under_way_and_no_more() -> None:
+def test_the_number_of_bytes_in_flight_is_limited() -> None:
     """Each message is also limited to about one megabyte."""
     cluster = led_by_a()
     size = 700_000
@@ -322,7 +322,7 @@ def test_a_conflict_is_skipped_by_terms_not_entry_by_entry(theirs: int) -> None:
     assert rounds <= 6
 
 
-def test_a_heartbeat_that_overtakes_entries_is_no_reason_to_send_them_again() -> None:
+def test_a_heartbeat_that_overtakes_entries_causes_no_retransmission() -> None:
     """Heartbeats and entries use separate connections, so a heartbeat names an index that is known to match."""
     cluster = led_by_a()
     late = [cluster.propose("A"), *cluster.take(Append, to="B")][1:]
@@ -335,7 +335,7 @@ def test_a_heartbeat_that_overtakes_entries_is_no_reason_to_send_them_again() ->
     assert cluster["A"].followers()["B"][0] == cluster["A"].log.last_index
 
 
-def test_lost_entries_are_sent_again_when_the_driver_says_so() -> None:
+def test_lost_entries_are_sent_again_when_the_driver_reports_the_loss() -> None:
     """The driver calls `unreachable` when a connection closes with messages in flight."""
     cluster = led_by_a()
     cluster.propose("A")
@@ -369,7 +369,7 @@ def test_lost_entries_are_sent_again_after_a_while() -> None:
     assert cluster["A"].term == 2
 
 
-def test_a_member_behind_the_log_is_told_and_takes_no_entries() -> None:
+def test_a_member_behind_the_log_is_notified_and_gets_no_entries() -> None:
     """Paper 7: the member needs a snapshot, because the entries were compacted."""
     cluster = led_by_a(logs={name: [1] * 5 for name in "ABC"})
     cluster.cut("C")
@@ -388,7 +388,7 @@ def test_a_member_behind_the_log_is_told_and_takes_no_entries() -> None:
     assert cluster["C"].leader == "A", "the member still learns who the leader is"
 
 
-def test_one_whose_log_parted_before_the_leaders_begins_is_behind_however_long_it_is() -> None:
+def test_a_long_log_that_diverged_before_the_leaders_first_entry_is_behind() -> None:
     """Paper 7: the entries of a partitioned leader match no other log (tests/evidence, R1 and R2)."""
     cluster = led_by_a()
     cluster.cut("A")
@@ -405,7 +405,7 @@ def test_one_whose_log_parted_before_the_leaders_begins_is_behind_however_long_i
     assert cluster.boards["A"].behind == "B"
 
 
-def test_one_that_holds_the_entry_before_the_leaders_log_needs_no_snapshot() -> None:
+def test_a_member_with_the_entry_before_the_leaders_log_needs_no_snapshot() -> None:
     """Paper 5.3: two logs with the same entry match up to that entry, even if it is not locally committed."""
     cluster = Cluster(logs={"B": [2, 2, 2]}, terms={"B": 3})
     cluster.inject("B", "A", Behind(3, 4, 0, 1_000, 2))
@@ -416,7 +416,7 @@ def test_one_that_holds_the_entry_before_the_leaders_log_needs_no_snapshot() -> 
     assert cluster.boards["B"].behind == "A"
 
 
-def test_one_that_took_a_snapshot_goes_on_with_what_follows() -> None:
+def test_replication_continues_after_a_snapshot_is_installed() -> None:
     """Paper 7, and figure 13, rule 6: this includes a member that has entries after the snapshot."""
     for has in (0, 2):
         cluster = led_by_a(logs={name: [1] * 5 for name in "ABC"})

@@ -15,7 +15,7 @@ def transfer(cluster: Cluster, name: str, target: str | None) -> str:
     return chosen
 
 
-def test_the_target_takes_over_at_once_though_all_hear_the_leader() -> None:
+def test_the_target_takes_over_at_once_although_the_leader_is_active() -> None:
     """Thesis 3.10 and 4.2.3: the target skips the pre-vote, and leader stickiness does not apply."""
     cluster = led_by_a()
     assert transfer(cluster, "A", "B") == "B"
@@ -24,7 +24,7 @@ def test_the_target_takes_over_at_once_though_all_hear_the_leader() -> None:
     assert cluster["B"].term == 3
 
 
-def test_the_target_is_told_only_when_it_has_everything() -> None:
+def test_timeout_now_is_sent_only_when_the_target_has_all_entries() -> None:
     """Thesis 3.10, step 2."""
     cluster = led_by_a()
     index = cluster.propose("A")
@@ -40,7 +40,7 @@ def test_the_target_is_told_only_when_it_has_everything() -> None:
     assert cluster["B"].log.commit == index + 1
 
 
-def test_nothing_new_is_taken_meanwhile() -> None:
+def test_proposals_are_refused_during_a_transfer() -> None:
     """Thesis 3.10, step 1: otherwise the target might never catch up."""
     cluster = led_by_a()
     transfer(cluster, "A", "B")
@@ -54,7 +54,7 @@ def test_nothing_new_is_taken_meanwhile() -> None:
         transfer(cluster, "A", "C")
 
 
-def test_a_target_that_does_not_take_over_is_given_up() -> None:
+def test_a_transfer_is_aborted_if_the_target_does_not_take_over() -> None:
     """Thesis 3.10: after about one election timeout, the leader accepts requests again."""
     cluster = led_by_a()
     transfer(cluster, "A", "B")
@@ -72,7 +72,7 @@ def test_a_target_that_does_not_take_over_is_given_up() -> None:
     assert cluster.now_ms > before_ms, "the expired deadline is cleared"
 
 
-def test_the_target_is_told_once() -> None:
+def test_timeout_now_is_sent_once() -> None:
     """Each further TimeoutNow would start another campaign."""
     cluster = led_by_a()
     transfer(cluster, "A", "B")
@@ -84,7 +84,7 @@ def test_the_target_is_told_once() -> None:
     assert cluster.waiting(TimeoutNow) == []
 
 
-def test_without_a_name_the_one_that_is_furthest_and_alive_is_taken() -> None:
+def test_the_default_target_is_the_most_up_to_date_live_voter() -> None:
     """Thesis 3.10: that voter needs the fewest entries to catch up."""
     cluster = led_by_a("ABCDE", members=configuration("ABCD", "E"))
     cluster.propose("A")
@@ -102,7 +102,7 @@ def test_without_a_name_the_one_that_is_furthest_and_alive_is_taken() -> None:
     assert transfer(cluster, "A", None) == "C"
 
 
-def test_who_cannot_lead_is_no_target() -> None:
+def test_a_member_that_cannot_lead_is_refused_as_the_target() -> None:
     """Learners, witnesses, non-members and the leader are refused, as is a transfer with no live voter."""
     cluster = led_by_a("ABLW", members=configuration("AB", "L", "W"))
     for target in ("L", "W", "X", "A"):
@@ -115,7 +115,7 @@ def test_who_cannot_lead_is_no_target() -> None:
         transfer(cluster, "B", "A")
 
 
-def test_a_late_word_to_take_over_of_an_old_term_is_not_heard() -> None:
+def test_timeout_now_of_an_old_term_is_ignored() -> None:
     """Paper 5.1, for TimeoutNow."""
     cluster = led_by_a()
     cluster.inject("B", "A", TimeoutNow(1))
@@ -129,7 +129,7 @@ def test_a_leader_does_not_take_over_from_itself() -> None:
     assert (cluster["A"].role, cluster["A"].term) == ("leader", 2)
 
 
-def test_only_a_campaign_that_the_leader_asked_for_says_so() -> None:
+def test_only_a_campaign_requested_by_the_leader_has_the_transfer_flag() -> None:
     """Thesis 4.2.3: the flag overrides leader stickiness, so the next campaign must not carry it."""
     cluster = led_by_a()
     cluster.cut("B")
@@ -144,7 +144,7 @@ def test_only_a_campaign_that_the_leader_asked_for_says_so() -> None:
     assert [vote.transfer for vote in asked] == [False] * len(asked)
 
 
-def test_a_witness_that_is_elected_brings_a_full_member_up_to_date_and_hands_over() -> None:
+def test_an_elected_witness_updates_a_full_member_and_transfers_leadership() -> None:
     """A and the witness commit an entry while B is down. Then A crashes and B returns."""
     cluster = led_by_a("ABW", members=configuration("AB", witnesses="W"))
     cluster.crash("B")

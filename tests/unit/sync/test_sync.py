@@ -267,7 +267,7 @@ def test_a_waiting_consumer_raises_when_another_thread_exits_it(scripted):
 
 def test_an_error_on_exit_does_not_mask_the_exception_of_the_body(scripted):
     store, subscriptions = scripted(batch(1))
-    subscriptions.leave_answers = [TooBusy("now")]
+    subscriptions.leave_responses = [TooBusy("now")]
     with (
         pytest.raises(ValueError, match="mine"),
         store.subscriptions.subscribe("all", None, "sub") as consumer,

@@ -289,7 +289,7 @@ def understands(manifest: Manifest) -> bool:
 class ManifestOnly:
     """Replaces `Importer` on a witness, which needs no databases, only the new start of its journal.
 
-    The entries that the witness skips are missing only on the witness; see docs/design/consensus.md.
+    The entries that the witness skips are missing only on the witness; see docs/design/raft.md.
     """
 
     def __init__(self, manifest: Manifest) -> None:

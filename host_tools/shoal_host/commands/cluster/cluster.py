@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 import click
 
 from shoal.errors import ConfigError, InvalidRequest, NotFound, Unavailable
-from shoal_host.admin.cluster_client import AGAIN_S, ClusterClient, View, views, with_boards
+from shoal_host.admin.cluster_client import AGAIN_S, ClusterClient, View, views, with_cluster
 from shoal_host.admin.diagnosis import best_view, diagnose, member_rows, takes_writes
 from shoal_host.arguments.options import NAME, Target, target_options
 from shoal_host.commands.cluster.cluster_time import time
@@ -56,7 +56,7 @@ def status(*, target: Target, as_json: bool) -> None:
     With --json it prints one document: {"ok", "cluster", "boards": [{"url", "view", "error"}], "findings": [{"level",
     "what", "do"}]}; `cluster` is the leader's view.
     """
-    asked = with_boards(target, lambda client: client.ask_all())
+    asked = with_cluster(target, lambda client: client.ask_all())
     found = views(asked)
     view, findings = best_view(found), diagnose(asked)
     good = takes_writes(findings)
@@ -146,7 +146,7 @@ def add(board: str, *, role: str, adopt: Path | None, target: Target, as_json: b
         f"{adopted.events} events of {adopted.streams} streams are in the cluster, digest {adopted.digest[:16]}"
     )
     note(f"{adopt} is now {adopted.moved_to}; waiting for you to start {board} with an empty data directory")
-    view = with_boards(target, lambda client: _add_when_discovered(client, board, body))
+    view = with_cluster(target, lambda client: _add_when_discovered(client, board, body))
     _done(view | {"adopted": adopted.fields()}, f"{board} is added", as_json=as_json)
 
 
@@ -244,7 +244,7 @@ def recover(confirm: str | None, *, target: Target, as_json: bool) -> None:
     """
     if len(target.urls) != 1:
         raise ConfigError("--url", "specify exactly one node: the survivor")
-    asked = with_boards(target, lambda client: client.ask_all())
+    asked = with_cluster(target, lambda client: client.ask_all())
     view = asked[0].view or views(asked[:1])[0]
     _require_furthest(view, views(asked))
     wanted = f"{view['node_id']}@{view['cluster_id']}"
@@ -260,7 +260,7 @@ def recover(confirm: str | None, *, target: Target, as_json: bool) -> None:
             f"the confirmation does not match: type {wanted}. Nothing was changed", pointer="--confirm"
         )
     body = {"node_id": node_id, "cluster_id": cluster_id}
-    done = with_boards(target, lambda client: client.post(client.urls[0], "recover", body))
+    done = with_cluster(target, lambda client: client.post(client.urls[0], "recover", body))
     text = f"{node_id} continues alone from entry {view['last_index']}; wipe the other nodes, then add them"
     _done(done, text, as_json=as_json)
 
@@ -283,7 +283,7 @@ def confirm(*, yes: bool, target: Target, as_json: bool) -> None:
     new release has proved itself on every node, confirm it. The command lists the changes, after which the previous
     release can no longer open the data. It works the same way for a single node and for a cluster.
     """
-    level = with_boards(target, lambda client: client.feature_level())
+    level = with_cluster(target, lambda client: client.feature_level())
     if level["confirmed"] == level["latest"]:
         _done(
             level,
@@ -297,7 +297,7 @@ def confirm(*, yes: bool, target: Target, as_json: bool) -> None:
         note(one_line(line))
     if not yes and not agreed("Confirm?"):
         raise InvalidRequest("nothing was changed; in a script, pass --yes", pointer="--yes")
-    done = with_boards(target, lambda client: client.confirm(level["latest"]))
+    done = with_cluster(target, lambda client: client.confirm(level["latest"]))
     _done(done, f"the data is at feature level {done['confirmed']} now", as_json=as_json)
 
 
@@ -377,4 +377,4 @@ def _names(view: View, *, voting: bool = False) -> set[str]:
 
 
 def _change(target: Target, what: str, body: dict[str, Any], done: Callable[[View], bool]) -> View:
-    return with_boards(target, lambda client: client.change(what, body, done))
+    return with_cluster(target, lambda client: client.change(what, body, done))

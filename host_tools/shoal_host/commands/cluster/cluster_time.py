@@ -11,7 +11,7 @@ import click
 from shoal.base.clock import kernel_synchronised
 from shoal.errors import InvalidRequest, NotFound, Unavailable, Unreachable
 from shoal.store.api import Store
-from shoal_host.admin.cluster_client import ClusterClient, View, with_boards
+from shoal_host.admin.cluster_client import ClusterClient, View, with_cluster
 from shoal_host.admin.time_corrections import EventRange, Shift, TimeSpan, at_positions, of_time, shown_shift
 from shoal_host.arguments.options import NAME, Target, target_options, with_store
 from shoal_host.terminal.exits import one_line
@@ -82,7 +82,7 @@ def time(
     if sum(asked) > 1 or (to_position is not None and from_position is None):
         raise InvalidRequest("choose one: --now, a correction (which events, and --shift), or --take-back")
     if take_back is not None:
-        with_boards(target, lambda boards: boards.take_back(target.store, take_back))
+        with_cluster(target, lambda boards: boards.take_back(target.store, take_back))
         _done({"taken_back": take_back}, f"correction {take_back} is not in force any more", as_json=as_json)
     elif asked[1]:
         if shift is None or (events_of is None) == (from_position is None):
@@ -108,7 +108,7 @@ def _correct(event_range: EventRange, shift_us: int, target: Target, *, yes: boo
         "to_position": event_range.last.position,
         "shift_us": shift_us,
     }
-    done = with_boards(target, lambda boards: boards.correct(target.store, wanted))
+    done = with_cluster(target, lambda boards: boards.correct(target.store, wanted))
     _done(done, f"corrected; shoal cluster time --take-back {done['id']} takes it back", as_json=as_json)
 
 
@@ -127,7 +127,7 @@ def _show(target: Target, *, now: bool, as_json: bool) -> None:
         view = await (_tell(boards) if now else _first(boards, tell=False))
         return view | {"corrections": await boards.corrections(target.store)}
 
-    view = with_boards(target, ask)
+    view = with_cluster(target, ask)
     if as_json:
         print_json(view)
         return

@@ -15,7 +15,7 @@ import click
 import msgspec
 
 from shoal.errors import ConfigError, ShoalError
-from shoal_host.admin.cluster_client import Asked, ClusterClient, View, boards_of
+from shoal_host.admin.cluster_client import Asked, ClusterClient, View, open_cluster
 from shoal_host.admin.diagnosis import diagnose
 from shoal_host.arguments.options import Target, target_options
 from shoal_host.terminal.exits import ERROR, advice, one_line
@@ -73,7 +73,7 @@ def doctor(config: str | None, *, target: Target, as_json: bool) -> None:
 async def _examine(config: str | None, target: Target) -> list[Row]:
     rows: list[Row] = []
     settings, identity = await asyncio.to_thread(_settings, config, rows)
-    async with boards_of(target) as client:
+    async with open_cluster(target) as client:
         for url in client.urls:
             rows += await _check_node(client, url)
         asked = await client.ask_all()

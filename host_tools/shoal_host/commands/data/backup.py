@@ -9,7 +9,7 @@ from typing import BinaryIO
 import click
 
 from shoal.errors import NoLeader, NoQuorum, NotFound, Timeout, Unreachable
-from shoal_host.admin.cluster_client import boards_of
+from shoal_host.admin.cluster_client import open_cluster
 from shoal_host.arguments.deprecated import former_option
 from shoal_host.arguments.options import Target, target_options
 from shoal_host.terminal.atomic_file import new_file, unwritable
@@ -75,7 +75,7 @@ async def _download(
             raise unwritable(path, error) from error
         digest.update(piece)
 
-    async with boards_of(target) as boards:
+    async with open_cluster(target) as boards:
         try:
             async with boards.download("/v1/backup", params) as pieces:
                 async for piece in pieces:

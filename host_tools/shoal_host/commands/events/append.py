@@ -190,11 +190,15 @@ def append(
         target, stream_id, expected_version, can_be_sent_again=once, appender=appender, are_timed_rows=timed
     )
     appends.run(batches(records, batch, has_more=lines.has_more))
+    _warn_of_earlier_imports(appends, report)
+    _show(appends.result, appends.count, appends.known, report, as_json=as_json)
+
+
+def _warn_of_earlier_imports(appends: LineAppends, report: Report) -> None:
     if appends.timeless:
         report.warn(_TIMELESS.format(appends.timeless))
     if appends.misread:
         report.warn(_MISREAD.format(appends.misread))
-    _show(appends.result, appends.count, appends.known, report, as_json=as_json)
 
 
 def _check_many(occurred_at: int | None, file: BinaryIO | None, data: str | None) -> None:

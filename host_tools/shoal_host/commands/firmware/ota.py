@@ -15,7 +15,7 @@ from shoal.client.members import is_node_url
 from shoal.errors import NotFound, ShoalError
 from shoal.firmware.device import DeviceStatus
 from shoal.firmware.update import UpdateStatus
-from shoal_host.admin.cluster_client import ClusterClient, with_boards
+from shoal_host.admin.cluster_client import ClusterClient, with_cluster
 from shoal_host.admin.device_client import DeviceClient, with_device
 from shoal_host.arguments.options import NAME, Target, target_options, with_store
 from shoal_host.ota.board import update_of
@@ -130,7 +130,7 @@ def confirm(*, target: Target, as_json: bool) -> None:
 @target_options
 def status(*, logs: bool, target: Target, as_json: bool) -> None:
     """Show all members' versions and failures, and the latest rollout."""
-    states, stores = with_boards(target, _ask_all)
+    states, stores = with_cluster(target, _ask_all)
     errors = [each for each in states.values() if isinstance(each, ShoalError)]
     if len(errors) == len(states):
         raise errors[0]

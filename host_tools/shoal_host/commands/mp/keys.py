@@ -11,7 +11,7 @@ import click
 from msgspec.structs import replace
 
 from shoal.errors import InvalidRequest
-from shoal_host.admin.cluster_client import ClusterClient, views, with_boards
+from shoal_host.admin.cluster_client import ClusterClient, views, with_cluster
 from shoal_host.arguments.options import Target, target_options
 from shoal_host.commands.mp.options import SHORT_NAME, mp_dir_option
 from shoal_host.mp.addresses import (
@@ -99,7 +99,7 @@ def provision(
         )
         settings = replace(old, wifi=wifi or old.wifi, target=release_target or old.target, host=host)
         addresses = host.chosen_urls or cluster_urls(
-            target.urls, views(with_boards(target, ClusterClient.ask_all))[0]
+            target.urls, views(with_cluster(target, ClusterClient.ask_all))[0]
         )
         settings = with_addresses(settings, addresses, target.ca_file)
         register(target, mp_dir, settings)

@@ -15,7 +15,7 @@ from shoal_host.lab.final import digest, read_final
 from shoal_host.lab.proxy import Direction, Proxy
 from shoal_host.lab.recorder import OperationRecord
 from shoal_host.lab.workload import Workload
-from tests.support.fixtures.http_node import running_board
+from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.lab import CountingRecorder, LyingStore, StubNode
 
 PATIENCE_S = 60
@@ -39,7 +39,7 @@ async def worked(path, count, *urls, clients=4):
 
 async def test_a_true_node_is_found_clean(tmp_path) -> None:
     async with (
-        running_board(tmp_path / "data") as board,
+        running_node(tmp_path / "data") as board,
         worked(tmp_path / "h", 250, board.url, board.url) as (nodes, done),
     ):
         final, differences = await read_final(nodes)
@@ -77,7 +77,7 @@ async def test_a_lying_store_is_found(tmp_path, lie, found) -> None:
 async def test_an_answer_that_never_came_is_unknown_and_may_be_sent_again(tmp_path) -> None:
     """Connections are dropped all the time, so that some appends are stored and never answered."""
     out, back = Direction(), Direction()
-    async with running_board(tmp_path / "data") as board:
+    async with running_node(tmp_path / "data") as board:
         proxy = Proxy(*board.address, out, back)
         await proxy.start()
         dropping = asyncio.create_task(drop_again_and_again(proxy))

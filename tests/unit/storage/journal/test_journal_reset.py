@@ -67,7 +67,7 @@ def test_the_terms_are_those_of_the_entries_read(tmp_path_factory, changes):
 
 
 @pytest.mark.parametrize(("index", "term"), [(9, 3), (5, 4), (3, 1), (6, 5)])
-def test_it_begins_after_an_entry_that_it_does_not_have(tmp_path, index, term):
+def test_a_reset_to_an_unknown_entry_discards_the_log(tmp_path, index, term):
     journal = filled(tmp_path / "j")
     number = segments(tmp_path / "j")[-1].name
     journal.reset_to(index, term, OTHERS, 2)

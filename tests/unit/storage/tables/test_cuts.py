@@ -13,26 +13,26 @@ from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.storage.engine import store_db
 from shoal.storage.queries.queries import removable
 from shoal.storage.tables.verify_store import StoreVerifier, Verification
-from tests.support.fixtures.transfers import MEMBERS, RECEIVER, Board, append, chunks, copy, feed, fill
+from tests.support.fixtures.transfers import MEMBERS, RECEIVER, StorageNode, append, chunks, copy, feed, fill
 
 
-def filled_node(path: Path) -> Board:
+def filled_node(path: Path) -> StorageNode:
     """Returns a node with a store at the latest feature level and a stream `long` of 20 events."""
-    node = Board(path)
+    node = StorageNode(path)
     fill(node)
     node.configure(msgspec.structs.replace(MEMBERS, feature_level=LATEST_LEVEL))
     node.apply(append("main", "long", 20, own=True))
     return node
 
 
-def cut(node: Board, before_version: int, stream_id: str = "long") -> CutStream:
+def cut(node: StorageNode, before_version: int, stream_id: str = "long") -> CutStream:
     """The command that a leader would propose."""
     connection = node.engine.stores["main"].connection
     found = removable(connection, stream_id, 0, before_version - 1)
     return CutStream("main", stream_id, before_version, found.removed)
 
 
-def problems(node: Board) -> list[str]:
+def problems(node: StorageNode) -> list[str]:
     """Returns the problems that a verification finds."""
     node.engine.commit()
     found = Verification()
@@ -84,7 +84,7 @@ def test_a_replay_comes_to_the_same_rows(tmp_path: Path) -> None:
         assert node.engine.stores["main"].state.position == head
         node.catch_up()
         again = node.rows()
-    with closing(Board(tmp_path / "one")) as opened:
+    with closing(StorageNode(tmp_path / "one")) as opened:
         assert opened.rows() == again
         assert problems(opened) == []
 
@@ -93,15 +93,17 @@ def test_a_copy_omits_events_that_were_removed_after_they_were_sent(tmp_path: Pa
     with closing(filled_node(tmp_path / "source")) as source:
         source.apply(cut(source, 5))
         source.engine.commit()
-        with closing(Board(tmp_path / "target", RECEIVER)) as target:
+        with closing(StorageNode(tmp_path / "target", RECEIVER)) as target:
             importer = target.importer()
             feed(importer, chunks(source, between=lambda: source.apply(cut(source, 12))))
             target.close_databases()
             importer.finish(target.journal)  # This verifies every row.
-        with closing(Board(tmp_path / "target", RECEIVER)) as again:
+        with closing(StorageNode(tmp_path / "target", RECEIVER)) as again:
             assert again.rows() == source.rows()
             assert len(again.rows()["main"]["deleted_id"]) == 12
-        with closing(Board(tmp_path / "other", msgspec.structs.replace(RECEIVER, node_id="other"))) as other:
+        with closing(
+            StorageNode(tmp_path / "other", msgspec.structs.replace(RECEIVER, node_id="other"))
+        ) as other:
             copy(source, other)
 
 

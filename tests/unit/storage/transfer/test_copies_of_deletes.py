@@ -10,12 +10,12 @@ from msgspec import structs
 from shoal.model.machine.commands import AppendExtended, DeleteStream
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.types import ANY_VERSION
-from tests.support.fixtures.transfers import MEMBERS, RECEIVER, Board, append, chunks, feed, fill
+from tests.support.fixtures.transfers import MEMBERS, RECEIVER, StorageNode, append, chunks, feed, fill
 
 
 def test_events_deleted_after_they_were_sent_leave_their_ids_or_are_sent_again(tmp_path: Path) -> None:
     """Stream `s1` was already deleted once at feature level 1. Two events of `s0` are appended again."""
-    with closing(Board(tmp_path / "source")) as source:
+    with closing(StorageNode(tmp_path / "source")) as source:
         fill(source)
         source.configure(structs.replace(MEMBERS, feature_level=LATEST_LEVEL))
         last = append("main", "s0", 2, own=True)
@@ -26,11 +26,11 @@ def test_events_deleted_after_they_were_sent_leave_their_ids_or_are_sent_again(t
             source.apply(*(DeleteStream("main", name, ANY_VERSION, hard=False) for name in ("s0", "s1")))
             source.apply(AppendExtended("main", last.writes, None, [4]))
 
-        with closing(Board(tmp_path / "target", RECEIVER)) as target:
+        with closing(StorageNode(tmp_path / "target", RECEIVER)) as target:
             importer = target.importer()
             feed(importer, chunks(source, between=between))
             target.close_databases()
             importer.finish(target.journal)  # This verifies every row.
-        with closing(Board(tmp_path / "target", RECEIVER)) as again:
+        with closing(StorageNode(tmp_path / "target", RECEIVER)) as again:
             assert again.rows() == source.rows()
             assert len(again.rows()["main"]["deleted_id"]) == 3 + 6

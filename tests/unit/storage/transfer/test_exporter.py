@@ -15,12 +15,12 @@ from shoal.storage.transfer.chunk_format import (
 )
 from shoal.storage.transfer.exporter import Exporter
 from tests.support.fixtures.nodes import IDENTITY
-from tests.support.fixtures.transfers import MEMBERS, Board, fill
+from tests.support.fixtures.transfers import MEMBERS, StorageNode, fill
 
 
 @pytest.fixture
 def source(tmp_path):
-    node = Board(tmp_path / "source", own=tmp_path / "own")
+    node = StorageNode(tmp_path / "source", own=tmp_path / "own")
     fill(node)
     node.engine.commit()
     yield node

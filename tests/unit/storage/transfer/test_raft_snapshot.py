@@ -27,7 +27,7 @@ from tests.support.fixtures.transfers import (
     MEMBERS,
     RECEIVER,
     SMALL,
-    Board,
+    StorageNode,
     append,
     chunks,
     copy,
@@ -39,7 +39,7 @@ from tests.support.fixtures.transfers import (
 
 @pytest.fixture
 def source(tmp_path):
-    node = Board(tmp_path / "source", own=tmp_path / "source-own")
+    node = StorageNode(tmp_path / "source", own=tmp_path / "source-own")
     fill(node)
     yield node
     node.close()
@@ -51,7 +51,7 @@ def make_target(tmp_path):
 
     def make(**more):
         more = {"own": tmp_path / "target-own" / "db", **more}
-        made.append(Board(tmp_path / "target", RECEIVER, **more))
+        made.append(StorageNode(tmp_path / "target", RECEIVER, **more))
         return made[-1]
 
     (tmp_path / "target-own").mkdir()
@@ -176,7 +176,7 @@ def test_the_writer_continues_while_the_rest_is_read(source, make_target):
 
 def test_a_wal_that_grows_too_long_ends_the_transfer(tmp_path, make_target):
     settings = structs.replace(SMALL, wal_limit_bytes=200_000)
-    source = Board(tmp_path / "small", settings=settings, own=tmp_path / "small-own")
+    source = StorageNode(tmp_path / "small", settings=settings, own=tmp_path / "small-own")
     fill(source)
     exporter = Exporter(source.engine)
     exporter.begin(None)
@@ -238,7 +238,7 @@ def test_another_sender_resumes_only_if_it_has_the_same_events(source, make_targ
     sent = list(chunks(source))
     feed(importer, sent)
     cursor = importer.cursor
-    other = Board(tmp_path / "stranger", own=tmp_path / "stranger-own")
+    other = StorageNode(tmp_path / "stranger", own=tmp_path / "stranger-own")
     other.apply(CreateStore("main"), CreateStore("own"), CreateStore("other"))
     for n in range(9):
         other.apply(append("main", f"o{n}", 7))
@@ -358,7 +358,7 @@ def test_a_full_disk_is_reported_even_if_sqlite_has_already_rolled_back(source, 
 
 
 def test_another_cluster_is_refused(source, tmp_path):
-    target = Board(tmp_path / "t", Identity("elsewhere", "receiver", b"r" * 16))
+    target = StorageNode(tmp_path / "t", Identity("elsewhere", "receiver", b"r" * 16))
     with pytest.raises(
         TransferRefused, match="belongs to cluster cluster, but this node belongs to elsewhere"
     ):
@@ -432,13 +432,13 @@ async def test_a_running_node_sends_a_snapshot_and_continues_to_serve(tmp_path, 
         cluster = node._engine.identity.cluster_id
 
     def take():
-        target = Board(tmp_path / "taker", Identity(cluster, "taker", b"t" * 16))
+        target = StorageNode(tmp_path / "taker", Identity(cluster, "taker", b"t" * 16))
         importer = target.importer()
         feed(importer, sent)
         target.close_databases()
         importer.finish(target.journal)
         target.journal.close()
-        again = Board(tmp_path / "taker", Identity(cluster, "taker", b"t" * 16))
+        again = StorageNode(tmp_path / "taker", Identity(cluster, "taker", b"t" * 16))
         again.close_databases()
         again.journal.close()
         return verify(tmp_path / "taker")

@@ -79,7 +79,7 @@ async def test_a_pull_error_is_raised_and_iteration_continues():
 
 async def test_overdue_leases_are_extended_and_lost_ones_are_not_yielded():
     subscriptions = ScriptedSubscriptions(batch(1, 2, 3, 4), batch(5), ack_timeout_ms=1_000)
-    subscriptions.extend_answers = [LeaseExpired("one is gone", leases=["l3"])]
+    subscriptions.extend_responses = [LeaseExpired("one is gone", leases=["l3"])]
     async with subscriptions.consumer() as consumer:
         await take(consumer, 1)
         subscriptions.now_ms += 999
@@ -102,7 +102,7 @@ async def test_a_consumer_that_acks_in_time_does_not_extend_its_leases():
 
 async def test_extend_renews_the_lease_or_raises_lease_expired():
     subscriptions = ScriptedSubscriptions(batch(1))
-    subscriptions.extend_answers = [None, LeaseExpired("gone", leases=["l1"])]
+    subscriptions.extend_responses = [None, LeaseExpired("gone", leases=["l1"])]
     async with subscriptions.consumer() as consumer:
         (event,) = await take(consumer, 1)
         await consumer.extend(event)
@@ -112,7 +112,7 @@ async def test_extend_renews_the_lease_or_raises_lease_expired():
 
 async def test_events_are_pulled_again_if_the_node_cannot_extend_leases():
     subscriptions = ScriptedSubscriptions(batch(1, 2), batch(2), ack_timeout_ms=1_000)
-    subscriptions.extend_answers = [NotFound("no such route")]
+    subscriptions.extend_responses = [NotFound("no such route")]
     async with subscriptions.consumer() as consumer:
         await take(consumer, 1)
         subscriptions.now_ms += 1_000
@@ -290,7 +290,7 @@ async def test_flush_sends_buffered_acks_once():
 
 async def test_expired_leases_are_reported_and_the_others_are_settled():
     subscriptions = ScriptedSubscriptions(batch(1, 2, 3))
-    subscriptions.ack_answers = [LeaseExpired(leases=["l2"]), LeaseExpired(leases=["l3"])]
+    subscriptions.ack_responses = [LeaseExpired(leases=["l2"]), LeaseExpired(leases=["l3"])]
     async with subscriptions.consumer() as consumer:
         events = await take(consumer, 3)
         await consumer.ack(events[0])
@@ -305,7 +305,7 @@ async def test_expired_leases_are_reported_and_the_others_are_settled():
 @pytest.mark.parametrize("facts", [{}, {"leases": ["of somebody else"]}])
 async def test_all_leases_count_as_expired_if_the_error_names_none_of_them(facts):
     subscriptions = ScriptedSubscriptions(batch(1))
-    subscriptions.ack_answers = [LeaseExpired(**facts)]
+    subscriptions.ack_responses = [LeaseExpired(**facts)]
     async with subscriptions.consumer() as consumer:
         with pytest.raises(LeaseExpired) as caught:
             await consumer.ack(await anext(consumer))
@@ -314,7 +314,7 @@ async def test_all_leases_count_as_expired_if_the_error_names_none_of_them(facts
 
 async def test_failed_acks_are_resent_and_expired_leases_are_still_reported():
     subscriptions = ScriptedSubscriptions(batch(1, 2, 3))
-    subscriptions.ack_answers = [LeaseExpired(leases=["l1"]), Timeout(outcome="unknown"), None]
+    subscriptions.ack_responses = [LeaseExpired(leases=["l1"]), Timeout(outcome="unknown"), None]
     async with subscriptions.consumer() as consumer:
         first, second, third = await take(consumer, 3)
         await consumer.ack(first)
@@ -329,7 +329,7 @@ async def test_failed_acks_are_resent_and_expired_leases_are_still_reported():
 
 async def test_a_nack_is_sent_even_if_earlier_acks_have_expired():
     subscriptions = ScriptedSubscriptions(batch(1, 2, 3))
-    subscriptions.ack_answers = [LeaseExpired(leases=["l1"])]
+    subscriptions.ack_responses = [LeaseExpired(leases=["l1"])]
     async with subscriptions.consumer() as consumer:
         first, second = await take(consumer, 2)
         await consumer.ack(first)
@@ -346,7 +346,7 @@ async def test_exit_ignores_a_deleted_subscription_or_a_closed_store(gone):
     subscriptions = ScriptedSubscriptions(batch(1, 2))
     async with subscriptions.consumer() as consumer:
         await consumer.ack(await anext(consumer))
-        subscriptions.ack_answers, subscriptions.leave_answers = [gone], [gone]
+        subscriptions.ack_responses, subscriptions.leave_responses = [gone], [gone]
     assert subscriptions.asked("ack") == [["l1"]]
     assert subscriptions.asked("leave") == ["me"]
 
@@ -356,13 +356,13 @@ async def test_exit_raises_other_errors_and_still_leaves_the_subscription():
     with pytest.raises(LeaseExpired):
         async with subscriptions.consumer() as consumer:
             await consumer.ack(await anext(consumer))
-            subscriptions.ack_answers = [LeaseExpired(leases=["l1"])]
+            subscriptions.ack_responses = [LeaseExpired(leases=["l1"])]
     assert subscriptions.asked("leave") == ["me"]
 
 
 async def test_errors_on_exit_do_not_mask_the_exception_of_the_body():
     subscriptions = ScriptedSubscriptions(batch(1, 2))
-    subscriptions.ack_answers, subscriptions.leave_answers = [TooBusy("now")], [TooBusy("still")]
+    subscriptions.ack_responses, subscriptions.leave_responses = [TooBusy("now")], [TooBusy("still")]
     with pytest.raises(ValueError, match="mine"):
         async with subscriptions.consumer() as consumer:
             await consumer.ack(await anext(consumer))
@@ -394,8 +394,8 @@ async def test_an_event_that_was_not_acked_is_not_acked_by_leaving():
 async def test_transient_errors_are_retried_and_reported():
     away, busy, full = Unreachable("gone"), TooBusy("now"), ShuttingDown("restarting")
     subscriptions = ScriptedSubscriptions(away, full, batch(1, 2))
-    subscriptions.ack_answers = [busy, Timeout("lost", outcome="unknown"), None]
-    subscriptions.nack_answers = [away, None]
+    subscriptions.ack_responses = [busy, Timeout("lost", outcome="unknown"), None]
+    subscriptions.nack_responses = [away, None]
     async with subscriptions.consumer(enduring=True) as consumer:
         first, second = await take(consumer, 2)
         assert subscriptions.endured[:3] == [away, full, None]
@@ -415,7 +415,7 @@ async def test_transient_errors_are_retried_and_reported():
 
 async def test_permanent_errors_and_errors_on_exit_are_not_retried():
     subscriptions = ScriptedSubscriptions(NotFound("deleted"), batch(1))
-    subscriptions.ack_answers = [Unreachable("gone"), None]
+    subscriptions.ack_responses = [Unreachable("gone"), None]
     consumer = subscriptions.consumer(enduring=True)
     with pytest.raises(Unreachable):
         async with consumer:

@@ -137,8 +137,8 @@ async def test_an_ordered_subscription_skips_the_rest_of_a_stream_after_a_failur
 async def test_an_event_whose_lease_cannot_be_extended_is_not_handled(error):
     """The handler blocks the event loop, so no lease is extended and other consumers may get the events."""
     subscriptions, handler = ScriptedSubscriptions(batch(1, 2), ack_timeout_ms=1_000), RecordingHandler()
-    subscriptions.ack_answers = [LeaseExpired("gone", leases=["l1"])]
-    subscriptions.extend_answers = [error]
+    subscriptions.ack_responses = [LeaseExpired("gone", leases=["l1"])]
+    subscriptions.extend_responses = [error]
 
     async def slow(event) -> None:
         await handler(event)
@@ -156,7 +156,7 @@ async def test_all_leases_of_the_pool_are_extended_while_handlers_run():
         RecordingHandler(),
     )
     handler.gates = {1: asyncio.Event(), 4: asyncio.Event()}
-    subscriptions.extend_answers = [None, LeaseExpired("gone", leases=["l2"])]
+    subscriptions.extend_responses = [None, LeaseExpired("gone", leases=["l2"])]
     async with running(subscriptions, handler):
         while len(subscriptions.asked("extend")) < 3:  # noqa: ASYNC110 - the script has no event for it
             await asyncio.sleep(0)
@@ -183,8 +183,8 @@ async def test_the_leases_of_a_hung_handler_are_not_extended():
 
 async def test_expired_leases_do_not_end_the_run():
     subscriptions, handler = ScriptedSubscriptions(batch(1), batch(2, 3), batch(4)), RecordingHandler({2})
-    subscriptions.ack_answers = [LeaseExpired(leases=["l1"])]
-    subscriptions.nack_answers = [LeaseExpired(leases=["l2"])]
+    subscriptions.ack_responses = [LeaseExpired(leases=["l1"])]
+    subscriptions.nack_responses = [LeaseExpired(leases=["l2"])]
     async with running(subscriptions, handler) as task:
         assert handler.versions == [1, 2, 3, 4]
         assert not task.done()
@@ -195,7 +195,7 @@ async def test_acks_that_expire_before_the_next_pull_do_not_end_the_run():
     subscriptions, handler = ScriptedSubscriptions(events, batch(3), pool_size=2), RecordingHandler()
     handler.gates = {1: asyncio.Event()}
     async with running(subscriptions, handler) as task:
-        subscriptions.ack_answers = [LeaseExpired(leases=["l1"])]
+        subscriptions.ack_responses = [LeaseExpired(leases=["l1"])]
         handler.gates[1].set()
         await run_ready_tasks()
         assert subscriptions.asked("ack")[:2] == [["l2"], ["l1"]]
@@ -207,7 +207,7 @@ async def test_a_store_error_ends_the_run_after_the_other_workers_have_finished(
     events = [delivered(1, FIRST), delivered(2, SECOND), delivered(3, SECOND)]
     subscriptions, handler = ScriptedSubscriptions(events, pool_size=2), RecordingHandler({1})
     handler.gates = {2: asyncio.Event()}
-    subscriptions.nack_answers = [TooBusy("now")]
+    subscriptions.nack_responses = [TooBusy("now")]
     async with running(subscriptions, handler) as task:
         assert not task.done()
         handler.gates[2].set()

@@ -22,7 +22,7 @@ from shoal.store.common.ports import Hit
 from shoal.store.pipeline.lanes import Pending
 from shoal.store.state.memory import StoreMemory
 from shoal.types import ANY_VERSION, Condition, Query, QueryItem
-from tests.support.fakes.sequencer_harness import Board
+from tests.support.fakes.sequencer_harness import SequencerHarness
 
 QUERY = Query((QueryItem(("hit",)),))
 CONDITION = Condition(QUERY)
@@ -31,7 +31,7 @@ CONDITION = Condition(QUERY)
 @pytest.fixture
 async def node():
     """A node whose database holds ten positions."""
-    node = Board()
+    node = SequencerHarness()
     node.memory.state.position = node.memory.base = 10
     return node
 
@@ -262,7 +262,7 @@ async def test_a_storage_failure_cancels_searches(node):
     future = node.append(condition=CONDITION)
     node.append()
     await node.turn()
-    node.answer_fetch()
+    node.complete_fetch()
     node.sync(OSError("EIO"))
     await node.turn()
     assert isinstance(future.exception(), ShuttingDown)

@@ -19,7 +19,7 @@ from shoal.store.pipeline import forwarding
 from shoal.store.pipeline.forwarding import Forward, ForwardedCommand, Refused, Taken
 from shoal.store.state.memory import StoreMemory
 from shoal.types import ANY_VERSION, NO_STREAM, Condition, Query, QueryItem
-from tests.support.fakes.sequencer_harness import Board
+from tests.support.fakes.sequencer_harness import SequencerHarness
 
 
 class Pair:
@@ -29,8 +29,8 @@ class Pair:
         self.wire: list[Forward] = []
         self.refusals: list[Refused] = []
         self.connected = True
-        self.follower = Board("follower", self._send)
-        self.leader = Board("leader")
+        self.follower = SequencerHarness("follower", self._send)
+        self.leader = SequencerHarness("leader")
         self.leader.sequencer.followers.refuse = lambda _node, refused: self.refusals.append(refused)
         self.lead(term=1)
 
@@ -56,7 +56,7 @@ class Pair:
         """Commits the entry that the leader has proposed, and applies it on both nodes."""
         payload = self.leader.payload
         while self.leader.fetches:
-            self.leader.answer_fetch()
+            self.leader.complete_fetch()
         self.leader.sync()
         await self.apply(payload)
 
@@ -66,7 +66,7 @@ class Pair:
         self.follower.sequencer.take([Entry(self.follower.index, self.follower.term, int(kind), payload)])
         await self.follower.turn()
         while self.follower.fetches:
-            self.follower.answer_fetch()
+            self.follower.complete_fetch()
             await self.follower.turn()
 
     async def wait(self, ms: int) -> None:
@@ -258,7 +258,7 @@ async def test_a_command_committed_by_an_earlier_leader_is_not_resent(pair):
     pair.follower.sequencer.take([late, Entry(pair.follower.index, 2, int(Kind.NO_OP), b"")])
     await pair.follower.turn()
     while pair.follower.fetches:
-        pair.follower.answer_fetch()
+        pair.follower.complete_fetch()
         await pair.follower.turn()
     assert (await future).results[0].version == 0
     assert pair.wire == []
@@ -367,7 +367,7 @@ async def test_a_deposed_leader_keeps_its_own_commands_for_the_next_leader(pair)
     own = pair.leader.append("own")
     await pair.leader.turn()
     pair.leader.role, pair.leader.serves, pair.leader.leader = "follower", False, None
-    pair.leader.answer_fetch()
+    pair.leader.complete_fetch()
     pair.leader.sync(Superseded(2))
     await pair.leader.turn()
     assert not own.done()
@@ -380,7 +380,7 @@ async def test_a_deposed_leader_drops_commands_that_were_forwarded_to_it(pair):
     await pair.follower.turn()
     await pair.deliver()
     pair.leader.role, pair.leader.serves, pair.leader.leader = "follower", False, "follower"
-    pair.leader.answer_fetch()
+    pair.leader.complete_fetch()
     pair.leader.sync(Superseded(2))
     await pair.leader.turn()
     assert pair.leader.sequencer.waiting == 0
@@ -392,7 +392,7 @@ async def test_a_reelected_leader_drops_commands_forwarded_in_its_earlier_term(p
     await pair.follower.turn()
     await pair.deliver()
     pair.leader.term = 3
-    pair.leader.answer_fetch()
+    pair.leader.complete_fetch()
     pair.leader.sync(Superseded(2))
     await pair.leader.turn()
     assert pair.leader.proposed[1:] == []

@@ -10,7 +10,7 @@ from shoal.store.pipeline.forwarding import Forward, Forwarding, FromFollowers, 
 from shoal.store.pipeline.lanes import Pending
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION
-from tests.support.fakes.sequencer_harness import Board
+from tests.support.fakes.sequencer_harness import SequencerHarness
 
 
 class Leader:
@@ -70,7 +70,7 @@ def test_a_refusal_with_any_code_completes_the_call() -> None:
 
 
 async def test_closing_waits_for_forwarded_commands_without_spinning() -> None:
-    node = Board()
+    node = SequencerHarness()
     node.role, node.serves, node.leader = "follower", False, "n2"
     node.sequencer._forwarding._send = lambda _leader, _forward: True
     taken = 0
@@ -94,7 +94,7 @@ async def test_closing_waits_for_forwarded_commands_without_spinning() -> None:
 
 
 async def test_closing_does_not_wait_for_an_entry_whose_callers_have_timed_out() -> None:
-    node = Board()
+    node = SequencerHarness()
     future = node.append(timeout_ms=100)
     await node.turn()
     closing = asyncio.ensure_future(node.sequencer.close())

@@ -31,12 +31,12 @@ from shoal.raft.messages import Entry
 from shoal.store.pipeline import sequencer
 from shoal.store.state import memory as memory_module
 from shoal.types import ANY_VERSION, NO_STREAM
-from tests.support.fakes.sequencer_harness import Board
+from tests.support.fakes.sequencer_harness import SequencerHarness
 
 
 @pytest.fixture
 async def node():
-    return Board()
+    return SequencerHarness()
 
 
 def commands(node, entry=-1):
@@ -60,7 +60,7 @@ async def test_commands_of_one_loop_iteration_share_an_entry_and_later_ones_use_
 async def test_no_response_is_sent_before_the_entry_is_durable(node):
     future = node.append()
     await node.turn()
-    node.answer_fetch()
+    node.complete_fetch()
     await node.turn()
     assert not future.done()
     node.sync()
@@ -74,7 +74,7 @@ async def test_no_response_is_sent_before_the_read_set_is_fetched(node):
     node.sync()
     await node.turn()
     assert not future.done()
-    node.answer_fetch()
+    node.complete_fetch()
     assert future.result().results[0].first_version == 5
 
 
@@ -171,7 +171,7 @@ async def test_a_proposed_command_that_times_out_may_still_be_applied(node):
 async def test_a_full_disk_refuses_appends_and_proposes_deletes_with_the_reserve(node):
     append, delete = node.append(), node.sequencer.submit(DeleteStream("main", "s", ANY_VERSION, False), 1)
     await node.turn()
-    node.answer_fetch()
+    node.complete_fetch()
     node.sync(DiskFull("full"))
     assert isinstance(append.exception(), DiskFull)
     assert append.exception().outcome == "not-applied"
@@ -189,7 +189,7 @@ async def test_a_delete_is_refused_when_the_reserve_is_full_too(node):
     delete = node.sequencer.submit(DeleteStream("main", "s", ANY_VERSION, False), 1)
     await node.turn()
     for _ in range(2):
-        node.answer_fetch()
+        node.complete_fetch()
         node.sync(DiskFull("full"))
         await node.turn()
     assert isinstance(delete.exception(), DiskFull)
@@ -217,7 +217,7 @@ async def test_a_storage_failure_fails_every_command_once_with_its_outcome(node,
     await node.turn()
     queued = node.append()
     if which == "sync":
-        node.answer_fetch()
+        node.complete_fetch()
         node.sync(OSError("EIO"))
     else:
         node.fetches.pop()[1](ValueError("damaged"))
@@ -250,7 +250,7 @@ async def test_a_failure_while_closing_ends_the_wait(node):
     future = node.append()
     closing = asyncio.ensure_future(node.sequencer.close())
     await node.turn()
-    node.answer_fetch()
+    node.complete_fetch()
     node.sync(OSError("EIO"))
     async with asyncio.timeout(1):
         await closing
@@ -320,7 +320,7 @@ async def test_commands_for_a_dropped_store_never_reach_the_recreated_store(node
     node.sequencer.submit(DropStore("main"), 0)
     create = node.sequencer.submit(CreateStore("main"), 0)
     await node.turn()
-    node.answer_fetch()
+    node.complete_fetch()
     node.sync()
     await node.turn()
     late = node.append("a")
@@ -340,10 +340,10 @@ async def test_a_retry_after_a_full_disk_waits_for_entries_committed_by_another_
     other = Append("main", [Write("q", NO_STREAM, [ProposedEvent("x", False, "e", b"1")])])
     node.sequencer.take([Entry(1, 2, int(Kind.NORMAL), encode(Proposal(1, 1, [other])))])
     await node.turn()
-    node.answer_fetch()
+    node.complete_fetch()
     await node.turn()
     assert len(node.proposed) == 1
-    node.answer_fetch()
+    node.complete_fetch()
     await node.turn()
     assert node.sequencer.decider.applied_index == 1
     node.index = 1

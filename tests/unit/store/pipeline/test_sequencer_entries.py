@@ -12,19 +12,19 @@ from shoal.raft.messages import Entry
 from shoal.store.pipeline import decider, sequencer
 from shoal.store.state import memory
 from shoal.types import ANY_VERSION
-from tests.support.fakes.sequencer_harness import Board
+from tests.support.fakes.sequencer_harness import SequencerHarness
 
 
 @pytest.fixture
 async def node():
-    return Board()
+    return SequencerHarness()
 
 
 async def decide_under_load(node, entries):
     """Decides entries one after another, always with the next command already waiting."""
     node.append()
     await node.through()
-    node.hand_overs.clear()
+    node.flushes.clear()
     node.append()
     for _ in range(entries):
         await node.turn()
@@ -35,16 +35,16 @@ async def decide_under_load(node, entries):
 async def test_small_entries_are_flushed_to_the_writer_in_batches_under_load(node, monkeypatch):
     monkeypatch.setattr(decider, "HELD_COMMANDS", 3)
     await decide_under_load(node, 7)
-    assert node.hand_overs == [3, 3]
+    assert node.flushes == [3, 3]
     node.sequencer.decider.flush()
-    assert node.hand_overs == [3, 3, 1]
+    assert node.flushes == [3, 3, 1]
     assert [entry.index for entry in node.applied] == list(range(1, 9))
 
 
 async def test_large_entries_go_to_the_writer_at_once(node, monkeypatch):
     monkeypatch.setattr(decider, "HELD_BYTES", 1)
     await decide_under_load(node, 4)
-    assert node.hand_overs == [1, 1, 1]
+    assert node.flushes == [1, 1, 1]
 
 
 async def test_a_command_that_cannot_be_encoded_fails_alone(node, caplog):

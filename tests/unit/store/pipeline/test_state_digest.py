@@ -14,25 +14,25 @@ from shoal.store.pipeline import proposal as proposing
 from shoal.store.pipeline import state_digest
 from shoal.store.pipeline.state_digest import check, digest_of
 from shoal.store.state.memory import StoreMemory
-from tests.support.fakes.sequencer_harness import Board
+from tests.support.fakes.sequencer_harness import SequencerHarness
 
 
 @pytest.fixture
-async def node(monkeypatch: pytest.MonkeyPatch) -> Board:
+async def node(monkeypatch: pytest.MonkeyPatch) -> SequencerHarness:
     monkeypatch.setattr(proposing, "DIGEST_ENTRIES", 5)
-    return Board()
+    return SequencerHarness()
 
 
-async def digests(node: Board, entries: int) -> list[StateDigest | None]:
+async def digests(node: SequencerHarness, entries: int) -> list[StateDigest | None]:
     for _ in range(entries):
         node.append()
         await node.through()
     return [proposal.digest for proposal, _ in node.proposed]
 
 
-async def follower(node: Board, **state: int) -> Board:
+async def follower(node: SequencerHarness, **state: int) -> SequencerHarness:
     """Returns a follower that starts from the given state and applies the entries of `node`."""
-    other = Board("other")
+    other = SequencerHarness("other")
     other.serves, other.role = False, "follower"
     other.sequencer.decider.stores["main"].state = StoreState(**state)
     for index, (proposal, _) in enumerate(node.proposed, 1):
@@ -40,24 +40,24 @@ async def follower(node: Board, **state: int) -> Board:
         for _ in range(3):
             await other.turn()
             while other.fetches:
-                other.answer_fetch()
+                other.complete_fetch()
     return other
 
 
-async def test_entries_periodically_carry_the_digest_of_the_preceding_state(node: Board) -> None:
+async def test_entries_periodically_carry_the_digest_of_the_preceding_state(node: SequencerHarness) -> None:
     found = await digests(node, 14)
     assert [index for index, digest in enumerate(found, 1) if digest is not None] == [5, 10]
     assert [digest.index for digest in found if digest is not None] == [4, 9]
 
 
-async def test_a_member_with_the_same_state_continues(node: Board) -> None:
+async def test_a_member_with_the_same_state_continues(node: SequencerHarness) -> None:
     await digests(node, 12)
     other = await follower(node)
     assert other.failures == []
     assert other.sequencer.decider.applied_index == 12
 
 
-async def test_a_diverged_member_stops_before_it_applies_the_entry(node: Board) -> None:
+async def test_a_diverged_member_stops_before_it_applies_the_entry(node: SequencerHarness) -> None:
     await digests(node, 6)
     other = await follower(node, position=7)
     assert [type(error) for error in other.failures] == [StateDiverged]
@@ -68,13 +68,13 @@ async def test_a_diverged_member_stops_before_it_applies_the_entry(node: Board) 
     assert "copied again" in message
 
 
-async def test_a_digest_for_another_index_is_ignored(node: Board) -> None:
+async def test_a_digest_for_another_index_is_ignored(node: SequencerHarness) -> None:
     """A membership change shifts the index, so the digest is skipped and the next entry has a new one."""
     await digests(node, 4)
     node.append()
     await node.turn()
     while node.fetches:
-        node.answer_fetch()
+        node.complete_fetch()
     node.sequencer.take([Entry(5, 1, CONFIGURATION, msgspec.msgpack.encode(Configuration()))])
     node.index = 5
     node.sync()
@@ -106,7 +106,9 @@ def test_an_entry_of_an_older_release_has_no_digest() -> None:
     assert decode(old) == Proposal(1, 2, [])
 
 
-async def test_the_proposer_computes_each_digest_once(node: Board, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_proposer_computes_each_digest_once(
+    node: SequencerHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     computed = []
     for module in (proposing, state_digest):
         monkeypatch.setattr(module, "digest_of", lambda stores: computed.append(1) or digest_of(stores))
@@ -114,7 +116,7 @@ async def test_the_proposer_computes_each_digest_once(node: Board, monkeypatch: 
     assert len(computed) == sum(digest is not None for digest in found) == 2
 
 
-async def test_digests_of_another_form_are_not_compared(node: Board) -> None:
+async def test_digests_of_another_form_are_not_compared(node: SequencerHarness) -> None:
     """During a rolling upgrade, other nodes may run a release that computes its digest differently."""
     check(StateDigest(0, 1, form=99), node.sequencer.decider.stores)
     with pytest.raises(StateDiverged):

@@ -16,7 +16,7 @@ from shoal.model.machine.commands import Definition
 from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.store.subscriptions.dispatcher import Dispatcher
 from shoal.store.subscriptions.wakeup_index import WakeupIndex
-from shoal.testing.sim_loop import Life, SimLoop
+from shoal.testing.sim_loop import SimLoop, SimProcess
 from shoal.types import SubscriptionOptions
 
 
@@ -50,7 +50,7 @@ async def test_a_waiting_caller_gets_the_replication_error() -> None:
 def test_an_error_without_a_waiter_is_not_logged_when_the_node_stops_in_the_same_iteration(
     stopped: bool,
 ) -> None:
-    loop, process = SimLoop(random.Random(0)), Life("board")
+    loop, process = SimLoop(random.Random(0)), SimProcess("board")
 
     async def fail() -> None:
         made = dispatcher()

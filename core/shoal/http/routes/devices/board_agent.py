@@ -8,7 +8,7 @@ from aiohttp import web
 
 from shoal.errors import AlreadyExists, NotFound
 from shoal.firmware.device import (
-    SLOWEST_ANSWER_S,
+    SLOWEST_RESPONSE_S,
     DeviceStatus,
     Install,
     InstallBundle,
@@ -39,7 +39,7 @@ async def forward_to_agent(call: Call, query: object) -> web.StreamResponse:
             f"this node has no agent: {PREFIX} exists only on boards that run shoal's firmware image"
         )
     headers = {name: value for name in ("Content-Type", *call.route.headers) if (value := call.header(name))}
-    timeout_s = _READ_S if method == "GET" else SLOWEST_ANSWER_S
+    timeout_s = _READ_S if method == "GET" else SLOWEST_RESPONSE_S
     return await request_agent(
         socket, method, request_target(call.request.raw_path), headers, await call.body(), timeout_s
     )
