@@ -1,14 +1,14 @@
-# The only door. Needs git, make and Python 3.11 or newer with venv; makes .venv itself.
+# Runs, tests and builds shoal. It needs git, make and Python 3.11 or newer with venv, and creates .venv itself.
 # `make` alone lists the targets.
 
-# The first that is there and new enough, looked for once, where it is needed; override with PYTHON=...
+# The first Python that is new enough. It is searched for once, when first needed. Override it with PYTHON=...
 PYTHON ?= $(eval PYTHON := $(shell for p in python3.11 python3 python3.12 python3.13; do \
 	$$p -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1 && echo $$p && break; \
 	done))$(PYTHON)
 VENV := .venv
 BIN := $(VENV)/bin
 ARGS ?=
-# tests/conftest.py says how many workers; with --pdb or -s none, so that the terminal is the test's.
+# tests/conftest.py sets the number of workers. With --pdb or -s there are none, so that the test has the terminal.
 PARALLEL := --numprocesses=logical --dist=worksteal
 NODES ?= 1
 BOARD ?= qemu-virt-arm64
@@ -28,7 +28,7 @@ SHELL := /bin/bash
 # splits it at spaces: every pip here runs in this directory.
 export PIP_CONSTRAINT := constraints.txt
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
-# Some images set it; every process that a test starts would then compile the whole package again.
+# Some container images set this variable. Every process that a test starts would then compile the whole package again.
 unexport PYTHONDONTWRITEBYTECODE
 
 # Stages of one environment: each stamp is newer than what it was made from.
@@ -38,7 +38,7 @@ BENCH := $(VENV)/.stamp-bench
 PAGE := $(VENV)/.stamp-page
 INSTALL = $(BIN)/python -m pip install --quiet --editable
 
-# An environment of its own, and tests that meet each dependency in about a minute.
+# An environment of its own, and tests that exercise each dependency in about a minute.
 LOWEST := build/lowest
 LOWEST_TESTS := \
 	$(addprefix tests/contract/,appends/test_appending.py appends/test_payloads.py subscriptions/test_definitions.py) \
@@ -50,7 +50,7 @@ LOWEST_TESTS := \
 ##@ Use
 
 .PHONY: run
-run: $(RUN)  ## Start a board, or a cluster of NODES=3, and an agent that appends this machine's readings. ARGS goes to `shoal up`.
+run: $(RUN)  ## Start a node, or a cluster of NODES=3, and an agent that appends this machine's readings. ARGS goes to `shoal up`.
 	@exec $(BIN)/shoal up --from-make --agent --nodes $(NODES) --data-dir ./shoal-data$(patsubst %,-%,$(filter-out 1,$(NODES))) $(ARGS)
 
 .PHONY: image
@@ -126,11 +126,11 @@ years: $(DEV)  ## DAYS=730 of one board on a fake clock, a reading every INTERVA
 	$(BIN)/python -m tools.board_years --days $(DAYS) --interval $(INTERVAL) $(ARGS)
 
 .PHONY: mutants
-mutants: $(DEV)  ## Break every rule of consensus on purpose: its test must fail. ARGS chooses by words.
+mutants: $(DEV)  ## Break every rule of consensus on purpose: its test must fail. ARGS selects rules by keyword.
 	$(BIN)/python -m tools.raft_mutants $(ARGS)
 
 .PHONY: lowest
-lowest: $(LOWEST)/.stamp  ## Quick tests of all that uses dependencies, with the lowest versions that pyproject.toml allows.
+lowest: $(LOWEST)/.stamp  ## Quick tests of all code that uses dependencies, with the lowest versions that pyproject.toml allows.
 	$(LOWEST)/bin/pytest $(PARALLEL) -m 'not soak' $(LOWEST_TESTS) $(ARGS)
 
 .PHONY: cover
@@ -154,7 +154,7 @@ types: $(DEV)  ## mypy, strict.
 	$(BIN)/mypy
 
 .PHONY: format
-format: $(DEV)  ## Mend what Ruff can mend by itself.
+format: $(DEV)  ## Apply the corrections that Ruff can make by itself.
 	$(BIN)/ruff check --fix-only .
 	$(BIN)/ruff format .
 
@@ -174,7 +174,7 @@ wheel: $(DEV)  ## Build the wheel, and import it from an environment of its own.
 	build/wheel-check/bin/shoald --help >/dev/null
 
 .PHONY: pins
-pins: check-python  ## Renew constraints.txt: the newest of everything, tried nowhere but in the tests after it.
+pins: check-python  ## Renew constraints.txt with the newest versions. Run `make test` afterwards.
 	rm -rf build/pins && $(PYTHON) -m venv build/pins
 	PIP_CONSTRAINT= build/pins/bin/python -m pip install --quiet --editable '.[host,mp,esp,otel,speed,bench,dev,page-test]'
 	{ sed '/^[^#]/,$$d' constraints.txt; build/pins/bin/python -m pip freeze --exclude-editable | grep '=='; } > build/constraints.txt
@@ -202,7 +202,7 @@ $(BIN)/python:
 	@$(PYTHON) -m venv $(VENV) || { rm -rf $(VENV); exit 1; }
 
 $(RUN): pyproject.toml constraints.txt | $(BIN)/python
-	@echo "installing what a board needs into $(VENV) ..."
+	@echo "installing what a node needs into $(VENV) ..."
 	$(INSTALL) '.[host]'
 	@touch $@
 

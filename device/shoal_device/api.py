@@ -1,4 +1,4 @@
-"""Answers the routes of `shoal.http.routes.devices.board_agent`.
+"""Serves the routes of `shoal.http.routes.devices.board_agent`.
 
 Access has been checked before a request arrives here.
 """
@@ -36,7 +36,7 @@ from shoal_device.uploads import Uploads
 
 _LIMITS: Final = Limits(body_bytes=CHUNK_BYTES)
 _APP_STOP_S: Final = 20
-"""Longer than the first process waits before it kills a program."""
+"""This is longer than init waits before it kills a program."""
 
 
 class Request(NamedTuple):
@@ -52,7 +52,7 @@ Handler = Callable[[Request], Awaitable[msgspec.Struct | None]]
 
 
 async def system_status(paths: BoardPaths) -> SystemStatus:
-    """What the first process published last. Raises Unavailable."""
+    """The status that init published last. Raises Unavailable."""
     try:
         return msgspec.json.decode(await asyncio.to_thread(paths.status.read_bytes), type=SystemStatus)
     except (OSError, msgspec.DecodeError) as error:
@@ -87,9 +87,9 @@ class DeviceApi:
         }
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        """The answer to a request. Errors become problem documents."""
+        """Respond to a request. Errors become problem documents."""
         try:
-            return await self._answer(request)
+            return await self._respond(request)
         except ShoalError as error:
             return problems.respond(error)
         except ConnectionError:
@@ -100,7 +100,7 @@ class DeviceApi:
                 kind(f"the board cannot use a file ({error}): see `shoal device status`", outcome="unknown")
             )
 
-    async def _answer(self, request: web.BaseRequest) -> web.Response:
+    async def _respond(self, request: web.BaseRequest) -> web.Response:
         path, _, query = request_target(request.raw_path).partition("?")
         route, raw_ids = self._router.find(request.method, path)
         ids = {name: params.unquote(raw, name) for name, raw in raw_ids.items()}
@@ -189,7 +189,7 @@ class DeviceApi:
 
     @asynccontextmanager
     async def _replacing_app(self) -> AsyncIterator[None]:
-        """Afterwards, wait until the old program has ended, because it may need its files until then."""
+        """After the block, wait until the old program has ended, because it may need its files until then."""
         if self._app_lock.locked():
             raise TooBusy("another request is changing the board's program")
         async with self._app_lock:

@@ -1,6 +1,6 @@
 """`python -m shoal_device.board_agent` is the agent of a firmware image.
 
-It records readings, serves `/v1/device`, installs updates and answers mDNS. No job ends because another one fails.
+It records readings, serves `/v1/device`, installs updates and responds to mDNS. A failing job does not end the others.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class BoardAgent:
         async with asyncio.TaskGroup() as jobs:
             jobs.create_task(self._repeat("update the repair port", self._update_repair_port, 2))
             jobs.create_task(self._repeat("manage updates", self._advance_update, 1))
-            jobs.create_task(self._repeat("answer mDNS", self._update_mdns, 5))
+            jobs.create_task(self._repeat("respond to mDNS", self._update_mdns, 5))
             jobs.create_task(self._repeat("read the board's health", self._report_health, 10))
             if "SHOAL_URL" in os.environ:
                 jobs.create_task(self._repeat("record readings", self._record, 30))
@@ -61,7 +61,7 @@ class BoardAgent:
         await asyncio.gather(connections.drain(2), self._repair.close(), self._mdns.update(set()))
 
     async def _repeat(self, what: str, job: Callable[[], Awaitable[None]], pause_s: float) -> None:
-        """Run a job again and again. A failure that repeats is reported once."""
+        """Run a job periodically. A failure that repeats is reported once."""
         failure = ""
         while not self._stop.is_set():
             try:
@@ -99,7 +99,7 @@ class BoardAgent:
 
 
 def _bind(path: Path) -> socket.socket:
-    """A socket for the store's user alone. Nobody can connect before it listens, so there is no gap."""
+    """A socket that only the store's user may use. Its permissions are set before it starts to listen."""
     path.unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(str(path))

@@ -24,7 +24,6 @@ def read_log(paths: BoardPaths, service: str, cursor: str | None) -> LogText:
         if number == inode and offset.isdecimal() and len(offset) < 10 and int(offset) <= len(data):
             content, skipped = data[int(offset) :], False
         end = number, len(data)
-    text, used = codecs.utf_8_decode(
-        content, "replace"
-    )  # leaves an incomplete character for the next request
+    # This leaves an incomplete character for the next request.
+    text, used = codecs.utf_8_decode(content, "replace")
     return LogText(text, None if end is None else f"{end[0]}:{max(0, end[1] - len(content) + used)}", skipped)

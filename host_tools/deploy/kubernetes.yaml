@@ -1,6 +1,6 @@
 ---
-# Where the nodes find each other: the DNS has an address for each pod, also before it is ready, since none is
-# ready before they have met.
+# The nodes discover each other through this service. DNS lists each pod before it is ready, because no pod
+# becomes ready until the cluster has formed.
 apiVersion: v1
 kind: Service
 metadata:
@@ -15,7 +15,7 @@ spec:
       port: 4590
       targetPort: peers
 ---
-# Where clients begin: any node takes any request.
+# The entry point for clients. Any node accepts any request.
 apiVersion: v1
 kind: Service
 metadata:
@@ -28,7 +28,7 @@ spec:
       port: 4589
       targetPort: http
 ---
-# Two of three must stay, or nothing can be appended.
+# Two of three nodes must keep running, or nothing can be appended.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -47,7 +47,7 @@ metadata:
 spec:
   serviceName: shoal-peers
   replicas: 3
-  # All at once: the first would wait for the others for ever.
+  # Start all pods at once, because the first is not ready until the others run.
   podManagementPolicy: Parallel
   minReadySeconds: 10
   persistentVolumeClaimRetentionPolicy:
@@ -73,7 +73,7 @@ spec:
           type: RuntimeDefault
       affinity:
         podAntiAffinity:
-          # Required: two on one machine are lost together, and the third alone can store nothing.
+          # Two pods on one machine would fail together, and the third alone can store nothing.
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
@@ -99,7 +99,7 @@ spec:
               value: $(POD_NAME)
             - name: SHOAL_DATA_DIR
               value: /var/lib/shoal
-            # The address of the pod, not of every interface: the other nodes tell it to clients. IPv4.
+            # Listen on the pod's IPv4 address only, because the other nodes give this address to clients.
             - name: SHOAL_LISTEN
               value: $(POD_IP):4589
             - name: SHOAL_PEER_LISTEN
@@ -119,7 +119,7 @@ spec:
             # For `kubectl exec shoal-0 -- shoal ...`; give SHOAL_TOKEN there.
             - name: SHOAL_URL
               value: http://$(POD_IP):4589
-          # Recovery after a crash reads the whole journal before HTTP answers.
+          # Recovery after a crash reads the whole journal before HTTP responds.
           startupProbe:
             httpGet: {path: /livez, port: http}
             periodSeconds: 5
@@ -129,7 +129,7 @@ spec:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 5
             timeoutSeconds: 3
-          # Patient: a disk that hangs is no better after a restart.
+          # The limits are generous, because a restart does not repair a disk that hangs.
           livenessProbe:
             httpGet: {path: /livez, port: http}
             periodSeconds: 10
@@ -146,12 +146,12 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /var/lib/shoal
-            # Over the volume, so that all nodes know the same tokens and none can make its own.
+            # This is mounted over the volume, so that all nodes know the same tokens and none can make its own.
             - name: tokens
               mountPath: /var/lib/shoal/tokens.json
               subPath: tokens.json
               readOnly: true
-            # Each pod sees its own key alone.
+            # Each pod sees only its own key.
             - name: tls
               mountPath: /etc/shoal/tls
               subPathExpr: $(POD_NAME)

@@ -162,7 +162,7 @@ async def test_a_range_with_wrong_times_is_found_and_corrected_and_the_correctio
         clock.set_wall(now_us)
         await node.append("s", 4)
         assert (
-            "at positions 2 to 3 of store main are events that happen later than now"
+            "the events at positions 2 to 3 of store main are dated in the future"
             in (await shoal()).stdout
         )
         day = timestamp(now_us - OFF_US)[:10]
@@ -175,7 +175,7 @@ async def test_a_range_with_wrong_times_is_found_and_corrected_and_the_correctio
         assert [event.get("clock_time", event["timestamp"]) for event in events] == [timestamp(now_us)] * 4
         shown = (await shoal()).stdout
         assert f"correction {done['id']}: events 2 to 3 of store main by -400d" in shown
-        assert "later than now" not in shown
+        assert "dated in the future" not in shown
         await shoal("--take-back", done["id"])
         assert (await node.call("GET", "/v1/corrections")).json["corrections"] == []
         await shoal("--from-position", "4", "--shift", "+1h30m", stdin="y\n")

@@ -365,9 +365,8 @@ class Sequencer:
         if isinstance(why, DiskFull):
             self._disk_full(batch, why)
             return
-        self._queue.lanes.put_back(
-            batch
-        )  # the entry will never be applied, so the next leader may propose it
+        # The entry will never be applied, so the next leader may propose it.
+        self._queue.lanes.put_back(batch)
         self._wake()
 
     def _break(self, error: BaseException) -> None:

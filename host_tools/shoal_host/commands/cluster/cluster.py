@@ -61,9 +61,9 @@ def status(*, target: Target, as_json: bool) -> None:
     view, findings = best_view(found), diagnose(asked)
     good = takes_writes(findings)
     if as_json:
-        client = [{"url": a.url, "view": a.view, "error": a.error and a.error.code} for a in asked]
+        nodes = [{"url": a.url, "view": a.view, "error": a.error and a.error.code} for a in asked]
         fields = [finding.fields() for finding in findings]
-        print_json({"ok": good, "cluster": view, "boards": client, "findings": fields})
+        print_json({"ok": good, "cluster": view, "boards": nodes, "findings": fields})
     else:
         print_table(_COLUMNS, member_rows(view, found))
         click.echo(one_line(_summary(view)))

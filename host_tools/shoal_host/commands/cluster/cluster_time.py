@@ -1,4 +1,4 @@
-"""`shoal cluster time`: what time it is on each board, telling it to them, and times of events that were wrong."""
+"""`shoal cluster time`: shows and sets the time of the nodes, and corrects the times of events."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from shoal_host.terminal.prompts import agreed
 
 _COLUMNS: Final = ("id", "time", "source", "known by", "ahead")
 _APART_MS: Final = 1_000
-"""Clocks that differ by more are worth a word."""
+"""A larger difference between the clocks is reported."""
 
 
 @click.command(
@@ -33,7 +33,7 @@ Examples:
   shoal cluster time --from-position 1200 --to-position 1350 --shift +2h --yes
 """,
 )
-@click.option("--now", is_flag=True, help="Tell the boards the time of this machine.")
+@click.option("--now", is_flag=True, help="Set the nodes to the time of this machine.")
 @click.option(
     "--events-of",
     type=TimeSpan(),
@@ -63,16 +63,15 @@ def time(
     target: Target,
     as_json: bool,
 ) -> None:
-    """Show and set the time of the boards, correct event times.
+    """Show and set the time of the nodes, and correct the times of events.
 
-    Boards whose clocks are synchronised (ntp) give the time to those whose clocks are not. Where no board has
-    internet, --now tells them the time of the machine where you type it: one board is told, and it tells the others.
-    It is the same for one board and for a cluster. New events then get the right time; boards whose clocks are
-    synchronised keep theirs.
+    Nodes whose clocks are synchronised (ntp) share their time with the other nodes. If no node has internet, --now sends
+    the time of this machine to one node, which forwards it to the others. New events then get the right time. Nodes
+    whose clocks are synchronised keep their own time.
 
-    Events that a wrong clock has stamped are corrected by --shift: it shows what changes, and asks. Only their
-    clock_time changes, and it can be taken back. Events whose sender said when they happened (occurred_at) keep that.
-    --now and corrections need a token of role admin.
+    --shift corrects events that got their time from a wrong clock. It shows what will change, and asks first. Only
+    clock_time changes, and --take-back undoes the correction. Events with an occurred_at keep that time. --now and
+    corrections need a token with the role admin.
     """
     asked = [
         now,
@@ -82,8 +81,8 @@ def time(
     if sum(asked) > 1 or (to_position is not None and from_position is None):
         raise InvalidRequest("choose one: --now, a correction (which events, and --shift), or --take-back")
     if take_back is not None:
-        with_cluster(target, lambda boards: boards.take_back(target.store, take_back))
-        _done({"taken_back": take_back}, f"correction {take_back} is not in force any more", as_json=as_json)
+        with_cluster(target, lambda client: client.take_back(target.store, take_back))
+        _done({"taken_back": take_back}, f"correction {take_back} is undone", as_json=as_json)
     elif asked[1]:
         if shift is None or (events_of is None) == (from_position is None):
             raise InvalidRequest("a correction needs --shift, and either --events-of or --from-position")
@@ -101,15 +100,17 @@ def time(
 def _correct(event_range: EventRange, shift_us: int, target: Target, *, yes: bool, as_json: bool) -> None:
     note(one_line(event_range.describe(target.store, shift_us)))
     if not yes and not agreed("Correct them?"):
-        raise InvalidRequest("nothing was done; scripts write --yes", pointer="--yes")
+        raise InvalidRequest("nothing was changed; in scripts, pass --yes", pointer="--yes")
     wanted = {
         "id": uuid4().hex[:8],
         "from_position": event_range.first.position,
         "to_position": event_range.last.position,
         "shift_us": shift_us,
     }
-    done = with_cluster(target, lambda boards: boards.correct(target.store, wanted))
-    _done(done, f"corrected; shoal cluster time --take-back {done['id']} takes it back", as_json=as_json)
+    done = with_cluster(target, lambda client: client.correct(target.store, wanted))
+    _done(
+        done, f"corrected; shoal cluster time --take-back {done['id']} undoes the correction", as_json=as_json
+    )
 
 
 def _done(document: dict[str, Any], text: str, *, as_json: bool) -> None:
@@ -119,23 +120,23 @@ def _done(document: dict[str, Any], text: str, *, as_json: bool) -> None:
         click.echo(one_line(text))
 
 
-# -- what time it is -----------------------------------------------------------------------------
+# -- showing the time ----------------------------------------------------------------------------
 
 
 def _show(target: Target, *, now: bool, as_json: bool) -> None:
-    async def ask(boards: ClusterClient) -> View:
-        view = await (_tell(boards) if now else _first(boards, tell=False))
-        return view | {"corrections": await boards.corrections(target.store)}
+    async def ask(client: ClusterClient) -> View:
+        view = await (_set_time(client) if now else _ask_first_node(client, set_time=False))
+        return view | {"corrections": await client.corrections(target.store)}
 
     view = with_cluster(target, ask)
     if as_json:
         print_json(view)
         return
-    print_table(_COLUMNS, [_row(board) for board in view["boards"]])
+    print_table(_COLUMNS, [_row(node) for node in view["boards"]])
     if now and view["source"] == "ntp":
         click.echo(one_line(f"{view['node_id']} keeps its own time: its clock is synchronised"))
     if view["apart_ms"] > _APART_MS:
-        click.echo(f"the boards' times are {view['apart_ms'] / 1000:g} s apart")
+        click.echo(f"the nodes' clocks are {view['apart_ms'] / 1000:g} s apart")
     for each in view["corrections"]:
         event_range = f"events {each['from_position']} to {each['to_position']} of store {target.store}"
         click.echo(one_line(f"correction {each['id']}: {event_range} by {shown_shift(each['shift_us'])}"))
@@ -144,40 +145,42 @@ def _show(target: Target, *, now: bool, as_json: bool) -> None:
         until = local_time(_microseconds(each["until"]))
         click.echo(
             one_line(
-                f"at {positions} of store {each['store']} are events that happen later than now, until {until}: if a "
+                f"the events at {positions} of store {each['store']} are dated in the future, up to {until}: if a "
                 "clock was wrong, correct them with --events-of and --shift"
             )
         )
 
 
-async def _tell(boards: ClusterClient) -> View:
+async def _set_time(client: ClusterClient) -> View:
     here = datetime.now().astimezone()
-    note(f"this machine says that it is {here:%Y-%m-%d %H:%M:%S} {here:%Z} (UTC{here:%z})")
+    note(f"the time of this machine is {here:%Y-%m-%d %H:%M:%S} {here:%Z} (UTC{here:%z})")
     if not kernel_synchronised():
-        note("nothing here says that this clock is synchronised: compare it with another one")
-    return await _first(boards, tell=True)
+        note("this clock is not known to be synchronised: compare it with another one")
+    return await _ask_first_node(client, set_time=True)
 
 
-async def _first(boards: ClusterClient, *, tell: bool) -> View:
-    """What the first board says that can be reached. Raises ShoalError."""
-    for url in boards.urls:
+async def _ask_first_node(client: ClusterClient, *, set_time: bool) -> View:
+    """The response of the first node that can be reached. Raises ShoalError."""
+    for url in client.urls:
         body: dict[str, Any] = {"time": datetime.now(UTC).isoformat()}
         try:
-            return await (boards.post(url, "time", body) if tell else boards.time(url))
+            return await (client.post(url, "time", body) if set_time else client.time(url))
         except NotFound as error:
-            raise Unavailable(f"{url} runs an earlier release, which tells no time: update it") from error
+            raise Unavailable(
+                f"{url} runs an earlier release, which cannot share its time: update it"
+            ) from error
         except Unreachable:
-            if url == boards.urls[-1]:
+            if url == client.urls[-1]:
                 raise
-    raise AssertionError("a target names a board")
+    raise AssertionError("a target has at least one URL")
 
 
-def _row(board: dict[str, Any]) -> tuple[object, ...]:
-    if board["time"] is None:
-        return (board["id"], "not known", "", "", "")
-    shown = local_time(_microseconds(board["time"]))
-    known_by = "" if board["known_by"] == board["id"] else board["known_by"]
-    return (board["id"], shown, board["source"], known_by, f"{board['ahead_ms'] / 1000:g} s")
+def _row(node: dict[str, Any]) -> tuple[object, ...]:
+    if node["time"] is None:
+        return (node["id"], "not known", "", "", "")
+    shown = local_time(_microseconds(node["time"]))
+    known_by = "" if node["known_by"] == node["id"] else node["known_by"]
+    return (node["id"], shown, node["source"], known_by, f"{node['ahead_ms'] / 1000:g} s")
 
 
 def _microseconds(text: str) -> int:
