@@ -1,4 +1,4 @@
-"""The board agent: what it reads, how it keeps readings while the store is away, and when it gives up."""
+"""The board agent: what it measures, how it buffers readings while the store is down, and when it exits."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ READING = Reading(
 
 
 class VirtualTime:
-    """A clock that stands still until a test moves it, and the sleep that goes with it."""
+    """A fake clock that only the test advances, with a matching `sleep`."""
 
     def __init__(self) -> None:
         self.now_ms = 5_000
@@ -73,7 +73,7 @@ class VirtualTime:
         await future
 
     async def advance(self, milliseconds: int) -> None:
-        """Move time on, waking sleepers one after the other at their own moments."""
+        """Advance the clock, and wake each sleeper in order at its deadline."""
         until = self.now_ms + milliseconds
         await settle()
         while due := [entry for entry in self._sleepers if entry[0] <= until]:
@@ -92,15 +92,15 @@ async def settle() -> None:
         await asyncio.sleep(0)
 
 
-class StillBoard:
-    """A board whose counters grow by one with each look."""
+class FakeBoard:
+    """A board whose counter of sent bytes grows by one with each reading."""
 
     def __init__(self) -> None:
-        self.looks = 0
+        self.reads = 0
 
     async def read(self) -> Reading:
-        self.looks += 1
-        return replace(READING, network_sent_bytes=self.looks)
+        self.reads += 1
+        return replace(READING, network_sent_bytes=self.reads)
 
     def describe(self) -> dict[str, Any]:
         return {"hostname": "fake"}
@@ -108,9 +108,9 @@ class StillBoard:
 
 @dataclass
 class MemoryStream:
-    """One stream with the store's rules for event ids; `failures` are met one per append, in order.
+    """One stream with the store's rules for event ids; each append raises the next of `failures`.
 
-    An outcome of "applied" or "unknown" stores the batch before it fails: the answer was lost.
+    An outcome of "applied" or "unknown" stores the batch before it fails: the response was lost.
     """
 
     events: list[NewEvent] = field(default_factory=list)
@@ -137,13 +137,13 @@ class MemoryStream:
             raise EventIdReused(stream_id, str(known[0]))
 
     def numbers(self) -> list[int]:
-        """The number of each event in the order they were made."""
+        """The sequence numbers of the stored events, which count in order of creation."""
         return [int(str(event.event_id)) for event in self.events]
 
 
 @dataclass
-class Bench:
-    """A monitor at work and everything around it."""
+class Harness:
+    """A running monitor and its dependencies."""
 
     monitor: Monitor
     time: VirtualTime
@@ -153,15 +153,15 @@ class Bench:
 
 
 @asynccontextmanager
-async def running(stream: MemoryStream, **options: Any) -> AsyncIterator[Bench]:
-    """A monitor on a virtual clock, ended with the block."""
+async def running(stream: MemoryStream, **options: Any) -> AsyncIterator[Harness]:
+    """Run a monitor on a fake clock until the block exits."""
     time, reports = VirtualTime(), []
-    surroundings = Dependencies(StillBoard(), time, time.sleep, counting(), Random(1), reports.append)
-    monitor = Monitor(stream, Settings("n1", **options), surroundings)
+    dependencies = Dependencies(FakeBoard(), time, time.sleep, counting(), Random(1), reports.append)
+    monitor = Monitor(stream, Settings("n1", **options), dependencies)
     task = asyncio.create_task(monitor.run())
     await settle()
     try:
-        yield Bench(monitor, time, stream, reports, task)
+        yield Harness(monitor, time, stream, reports, task)
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
@@ -177,65 +177,67 @@ def unreachable(times: int) -> list[ShoalError]:
 
 
 async def test_appends_one_start_and_then_one_reading_per_interval() -> None:
-    async with running(MemoryStream()) as bench:
-        await bench.time.advance(3_000)
-        types = [event.event_type for event in bench.stream.events]
+    async with running(MemoryStream()) as harness:
+        await harness.time.advance(3_000)
+        types = [event.event_type for event in harness.stream.events]
         assert types == ["board_agent_started"] + ["board_measured"] * 3
-        assert [event.data["network_sent_bytes"] for event in bench.stream.events[1:]] == [
+        assert [event.data["network_sent_bytes"] for event in harness.stream.events[1:]] == [
             {"$sum": 1},
             {"$sum": 1},
             {"$sum": 1},
         ]
 
 
-async def test_readings_that_were_deleted_before_their_answer_came_are_done_with() -> None:
+async def test_readings_that_were_deleted_before_the_response_do_not_stop_the_agent() -> None:
     lost = Timeout("no answer", outcome="unknown")
-    async with running(MemoryStream(failures=[lost, EventDeleted("board-n1", "0", 0)])) as bench:
-        await bench.time.advance(30_000)
-        assert not bench.task.done()
-        assert bench.stream.numbers() == list(range(31))
+    async with running(MemoryStream(failures=[lost, EventDeleted("board-n1", "0", 0)])) as harness:
+        await harness.time.advance(30_000)
+        assert not harness.task.done()
+        assert harness.stream.numbers() == list(range(31))
 
 
-async def test_readings_stay_on_the_grid_of_their_interval() -> None:
-    """A turn that comes late is followed by one on the grid, and turns that were missed stay missed."""
-    async with running(MemoryStream(), interval_s=2.0) as bench:
-        await bench.time.advance(2_000)
-        bench.time.now_ms += 5_500  # the board slept
-        await bench.time.advance(2_600)
-        moments = [event.data["measured_epoch_us"] // 1000 % 100_000 for event in bench.stream.events[1:]]
-        assert moments == [5_100, 12_500, 13_100, 15_100]
+async def test_readings_stay_aligned_to_their_interval() -> None:
+    """After a late reading, the next one is on schedule. Missed readings are not made up for."""
+    async with running(MemoryStream(), interval_s=2.0) as harness:
+        await harness.time.advance(2_000)
+        harness.time.now_ms += 5_500  # the board slept
+        await harness.time.advance(2_600)
+        timestamps = [
+            event.data["measured_epoch_us"] // 1000 % 100_000 for event in harness.stream.events[1:]
+        ]
+        assert timestamps == [5_100, 12_500, 13_100, 15_100]
 
 
-async def test_readings_made_while_the_store_is_away_arrive_later_in_order() -> None:
-    async with running(MemoryStream(failures=unreachable(6))) as bench:
-        await bench.time.advance(4_000)
-        assert bench.stream.events == []
-        await bench.time.advance(30_000)
-        assert bench.stream.numbers() == list(range(35))
-        assert len(bench.reports) == 2
-        assert "keeping them" in bench.reports[0]
-        assert "accepts readings again" in bench.reports[1]
+async def test_readings_taken_while_the_store_is_down_arrive_later_in_order() -> None:
+    async with running(MemoryStream(failures=unreachable(6))) as harness:
+        await harness.time.advance(4_000)
+        assert harness.stream.events == []
+        await harness.time.advance(30_000)
+        assert harness.stream.numbers() == list(range(35))
+        assert len(harness.reports) == 2
+        assert "keeping them" in harness.reports[0]
+        assert "accepts readings again" in harness.reports[1]
 
 
-async def test_readings_say_when_they_were_made_however_late_they_are_stored() -> None:
-    async with running(MemoryStream(failures=unreachable(6))) as bench:
-        await bench.time.advance(30_000)
-        readings = bench.stream.events[1:]
+async def test_readings_keep_their_timestamp_however_late_they_are_stored() -> None:
+    async with running(MemoryStream(failures=unreachable(6))) as harness:
+        await harness.time.advance(30_000)
+        readings = harness.stream.events[1:]
         assert len(readings) == 30
         assert [event.occurred_at for event in readings] == [
             event.data["measured_epoch_us"] for event in readings
         ]
 
 
-async def test_a_clock_that_is_not_synchronised_gives_no_time_that_nobody_could_correct() -> None:
-    async with running(MemoryStream()) as bench:
-        bench.time.quality = "rtc"
-        await bench.time.advance(3_000)
-        assert [event.occurred_at is None for event in bench.stream.events] == [False, True, True, True]
+async def test_readings_have_no_occurred_at_while_the_clock_is_not_synchronised() -> None:
+    async with running(MemoryStream()) as harness:
+        harness.time.quality = "rtc"
+        await harness.time.advance(3_000)
+        assert [event.occurred_at is None for event in harness.stream.events] == [False, True, True, True]
 
 
-class EarlierStream(MemoryStream):
-    """Refuses events that say when they happened, until its update is confirmed."""
+class Level1Stream(MemoryStream):
+    """Refuses events with `occurred_at` until feature level 2 is confirmed."""
 
     confirmed = False
 
@@ -247,21 +249,21 @@ class EarlierStream(MemoryStream):
 
 
 async def test_a_store_before_its_update_is_confirmed_gets_readings_without_times() -> None:
-    stream = EarlierStream()
-    async with running(stream) as bench:
-        await bench.time.advance(10_000)
+    stream = Level1Stream()
+    async with running(stream) as harness:
+        await harness.time.advance(10_000)
         assert stream.numbers() == list(range(11))
         assert stream.appends == 12  # refused once
         stream.confirmed = True
         stream.failures = [Timeout("no answer", outcome="unknown")]
-        await bench.time.advance(RETRY_OCCURRED_AT_MS)
+        await harness.time.advance(RETRY_OCCURRED_AT_MS)
         assert stream.numbers() == list(range(11 + RETRY_OCCURRED_AT_MS // 1000))
         assert stream.events[-12].occurred_at is None
         assert stream.events[-1].occurred_at is not None
 
 
 async def test_a_batch_that_was_sent_without_times_is_repeated_without_them() -> None:
-    stream, time = EarlierStream(), VirtualTime()
+    stream, time = Level1Stream(), VirtualTime()
     sink, batch = OccurredAtFallback(stream, time), [NewEvent("e", {}, event_id="0", occurred_at=1)]
     stream.failures = [Timeout("no answer", outcome="unknown")]
     with pytest.raises(Timeout):
@@ -274,32 +276,32 @@ async def test_a_batch_that_was_sent_without_times_is_repeated_without_them() ->
     assert sent[0][0].occurred_at is None
 
 
-async def test_a_lost_answer_leads_to_no_second_copy() -> None:
+async def test_a_lost_response_causes_no_duplicate() -> None:
     lost = Timeout("no answer in time", outcome="unknown")
-    async with running(MemoryStream(failures=[lost, Unreachable("gone"), lost])) as bench:
-        await bench.time.advance(20_000)
-        assert bench.stream.numbers() == list(range(21))
+    async with running(MemoryStream(failures=[lost, Unreachable("gone"), lost])) as harness:
+        await harness.time.advance(20_000)
+        assert harness.stream.numbers() == list(range(21))
 
 
 @settings(max_examples=40, deadline=None)
 @given(outcomes=st.lists(st.sampled_from(["not-applied", "unknown", "applied"]), max_size=10))
-def test_whatever_the_store_answers_each_reading_is_stored_once_and_in_order(outcomes: list[Any]) -> None:
+def test_each_reading_is_stored_once_and_in_order_for_any_sequence_of_failures(outcomes: list[Any]) -> None:
     async def scenario() -> None:
         failures: list[ShoalError] = [Timeout("lost", outcome=outcome) for outcome in outcomes]
-        async with running(MemoryStream(failures=failures), batch_events=3) as bench:
-            await bench.time.advance(60_000)
-            assert bench.stream.numbers() == list(range(61))
+        async with running(MemoryStream(failures=failures), batch_events=3) as harness:
+            await harness.time.advance(60_000)
+            assert harness.stream.numbers() == list(range(61))
 
     asyncio.run(scenario())
 
 
-async def test_full_memory_drops_the_oldest_and_says_how_many() -> None:
+async def test_a_full_buffer_drops_the_oldest_readings_and_reports_how_many() -> None:
     stream = MemoryStream(failures=unreachable(1_000))
-    async with running(stream, capacity=10, batch_events=2) as bench:
-        await bench.time.advance(30_000)
+    async with running(stream, capacity=10, batch_events=2) as harness:
+        await harness.time.advance(30_000)
         stream.failures.clear()
-        await bench.time.advance(20_000)
-        numbers = bench.stream.numbers()
+        await harness.time.advance(20_000)
+        numbers = harness.stream.numbers()
         assert numbers[0] == 0  # the batch that was tried stays as it is
         assert numbers == sorted(set(numbers))
         missing = numbers[-1] + 1 - len(numbers)
@@ -309,28 +311,28 @@ async def test_full_memory_drops_the_oldest_and_says_how_many() -> None:
 
 
 async def test_retries_slow_down_to_one_in_ten_seconds() -> None:
-    async with running(MemoryStream(failures=unreachable(10_000))) as bench:
-        await bench.time.advance(60_000)
-        before = bench.stream.appends
-        await bench.time.advance(100_000)
-        assert 10 <= bench.stream.appends - before <= 20
+    async with running(MemoryStream(failures=unreachable(10_000))) as harness:
+        await harness.time.advance(60_000)
+        before = harness.stream.appends
+        await harness.time.advance(100_000)
+        assert 10 <= harness.stream.appends - before <= 20
 
 
-async def test_an_answer_that_waiting_cannot_change_ends_the_agent() -> None:
-    async with running(MemoryStream(failures=[Forbidden("the token does not allow appends")])) as bench:
+async def test_a_permanent_error_ends_the_agent() -> None:
+    async with running(MemoryStream(failures=[Forbidden("the token does not allow appends")])) as harness:
         await settle()
         with pytest.raises(Forbidden):
-            await bench.task
+            await harness.task
 
 
-async def test_stop_first_stores_what_was_read() -> None:
-    async with running(MemoryStream(failures=unreachable(4))) as bench:
-        await bench.time.advance(1_000)
-        assert bench.stream.events == []
-        bench.monitor.stop()
-        await bench.time.advance(10_000)
-        await asyncio.wait_for(bench.task, FINAL_FLUSH_S + 1)
-        assert bench.stream.numbers() == [0, 1]
+async def test_stop_flushes_the_buffered_readings() -> None:
+    async with running(MemoryStream(failures=unreachable(4))) as harness:
+        await harness.time.advance(1_000)
+        assert harness.stream.events == []
+        harness.monitor.stop()
+        await harness.time.advance(10_000)
+        await asyncio.wait_for(harness.task, FINAL_FLUSH_S + 1)
+        assert harness.stream.numbers() == [0, 1]
 
 
 def test_an_event_has_gauges_as_they_are_and_counters_as_sums() -> None:
@@ -341,7 +343,7 @@ def test_an_event_has_gauges_as_they_are_and_counters_as_sums() -> None:
     assert data["memory_used_percent"] == 75.0
     assert data["disks"] == {"/": {"total_bytes": 220, "used_bytes": 50, "used_percent": 25.0}}
     assert data["network_received_bytes"] == {"$sum": 25}
-    assert data["disk_written_bytes"] == {"$sum": 0}  # went back: reset, not negative growth
+    assert data["disk_written_bytes"] == {"$sum": 0}  # The counter was reset, so it has not grown.
 
 
 async def test_this_machine_has_readings() -> None:
@@ -353,7 +355,7 @@ async def test_this_machine_has_readings() -> None:
     assert board.describe()["cpus"] >= 1
 
 
-async def test_in_a_container_its_share_of_the_memory_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_in_a_container_the_memory_limit_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(readings, "limit_memory", lambda machine: machine._replace(total=1000, available=100))
     reading = await PsutilBoard().read()
     assert (reading.memory_total_bytes, reading.memory_available_bytes) == (1000, 100)
@@ -390,7 +392,7 @@ def test_the_outbox_keeps_order_and_bounds(capacity: int, steps: list[str]) -> N
     )
 
 
-def test_an_address_that_is_none_is_refused_with_exit_code_2(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_invalid_url_is_refused_with_exit_code_2(capsys: pytest.CaptureFixture[str]) -> None:
     assert agent.main(["--url", "nonsense"]) == 2
     assert capsys.readouterr().err.count("\n") == 1
 
@@ -405,7 +407,7 @@ def test_bad_options_are_refused_with_exit_code_2(
     assert "Traceback" not in capsys.readouterr().err
 
 
-async def test_what_runs_beside_the_readings_ends_with_them_and_its_error_ends_both() -> None:
+async def test_a_background_task_ends_with_the_main_task_and_its_error_ends_both() -> None:
     ended: list[str] = []
 
     async def forever(name: str) -> None:

@@ -67,7 +67,7 @@ def test_a_refused_program_changes_nothing(tmp_path, bad):
     ]
 
 
-def test_an_archive_with_any_byte_damaged_is_refused_or_still_right(tmp_path):
+def test_an_archive_with_any_byte_damaged_is_refused_or_unpacks_correctly(tmp_path):
     paths, file = board_paths(tmp_path), archive(tmp_path, {"main.py": 0o644})
     good = file.read_bytes()
     for index, byte in enumerate(good):

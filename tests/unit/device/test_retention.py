@@ -1,4 +1,4 @@
-"""The default retention of a board's own streams: set once, and never against what a person decided."""
+"""The default retention policy of the agent's streams is set once, and never overrides a user's choice."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ async def store(tmp_path: Path) -> AsyncIterator[Store]:
 
 
 async def start_agent(store: Store, reports: list[str] | None = None, kept_bytes: int = KEPT_BYTES) -> None:
-    """What an agent that begins does."""
-    said = [] if reports is None else reports
-    await DefaultRetention(store, STREAMS, said.append, kept_bytes).ensure()
+    """Apply the default retention policy, as an agent does at startup."""
+    messages = [] if reports is None else reports
+    await DefaultRetention(store, STREAMS, messages.append, kept_bytes).ensure()
 
 
 async def policies(store: Store) -> dict[str, int | None]:
@@ -39,7 +39,7 @@ async def test_both_streams_get_a_limit_in_bytes(store: Store) -> None:
     assert await policies(store) == dict.fromkeys(STREAMS, KEPT_BYTES)
 
 
-async def test_a_policy_that_was_changed_or_removed_stays_so_also_after_a_cut(store: Store) -> None:
+async def test_a_changed_or_removed_policy_is_not_restored_even_after_a_scavenge(store: Store) -> None:
     await start_agent(store)
     await store.retention.set(STREAMS[0], max_bytes=5)
     await store.retention.remove(STREAMS[1])
@@ -51,7 +51,7 @@ async def test_a_policy_that_was_changed_or_removed_stays_so_also_after_a_cut(st
     assert await policies(store) == {STREAMS[0]: 5}
 
 
-async def test_a_pattern_of_somebody_else_is_enough(store: Store) -> None:
+async def test_no_default_is_set_if_another_policy_matches(store: Store) -> None:
     await store.retention.set("board-*", max_age_ms=1_000_000)
     await start_agent(store)
     await store.retention.remove("board-*")
@@ -59,7 +59,7 @@ async def test_a_pattern_of_somebody_else_is_enough(store: Store) -> None:
     assert await policies(store) == {}
 
 
-async def test_a_long_stream_of_before_loses_nothing_unasked(store: Store) -> None:
+async def test_no_default_is_set_if_it_would_remove_existing_events(store: Store) -> None:
     await store.streams.append(STREAMS[0], -2, [NewEvent("board_measured", {})] * 10)
     reports: list[str] = []
     await start_agent(store, reports, kept_bytes=10 * LARGE_EVENT_BYTES)
@@ -68,7 +68,7 @@ async def test_a_long_stream_of_before_loses_nothing_unasked(store: Store) -> No
     assert "shoal retention set 'board-n1*'" in reports[0]
 
 
-async def test_a_refusal_is_told_once_and_tried_again_later(
+async def test_a_refusal_is_logged_once_and_retried_later(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Refusing:

@@ -1,4 +1,4 @@
-"""Summaries of minutes: what is in one, and that each minute comes once whatever happens to agent and store."""
+"""Per-minute summaries: their contents, and that each minute is summarised once despite failures."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ STREAM, MINUTES = "board-n1", "board-n1-minutes"
 
 
 def reading(second: int, **more: Any) -> NewEvent:
-    """What the agent stores at that second."""
+    """The event that the agent stores at that second."""
     data = {
         "measured_epoch_us": START_US + second * 1_000_000,
         "measurements": {"$sum": 1},
@@ -42,18 +42,18 @@ async def store(tmp_path: Path) -> AsyncIterator[Store]:
 
 
 class Asleep(Exception):
-    """What `run` ends with here where it would wait for the next look."""
+    """Raised by the fake `sleep` to end `run` where it would wait for the next poll."""
 
 
 def summaries_of(store: Store, reports: list[str] | None = None) -> Summaries:
     async def sleep(seconds: float) -> None:
         raise Asleep
 
-    said = [] if reports is None else reports
-    return Summaries(store, STREAM, sleep=sleep, report=said.append)
+    messages = [] if reports is None else reports
+    return Summaries(store, STREAM, sleep=sleep, report=messages.append)
 
 
-async def look_at_all(summaries: Summaries) -> None:
+async def poll_until_idle(summaries: Summaries) -> None:
     while await summaries.poll():
         pass
 
@@ -84,18 +84,18 @@ def test_a_summary_has_count_lowest_highest_sum_and_last() -> None:
     assert "measurements_dropped" not in data
 
 
-def test_what_is_no_reading_is_passed_over() -> None:
+def test_invalid_values_are_skipped() -> None:
     data = summarised([{"cpu_percent": "much", "network_sent_bytes": 7, "temperatures_celsius": None}])
     assert data == {"measurements": {"$sum": 1}}
 
 
 async def test_each_minute_is_summarised_when_the_next_begins(store: Store) -> None:
     summaries = summaries_of(store)
-    assert await summaries.poll()  # soon again: the first reading is on its way
+    assert await summaries.poll()  # It polls again soon, because the first reading is about to arrive.
     with pytest.raises(StreamNotFound):
         await minutes(store)
     await store.streams.append(STREAM, -2, [NewEvent("board_agent_started", {}), *map(reading, range(150))])
-    await look_at_all(summaries)
+    await poll_until_idle(summaries)
     first, second = await minutes(store)
     assert (first.event_type, first.data["through_version"], second.data["through_version"]) == (
         SUMMARISED,
@@ -105,35 +105,35 @@ async def test_each_minute_is_summarised_when_the_next_begins(store: Store) -> N
     assert second.data["minute_epoch_us"] - first.data["minute_epoch_us"] == 60_000_000
 
 
-async def test_a_summary_happened_when_its_last_reading_did(store: Store) -> None:
+async def test_a_summary_has_the_timestamp_of_its_last_reading(store: Store) -> None:
     late = [
         msgspec.structs.replace(each, occurred_at=each.data["measured_epoch_us"])
         for each in map(reading, range(61))
     ]
     await store.streams.append(STREAM, -2, [*late, *map(reading, range(61, 121))])
-    await look_at_all(summaries_of(store))
+    await poll_until_idle(summaries_of(store))
     first, second = await minutes(store)
     assert first.clock_us == START_US + 59_000_000
-    assert second.clock_us == second.epoch_us  # its readings do not say it themselves
+    assert second.clock_us == second.epoch_us  # Its readings have no `occurred_at`.
     assert await store.streams.read(MINUTES, since=START_US) == [first]
 
 
-async def test_a_minute_with_a_gap_says_how_many_readings_it_has(store: Store) -> None:
+async def test_a_minute_with_a_gap_reports_how_many_readings_it_has(store: Store) -> None:
     late = reading(31, measurements_dropped={"$sum": 11})
     await store.streams.append(STREAM, -2, [*map(reading, range(20)), late, reading(60)])
-    await look_at_all(summaries_of(store))
+    await poll_until_idle(summaries_of(store))
     (only,) = await minutes(store)
     assert only.data["measurements"] == {"$sum": 21}
     assert only.data["measurements_dropped"] == {"$sum": 11}
 
 
 @pytest.mark.parametrize("restart_every", [7, 60, 95])
-async def test_an_agent_that_is_started_again_gives_each_minute_once_and_whole(
+async def test_a_restarted_agent_summarises_each_minute_once_and_completely(
     store: Store, restart_every: int
 ) -> None:
     for second in range(0, 400, restart_every):
         await store.streams.append(STREAM, -2, [*map(reading, range(second, second + restart_every))])
-        await look_at_all(summaries_of(store))
+        await poll_until_idle(summaries_of(store))
     found = await minutes(store)
     assert [event.data["measurements"]["$sum"] for event in found] == [60] * len(found)
     assert len({event.data["minute_epoch_us"] for event in found}) == len(found) >= 6
@@ -142,13 +142,13 @@ async def test_an_agent_that_is_started_again_gives_each_minute_once_and_whole(
 async def test_a_clock_that_goes_back_or_stands_still_loses_no_reading(store: Store) -> None:
     seconds = [*range(70), *range(70), *[5] * 1_300, 600]
     await store.streams.append(STREAM, -2, [reading(second) for second in seconds])
-    await look_at_all(summaries_of(store))
+    await poll_until_idle(summaries_of(store))
     counts = [event.data["measurements"]["$sum"] for event in await minutes(store)]
     assert counts == [60, 10, 60, 10, 600, 600, 100]
 
 
-class _Losing:
-    """Streams whose appends are stored, but answered as if nobody knew."""
+class _LosingResponses:
+    """Streams that store each append, and then raise a timeout with an unknown outcome."""
 
     def __init__(self, store: Store) -> None:
         self._streams = store.streams
@@ -161,30 +161,30 @@ class _Losing:
         raise Timeout("no answer", outcome="unknown")
 
 
-async def test_a_lost_answer_leads_to_no_second_summary(
+async def test_a_lost_response_causes_no_duplicate_summary(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await store.streams.append(STREAM, -2, [*map(reading, range(130))])
     reports: list[str] = []
     summaries = summaries_of(store, reports)
     with monkeypatch.context() as patched:
-        patched.setattr(store, "streams", _Losing(store))
+        patched.setattr(store, "streams", _LosingResponses(store))
         with pytest.raises(Asleep):
             await summaries.run()
-    assert reports == []  # the readings' own line says that the store does not answer
-    await look_at_all(summaries)
+    assert reports == []  # The monitor already logs that the store does not respond.
+    await poll_until_idle(summaries)
     assert [event.data["through_version"] for event in await minutes(store)] == [59, 119]
 
 
-async def test_an_error_is_told_once_until_it_is_over(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    class Failing(_Losing):
+async def test_an_error_is_logged_once_until_it_clears(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Failing(_LosingResponses):
         async def read_page(self, *_: Any) -> Any:
             raise InternalError("a bug")
 
     await store.streams.append(STREAM, -2, [*map(reading, range(130))])
     reports: list[str] = []
     summaries = summaries_of(store, reports)
-    for times_told in (1, 2):
+    for times_logged in (1, 2):
         with monkeypatch.context() as patched:
             patched.setattr(store, "streams", Failing(store))
             for _ in range(2):
@@ -192,23 +192,23 @@ async def test_an_error_is_told_once_until_it_is_over(store: Store, monkeypatch:
                     await summaries.run()
         with pytest.raises(Asleep):
             await summaries.run()
-        assert len(reports) == times_told
+        assert len(reports) == times_logged
     assert len(await minutes(store)) == 2
 
 
-async def test_summaries_that_were_deleted_stay_deleted_and_new_ones_come(store: Store) -> None:
+async def test_deleted_summaries_stay_deleted_and_new_ones_are_appended(store: Store) -> None:
     await store.streams.append(STREAM, -2, [*map(reading, range(130))])
-    await look_at_all(summaries_of(store))
+    await poll_until_idle(summaries_of(store))
     await store.streams.delete(MINUTES)
     await store.streams.append(STREAM, -2, [*map(reading, range(130, 190))])
-    await look_at_all(summaries_of(store))
+    await poll_until_idle(summaries_of(store))
     assert [event.data["through_version"] for event in await minutes(store)] == [180]
 
 
 async def test_a_store_that_refuses_ends_the_summaries_with_one_line(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    class Refusing(_Losing):
+    class Refusing(_LosingResponses):
         async def append(self, *_: Any) -> int:
             raise Forbidden("the token is for the streams board-n1")
 
@@ -225,32 +225,32 @@ async def test_states_are_saved_and_both_streams_fold_to_the_same_totals(store: 
     for start in range(0, count, 1_000):
         await store.streams.append(STREAM, -2, [*map(reading, range(start, min(start + 1_000, count)))])
     before = await store.aggregate(STREAM)
-    await look_at_all(summaries_of(store))
+    await poll_until_idle(summaries_of(store))
     saved = await store.snapshots.list(STREAM)
     assert [snapshot.version for snapshot in saved] == [3_599, 7_199]
     assert await store.aggregate(STREAM, at=count - 1) == before
     through = (await minutes(store))[-1].data["through_version"]
-    raw, thin = await store.aggregate(STREAM, at=through), await store.aggregate(MINUTES)
+    raw, summary = await store.aggregate(STREAM, at=through), await store.aggregate(MINUTES)
     for name in ("measurements", "network_sent_bytes", "cpu_percent", "processes"):
-        assert thin.state[name] == raw.state[name]
+        assert summary.state[name] == raw.state[name]
 
 
-async def test_readings_that_a_person_removed_early_cost_their_total_not_the_summaries(store: Store) -> None:
+async def test_scavenging_readings_early_does_not_affect_the_summaries(store: Store) -> None:
     summaries = summaries_of(store)
     await store.streams.append(STREAM, -2, [*map(reading, range(150))])
-    await look_at_all(summaries)
+    await poll_until_idle(summaries)
     await store.streams.scavenge(STREAM, keep_versions=10, require_snapshot=False)
     for start in range(150, READINGS_PER_SNAPSHOT + 300, 750):
         await store.streams.append(STREAM, -2, [*map(reading, range(start, start + 750))])
-        await look_at_all(summaries)
-    await look_at_all(summaries_of(store))
+        await poll_until_idle(summaries)
+    await poll_until_idle(summaries_of(store))
     with pytest.raises(BeginningRemoved):
         await store.aggregate(STREAM)
     totals = (await store.aggregate(MINUTES)).state
     assert totals["measurements"] == totals["network_sent_bytes_last"] + 1  # the last reading's number
 
 
-def test_the_same_readings_give_the_same_ids_and_others_give_others() -> None:
+def test_summary_ids_are_deterministic_and_differ_for_other_readings() -> None:
     def ids(stream_id: str, first_version: int) -> list[str | None]:
         found, gathered = [], Minutes(stream_id)
         for second in range(130):

@@ -1,4 +1,4 @@
-"""Records and the boot environment: what was written is read, and damage is noticed."""
+"""Records and the boot environment are read back as written, and damage is detected."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_any_content_is_read_or_refused(text: bytes) -> None:
     assert decode_environment(zlib.crc32(text + b"\0").to_bytes(4, "little") + text + b"\0") is not None
 
 
-def test_an_environment_that_is_damaged_or_blank_is_not_believed() -> None:
+def test_a_damaged_or_blank_environment_is_rejected() -> None:
     block = encode_environment({"BOOT_ORDER": "A B"}, 64)
     assert decode_environment(block) == {"BOOT_ORDER": "A B"}
     for damaged in (block.replace(b"A B", b"B A"), block[:-1], bytes(64), b"\xff" * 64, b""):
@@ -81,6 +81,6 @@ def test_an_environment_that_is_damaged_or_blank_is_not_believed() -> None:
 
 
 @pytest.mark.parametrize(("start", "mistake"), [(448, "root-b overlaps root-a"), (444, "overlaps")])
-def test_a_layout_needs_room_for_the_table_of_each_logical_partition(start: int, mistake: str) -> None:
+def test_a_layout_needs_space_for_the_table_of_each_logical_partition(start: int, mistake: str) -> None:
     with pytest.raises(ValueError, match=mistake):
         parse_layout((SOURCES / "layout.toml").read_bytes().replace(b"452", b"%d" % start))

@@ -1,4 +1,4 @@
-"""The command line without a board: help, parsing, exit codes, what is printed, and processes it starts."""
+"""The command line without a node: help, parsing, exit codes, output, and child processes."""
 
 from __future__ import annotations
 
@@ -96,14 +96,14 @@ def test_errors_end_with_the_documented_exit_code_and_one_line(error: errors.Sho
     assert str(error) in result.stderr
 
 
-def test_no_error_of_the_tree_ends_with_success() -> None:
+def test_no_error_class_has_exit_code_0() -> None:
     kinds = list(_all_errors())
     assert len(kinds) > 25
     for kind in kinds:
         assert exit_code(kind.__new__(kind)) > 0, kind
 
 
-def test_an_unknown_outcome_is_told() -> None:
+def test_an_unknown_outcome_is_reported() -> None:
     lost = errors.Timeout("no answer in time", outcome="unknown")
     result = run("append", "s", "t", "1", store=Recorder(lost))
     assert (result.exit_code, "check whether it was applied before you retry" in result.stderr) == (5, True)
@@ -124,14 +124,14 @@ def test_an_error_with_json_is_a_json_document() -> None:
     )
 
 
-def test_what_a_store_sends_cannot_command_the_terminal() -> None:
+def test_text_from_a_store_cannot_inject_terminal_escapes() -> None:
     assert one_line("a\x1b[31mb\nc\u202e\x9b") == r"a\x1b[31mb c\u202e\x9b"
     result = run("append", "s", "t", "1", store=Recorder(errors.InternalError("\x1b]0;owned\x07\nmore")))
     assert "\x1b" not in result.stderr
     assert result.stderr.count("\n") == 1
 
 
-def test_the_token_may_be_in_a_file_and_the_authority_is_one(tmp_path: Path) -> None:
+def test_token_file_and_ca_file_are_passed_to_the_client(tmp_path: Path) -> None:
     (tmp_path / "token").write_bytes(b"\xef\xbb\xbfsecret\r\n")
     store = Recorder()
     options = ("--token-file", str(tmp_path / "token"), "--ca-file", "ca.pem")
@@ -142,8 +142,8 @@ def test_the_token_may_be_in_a_file_and_the_authority_is_one(tmp_path: Path) -> 
     assert "none cannot be read: No such file" in missing.stderr
 
 
-def test_json_cannot_command_the_terminal_either(capfd: pytest.CaptureFixture[str]) -> None:
-    """JSON lets U+007F to U+009F stand in a text; U+009B begins what a terminal obeys."""
+def test_json_output_cannot_inject_terminal_escapes(capfd: pytest.CaptureFixture[str]) -> None:
+    """JSON allows U+007F to U+009F unescaped in strings, and U+009B starts a terminal control sequence."""
     sent = "\x1b[31m \x7f \x85 \x9b31m \u00a0 \u00e9 \u20ac \U0001f41f"
     print_json({"data": msgspec.Raw(json.dumps(sent, ensure_ascii=False).encode())})
     shown = capfd.readouterr().out
@@ -219,7 +219,7 @@ def test_nothing_on_standard_input_is_nothing_to_append() -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "stdin", "says"),
+    ("arguments", "stdin", "message"),
     [
         (("append", "s", "t"), None, "give DATA as JSON"),
         (("append", "s", "t", "plain"), None, "DATA is not acceptable as JSON"),
@@ -247,18 +247,18 @@ def test_nothing_on_standard_input_is_nothing_to_append() -> None:
         (("nothing",), None, "No such command"),
     ],
 )
-def test_bad_usage_ends_with_2_and_says_what_to_write(
-    arguments: tuple[str, ...], stdin: str | bytes | None, says: str
+def test_bad_usage_exits_with_2_and_explains_the_correction(
+    arguments: tuple[str, ...], stdin: str | bytes | None, message: str
 ) -> None:
     store = Recorder()
     result = run(*arguments, store=store, stdin=stdin)
     assert result.exit_code == 2
-    assert says in result.stderr
+    assert message in result.stderr
     assert store.appends == []
 
 
-def test_a_bad_line_says_how_many_events_came_before_it() -> None:
-    """Lines are appended as they come: here the last one, without an end of line, comes after the first."""
+def test_an_invalid_line_reports_how_many_events_were_appended() -> None:
+    """Lines are appended as they arrive. The last line has no line end, so it is read after the first."""
     store = Recorder()
     result = run("append", "s", "t", "-", store=store, stdin="1\n{")
     assert result.exit_code == 2
@@ -295,7 +295,7 @@ def test_a_directory_that_cannot_be_written_is_one_line(tmp_path: Path) -> None:
         (("--role", "admin", "--stream", "mine-*"), True),
     ],
 )
-def test_the_first_token_says_whom_it_locks_out(
+def test_the_first_token_warns_about_the_clients_it_locks_out(
     tmp_path: Path, options: tuple[str, ...], warns: bool
 ) -> None:
     first = run("tokens", "create", *options, "--data-dir", str(tmp_path))
@@ -304,12 +304,12 @@ def test_the_first_token_says_whom_it_locks_out(
     assert "refused" not in run("tokens", "create", *options, "--data-dir", str(tmp_path)).stderr
 
 
-@pytest.mark.parametrize(("answer", "made"), [(b"n\n", False), (b"y\n", True)])
-def test_a_first_token_that_locks_others_out_is_asked_about_on_a_terminal(
-    tmp_path: Path, answer: bytes, made: bool
+@pytest.mark.parametrize(("reply", "made"), [(b"n\n", False), (b"y\n", True)])
+def test_a_first_token_that_locks_others_out_needs_confirmation_on_a_terminal(
+    tmp_path: Path, reply: bytes, made: bool
 ) -> None:
     ours, terminal = os.openpty()
-    os.write(ours, answer)
+    os.write(ours, reply)
     script = "from shoal_host.cli import main; main()"
     arguments = ["tokens", "create", "--role", "read", "--data-dir", str(tmp_path)]
     done = subprocess.run(
@@ -321,7 +321,7 @@ def test_a_first_token_that_locks_others_out_is_asked_about_on_a_terminal(
     assert (tmp_path / "tokens.json").exists() is made
 
 
-def test_the_other_boards_of_a_cluster_are_named_when_tokens_change(tmp_path: Path) -> None:
+def test_the_other_nodes_of_a_cluster_are_named_when_tokens_change(tmp_path: Path) -> None:
     where = ("--data-dir", str(tmp_path))
     save_peers(tmp_path, (KnownPeer("n2", ("192.0.2.2:4590",)), KnownPeer("n3", ())))
     made = run("tokens", "create", "--role", "admin", "--json", *where)
@@ -330,7 +330,7 @@ def test_the_other_boards_of_a_cluster_are_named_when_tokens_change(tmp_path: Pa
     assert "if n2, n3 had this token, revoke it there too" in gone.stderr
 
 
-def test_revoking_the_last_token_says_how_the_board_opens_again(tmp_path: Path) -> None:
+def test_revoking_the_last_token_explains_how_to_disable_authentication(tmp_path: Path) -> None:
     where = ("--data-dir", str(tmp_path))
     ids = [
         json.loads(run("tokens", "create", "--role", "admin", "--json", *where).stdout)["id"] for _ in "ab"
@@ -382,47 +382,47 @@ def test_a_reading_without_fields_is_still_a_line() -> None:
     ("count", "text"),
     [(0, "0 B"), (999, "999 B"), (1000, "1.0 kB"), (25_000_000, "25 MB"), (3e15, "3000 TB")],
 )
-def test_bytes_for_people(count: float, text: str) -> None:
+def test_byte_counts_are_human_readable(count: float, text: str) -> None:
     assert human_bytes(count) == text
 
 
-def test_a_taken_port_is_refused_with_another_to_choose() -> None:
+def test_a_port_in_use_is_refused_with_a_suggestion() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         with pytest.raises(errors.ConfigError, match=f"port {port} is taken.*--listen 127.0.0.1:"):
             require_free(f"127.0.0.1:{port}")
 
 
-def test_progress_stays_silent_when_nobody_looks(capsys: pytest.CaptureFixture[str]) -> None:
-    moments = iter([0.0, 5.0, 6.0])
-    with LongWork("reading", monotonic=lambda: next(moments)) as work:
+def test_progress_is_not_shown_without_a_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+    timestamps = iter([0.0, 5.0, 6.0])
+    with LongWork("reading", monotonic=lambda: next(timestamps)) as work:
         work.advance(3)
         work.advance(4)
     assert work.done == 7
     assert capsys.readouterr().err == ""
 
 
-async def test_a_child_is_heard_and_stopped() -> None:
+async def test_a_child_has_its_output_captured_and_can_be_stopped() -> None:
     lines: list[str] = []
     ready = asyncio.Event()
 
-    def heard(line: str) -> None:
+    def on_output(line: str) -> None:
         lines.append(line)
         ready.set()
 
     script = "import sys, signal; print('ready', file=sys.stderr, flush=True); signal.pause()"
-    child = await Child.start("sleeper", ["-c", script], on_output=heard)
+    child = await Child.start("sleeper", ["-c", script], on_output=on_output)
     await asyncio.wait_for(ready.wait(), 10)
     assert child.running
     await child.stop(grace_s=10)
     assert (lines, await child.ended()) == (["ready"], -signal.SIGTERM)
 
 
-async def test_a_child_that_will_not_go_is_killed() -> None:
+async def test_a_child_that_ignores_sigterm_is_killed() -> None:
     lines: list[str] = []
     ready = asyncio.Event()
 
-    def heard(line: str) -> None:
+    def on_output(line: str) -> None:
         lines.append(line)
         ready.set()
 
@@ -430,14 +430,14 @@ async def test_a_child_that_will_not_go_is_killed() -> None:
         "import sys, signal; signal.signal(signal.SIGTERM, signal.SIG_IGN);"
         "print('ready', file=sys.stderr, flush=True)\nwhile True: signal.pause()"
     )
-    child = await Child.start("stubborn", ["-c", script], on_output=heard)
+    child = await Child.start("stubborn", ["-c", script], on_output=on_output)
     await asyncio.wait_for(ready.wait(), 10)
     await child.stop(grace_s=0.05)
     assert await child.ended() == -signal.SIGKILL
     assert "was killed" in lines[-1]
 
 
-async def test_a_child_that_dies_is_reported_with_its_last_words() -> None:
+async def test_a_child_that_dies_is_reported_with_its_last_output() -> None:
     child = await Child.start("node", ["-c", "import sys; sys.exit('journal is damaged')"], on_output=str)
     error = Died(child, await child.ended())
     assert str(error) == "node ended with exit code 1; its last output:\n  journal is damaged"
@@ -445,7 +445,7 @@ async def test_a_child_that_dies_is_reported_with_its_last_words() -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="prctl is Linux's")
 def test_a_child_ends_with_a_parent_that_was_killed() -> None:
-    """`kill -9` of who started it leaves no orphan."""
+    """Killing the parent with SIGKILL leaves no orphan."""
     script = """
 import asyncio, os, signal
 from shoal_host.local.children import Child
@@ -475,5 +475,5 @@ def test_help_lists_every_command_once_on_a_line_of_80_columns() -> None:
 
 
 @pytest.mark.parametrize("names", sorted({names[:-1] for names in COMMANDS if len(names) > 1}), ids=" ".join)
-def test_what_a_group_says_of_its_commands_is_not_cut_off(names: tuple[str, ...]) -> None:
+def test_command_summaries_in_the_help_of_a_group_are_not_truncated(names: tuple[str, ...]) -> None:
     assert "...\n" not in run(*names, "--help").stdout.partition("Commands:")[2]

@@ -1,4 +1,4 @@
-"""How `shoal` refuses: always short, as JSON where that was asked for, and in the words of who typed it."""
+"""Errors of `shoal` are short, are JSON if requested, and refer to what the user typed."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ def test_with_json_bad_usage_is_a_json_document_too(arguments: tuple[str, ...], 
     assert (error["code"], error["outcome"], bool(error["detail"])) == (code, "not-applied", True)
 
 
-def test_what_only_looks_like_the_option_is_an_operand() -> None:
+def test_json_after_a_double_dash_is_an_operand() -> None:
     result = run("append", "s", "t", "--", "--json")
     assert result.exit_code == 2
     assert result.stderr.startswith("shoal: DATA is not acceptable as JSON")
 
 
-def test_with_json_what_the_system_refuses_is_a_json_document(tmp_path: Path) -> None:
+def test_with_json_an_os_error_is_a_json_document(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     result = run("tokens", "create", "--role", "read", "--data-dir", str(tmp_path / "file" / "x"), "--json")
     assert result.exit_code in {1, 2}
@@ -90,16 +90,16 @@ def test_a_token_that_cannot_be_sent_is_refused_in_one_line(
 
 
 @pytest.mark.parametrize(
-    ("url", "says"),
+    ("url", "message"),
     [("127.0.0.1:4601", "write http://127.0.0.1:4601"), ("http://a:1,http://b:2", "repeat --url")],
 )
-def test_what_is_no_address_yet_is_told_how_to_become_one(url: str, says: str) -> None:
+def test_an_invalid_url_is_refused_with_the_correction(url: str, message: str) -> None:
     result = run("streams", "--url", url)
     assert result.exit_code == 2
-    assert says in result.stderr
+    assert message in result.stderr
 
 
-def test_several_boards_are_named_as_the_help_says() -> None:
+def test_url_can_be_repeated_as_the_help_describes() -> None:
     assert "Repeat it to name several" in " ".join(run("streams", "--help").stdout.split())
     store = Recorder()
     run("append", "s", "t", "1", "--url", "http://a:1", "--url", "http://b:2", store=store)
@@ -119,7 +119,9 @@ def test_several_boards_are_named_as_the_help_says() -> None:
         (("streams", "--store", ""), "--store"),
     ],
 )
-def test_an_empty_name_is_refused_by_what_was_typed(arguments: tuple[str, ...], named: str) -> None:
+def test_an_empty_name_is_refused_with_the_name_of_the_argument(
+    arguments: tuple[str, ...], named: str
+) -> None:
     result = run(*arguments)
     assert result.exit_code == 2
     assert named in result.stderr
@@ -153,12 +155,12 @@ def test_lines_are_read_as_strictly(line: bytes) -> None:
     assert store.appends == []
 
 
-def test_bytes_of_the_command_line_that_are_no_text_are_refused() -> None:
+def test_data_that_is_not_utf8_is_refused() -> None:
     with pytest.raises(errors.InvalidRequest, match="DATA is not acceptable as JSON: not UTF-8"):
         read_json(os.fsdecode(b'"\xff"'), "DATA")
 
 
-def test_a_taken_port_is_refused_in_the_words_of_make_where_make_called() -> None:
+def test_a_port_in_use_suggests_a_make_command_when_run_from_make() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         result = run("up", "--from-make", "--listen", f"127.0.0.1:{port}")
@@ -168,7 +170,7 @@ def test_a_taken_port_is_refused_in_the_words_of_make_where_make_called() -> Non
             require_free(f"127.0.0.1:{port}")
 
 
-def test_a_missing_subscription_is_told_where_to_look_and_other_things_are_not() -> None:
+def test_only_a_missing_subscription_suggests_subscription_list() -> None:
     missing = errors.NotFound("subscription 's' does not exist", subscription="s")
     assert advice(missing) == "`shoal subscription list` lists the subscriptions"
     assert not advice(errors.NotFound("there is no store 's'"))
@@ -189,7 +191,7 @@ def test_no_two_names_look_alike() -> None:
 
 
 @pytest.mark.parametrize("package", ["click", "rich", "sqlite_utils"])
-def test_a_board_without_the_host_extra_is_told_what_to_install(
+def test_a_missing_package_of_the_host_extra_is_reported_with_the_install_command(
     monkeypatch: pytest.MonkeyPatch, package: str
 ) -> None:
     def needing() -> None:

@@ -1,4 +1,4 @@
-"""Commands that work on a board's files: which directory they take for one."""
+"""Which data directories the commands that work on a node's files accept."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from tests.support.fixtures.cli import run
 
 
-def test_a_token_for_a_board_that_was_never_started_says_so(tmp_path: Path) -> None:
+def test_creating_a_token_for_a_node_that_was_never_started_warns(tmp_path: Path) -> None:
     options = ("tokens", "create", "--role", "admin", "--data-dir", str(tmp_path))
     assert f"no node has been started on {tmp_path} yet" in run(*options).stderr
     (tmp_path / "tokens.json").unlink()
@@ -22,9 +22,7 @@ def test_a_token_for_a_board_that_was_never_started_says_so(tmp_path: Path) -> N
     "command",
     [("tokens", "create", "--role", "admin"), ("tokens", "list"), ("tokens", "revoke", "a"), ("verify",)],
 )
-def test_the_directory_of_several_boards_is_taken_for_none_of_them(
-    tmp_path: Path, command: tuple[str, ...]
-) -> None:
+def test_the_parent_directory_of_several_nodes_is_refused(tmp_path: Path, command: tuple[str, ...]) -> None:
     (tmp_path / "tls" / "n1").mkdir(parents=True)
     result = run(*command, "--data-dir", str(tmp_path))
     assert result.exit_code == 2

@@ -1,4 +1,4 @@
-"""What is said of a cluster, from what its boards say."""
+"""The diagnosis of a cluster, based on the status that its nodes report."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def member(name: str, role: str = "follower", *, alive: bool = True, lag: int | 
 
 
 def view(name: str = "n1", **values: Any) -> dict[str, Any]:
-    """A cluster of three that is well, as `name` sees it."""
+    """A healthy cluster of three, as the node `name` reports it."""
     members = values.pop("members", [member("n1", "leader"), member("n2"), member("n3")])
     voting = [m for m in members if m["role"] != "learner"]
     size, alive = len(voting) // 2 + 1, sum(m["alive"] for m in voting)
@@ -47,20 +47,20 @@ def view(name: str = "n1", **values: Any) -> dict[str, Any]:
     } | values
 
 
-def asked(*found: dict[str, Any]) -> list[Asked]:
+def responses(*found: dict[str, Any]) -> list[Asked]:
     return [Asked(f"http://{each['node_id']}:4589", each) for each in found]
 
 
-def told(*found: dict[str, Any]) -> list[tuple[str, str, str]]:
-    return [(each.level, each.what, each.todo) for each in diagnose(asked(*found))]
+def findings(*found: dict[str, Any]) -> list[tuple[str, str, str]]:
+    return [(each.level, each.what, each.todo) for each in diagnose(responses(*found))]
 
 
-def test_a_cluster_that_is_well_has_no_findings() -> None:
-    assert diagnose(asked(view(), view("n2"), view("n3"))) == []
+def test_a_healthy_cluster_has_no_findings() -> None:
+    assert diagnose(responses(view(), view("n2"), view("n3"))) == []
 
 
 def test_two_leaders_are_a_split_brain() -> None:
-    found = asked(view(), view("n3", role="leader", leader="n3", term=5))
+    found = responses(view(), view("n3", role="leader", leader="n3", term=5))
     finding = diagnose(found)[0]
     assert (finding.level, finding.what) == (
         "error",
@@ -70,9 +70,9 @@ def test_two_leaders_are_a_split_brain() -> None:
     assert best_view([each.view for each in found if each.view])["node_id"] == "n3"
 
 
-def test_no_quorum_names_who_is_down_and_what_to_do() -> None:
+def test_no_quorum_names_the_nodes_that_are_down_and_the_remedy() -> None:
     members = [member("n1"), member("n2", alive=False), member("n3", alive=False)]
-    level, what, todo = told(view(members=members, role="follower", leader=None))[0]
+    level, what, todo = findings(view(members=members, role="follower", leader=None))[0]
     assert level == "error"
     assert "1 of 3 voters are alive and 2 are needed" in what
     assert "Unreachable: n2, n3" in what
@@ -80,21 +80,21 @@ def test_no_quorum_names_who_is_down_and_what_to_do() -> None:
     assert "shoal cluster recover" in todo
 
 
-def test_a_board_that_is_down_is_named_and_the_margin_is_gone() -> None:
+def test_a_node_that_is_down_is_named_and_no_further_failure_is_tolerated() -> None:
     members = [member("n1", "leader"), member("n2"), member("n3", alive=False)]
-    found = told(view(members=members), view("n2", members=members))
+    found = findings(view(members=members), view("n2", members=members))
     assert [level for level, _, _ in found] == ["warning", "warning"]
     assert "no node may fail now" in found[0][1]
     assert "n3 is down" in found[1][1]
     assert "shoal cluster remove n3" in found[1][2]
-    assert takes_writes(diagnose(asked(view(members=members))))
+    assert takes_writes(diagnose(responses(view(members=members))))
 
 
-def test_a_board_that_only_the_leader_misses_is_a_matter_of_the_network() -> None:
+def test_a_node_that_only_the_leader_cannot_reach_is_a_network_problem() -> None:
     members = [member("n1", "leader"), member("n2"), member("n3", alive=False)]
-    assert "n1 cannot reach n3, although this machine can" in str(told(view(members=members), view("n3")))
+    assert "n1 cannot reach n3, although this machine can" in str(findings(view(members=members), view("n3")))
     refused = view("n3") | {"status": "its key is older"}
-    assert "n3 reports: its key is older" in str(told(view(members=members), refused))
+    assert "n3 reports: its key is older" in str(findings(view(members=members), refused))
 
 
 @pytest.mark.parametrize(
@@ -120,56 +120,58 @@ def test_a_board_that_only_the_leader_misses_is_a_matter_of_the_network() -> Non
         ({"members": [], "status": "1 of 3 boards are known"}, "error", "1 of 3 boards", "--seed"),
     ],
 )
-def test_each_trouble_has_a_sentence_and_an_advice(
+def test_each_problem_has_a_description_and_advice(
     values: dict[str, Any], level: str, word: str, todo: str
 ) -> None:
-    found = told(view(**values))
+    found = findings(view(**values))
     assert any(
         found_level == level and word in what and todo in advice for found_level, what, advice in found
     )
 
 
-def test_a_wiped_board_is_no_matter_of_the_network() -> None:
+def test_a_wiped_node_is_not_a_network_problem() -> None:
     members = [member("n1", "leader"), member("n2"), member("n3", alive=False)]
-    found = told(view(members=members, met=[{"id": "n3", "addresses": [], "empty": True}]), view("n3"))
+    found = findings(view(members=members, met=[{"id": "n3", "addresses": [], "empty": True}]), view("n3"))
     assert "n3 was wiped and waits to be added again" in [what for _, what, _ in found]
     assert "cannot reach" not in str(found)
 
 
-def test_before_a_group_has_begun_nobody_waits_to_be_added() -> None:
-    met = [{"id": "n2", "addresses": [], "empty": True}]
-    found = told(view(members=[], met=met, leader=None, status="2 of 3 boards are here"))
+def test_no_node_waits_to_be_added_before_bootstrap() -> None:
+    discovered = [{"id": "n2", "addresses": [], "empty": True}]
+    found = findings(view(members=[], met=discovered, leader=None, status="2 of 3 boards are here"))
     assert [what for _, what, _ in found] == ["2 of 3 boards are here"]
 
 
 @pytest.mark.parametrize("error", [Unauthorized("who are you"), Forbidden("not for you")])
-def test_a_board_that_wants_another_token_is_no_matter_of_the_network(error: ShoalError) -> None:
-    for others in ((), asked(view())):
+def test_a_refused_token_is_not_a_network_problem(error: ShoalError) -> None:
+    for others in ((), responses(view())):
         found = diagnose([*others, Asked("http://n9", error=error)])
         assert any("pass a token" in finding.todo for finding in found)
 
 
 def test_learners_and_members_that_lag_are_named() -> None:
     members = [member("n1", "leader"), member("n2", lag=5_000), member("n3"), member("n4", "learner")]
-    found = told(view(members=members))
+    found = findings(view(members=members))
     assert [what for _, what, _ in found] == [
         "n2 is 5,000 entries behind",
         "n4 is a learner and does not vote",
     ]
 
 
-def test_boards_of_two_clusters_are_not_mixed_up() -> None:
-    found = told(view(), view("n3", role="leader", leader="n3", cluster_id="reed"))
+def test_nodes_of_two_clusters_are_not_mixed_up() -> None:
+    found = findings(view(), view("n3", role="leader", leader="n3", cluster_id="reed"))
     assert found[0][1] == "the queried nodes belong to 2 clusters: reed, reef"
     assert "split" not in str(found)
 
 
-def test_a_url_that_does_not_answer_is_a_finding() -> None:
-    found = diagnose([*asked(view()), Asked("http://x:1", error=Unreachable("no answer from http://x:1"))])
+def test_a_url_that_does_not_respond_is_a_finding() -> None:
+    found = diagnose(
+        [*responses(view()), Asked("http://x:1", error=Unreachable("no answer from http://x:1"))]
+    )
     assert "no answer from http://x:1" in found[0].what
 
 
-def test_a_lag_that_the_leader_does_not_tell_is_taken_from_the_board_itself() -> None:
+def test_a_lag_that_the_leader_does_not_report_is_taken_from_the_node_itself() -> None:
     members = [member("n1", "leader"), member("n2", lag=None)]
     rows = member_rows(view(members=members), [view(members=members), view("n2", applied_index=4)])
     assert rows[1] == ("n2", "follower", "http://n2:4589", "yes", 5)
@@ -180,5 +182,5 @@ def test_a_copied_card_is_named_with_what_to_do() -> None:
         "another board has the same identity as this one, n1: at n9:4590. Make each copy a board of its own"
     )
     what, todo = conflict.split(". ")
-    assert told(view(conflict=conflict)) == [("warning", what, todo)]
-    assert ("error", what, todo) in told(view(members=[], conflict=conflict, leader=None))
+    assert findings(view(conflict=conflict)) == [("warning", what, todo)]
+    assert ("error", what, todo) in findings(view(members=[], conflict=conflict, leader=None))

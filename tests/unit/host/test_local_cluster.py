@@ -1,4 +1,4 @@
-"""The processes of `shoal up --nodes N`, here as boards that know nothing of each other; and where they are."""
+"""The processes of `shoal up --nodes N`, run here as standalone nodes, and their ports and directories."""
 
 from __future__ import annotations
 
@@ -25,92 +25,92 @@ from shoal_host.local.cluster_layout import (
 from shoal_host.local.node import Died
 from tests.support.fixtures.cli import run
 
-PATIENCE_S = 40
+TIMEOUT_S = 40
 
 
-def alone(place, _places) -> list[str]:
-    """Options of a board without others."""
+def standalone_options(place, _places) -> list[str]:
+    """The options of a standalone node."""
     return ["--node-id", place.node_id]
 
 
 @pytest.fixture
-async def boards(tmp_path, monkeypatch):
+async def cluster(tmp_path, monkeypatch):
     monkeypatch.setenv("SHOAL_STORAGE_RESERVE_BYTES", "0")
     places = [
         Place(f"n{number}", f"127.0.0.1:{port}", "127.0.0.1:1", tmp_path / f"n{number}")
         for number, port in enumerate(free_ports(2), 1)
     ]
-    made = LocalCluster(places, lambda _line: None, alone)
+    made = LocalCluster(places, lambda _line: None, standalone_options)
     await made.start()
     yield made
     pids = [node.child.process.pid for node in made.nodes.values()]
-    await asyncio.wait_for(made.stop(), PATIENCE_S)
+    await asyncio.wait_for(made.stop(), TIMEOUT_S)
     assert not any(psutil.pid_exists(pid) for pid in pids)
 
 
-async def answers(boards, number) -> bool:
+async def responds(cluster, number) -> bool:
     timeout = aiohttp.ClientTimeout(total=2)
     try:
         async with (
             aiohttp.ClientSession(timeout=timeout) as session,
-            session.get(f"{boards.nodes[number].url}/livez") as answer,
+            session.get(f"{cluster.nodes[number].url}/livez") as response,
         ):
-            return answer.status == 200
+            return response.status == 200
     except (aiohttp.ClientError, TimeoutError):
         return False
 
 
-async def test_keys_kill_and_start_and_pause_and_continue(boards) -> None:
-    assert [boards.nodes[number].node_id for number in (0, 1)] == ["n1", "n2"]
-    assert await answers(boards, 0)
-    assert await answers(boards, 1)
-    assert "n2 was killed and stays down" in await run_keys(boards, "k2\n")
-    assert not await answers(boards, 1)
-    assert await answers(boards, 0)
-    assert "n2 is down" in await run_keys(boards, "p2")
-    assert "n2 is back" in await run_keys(boards, "s2")
-    assert await answers(boards, 1)
-    assert "n2 is already running" in await run_keys(boards, "s2")
-    assert "n1 is paused" in await run_keys(boards, "p1")
+async def test_keys_kill_and_start_and_pause_and_continue(cluster) -> None:
+    assert [cluster.nodes[number].node_id for number in (0, 1)] == ["n1", "n2"]
+    assert await responds(cluster, 0)
+    assert await responds(cluster, 1)
+    assert "n2 was killed and stays down" in await run_keys(cluster, "k2\n")
+    assert not await responds(cluster, 1)
+    assert await responds(cluster, 0)
+    assert "n2 is down" in await run_keys(cluster, "p2")
+    assert "n2 is back" in await run_keys(cluster, "s2")
+    assert await responds(cluster, 1)
+    assert "n2 is already running" in await run_keys(cluster, "s2")
+    assert "n1 is paused" in await run_keys(cluster, "p1")
     await asyncio.to_thread(  # until it is stopped
-        os.waitid, os.P_PID, boards.nodes[0].child.process.pid, os.WSTOPPED | os.WNOWAIT
+        os.waitid, os.P_PID, cluster.nodes[0].child.process.pid, os.WSTOPPED | os.WNOWAIT
     )
-    assert "n1 continues" in await run_keys(boards, "c1")
-    assert await answers(boards, 0)
+    assert "n1 continues" in await run_keys(cluster, "c1")
+    assert await responds(cluster, 0)
     for nonsense in ("", "k", "k3", "x1", "k0", "kill 1"):
-        assert "a node from 1 to 2" in await run_keys(boards, nonsense)
-    await run_keys(boards, "p1")  # one that is paused is stopped too
+        assert "a node from 1 to 2" in await run_keys(cluster, nonsense)
+    await run_keys(cluster, "p1")  # Teardown must stop a paused node too.
 
 
-async def test_a_board_that_ends_by_itself_stays_down_and_is_told(boards, capsys) -> None:
-    node = boards.nodes[0]
+async def test_a_node_that_exits_stays_down_and_is_reported(cluster, capsys) -> None:
+    node = cluster.nodes[0]
     os.kill(node.child.process.pid, 9)
-    await asyncio.wait_for(boards._watching[0], PATIENCE_S)
-    told = capsys.readouterr().err
-    assert "n1 was ended by signal 9" in told
-    assert "the other nodes continue" in told
-    assert await answers(boards, 1)
-    assert "n1 is back" in await run_keys(boards, "s1")
+    await asyncio.wait_for(cluster._watching[0], TIMEOUT_S)
+    logged = capsys.readouterr().err
+    assert "n1 was ended by signal 9" in logged
+    assert "the other nodes continue" in logged
+    assert await responds(cluster, 1)
+    assert "n1 is back" in await run_keys(cluster, "s1")
 
 
-async def test_when_one_cannot_start_none_stays(tmp_path) -> None:
+async def test_all_nodes_are_stopped_if_one_cannot_start(tmp_path) -> None:
     ports = free_ports(2)
     places = [Place(f"n{n}", f"127.0.0.1:{port}", "", tmp_path / f"n{n}") for n, port in enumerate(ports, 1)]
 
     def options(place, places):
-        return ["--mode", "nonsense"] if place.node_id == "n2" else alone(place, places)
+        return ["--mode", "nonsense"] if place.node_id == "n2" else standalone_options(place, places)
 
-    boards = LocalCluster(places, lambda _line: None, options)
+    cluster = LocalCluster(places, lambda _line: None, options)
     with pytest.raises(Died, match="n2 ended with exit code 2"):
-        await boards.start()
-    await boards.stop()
+        await cluster.start()
+    await cluster.stop()
     me = psutil.Process()
     assert [
         child for child in me.children(recursive=True) if str(tmp_path) in " ".join(child.cmdline())
     ] == []
 
 
-def test_boards_are_at_the_same_places_each_time(tmp_path) -> None:
+def test_nodes_get_the_same_ports_and_directories_each_time(tmp_path) -> None:
     first, second, third = places_in(tmp_path, "127.0.0.1:4589", 3)
     assert (first.node_id, first.listen, first.peer_listen) == ("n1", "127.0.0.1:4589", "127.0.0.1:4689")
     assert (third.listen, third.peer_listen) == ("127.0.0.1:4591", "127.0.0.1:4691")
@@ -121,7 +121,7 @@ def test_boards_are_at_the_same_places_each_time(tmp_path) -> None:
         places_in(tmp_path, "127.0.0.1:65433", 3)
 
 
-def test_one_of_several_is_told_of_the_others_and_one_alone_of_nobody(tmp_path) -> None:
+def test_cluster_nodes_get_the_others_as_seeds_and_a_single_node_gets_none(tmp_path) -> None:
     places = places_in(tmp_path, "127.0.0.1:4589", 3)
     options = cluster_options(places[1], places)
     seeds = [options[n + 1] for n, option in enumerate(options) if option == "--seed"]
@@ -133,7 +133,7 @@ def test_one_of_several_is_told_of_the_others_and_one_alone_of_nobody(tmp_path) 
     ]
 
 
-def test_identities_are_made_once_for_all(tmp_path) -> None:
+def test_identities_are_created_once_for_all_nodes(tmp_path) -> None:
     ids = ["n1", "n2", "n3"]
     made = issue_identities(tmp_path / "tls", ids)
     identities = [load_identity(made[node_id]) for node_id in ids]
@@ -155,7 +155,7 @@ def test_identities_that_cannot_be_written_name_the_directory_and_the_option(tmp
         issue_identities(tmp_path / "file" / "below" / "tls", ["n1"])
 
 
-def test_up_does_not_mix_a_board_and_a_cluster(tmp_path) -> None:
+def test_up_does_not_mix_a_single_node_and_a_cluster(tmp_path) -> None:
     issue_identities(tmp_path / "three" / "tls", ["n1", "n2", "n3"])
     result = run("up", "--data-dir", str(tmp_path / "three"))
     assert result.exit_code == 2

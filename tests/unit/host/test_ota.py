@@ -18,7 +18,7 @@ from tests.support.fixtures.board_files import board_paths, publish
 from tests.support.fixtures.cli import run
 
 
-async def test_an_aborted_command_cannot_go_on_and_the_next_one_knows_of_its_restart() -> None:
+async def test_an_aborted_command_cannot_continue_and_the_next_one_inherits_its_restart() -> None:
     store = MemoryStore("main", clock=FakeClock())
     plan = Plan("2", "running", "first", ("a",), Restart("a", "boot", 0))
     version = await write_plan(store, plan, NO_STREAM)
@@ -40,7 +40,7 @@ async def test_a_foreign_event_does_not_block_the_next_rollout(data) -> None:
     assert await write_plan(store, claim(found, "2", "first", resume=False), version) == 1
 
 
-def test_a_member_counts_only_if_it_answers_has_caught_up_and_is_not_about_to_restart(tmp_path) -> None:
+def test_a_member_counts_only_if_it_responds_has_caught_up_and_is_not_about_to_restart(tmp_path) -> None:
     member, own = {"alive": True, "match_index": 7}, {"status": "", "disk_full": False}
     system = publish(board_paths(tmp_path))
     idle, trying = (
@@ -66,6 +66,6 @@ def test_the_store_is_expected_at_the_host_of_the_repair_port() -> None:
 @pytest.mark.parametrize(
     ("arguments", "advice"), [(["push", __file__], "shoal image bundle"), (["rollout"], "--back-to")]
 )
-def test_wrong_arguments_are_refused_before_a_board_is_asked(arguments, advice) -> None:
+def test_wrong_arguments_are_refused_before_a_board_is_contacted(arguments, advice) -> None:
     result = run("ota", *arguments)
     assert (result.exit_code, advice in result.output) == (2, True)

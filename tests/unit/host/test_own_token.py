@@ -1,4 +1,4 @@
-"""The token of `shoal up`: made when the board wants one, for little, and gone when nobody needs it."""
+"""The token of `shoal up` is created only if the node requires one, has few rights, and is revoked after use."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ def names(data_dir: Path) -> list[str]:
     return [token.name for token in TokenFile(data_dir).tokens()]
 
 
-def test_none_is_made_while_the_board_asks_for_none(tmp_path: Path) -> None:
+def test_no_token_is_created_while_the_node_requires_none(tmp_path: Path) -> None:
     own = OwnToken(tmp_path, None)
     own.begin()
     own.renew()
     assert (own.text, names(tmp_path)) == (None, [])
 
 
-def test_one_is_made_once_when_the_board_begins_to_ask_and_taken_away(tmp_path: Path) -> None:
+def test_a_token_is_created_once_when_required_and_revoked_afterwards(tmp_path: Path) -> None:
     own = OwnToken(tmp_path, None)
     own.begin()
     TokenFile(tmp_path).add("admin", name="mine")
@@ -37,7 +37,7 @@ def test_one_is_made_once_when_the_board_begins_to_ask_and_taken_away(tmp_path: 
     assert names(tmp_path) == ["mine"]
 
 
-def test_one_that_was_taken_away_is_replaced(tmp_path: Path) -> None:
+def test_a_revoked_token_is_replaced(tmp_path: Path) -> None:
     file = TokenFile(tmp_path)
     file.add("admin", name="mine")
     own = OwnToken(tmp_path, None)
@@ -48,7 +48,7 @@ def test_one_that_was_taken_away_is_replaced(tmp_path: Path) -> None:
     assert own.text not in {None, first}
 
 
-def test_one_that_is_in_use_stays_when_the_board_is_started_again(tmp_path: Path) -> None:
+def test_a_token_in_use_is_kept_when_the_node_restarts(tmp_path: Path) -> None:
     TokenFile(tmp_path).add("admin", name="mine")
     own = OwnToken(tmp_path, None)
     own.begin()
@@ -57,7 +57,7 @@ def test_one_that_is_in_use_stays_when_the_board_is_started_again(tmp_path: Path
     assert (own.text, names(tmp_path)) == (shown, ["mine", OWN_NAME])
 
 
-def test_what_a_killed_run_left_is_taken_away_by_the_next(tmp_path: Path) -> None:
+def test_the_token_of_a_killed_run_is_revoked_by_the_next_run(tmp_path: Path) -> None:
     TokenFile(tmp_path).add("admin", name="mine")
     killed = OwnToken(tmp_path, None)
     killed.begin()
@@ -70,7 +70,7 @@ def test_what_a_killed_run_left_is_taken_away_by_the_next(tmp_path: Path) -> Non
     assert names(tmp_path) == ["mine", OWN_NAME]
 
 
-def test_what_was_given_is_shown_as_it_is(tmp_path: Path) -> None:
+def test_a_token_from_the_user_is_used_unchanged(tmp_path: Path) -> None:
     TokenFile(tmp_path).add("admin", name="mine")
     own = OwnToken(tmp_path, "given")
     own.begin()
@@ -80,7 +80,7 @@ def test_what_was_given_is_shown_as_it_is(tmp_path: Path) -> None:
         OwnToken(tmp_path, "a\nb")
 
 
-def test_boards_that_share_their_tokens_leave_those_of_each_other(tmp_path: Path) -> None:
+def test_nodes_that_share_a_token_file_do_not_revoke_each_others_tokens(tmp_path: Path) -> None:
     TokenFile(tmp_path).add("admin", name="mine")
     for name in ("shoal up, n1", "shoal up, n2", "shoal up, n1"):
         OwnToken(tmp_path, None, name).begin()

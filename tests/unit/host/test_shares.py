@@ -1,4 +1,4 @@
-"""The tools write to network shares and FAT, which cannot sync directories or restrict files. A node does not."""
+"""The tools, unlike a node, accept network shares and FAT, which cannot sync directories or restrict access."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_a_backup_needs_no_sync_of_its_directory(tmp_path: Path, monkeypatch, co
     assert [(each.name, each.read_bytes()) for each in tmp_path.iterdir()] == [("monday", b"whole")]
 
 
-def test_a_real_error_is_reported_and_leaves_nothing_in_the_way(tmp_path: Path, monkeypatch) -> None:
+def test_a_real_error_is_reported_and_leaves_no_file(tmp_path: Path, monkeypatch) -> None:
     fail_directory_syncs(monkeypatch, errno.EIO)
     with pytest.raises(Failure, match="Input/output error"), new_file(tmp_path / "monday") as file:
         file.write(b"whole")

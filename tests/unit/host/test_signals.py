@@ -1,4 +1,4 @@
-"""Whatever asks a command to end lets it tidy up."""
+"""A command runs its cleanup whichever termination signal it receives."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ except KeyboardInterrupt:
 
 
 @pytest.mark.parametrize(
-    ("number", "seconds", "said"),
+    ("number", "seconds", "expected"),
     [
         ("2", "60", ["tidied up", "told to end"]),
         ("15", "60", ["tidied up", "told to end"]),
@@ -37,10 +37,10 @@ except KeyboardInterrupt:
         ("1", "0", ["went on", "tidied up"]),
     ],
 )
-def test_signals_end_work_in_order_but_not_a_hangup_under_nohup(
-    number: str, seconds: str, said: list[str]
+def test_signals_stop_the_command_cleanly_except_a_hangup_under_nohup(
+    number: str, seconds: str, expected: list[str]
 ) -> None:
-    ran = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", CODE, number, seconds], capture_output=True, check=True, text=True
     )
-    assert ran.stdout.splitlines() == said
+    assert result.stdout.splitlines() == expected

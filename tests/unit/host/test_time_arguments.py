@@ -1,4 +1,4 @@
-"""Times as people type them, also on the days on which clocks are changed."""
+"""Time arguments as users type them, including on the days when daylight saving time starts or ends."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NOW = datetime(2026, 12, 13, 0, 30, tzinfo=BERLIN)  # in UTC it is still the 12t
 
 
 def shown(text: str, edge: str = "since", now: datetime = NOW) -> str:
-    """What is understood, in the viewer's zone."""
+    """The parsed time, formatted in the user's zone."""
     found = datetime.fromtimestamp(read_time(text, edge, now, BERLIN) / 1_000_000, BERLIN)
     return found.isoformat(" ", "seconds")
 
@@ -41,13 +41,13 @@ def shown(text: str, edge: str = "since", now: datetime = NOW) -> str:
         ("2026-12-12T17:00:00Z", "2026-12-12 18:00:00+01:00", "2026-12-12 18:00:00+01:00"),
         ("2026-12-12 17:00-05:00", "2026-12-12 23:00:00+01:00", "2026-12-12 23:00:00+01:00"),
         ("1797094800000000", "2026-12-12 18:00:00+01:00", "2026-12-12 18:00:00+01:00"),
-        # Clocks show 02:30 twice on 25 October, and never on 29 March: what lets more in counts.
+        # 02:30 occurs twice on 25 October and never on 29 March. The wider range is chosen.
         ("2026-10-25 02:30", "2026-10-25 02:30:00+02:00", "2026-10-25 02:30:00+01:00"),
         ("2026-03-29 02:30", "2026-03-29 01:30:00+01:00", "2026-03-29 03:30:00+02:00"),
         ("2026-10-25", "2026-10-25 00:00:00+02:00", "2026-10-25 23:59:59+01:00"),
     ],
 )
-def test_what_people_type_is_understood_in_their_zone(text: str, since: str, until: str) -> None:
+def test_times_are_parsed_in_the_zone_of_the_user(text: str, since: str, until: str) -> None:
     assert (shown(text), shown(text, "until")) == (since, until)
 
 
@@ -61,7 +61,7 @@ def test_a_zone_may_be_written_as_programs_print_it(zone: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("1797094800", "looks like seconds"),
         ("1797094800000", "looks like milliseconds"),
@@ -70,8 +70,8 @@ def test_a_zone_may_be_written_as_programs_print_it(zone: str) -> None:
         ("2026-03-29 02:30", "came twice or never"),
     ],
 )
-def test_an_unclear_time_of_an_event_is_refused(text: str, said: str) -> None:
-    with pytest.raises(ValueError, match=said):
+def test_an_unclear_time_of_an_event_is_refused(text: str, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         read_time(text, "at", NOW, BERLIN)
 
 
@@ -85,12 +85,23 @@ def test_bounds_in_another_unit_are_refused_unless_the_store_has_events_of_1970(
     assert [event["data"] for event in shoal.json("read", "s", "--until", "1797094800000")["events"]] == [2]
 
 
-NO_TIMES = ["", " ", "tomorrow", "2h later", "2026-13-01", "2026-02-30", "25:00", "12.12.2026", "5", "1y6m"]
-NO_TIMES += ["9" * 30, "2026-12-12T", "999999999w", "2026-12-12T17:00:00X"]
+INVALID_TIMES = [
+    "",
+    " ",
+    "tomorrow",
+    "2h later",
+    "2026-13-01",
+    "2026-02-30",
+    "25:00",
+    "12.12.2026",
+    "5",
+    "1y6m",
+]
+INVALID_TIMES += ["9" * 30, "2026-12-12T", "999999999w", "2026-12-12T17:00:00X"]
 
 
-@pytest.mark.parametrize("text", NO_TIMES)
-def test_what_is_no_time_is_told_how_to_write_one(text: str) -> None:
+@pytest.mark.parametrize("text", INVALID_TIMES)
+def test_an_invalid_time_is_refused_with_examples(text: str) -> None:
     with pytest.raises(ValueError, match=r"is not a time: write yesterday, .* 2026-12-12T18:00:00\+01:00"):
         read_time(text, "since", NOW, BERLIN)
 
@@ -103,7 +114,9 @@ def test_anything_else_is_a_time_or_a_value_error(text: str) -> None:
         assert "is not a time" in str(error) or "microseconds since 1970" in str(error)
 
 
-def test_without_a_zone_it_is_this_machines_of_that_day(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_default_zone_is_the_local_one_with_the_offset_of_that_day(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     before = os.environ.get("TZ")
     monkeypatch.setenv("TZ", "Europe/Berlin")
     time.tzset()

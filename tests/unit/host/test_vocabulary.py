@@ -1,4 +1,4 @@
-"""One thing has one name in all commands, and what earlier releases called it goes on working."""
+"""An option has the same name in all commands, and the names from earlier releases keep working."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ SHARED = {"--type", "--tag", "--any-tag", "--pattern", "--since", "--until", "--
 OWN = {("append", "--tag"), ("aggregate", "--until"), ("ca rename", "--data-dir"), ("lab", "--data-dir")} | {
     ("restore", "--data-dir")
 }
-"""Options that give something to what is made, or fold up to it, where the others select."""
+"""Options that set a value or limit a fold, whereas the same name selects in other commands."""
 
 
 def shown() -> dict[str, dict[str, str]]:
-    """By option, then by command: the help of all options that are shown."""
+    """The help text of every visible option, by option and then by command."""
     found: dict[str, dict[str, str]] = defaultdict(dict)
     for names, command in COMMANDS.items():
         for param in command.params:
@@ -31,12 +31,12 @@ def shown() -> dict[str, dict[str, str]]:
 
 @pytest.mark.parametrize("option", sorted(SHARED))
 def test_an_option_that_selects_means_the_same_everywhere(option: str) -> None:
-    said = {text for command, text in shown()[option].items() if (command, option) not in OWN}
-    assert len(said) == 1, said
+    help_texts = {text for command, text in shown()[option].items() if (command, option) not in OWN}
+    assert len(help_texts) == 1, help_texts
 
 
 @pytest.mark.parametrize("spelling", ["--limit", "--event-type", "--event-types", "--tags", "--all-tags"])
-def test_no_other_name_is_shown_for_the_same(spelling: str) -> None:
+def test_no_alias_is_shown_in_the_help(spelling: str) -> None:
     assert spelling not in shown()
 
 
@@ -51,7 +51,7 @@ def example(count: int, types: tuple[str, ...]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "says"),
+    ("arguments", "message"),
     [
         ("", "5 \n"),
         ("--limit 3", "3 \n"),
@@ -60,8 +60,8 @@ def example(count: int, types: tuple[str, ...]) -> None:
         ("--limit 0", "Invalid value for '--count'"),
     ],
 )
-def test_a_former_spelling_is_the_same_option(arguments: str, says: str) -> None:
-    assert says in CliRunner().invoke(example, arguments).output
+def test_a_former_spelling_is_the_same_option(arguments: str, message: str) -> None:
+    assert message in CliRunner().invoke(example, arguments).output
     assert "--limit" not in CliRunner().invoke(example, "--help").output
 
 

@@ -18,12 +18,12 @@ RUNNING = ServiceStatus(7, 1, None)
 
 
 class Booted:
-    """One boot of a board whose store may be silent for 120 s."""
+    """One boot of a board whose store may miss heartbeats for 120 s."""
 
     def __init__(self, root: Path, version: str = "1") -> None:
         self.paths = board_paths(root)
-        self.said: list[str] = []
-        self.problems = Problems(self.said.append)
+        self.logged: list[str] = []
+        self.problems = Problems(self.logged.append)
         self.notes = CrashNotes(self.paths.system / "notes")
         self.notes.load()
         self.heartbeat = Heartbeat(120, 0)
@@ -45,7 +45,7 @@ class Booted:
         return self.check(after_s + 121, data=data)
 
 
-def test_a_hanging_store_resets_the_board_and_the_next_boot_knows_why(tmp_path: Path) -> None:
+def test_a_hanging_store_resets_the_board_and_leaves_a_crash_note(tmp_path: Path) -> None:
     board = Booted(tmp_path)
     append_log(board.paths, "store", b"last words\n")
     assert board.hang(600) == "reset-board"
@@ -62,19 +62,21 @@ def test_a_status_without_a_heartbeat_does_not_count(tmp_path: Path) -> None:
     assert "the disk does not respond" in board.notes.notes[0].reason
 
 
-def test_after_three_resets_within_an_hour_the_board_stays_up_and_says_why(tmp_path: Path) -> None:
+def test_after_three_resets_within_an_hour_the_board_stays_up_and_logs_why(tmp_path: Path) -> None:
     assert [Booted(tmp_path).hang(600) for _ in range(3)] == ["reset-board"] * 3
     board = Booted(tmp_path)
     assert board.hang() == "restart-store"
     assert board.check(122) == "none", "the restarted store gets time"
     assert board.health.repair
-    (said,) = board.said
-    assert "3 times within an hour" in said
-    assert "stopped responding" in said
+    (logged,) = board.logged
+    assert "3 times within an hour" in logged
+    assert "stopped responding" in logged
 
 
 @pytest.mark.parametrize(("version", "works_s"), [("1", 3660), ("2", 0)])
-def test_a_good_hour_or_another_version_ends_the_repair(tmp_path: Path, version: str, works_s: int) -> None:
+def test_a_healthy_hour_or_another_version_ends_repair_mode(
+    tmp_path: Path, version: str, works_s: int
+) -> None:
     for _ in range(3):
         Booted(tmp_path).hang()
     board = Booted(tmp_path, version)
@@ -82,7 +84,7 @@ def test_a_good_hour_or_another_version_ends_the_repair(tmp_path: Path, version:
     assert board.problems.all() == ()
 
 
-def test_rare_resets_go_on_and_their_notes_are_limited(tmp_path: Path) -> None:
+def test_infrequent_resets_continue_and_their_notes_are_limited(tmp_path: Path) -> None:
     assert {Booted(tmp_path).hang(2400) for _ in range(KEPT_NOTES + 2)} == {"reset-board"}
     assert len(Booted(tmp_path).notes.notes) == KEPT_NOTES
 
@@ -93,15 +95,15 @@ def test_rare_resets_go_on_and_their_notes_are_limited(tmp_path: Path) -> None:
 def test_a_bad_card_is_reported_and_causes_no_reset(tmp_path: Path, data: str, word: str) -> None:
     board = Booted(tmp_path)
     assert board.hang(data=data) == "restart-store"
-    assert word in board.said[0]
+    assert word in board.logged[0]
     assert board.notes.notes == ()
 
 
-def test_no_reset_without_a_note(tmp_path: Path) -> None:
+def test_the_board_is_not_reset_if_the_crash_note_cannot_be_written(tmp_path: Path) -> None:
     board = Booted(tmp_path)
     (board.paths.system / "notes").mkdir()
     assert board.hang() == "restart-store"
-    assert "cannot write its crash notes" in board.said[0]
+    assert "cannot write its crash notes" in board.logged[0]
 
 
 def test_a_store_that_never_starts_resets_the_board(tmp_path: Path) -> None:
@@ -110,9 +112,9 @@ def test_a_store_that_never_starts_resets_the_board(tmp_path: Path) -> None:
     assert "did not start (exit code 1)" in board.notes.notes[0].reason
 
 
-def test_a_refused_configuration_waits_for_a_person(tmp_path: Path) -> None:
+def test_an_invalid_configuration_enters_repair_mode_without_a_reset(tmp_path: Path) -> None:
     board = Booted(tmp_path)
     append_log(board.paths, "store", b"shoald: node_id: is another one\n")
     assert board.check(999, ServiceStatus(None, 3, "exit code 2")) == "restart-store"
     assert board.health.repair
-    assert "node_id: is another one" in board.said[0]
+    assert "node_id: is another one" in board.logged[0]

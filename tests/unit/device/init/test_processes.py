@@ -37,40 +37,40 @@ class Supervised:
 
 
 @pytest.fixture
-def board(tmp_path: Path) -> Iterator[Supervised]:
-    made = Supervised(tmp_path)
-    with made.selector:
-        yield made
-        made.run(None, 10**6, made.all_ended)
+def supervised(tmp_path: Path) -> Iterator[Supervised]:
+    instance = Supervised(tmp_path)
+    with instance.selector:
+        yield instance
+        instance.run(None, 10**6, instance.all_ended)
 
 
-def test_a_program_that_fails_is_restarted_less_and_less_often(board: Supervised) -> None:
+def test_a_program_that_fails_is_restarted_less_and_less_often(supervised: Supervised) -> None:
     starts = []
     for now_s in range(9):
-        board.run("exit 3", now_s, board.all_ended)
-        starts.append(board.processes.status()["app"].starts)
+        supervised.run("exit 3", now_s, supervised.all_ended)
+        starts.append(supervised.processes.status()["app"].starts)
     assert starts == [1, 2, 2, 3, 3, 3, 3, 4, 4]
-    assert board.log().count("app ended (exit code 3)") == 4
+    assert supervised.log().count("app ended (exit code 3)") == 4
 
 
-def test_a_changed_program_starts_after_the_old_one_was_ended_by_force(board: Supervised) -> None:
-    board.run("trap '' TERM; echo old; sleep 999", 0, lambda: "old" in board.log())
-    board.run("echo new", 1, lambda: True)
-    board.run("echo new", 1 + STOP_S, lambda: "new" in board.log())
-    assert board.log().startswith("old\nshoal: app ended (signal 9)\n")
+def test_a_changed_program_starts_after_the_old_one_was_killed(supervised: Supervised) -> None:
+    supervised.run("trap '' TERM; echo old; sleep 999", 0, lambda: "old" in supervised.log())
+    supervised.run("echo new", 1, lambda: True)
+    supervised.run("echo new", 1 + STOP_S, lambda: "new" in supervised.log())
+    assert supervised.log().startswith("old\nshoal: app ended (signal 9)\n")
 
 
-def test_children_end_with_their_program(board: Supervised) -> None:
-    board.run("sleep 999 & exit 0", 0, board.all_ended)  # the child would keep the pipe open
-    assert board.processes.status()["app"].last_exit == "exit code 0"
+def test_children_end_with_their_program(supervised: Supervised) -> None:
+    supervised.run("sleep 999 & exit 0", 0, supervised.all_ended)  # the child would keep the pipe open
+    assert supervised.processes.status()["app"].last_exit == "exit code 0"
 
 
-def test_the_log_is_limited(board: Supervised) -> None:
-    board.run("seq 300000", 0, board.all_ended)
-    assert "300000\n" in board.log()
-    assert sum(file.stat().st_size for file in (board.paths.run / "log").iterdir()) < 3 * LOG_BYTES
+def test_the_log_is_limited(supervised: Supervised) -> None:
+    supervised.run("seq 300000", 0, supervised.all_ended)
+    assert "300000\n" in supervised.log()
+    assert sum(file.stat().st_size for file in (supervised.paths.run / "log").iterdir()) < 3 * LOG_BYTES
 
 
-def test_a_program_that_cannot_be_started_is_reported(board: Supervised) -> None:
-    board.processes.reconcile({"app": Service(("/no/such/program",))}, 0)
-    assert "cannot be started" in board.log()
+def test_a_program_that_cannot_be_started_is_reported(supervised: Supervised) -> None:
+    supervised.processes.reconcile({"app": Service(("/no/such/program",))}, 0)
+    assert "cannot be started" in supervised.log()

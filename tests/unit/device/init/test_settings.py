@@ -1,4 +1,4 @@
-"""What a board makes of its provisioning, and of a clock that knows nothing."""
+"""How a board applies its provisioning, and how it sets a clock that has lost the time."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.fixtures.firmware import LAYOUT, MemoryCard, board_paths
 BLOCK = LAYOUT.blocks["credentials"]
 
 
-def test_credentials_are_taken_over_once(tmp_path: Path) -> None:
+def test_credentials_are_imported_once(tmp_path: Path) -> None:
     paths, card, (_, token) = board_paths(tmp_path), MemoryCard(), make_token("admin")
     for _ in range(2):  # as after a power cut just before the block was erased
         card.write(BLOCK.offset, encode_record(Credentials({"join-token": "once"}, (token,)), BLOCK))

@@ -71,7 +71,7 @@ class SimulatedBoard:
         return self.boot()
 
     def conclude(self) -> None:
-        """Do what the gate would."""
+        """Confirm or reject the version on trial, as the gate would."""
         version = self.steps.status().running.version
         if self.steps.on_trial and version == "broken":
             self.steps.give_up(Objection("It is broken.", own_fault=True))
@@ -85,7 +85,7 @@ class SimulatedBoard:
         assert self.restart() == version
         self.conclude()
 
-    def live(self) -> None:
+    def run_all_updates(self) -> None:
         self.boot()
         self.conclude()
         for version in ("2", "broken", "3"):
@@ -95,24 +95,24 @@ class SimulatedBoard:
         self.conclude()
 
 
-def writes_of_a_life() -> int:
+def count_writes() -> int:
     board = SimulatedBoard()
     board.card.writes_left = 1000
-    board.live()
+    board.run_all_updates()
     return 1000 - board.card.writes_left
 
 
 @pytest.mark.parametrize("second_cuts", [2, pytest.param(None, marks=pytest.mark.soak)])
 def test_the_power_may_be_cut_at_every_write_and_then_again(second_cuts: int | None) -> None:
-    writes = range(writes_of_a_life())
+    writes = range(count_writes())
     assert len(writes) > 50
     for cuts in product(writes, writes[:second_cuts]):
         board = SimulatedBoard()
         for board.card.writes_left in cuts:
             with suppress(PowerCut):
-                board.live()
+                board.run_all_updates()
                 pytest.fail(f"the power was not cut at {cuts}")
-        board.live()
+        board.run_all_updates()
         assert (board.boot(), board.steps.status().phase) == ("2", "idle")
         assert set(board.record.banned) == {"broken"}
 
@@ -134,7 +134,7 @@ def test_the_old_version_shows_why_the_new_one_crashed_and_refuses_it() -> None:
         board.steps.admit("2", force=False)
 
 
-def test_a_version_that_vanishes_without_a_note_is_banned_the_third_time() -> None:
+def test_a_version_that_crashes_without_a_note_is_banned_the_third_time() -> None:
     board = SimulatedBoard()
     board.crashes = (CrashNote("This is from an earlier version.", "0", "B", 0, 9),)
     board.boot()
@@ -144,7 +144,7 @@ def test_a_version_that_vanishes_without_a_note_is_banned_the_third_time() -> No
     assert [failure.banned for failure in board.record.failures] == [False, False, True]
 
 
-def test_an_installed_version_waits_through_power_cuts_for_its_restart() -> None:
+def test_an_installed_version_stays_pending_across_power_cuts() -> None:
     board = SimulatedBoard()
     board.install("2")
     assert (board.boot(), board.steps.status().phase, board.restart()) == ("1", "installed", "2")

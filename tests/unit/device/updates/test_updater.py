@@ -1,4 +1,4 @@
-"""What a board accepts, and how it concludes a trial, in fake time."""
+"""Which bundles a board accepts, and how it concludes a trial, in fake time."""
 
 from __future__ import annotations
 
@@ -37,16 +37,16 @@ RUNNING = ServiceStatus(7, 1, None)
 
 
 class Member:
-    """Board `a` of a cluster of three, whose store answers as the attributes say."""
+    """Board `a` of a cluster of three. The attributes determine how its store responds."""
 
     def __init__(self, root: Path) -> None:
-        self.paths, self.card, self.said = board_paths(root), MemoryCard(), []
+        self.paths, self.card, self.logged = board_paths(root), MemoryCard(), []
         self.alive, self.level, self.append_error = "abc", 2, None
         self.system = SystemStatus(
             "a", RELEASE, "A", "", "ok", True, False, (), {"store": RUNNING}, (), ("192.0.2.1",)
         )
 
-    async def ask(self, request):
+    async def send_request(self, request):
         if request.method == "POST" and self.append_error:
             raise self.append_error
         if not self.alive:
@@ -59,8 +59,10 @@ class Member:
         self.paths.reboot_request.unlink(missing_ok=True)
         self.system = replace(self.system, slot=slot, boot_id=self.system.boot_id + "+")
         selector = UBootSelector(self.card, LAYOUT)
-        steps = await asyncio.to_thread(open_steps, self.paths, self.system, selector, self.said.append)
-        self.updater = Updater(self.paths, steps, FakeEngine(self.card, LAYOUT, BUNDLES), Gate(self.ask))
+        steps = await asyncio.to_thread(open_steps, self.paths, self.system, selector, self.logged.append)
+        self.updater = Updater(
+            self.paths, steps, FakeEngine(self.card, LAYOUT, BUNDLES), Gate(self.send_request)
+        )
 
     async def install(self, name: str) -> None:
         await self.updater.install(self.system, Path(name), InstallBundle(name))
@@ -79,9 +81,9 @@ class Member:
 
 @pytest.fixture
 async def board(tmp_path: Path) -> Member:
-    made = Member(tmp_path)
-    await made.boot("A")
-    return made
+    member = Member(tmp_path)
+    await member.boot("A")
+    return member
 
 
 @pytest.mark.parametrize(
@@ -138,13 +140,13 @@ async def test_only_its_own_faults_ban_a_version(board: Member, alive, error, ch
     assert (why in failure.reason, failure.banned) == (True, banned)
 
 
-async def test_peers_that_were_away_before_are_not_waited_for(board: Member) -> None:
+async def test_peers_that_were_already_down_are_not_waited_for(board: Member) -> None:
     board.alive, board.append_error = "a", NoQuorum("no quorum")
     await board.try_new()
     assert await board.at(0, STEADY_S) == "idle"
 
 
-async def test_there_is_no_way_back_to_a_version_that_cannot_read_the_data(board: Member) -> None:
+async def test_rollback_to_a_version_that_cannot_read_the_data_is_refused(board: Member) -> None:
     await board.try_new()
     board.level, board.alive = 3, "ab"
     assert await board.at(GIVE_UP_S) == "idle"
@@ -183,10 +185,10 @@ async def test_a_damaged_record_is_reported_and_stops_no_update(board: Member) -
     board.paths.update_record.write_text("{")
     await board.boot("A")
     await board.try_new()
-    assert "damaged" in board.said[0]
+    assert "damaged" in board.logged[0]
 
 
-def test_the_first_process_ends_a_trial_that_the_agent_cannot() -> None:
+def test_init_ends_a_trial_that_the_agent_cannot_conclude() -> None:
     services = {"store": RUNNING, "agent": ServiceStatus(None, 2, "exit code 1")}
     assert failed_trial(services, TRIAL_S) is None
     assert "10 minutes" in failed_trial(services, TRIAL_S + 1).reason

@@ -1,4 +1,4 @@
-"""The benchmark: its document, its verdicts, its probes, and that it leaves nothing behind."""
+"""The benchmark: its report, targets and probes, and that it leaves nothing behind."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ MACHINE = {
 }
 
 
-def bench(place: Path, *arguments: str) -> subprocess.Popen[str]:
+def bench(directory: Path, *arguments: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
-        [sys.executable, "-m", "shoal_host.bench", "--data-dir", str(place), *arguments],
+        [sys.executable, "-m", "shoal_host.bench", "--data-dir", str(directory), *arguments],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
@@ -83,7 +83,7 @@ def test_a_signal_ends_it_and_leaves_neither_files_nor_processes(
     assert not any(Path(f"/proc/{pid}").exists() for pid in found)
 
 
-def test_a_name_that_is_not_known_is_refused_with_those_that_are(tmp_path: Path) -> None:
+def test_an_unknown_scenario_is_refused_with_a_list_of_the_known_ones(tmp_path: Path) -> None:
     run = bench(tmp_path, "--only", "nonsense")
     _, err = run.communicate(timeout=60)
     assert run.returncode == 2
@@ -91,7 +91,7 @@ def test_a_name_that_is_not_known_is_refused_with_those_that_are(tmp_path: Path)
 
 
 @pytest.mark.soak
-def test_a_removal_is_measured_until_its_space_is_given_back(tmp_path: Path) -> None:
+def test_a_removal_is_measured_until_its_space_is_reclaimed(tmp_path: Path) -> None:
     run = bench(tmp_path, "--quick", "--json", "--only", "removal")
     out, err = run.communicate(timeout=100)
     assert run.returncode == 0, err
@@ -123,7 +123,7 @@ def test_the_table_names_machine_values_and_what_was_missed() -> None:
     assert json.loads(report.as_json(document))["rows"][1]["met"] is False
 
 
-def test_a_busy_machine_is_said() -> None:
+def test_a_busy_machine_is_reported() -> None:
     document = report.document([], {**MACHINE, "busy_percent": 80}, quick=True, seconds=5)
     assert "80 % busy" in report.as_text([], document)
 
@@ -155,7 +155,9 @@ def adds(one: int, other: int) -> int:
     return one + other
 
 
-async def test_a_job_gives_its_result_or_its_last_words(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_job_returns_its_result_or_fails_with_its_last_output(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(Path(__file__).parent), *sys.path]))
     monkeypatch.setattr(adds, "__module__", Path(__file__).stem)
     monkeypatch.setattr(fails, "__module__", Path(__file__).stem)
@@ -193,12 +195,12 @@ def test_rare_events_are_spread_evenly() -> None:
     assert rare == [11, 23, 35, 47, 59]
 
 
-async def talk(*answers: list[bytes]) -> list[float]:
-    """Run the load's client against a server that gives each request the next answer, in these pieces."""
+async def run_client(*responses: list[bytes]) -> list[float]:
+    """Run the load client against a server that sends each response in the given pieces."""
     served = asyncio.Event()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        for pieces in answers:
+        for pieces in responses:
             await reader.readuntil(b"\r\n\r\n{}")
             for piece in pieces:
                 writer.write(piece)
@@ -211,7 +213,7 @@ async def talk(*answers: list[bytes]) -> list[float]:
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
-        left = iter([load.post("/x", b"{}")] * len(answers))
+        left = iter([load.post("/x", b"{}")] * len(responses))
         _, client = await asyncio.get_running_loop().create_connection(
             lambda: load.Connection(lambda: next(left, None)), "127.0.0.1", port
         )
@@ -222,17 +224,17 @@ async def talk(*answers: list[bytes]) -> list[float]:
     return client.took_s
 
 
-async def test_the_client_takes_answers_in_pieces() -> None:
+async def test_the_client_reads_responses_that_arrive_in_pieces() -> None:
     pieces = [b"HTTP/1.1 201 Created\r\nContent-Le", b"ngth: 5\r\n\r", b"\nab", b"cde"]
-    assert len(await talk(pieces, pieces)) == 2
+    assert len(await run_client(pieces, pieces)) == 2
 
 
-async def test_the_client_ends_on_any_answer_but_created() -> None:
+async def test_the_client_fails_on_any_status_but_201() -> None:
     with pytest.raises(RuntimeError, match="409"):
-        await talk([b"HTTP/1.1 409 Conflict\r\nContent-Length: 0\r\n\r\n"])
+        await run_client([b"HTTP/1.1 409 Conflict\r\nContent-Length: 0\r\n\r\n"])
 
 
-def test_every_scenario_says_what_it_measures() -> None:
+def test_every_scenario_is_listed() -> None:
     listed = subprocess.run(
         [sys.executable, "-m", "shoal_host.bench", "--list"], capture_output=True, text=True, check=True
     ).stdout

@@ -1,4 +1,4 @@
-"""The benchmark of a cluster: its verdicts, and what counts as an answer, a silence and an election."""
+"""The cluster benchmark: its targets, and how it measures outages and counts elections."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def verdicts(row: Row) -> dict[str, bool]:
 # --- rivals
 
 
-def test_ours_is_held_against_each_rival_that_ran() -> None:
+def test_shoal_is_compared_with_each_rival_that_ran() -> None:
     found = {
         "cluster-http": [load(3_000), load(4_000), load(5_000)],
         "cluster-connect": [load(900), load(1_000), load(1_100)],
@@ -53,8 +53,8 @@ def test_ours_is_held_against_each_rival_that_ran() -> None:
     assert by_nats.problem == "not installed; pip install 'shoal[bench]'"
 
 
-def test_a_rival_that_wins_half_of_the_time_by_chance_is_judged_in_turns() -> None:
-    """The machine was three times as fast in the last turn: rates alone would say nothing."""
+def test_rivals_are_compared_round_by_round() -> None:
+    """The machine was three times as fast in the last round, so rates are compared round by round."""
     found = {
         "cluster-http": [load(1_000), load(1_000), load(3_000)],
         "cluster-connect": [load(1_000)] * 3,
@@ -64,14 +64,14 @@ def test_a_rival_that_wins_half_of_the_time_by_chance_is_judged_in_turns() -> No
     assert verdicts(http) == {"ahead of nats": False}
 
 
-def test_nats_syncs_before_it_answers() -> None:
+def test_nats_syncs_before_it_responds() -> None:
     text = nats.configuration("s0", 1, 2, "nats://127.0.0.1:3", Path("data"))
     assert "sync_interval: always" in text
     assert 'store_dir: "data"' in text
     assert "listen: 127.0.0.1:2, routes: [nats://127.0.0.1:3]" in text
 
 
-async def test_nats_is_asked_again_while_it_is_not_done_with_the_last_message() -> None:
+async def test_a_publish_is_retried_while_nats_processes_the_previous_message() -> None:
     from nats.js import errors
 
     codes = [None, 10164, None, 10071]
@@ -93,7 +93,9 @@ async def test_nats_is_asked_again_while_it_is_not_done_with_the_last_message() 
     assert expected == ["0", "1", "1", "3"]
 
 
-def test_a_server_is_looked_for_where_it_may_be(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_server_binaries_are_found_once_they_are_installed(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr("sys.executable", str(tmp_path / "python"))
     assert etcd.binary() is nats.binary() is None
@@ -102,15 +104,15 @@ def test_a_server_is_looked_for_where_it_may_be(monkeypatch: pytest.MonkeyPatch,
     assert (etcd.binary(), nats.binary()) == (str(tmp_path / "etcd"), str(tmp_path / "nats-server"))
 
 
-async def test_every_writer_awaits_its_answer_before_the_next() -> None:
-    under_way = [0, 0]
+async def test_every_writer_has_one_append_in_flight() -> None:
+    in_flight = [0, 0]
 
     def writer(number: int) -> Append:
         async def append() -> None:
-            under_way[number] += 1
-            assert under_way[number] == 1
+            in_flight[number] += 1
+            assert in_flight[number] == 1
             await asyncio.sleep(0)
-            under_way[number] -= 1
+            in_flight[number] -= 1
 
         return append
 
@@ -119,7 +121,7 @@ async def test_every_writer_awaits_its_answer_before_the_next() -> None:
     assert found.p50_s <= found.p99_s
 
 
-async def test_what_a_writer_raises_ends_the_load() -> None:
+async def test_an_exception_in_a_writer_ends_the_load() -> None:
     async def append() -> None:
         raise RuntimeError("etcd has it already")
 
@@ -127,11 +129,11 @@ async def test_what_a_writer_raises_ends_the_load() -> None:
         await drive([append], 0.2)
 
 
-async def test_connections_are_spread_over_the_boards() -> None:
-    asked = [0, 0]
+async def test_connections_are_spread_over_the_nodes() -> None:
+    connections = [0, 0]
 
     async def serve(number: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        asked[number] += 1
+        connections[number] += 1
         while await reader.read(4_096):
             writer.write(b"HTTP/1.1 201 Created\r\nContent-Length: 0\r\n\r\n")
         writer.close()
@@ -142,11 +144,11 @@ async def test_connections_are_spread_over_the_boards() -> None:
     ):
         two_each = [iter([post("/x", b"")] * 2) for _ in range(4)]
         took = await _converse([first, second], [lambda left=left: next(left, None) for left in two_each])
-    assert asked == [2, 2]
+    assert connections == [2, 2]
     assert len(took) == 8
 
 
-async def test_a_program_that_ends_says_why(tmp_path: Path) -> None:
+async def test_a_program_that_exits_is_reported_with_its_output(tmp_path: Path) -> None:
     from shoal_host.bench.harness.processes import JobFailed
 
     with pytest.raises(JobFailed, match="no such member"):
@@ -157,7 +159,7 @@ async def test_a_program_that_ends_says_why(tmp_path: Path) -> None:
 # --- embedded
 
 
-def test_an_appends_row_is_held_to_what_its_shape_must_reach() -> None:
+def test_an_appends_row_has_the_targets_of_its_shape() -> None:
     shape = embedded.Shape("cluster-leader-64", "leader", 64, 1, 12_000, 3)
     done = [embedded.Done(rate, 0.001, 0.002, 4_000) for rate in (11_000, 12_500, 13_000)]
     row = embedded.appends_row(shape, done)
@@ -170,7 +172,7 @@ def test_an_appends_row_is_held_to_what_its_shape_must_reach() -> None:
 
 
 @pytest.mark.parametrize(("side", "met"), [("leader", False), ("follower", True)])
-def test_a_read_is_held_against_the_round_trip_of_its_phase(side: embedded.Side, met: bool) -> None:
+def test_a_read_is_compared_with_the_round_trip_of_its_phase(side: embedded.Side, met: bool) -> None:
     row = embedded.reads_row(side, [embedded.Reads(0.002, 0.003, 0.001, 0.0005)] * 3)
     assert row.details["without_quorum_p50_ms"].median == 0.5
     assert row.met is met
@@ -181,14 +183,14 @@ def test_a_read_is_held_against_the_round_trip_of_its_phase(side: embedded.Side,
 # --- outages and disks
 
 
-def watched(*acks: list[tuple[float, float]]) -> outage_clients.AckLog:
+def ack_log(*acks: list[tuple[float, float]]) -> outage_clients.AckLog:
     found = outage_clients.AckLog(len(acks))
-    found.acks = [[outage_clients.Ack(*answer) for answer in client] for client in acks]
+    found.acks = [[outage_clients.Ack(*times) for times in client] for client in acks]
     return found
 
 
-def test_an_append_that_was_under_way_does_not_count() -> None:
-    found = watched([(0.9, 1.2), (1.2, 1.9)], [(0.5, 1.1), (1.1, 1.7)])
+def test_an_append_that_was_already_in_flight_does_not_count() -> None:
+    found = ack_log([(0.9, 1.2), (1.2, 1.9)], [(0.5, 1.1), (1.1, 1.7)])
     assert found.first_after(1.0) == pytest.approx(0.7)
     assert found.first_after(2.0) is None
 
@@ -200,20 +202,20 @@ def test_silence_counts_from_the_start_and_to_the_end() -> None:
 
 
 def test_a_client_that_waits_is_not_hidden_by_the_others() -> None:
-    found = watched([(0.0, 1.0), (1.0, 2.0), (2.0, 3.0)], [(0.0, 0.5)])
+    found = ack_log([(0.0, 1.0), (1.0, 2.0), (2.0, 3.0)], [(0.0, 0.5)])
     assert found.longest_silence(0.0, 4.0) == 3.5
     assert found.longest_outage(0.0, 4.0) == 1.0
     assert found.acknowledged(0.6, 2.5) == 2
 
 
-def test_the_worst_kill_is_judged_too() -> None:
+def test_the_slowest_recovery_from_a_kill_has_a_target_too() -> None:
     assert verdicts(outages.killed_row([0.1, 0.2, 1.6], [])) == {
         "median under 0.5 s": True,
         "worst under 1.5 s": False,
     }
 
 
-def test_a_client_that_hangs_is_said() -> None:
+def test_a_client_that_hangs_is_reported() -> None:
     assert verdicts(outages.paused_row([0.5, 1.0], 1, [])) == {
         "all continue within 2 s": True,
         "none hangs": False,
@@ -227,7 +229,7 @@ def test_one_election_is_too_many() -> None:
     assert disks.slow_row(0, 300, 5, 10_000, 0.2).details["rate"] == pytest.approx(33.3, rel=0.01)
 
 
-def test_every_hanging_disk_is_judged() -> None:
+def test_every_hanging_disk_must_meet_the_target() -> None:
     assert disks.hung_row([1.0, 2.9], []).met
     assert disks.hung_row([1.0, 3.1, 1.0], []).met is False
 

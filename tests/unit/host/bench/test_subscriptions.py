@@ -1,4 +1,4 @@
-"""The benchmark of subscriptions: its scenarios give rows with targets, and its clients count what came."""
+"""The subscription benchmark: its scenarios return rows with targets, and its clients count events."""
 
 from __future__ import annotations
 
@@ -36,15 +36,15 @@ def bench(tmp_path: Path) -> Bench:
     return Bench(tmp_path, SMALL, lambda text: None, no_large)
 
 
-def check(rows: list[Row], place: Path, targets: dict[str, int]) -> None:
-    """These rows, with so many targets each, all measured; and nothing is left."""
+def check(rows: list[Row], directory: Path, targets: dict[str, int]) -> None:
+    """Check that each row was measured and has the given number of targets, and that no files remain."""
     assert {row.name: len(row.targets) for row in rows} == targets
     for row in rows:
         assert row.problem is None
         assert row.value is not None
         assert row.value.low <= row.value.median <= row.value.high
         assert row.ratio is None or row.ratio.reference > 0
-    assert list(place.iterdir()) == []
+    assert list(directory.iterdir()) == []
 
 
 @pytest.mark.soak
@@ -86,7 +86,7 @@ async def test_acks(bench: Bench, tmp_path: Path) -> None:
     assert costs["subscription-acks"] > costs["subscription-acks-lazy"] > 0
 
 
-def test_a_thousand_wait_and_no_two_for_the_same() -> None:
+def test_the_idle_subscriptions_all_have_different_selections() -> None:
     made = idle.selections()
     kinds = Counter(kind for kind, _ in made)
     assert kinds == {"stream": 500, "event_type": 300, "tags": 100, "event_pattern": 100}
@@ -99,7 +99,7 @@ def test_every_second_event_is_of_the_common_type() -> None:
     assert set(types.values()) == {10}
 
 
-# --- the reader of a push
+# --- the reader of server-sent events
 
 
 def event(position: int) -> bytes:
@@ -132,13 +132,13 @@ async def test_the_reader_counts_whole_events_only() -> None:
 
 
 @asynccontextmanager
-async def answering(answer: bytes) -> AsyncIterator[int]:
-    """The port of a server that gives every request of its one client this answer."""
+async def responding(response: bytes) -> AsyncIterator[int]:
+    """Yield the port of a server that sends this response to every request of its one client."""
     served = asyncio.Event()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while await reader.read(10_000):
-            writer.write(answer)
+            writer.write(response)
         writer.close()
         await writer.wait_closed()
         served.set()
@@ -149,14 +149,14 @@ async def answering(answer: bytes) -> AsyncIterator[int]:
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "response",
     [
         b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n",
         HEAD + chunk(b'event: end\ndata: {"code":"x"}\n\n'),
     ],
 )
-async def test_the_reader_ends_with_what_the_server_says(answer: bytes) -> None:
-    async with answering(answer) as port:
+async def test_the_reader_fails_with_the_error_from_the_server(response: bytes) -> None:
+    async with responding(response) as port:
         _, reader = await asyncio.get_running_loop().create_connection(sse_load.Pushed, "127.0.0.1", port)
         reader.send(b"GET / HTTP/1.1\r\n\r\n")
         with pytest.raises(RuntimeError, match=r"404|event: end"):
@@ -165,7 +165,7 @@ async def test_the_reader_ends_with_what_the_server_says(answer: bytes) -> None:
 
 
 async def test_a_request_that_is_refused_ends_the_clients() -> None:
-    async with answering(b"HTTP/1.1 409 Conflict\r\nContent-Length: 2\r\n\r\n{}") as port:
+    async with responding(b"HTTP/1.1 409 Conflict\r\nContent-Length: 2\r\n\r\n{}") as port:
         wire = await sse_load.Wire.open(port)
         with pytest.raises(RuntimeError, match="409"):
             await wire.send(b"GET / HTTP/1.1\r\n\r\n")

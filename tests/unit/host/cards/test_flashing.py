@@ -1,4 +1,4 @@
-"""Dangerous disks in a fake /sys, and cards that fail or lie."""
+"""Flashing refuses dangerous disks (in a fake /sys), and detects failing and counterfeit cards."""
 
 from __future__ import annotations
 
@@ -111,6 +111,6 @@ def test_a_card_that_vanishes_at_any_byte_is_complete_or_not_bootable(share: flo
     "place",
     [lambda at: at % 2**31, lambda at: min(at, 7 * 10**9), lambda at: 2**20 + 512 if at == 2**21 else at],
 )
-def test_a_card_that_loses_data_is_found(place) -> None:
+def test_a_card_that_loses_data_is_detected(place) -> None:
     with pytest.raises(Failure, match="counterfeit"):
         write_card(BadCard(place=place), PIECES, b"nonce", lambda _: None)

@@ -1,4 +1,4 @@
-"""What becomes of a provisioning file, and of its mistakes."""
+"""How a provisioning file becomes the records on a card, and how its mistakes are reported."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ KEYS = (
     st.sampled_from([*KEYS, *(BOARD + key for key in ("address", "hosts", "tls_dir", "join_token_file"))]),
     st.recursive(st.text("a1.:-\0ü ", max_size=6) | st.integers() | st.booleans(), st.lists, max_leaves=3),
 )
-def test_any_value_is_taken_or_refused_with_a_reason(key: str, value: object) -> None:
+def test_any_value_is_accepted_or_refused_with_a_reason(key: str, value: object) -> None:
     with TemporaryDirectory() as directory:
         try:
             assert records(Path(directory), f"{key} = {json.dumps(value)}").pieces()

@@ -1,4 +1,4 @@
-"""`shoal ca`: what it makes, what it says, and how it refuses."""
+"""`shoal ca`: what it creates, prints and refuses."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from tests.support.fixtures.cli import run
 
 
 @pytest.fixture(autouse=True)
-def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
 
-def done(*arguments: str, **options: Any) -> Any:
-    """What a command gives programs."""
+def run_json(*arguments: str, **options: Any) -> Any:
+    """Run a `shoal ca` command that must succeed, and return its JSON output."""
     result = run("ca", *arguments, "--json", **options)
     assert (result.exit_code, result.stderr) == (0, ""), result.stderr
     return json.loads(result.stdout)
@@ -33,63 +33,63 @@ def refused(*arguments: str, code: int, **options: Any) -> str:
     return result.stderr
 
 
-def test_an_authority_is_made_and_shown(place: Path) -> None:
-    made = done("init", "--cluster-id", "reef")
-    assert made["cluster_id"] == "reef"
-    assert [each["signs"] for each in made["authorities"]] == [True]
-    assert done("show") == made
-    assert load_authority(place / "shoal-ca").cluster_id == "reef"
+def test_an_authority_is_made_and_shown(directory: Path) -> None:
+    created = run_json("init", "--cluster-id", "reef")
+    assert created["cluster_id"] == "reef"
+    assert [each["signs"] for each in created["authorities"]] == [True]
+    assert run_json("show") == created
+    assert load_authority(directory / "shoal-ca").cluster_id == "reef"
     shown = run("ca", "show").stdout
-    assert made["authorities"][0]["fingerprint"] in shown
+    assert created["authorities"][0]["fingerprint"] in shown
 
 
-def test_what_is_there_is_not_overwritten(place: Path) -> None:
-    first = done("init", "--cluster-id", "reef")
+def test_existing_files_are_not_overwritten(directory: Path) -> None:
+    first = run_json("init", "--cluster-id", "reef")
     assert "another directory" in refused("init", "--cluster-id", "reef", code=2)
-    done("issue", "board-1", "--to", "one")
+    run_json("issue", "board-1", "--to", "one")
     assert "another directory" in refused("issue", "board-2", "--to", "one", code=2)
-    done("init", "--cluster-id", "lagoon", "--ca-dir", "other")
+    run_json("init", "--cluster-id", "lagoon", "--ca-dir", "other")
     assert "another directory" in refused("issue", "board-1", "--to", "one", "--ca-dir", "other", code=2)
-    assert done("show") == first
-    assert load_identity(place / "one").cluster_id == "reef"
+    assert run_json("show") == first
+    assert load_identity(directory / "one").cluster_id == "reef"
 
 
-def test_a_nodes_directory_is_made_and_renewed(place: Path) -> None:
-    done("init", "--cluster-id", "reef")
-    first = done("issue", "board-1", "--to", "one")
-    assert load_identity(place / "one").key_hash.hex() == first["key_hash"]
-    assert done("issue", "board-1", "--to", "one")["key_hash"] == first["key_hash"]
-    renewed = done("issue", "board-1", "--to", "one", "--new-key")
+def test_a_nodes_directory_is_made_and_renewed(directory: Path) -> None:
+    run_json("init", "--cluster-id", "reef")
+    first = run_json("issue", "board-1", "--to", "one")
+    assert load_identity(directory / "one").key_hash.hex() == first["key_hash"]
+    assert run_json("issue", "board-1", "--to", "one")["key_hash"] == first["key_hash"]
+    renewed = run_json("issue", "board-1", "--to", "one", "--new-key")
     assert renewed["key_hash"] != first["key_hash"]
-    assert not (place / "one" / NEXT_KEY_FILE).exists()
-    assert not (place / "one" / "ca-key.pem").exists()
+    assert not (directory / "one" / NEXT_KEY_FILE).exists()
+    assert not (directory / "one" / "ca-key.pem").exists()
 
 
-def test_a_node_that_enrols_can_have_tokens(place: Path) -> None:
-    done("init", "--cluster-id", "reef")
+def test_a_node_that_enrols_can_have_tokens(directory: Path) -> None:
+    run_json("init", "--cluster-id", "reef")
     assert "shoal ca init" in refused("token", "--ca-dir", "one", code=2)
-    done("issue", "board-1", "--to", "one", "--enrols")
-    made = done("token", "board-2", "--ca-dir", "one", "--minutes", "5")
-    assert made["node_id"] == "board-2"
-    assert made["left_s"] == 300
-    assert JoinTokens(place / "one").find(read_token(made["token"]).secret, None).id == made["id"]
+    run_json("issue", "board-1", "--to", "one", "--enrols")
+    created = run_json("token", "board-2", "--ca-dir", "one", "--minutes", "5")
+    assert created["node_id"] == "board-2"
+    assert created["left_s"] == 300
+    assert JoinTokens(directory / "one").find(read_token(created["token"]).secret, None).id == created["id"]
 
 
-def test_a_token_is_shown_once_listed_and_revoked(place: Path) -> None:
-    done("init", "--cluster-id", "reef")
+def test_a_token_is_shown_once_listed_and_revoked(directory: Path) -> None:
+    run_json("init", "--cluster-id", "reef")
     text = run("ca", "token").stdout.strip()
-    assert read_token(text).fingerprint.hex() == done("show")["authorities"][0]["fingerprint"]
-    (listed,) = done("list")["tokens"]
+    assert read_token(text).fingerprint.hex() == run_json("show")["authorities"][0]["fingerprint"]
+    (listed,) = run_json("list")["tokens"]
     assert "token" not in listed
     assert text not in run("ca", "list").stdout
     assert listed["id"] in run("ca", "list").stdout
-    assert done("revoke", listed["id"])["id"] == listed["id"]
-    assert done("list") == {"tokens": []}
+    assert run_json("revoke", listed["id"])["id"] == listed["id"]
+    assert run_json("list") == {"tokens": []}
     assert listed["id"] in refused("revoke", listed["id"], code=4)
 
 
-def test_a_rotation_says_what_to_do_before_the_next_step(place: Path) -> None:
-    first = done("init", "--cluster-id", "reef")
+def test_a_rotation_prints_what_to_do_before_the_next_step(directory: Path) -> None:
+    first = run_json("init", "--cluster-id", "reef")
     for step, then in (
         ("begin", "rotate switch"),
         ("switch", "rotate finish"),
@@ -98,13 +98,13 @@ def test_a_rotation_says_what_to_do_before_the_next_step(place: Path) -> None:
         result = run("ca", "rotate", step)
         assert result.exit_code == 0
         assert then in result.stdout
-        assert len(done("show")["authorities"]) == (1 if step == "finish" else 2)
-    assert done("show")["authorities"] != first["authorities"]
+        assert len(run_json("show")["authorities"]) == (1 if step == "finish" else 2)
+    assert run_json("show")["authorities"] != first["authorities"]
     assert "is 'begin'" in refused("rotate", "finish", code=2)
 
 
 @pytest.mark.parametrize(
-    ("arguments", "says"),
+    ("arguments", "message"),
     [
         (("init", "--cluster-id", "a/b", "--ca-dir", "x"), "letters, digits"),
         (("issue", "a/b", "--to", "one"), "letters, digits"),
@@ -118,17 +118,17 @@ def test_a_rotation_says_what_to_do_before_the_next_step(place: Path) -> None:
     ],
     ids=lambda value: " ".join(value) if isinstance(value, tuple) else "",
 )
-def test_what_was_typed_wrong_changes_nothing_and_says_what_to_write(
-    place: Path, arguments: tuple[str, ...], says: str
+def test_invalid_arguments_change_nothing_and_explain_the_correction(
+    directory: Path, arguments: tuple[str, ...], message: str
 ) -> None:
-    done("init", "--cluster-id", "reef")
-    before = sorted(place.rglob("*"))
-    assert says in refused(*arguments, code=2)
-    assert sorted(place.rglob("*")) == before
+    run_json("init", "--cluster-id", "reef")
+    before = sorted(directory.rglob("*"))
+    assert message in refused(*arguments, code=2)
+    assert sorted(directory.rglob("*")) == before
 
 
 @pytest.mark.parametrize(
-    ("given", "code", "says"),
+    ("given", "code", "message"),
     [
         ("", 2, "shoal ca join-tokens create"),
         ("shoaljoin-1-AAAA", 2, "mistyped"),
@@ -136,26 +136,26 @@ def test_what_was_typed_wrong_changes_nothing_and_says_what_to_write(
         ("shoaljoin-1-AAAA".encode("utf-16"), 2, "line 1 is UTF-16: save the file as UTF-8"),
     ],
 )
-def test_what_is_no_token_enrols_nobody(given: str | bytes, code: int, says: str) -> None:
-    asked = ("enrol", "--from", "127.0.0.1:1", "--token-file", "-", "--to", "one")
-    assert says in refused(*asked, code=code, stdin=given)
+def test_enrolment_with_an_invalid_token_is_refused(given: str | bytes, code: int, message: str) -> None:
+    arguments = ("enrol", "--from", "127.0.0.1:1", "--token-file", "-", "--to", "one")
+    assert message in refused(*arguments, code=code, stdin=given)
 
 
-def test_where_nobody_answers_it_is_said_who_should(place: Path) -> None:
-    done("init", "--cluster-id", "reef")
-    text = done("token")["token"]
-    asked = ("enrol", "board", "--from", "127.0.0.1:1", "--token-file", "-", "--to", "one")
-    assert "shoal ca serve" in refused(*asked, code=5, stdin=f"\ufeff{text}\r\n")
-    assert not (place / "one" / "cert.pem").exists()
+def test_an_unreachable_enrolment_server_suggests_ca_serve(directory: Path) -> None:
+    run_json("init", "--cluster-id", "reef")
+    text = run_json("token")["token"]
+    arguments = ("enrol", "board", "--from", "127.0.0.1:1", "--token-file", "-", "--to", "one")
+    assert "shoal ca serve" in refused(*arguments, code=5, stdin=f"\ufeff{text}\r\n")
+    assert not (directory / "one" / "cert.pem").exists()
 
 
-def test_join_tokens_have_a_name_of_their_own_and_the_former_one_is_not_shown(place: Path) -> None:
-    done("init", "--cluster-id", "reef")
-    made = done("join-tokens", "create", "board-2")
-    assert [each["id"] for each in done("join-tokens", "list")["tokens"]] == [made["id"]]
-    assert done("list") == done("join-tokens", "list")
-    assert done("join-tokens", "revoke", made["id"])["id"] == made["id"]
-    assert done("join-tokens", "list") == {"tokens": []}
+def test_join_tokens_have_their_own_command_group_and_the_old_commands_are_hidden(directory: Path) -> None:
+    run_json("init", "--cluster-id", "reef")
+    created = run_json("join-tokens", "create", "board-2")
+    assert [each["id"] for each in run_json("join-tokens", "list")["tokens"]] == [created["id"]]
+    assert run_json("list") == run_json("join-tokens", "list")
+    assert run_json("join-tokens", "revoke", created["id"])["id"] == created["id"]
+    assert run_json("join-tokens", "list") == {"tokens": []}
     commands = run("ca", "--help").stdout.split("Commands:")[1]
     assert {line.split()[0] for line in commands.splitlines() if line[:3].strip()} == {
         *("enrol", "init", "issue", "join-tokens", "rename", "rotate", "serve", "show"),

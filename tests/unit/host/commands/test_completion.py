@@ -1,4 +1,4 @@
-"""`shoal completion`: the real shells take the script, and complete from what `shoal` takes now."""
+"""`shoal completion`: real shells load the script and complete the current commands and options."""
 
 from __future__ import annotations
 
@@ -63,6 +63,6 @@ def test_a_shell_completes_commands_and_options(shell: str) -> None:
     assert "--limit" not in options  # a former spelling
 
 
-def test_a_shell_that_is_not_known_is_told_which_are() -> None:
+def test_an_unknown_shell_is_refused_with_a_list_of_the_supported_ones() -> None:
     result = run("completion", "tcsh")
     assert (result.exit_code, "'bash', 'zsh', 'fish'" in result.stderr) == (2, True)

@@ -53,7 +53,9 @@ def test_each_field_of_any_event_is_a_column(shoal: Shell) -> None:
     assert (third["stream_id"], third["data"]) == ("other", 'hello, "you"')
 
 
-def test_it_holds_all_events_unless_a_count_is_given(shoal: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_events_are_written_unless_a_count_is_given(
+    shoal: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(csv_export, "TEXT_AT_ONCE", 100)
     monkeypatch.setattr(csv_export, "MEMORY_BYTES", 100)
     shoal("append", "bed", "measured", "-", stdin="".join(f'{{"n": {n}}}\n' for n in range(2_500)))
@@ -74,7 +76,7 @@ def test_more_fields_than_a_spreadsheet_takes_are_refused(shoal: Shell) -> None:
     assert "use --json" in shoal("read", "bed", "--csv", code=2).stderr
 
 
-def test_a_table_is_not_json_too(shoal: Shell) -> None:
+def test_csv_and_json_exclude_each_other(shoal: Shell) -> None:
     assert "exclude each other" in shoal("read", "bed", "--csv", "--json", code=2).output
 
 
@@ -119,7 +121,7 @@ def test_the_byte_order_mark_is_written_on_request(shoal: Shell, command: tuple[
 
 
 @pytest.mark.parametrize("command", [("read", "bed"), ("query",)])
-def test_a_script_is_told_when_the_default_count_left_events_out(
+def test_a_warning_is_printed_when_the_default_count_omits_events(
     shoal: Shell, command: tuple[str, ...]
 ) -> None:
     shoal("append", "bed", "measured", "-", stdin="1\n" * 101)

@@ -1,4 +1,4 @@
-"""`shoal lab` itself: what it refuses, how it judges a file, and one short run of a real node."""
+"""`shoal lab`: what it refuses, how it checks a history file, and a short run of a real node."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ def history(tmp_path):
     return write
 
 
-def test_a_clean_history_is_told_to_be_clean(history) -> None:
+def test_a_clean_history_is_reported_as_clean(history) -> None:
     result = run("lab", "--check", history([append(1, 0, 10, A)], stored(A)))
     assert result.exit_code == 0
     assert "no violations" in result.stdout
     assert "seed 7, 1 nodes" in result.stdout
 
 
-def test_violations_are_told_and_end_with_1(history) -> None:
+def test_violations_are_reported_with_exit_code_1(history) -> None:
     path = history([append(1, 0, 10, A), read_all(2, 20, 30, 0)], [])
     result = run("lab", "--check", path)
     assert result.exit_code == 1
@@ -61,14 +61,14 @@ def test_violations_are_told_and_end_with_1(history) -> None:
         (("--check", "nowhere"), "does not exist"),
     ],
 )
-def test_what_cannot_be_run_is_refused(arguments, advice, tmp_path) -> None:
+def test_invalid_options_are_refused(arguments, advice, tmp_path) -> None:
     result = run("lab", "--data-dir", str(tmp_path / "lab"), *arguments)
     assert result.exit_code == 2
     assert advice in result.stderr
     assert not (tmp_path / "lab").exists()
 
 
-def test_a_directory_that_holds_something_is_left_alone(tmp_path) -> None:
+def test_a_directory_that_is_not_empty_is_refused_and_unchanged(tmp_path) -> None:
     (tmp_path / "mine").write_text("x")
     result = run("lab", "--nodes", "1", "--data-dir", str(tmp_path))
     assert result.exit_code == 2
@@ -81,11 +81,11 @@ def test_a_directory_that_holds_something_is_left_alone(tmp_path) -> None:
     ("faults", "minutes"), [("kill", "0.09"), ("kill,pause,slow-disk,full-disk", "0.24")]
 )
 def test_a_real_node_under_faults_keeps_its_promises(tmp_path: Path, faults: str, minutes: str) -> None:
-    """The whole path, processes and all."""
-    place = tmp_path / "lab"
+    """An end-to-end run with real processes."""
+    directory = tmp_path / "lab"
     result = run(
         *("lab", "--nodes", "1", "--faults", faults, "--minutes", minutes, "--seed", "4", "--clients", "20"),
-        *("--data-dir", str(place), "--json"),
+        *("--data-dir", str(directory), "--json"),
     )
     assert result.exit_code == 0, result.output
     report = json.loads(result.stdout)
@@ -96,8 +96,8 @@ def test_a_real_node_under_faults_keeps_its_promises(tmp_path: Path, faults: str
     assert ("append: not-applied, disk-full" in report["outcomes"]) is ("full-disk" in faults)
     assert report["acked"] > 100
     assert report["elections"] >= 1
-    assert (place / "n1.log").exists()
+    assert (directory / "n1.log").exists()
     assert "kill at n1" in result.stderr
     assert [child for child in psutil.Process().children() if "shoal_host.lab.node" in child.cmdline()] == []
-    again = run("lab", "--check", str(place / "history.ndjson"), "--json")
+    again = run("lab", "--check", str(directory / "history.ndjson"), "--json")
     assert json.loads(again.stdout)["faults"] == report["faults"]

@@ -1,4 +1,4 @@
-"""A command that finds nothing says so, beside the output that a program would read."""
+"""A command that finds nothing reports that on standard error, not on standard output."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from tests.support.fixtures.cli import Shell
 
 
 @pytest.mark.parametrize(
-    ("command", "said"),
+    ("command", "message"),
     [("streams --prefix other", "no stream was found"), ("aggregate log", "the state is empty")],
 )
-def test_an_empty_result_is_announced(command: str, said: str) -> None:
+def test_an_empty_result_is_announced(command: str, message: str) -> None:
     shoal = Shell()
     shoal("append", "log", "noted", "7")
-    done = shoal(*command.split())
-    assert said in done.stderr
-    assert said not in done.stdout
+    result = shoal(*command.split())
+    assert message in result.stderr
+    assert message not in result.stdout
     assert shoal("streams").stderr == ""

@@ -50,7 +50,7 @@ def test_without_a_terminal_it_warns_and_proceeds(shoal: Shell, words, warning) 
 
 
 @pytest.mark.usefixtures("_terminal")
-def test_a_policy_that_is_overruled_or_replaces_one_says_so_without_a_question(shoal: Shell) -> None:
+def test_an_overruled_or_replacing_policy_is_reported_without_a_prompt(shoal: Shell) -> None:
     assert "overruled by 'meter'" in shoal("retention", "set", "m*", "--max-count", "2000000").stderr
     assert (
         "replaces 'meter' (1,000,000 events)"
@@ -58,7 +58,7 @@ def test_a_policy_that_is_overruled_or_replaces_one_says_so_without_a_question(s
     )
 
 
-def test_the_list_says_what_overrules_and_what_waits(shoal: Shell) -> None:
+def test_the_list_shows_which_policies_are_overruled_or_waiting_for_the_clock(shoal: Shell) -> None:
     shoal("retention", "set", "*", "--max-age", "12h")
     listed = shoal("retention", "list")
     assert "12 hours" in listed.stdout

@@ -1,4 +1,4 @@
-"""The commands that use a store, on one in memory: what they do and what they print."""
+"""The commands that use a store, run against an in-memory store: their effects and their output."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_read_shows_a_line_per_event(shoal: Shell) -> None:
     ]
 
 
-def test_read_as_json_is_one_document_with_what_http_gives(shoal: Shell) -> None:
+def test_read_as_json_is_one_document_with_the_fields_of_the_http_api(shoal: Shell) -> None:
     page = shoal.json("read", "count-1", "--from", "1", "--count", "2")
     assert (page["stream_id"], page["version"], page["next"]) == ("count-1", 4, 3)
     assert [event["data"]["n"] for event in page["events"]] == [1, 2]
@@ -42,11 +42,11 @@ def test_read_as_json_is_one_document_with_what_http_gives(shoal: Shell) -> None
     assert (first["version"], first["position"], first["tags"]) == (1, 2, ["odd"])
 
 
-def test_questions_about_time_are_asked_as_people_say_them(shoal: Shell) -> None:
-    """The store's clock stands at 2027; what is told to have happened before lies in other years."""
+def test_time_options_accept_plain_dates_and_times(shoal: Shell) -> None:
+    """The store's clock is in 2027, and the events have timestamps in earlier years."""
     for year in (2024, 2025):
-        said = ("--occurred-at", f"{year}-05-01 12:00")
-        shoal("append", "log", "noted", f'{{"total": {{"$sum": {year}}}}}', *said)
+        option = ("--occurred-at", f"{year}-05-01 12:00")
+        shoal("append", "log", "noted", f'{{"total": {{"$sum": {year}}}}}', *option)
 
     def found(*arguments: str) -> list[int]:
         return [event["data"]["total"]["$sum"] for event in shoal.json(*arguments)["events"]]
@@ -72,7 +72,7 @@ def test_read_backward_begins_at_the_head(shoal: Shell) -> None:
 
 
 @pytest.mark.parametrize("consistency", ["local", "leader", "linearizable"])
-def test_read_is_as_new_as_it_is_asked_to_be(
+def test_read_uses_the_requested_consistency(
     shoal: Shell, monkeypatch: pytest.MonkeyPatch, consistency: str
 ) -> None:
     asked = []
@@ -89,7 +89,7 @@ def test_read_is_as_new_as_it_is_asked_to_be(
     assert "Invalid value" in shoal("read", "count-1", "--consistency", "strong", code=2).stderr
 
 
-def test_read_goes_on_over_pages(shoal: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_continues_across_pages(shoal: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shoal_host.commands.events.read.PAGE", 2)
     monkeypatch.setattr("shoal_host.commands.events.query.PAGE", 2)
     assert [event["version"] for event in shoal.json("read", "count-1")["events"]] == [0, 1, 2, 3, 4]
@@ -137,7 +137,7 @@ def test_streams_are_listed_with_versions(shoal: Shell) -> None:
     assert shoal.json("streams", "--count", "1")["next"] == "count-1"
 
 
-def test_tail_begins_with_the_last_events_and_goes_on(shoal: Shell) -> None:
+def test_tail_begins_with_the_last_events_and_continues(shoal: Shell) -> None:
     result = shoal("tail", "--last", "3", "--count", "3", "--json")
     assert [json.loads(line)["position"] for line in result.stdout.splitlines()] == [5, 6, 7]
     result = shoal("tail", "count-1", "--last", "2", "--count", "2", "--json")
@@ -187,7 +187,7 @@ def test_snapshots_are_saved_shown_and_deleted(shoal: Shell) -> None:
     shoal("snapshot", "show", "count-1", code=4)
 
 
-def test_a_deleted_stream_goes_on_with_its_numbers(shoal: Shell) -> None:
+def test_a_deleted_stream_continues_its_version_numbers(shoal: Shell) -> None:
     shoal("delete", "count-1", "--expected-version", "3", code=3)
     shoal("delete", "count-1")
     shoal("read", "count-1", code=4)
@@ -196,7 +196,7 @@ def test_a_deleted_stream_goes_on_with_its_numbers(shoal: Shell) -> None:
     shoal("append", "count-1", "counted", "1", code=4)
 
 
-def test_the_same_event_id_again_is_told_and_stored_once(shoal: Shell) -> None:
+def test_a_repeated_event_id_is_reported_and_stored_once(shoal: Shell) -> None:
     event = ("append", "s", "t", "1", "--event-id", "e-1")
     assert not shoal.json(*event)["duplicate"]
     assert shoal(*event).stdout == "s is at version 0, position 8 (already there)\n"
@@ -209,7 +209,7 @@ def test_binary_and_strange_text_do_not_reach_the_terminal(shoal: Shell) -> None
     assert line.endswith('odd\\x1b[2Jid@0  ty\\x07pe  "\\u001b[31m \\x9b"\n')
 
 
-def test_streams_whose_names_differ_by_a_line_break_are_told_apart(shoal: Shell) -> None:
+def test_streams_whose_names_differ_by_a_line_break_are_distinguishable(shoal: Shell) -> None:
     for stream_id in ("a b", "a\nb", "a\\nb"):
         shoal("append", stream_id, "t", "1")
     assert shoal("streams", "--prefix", "a").stdout.splitlines() == [
@@ -220,7 +220,7 @@ def test_streams_whose_names_differ_by_a_line_break_are_told_apart(shoal: Shell)
     ]
 
 
-def test_what_is_deleted_for_ever_is_never_said_to_be_deleted_softly(shoal: Shell) -> None:
+def test_a_hard_deleted_stream_is_never_reported_as_soft_deleted(shoal: Shell) -> None:
     assert shoal.json("delete", "count-1")["deleted"] == "soft"
     assert shoal.json("delete", "count-1", "--hard", "--yes")["deleted"] == "hard"
     assert shoal.json("delete", "count-1")["deleted"] == "hard"
@@ -228,7 +228,7 @@ def test_what_is_deleted_for_ever_is_never_said_to_be_deleted_softly(shoal: Shel
     assert shoal.json("delete", "never-there")["deleted"] == "soft"
 
 
-def test_a_delete_says_whether_there_was_anything_to_delete(shoal: Shell) -> None:
+def test_a_delete_reports_whether_there_was_anything_to_delete(shoal: Shell) -> None:
     shoal("snapshot", "save", "count-1", "0", "{}")
     assert shoal("snapshot", "delete", "count-1", "0").stdout == "deleted snapshot 0 of count-1\n"
     gone = "there is no snapshot 0 of count-1: nothing was deleted\n"
@@ -241,12 +241,12 @@ def test_a_delete_says_whether_there_was_anything_to_delete(shoal: Shell) -> Non
 
 
 @pytest.mark.parametrize("options", [(), ("--after", "0")])
-def test_a_tail_of_a_stream_that_is_gone_for_ever_ends(shoal: Shell, options: tuple[str, ...]) -> None:
+def test_a_tail_of_a_hard_deleted_stream_ends(shoal: Shell, options: tuple[str, ...]) -> None:
     shoal("delete", "count-1", "--hard", "--yes")
     assert "was deleted permanently" in shoal("tail", "count-1", *options, code=4).stderr
 
 
-def test_scavenge_says_what_it_removes_and_does_nothing_by_accident(shoal: Shell) -> None:
+def test_scavenge_reports_what_it_removes_and_requires_confirmation(shoal: Shell) -> None:
     assert "--yes" in shoal("scavenge", "count-1", "--before-version", "3", code=2).stderr
     assert "--keep-versions" in shoal("scavenge", "count-1", "--yes", code=2).stderr
     assert "snapshot" in shoal("scavenge", "count-1", "--before-version", "3", "--yes", code=2).stderr
@@ -277,7 +277,7 @@ def test_scavenge_takes_a_pattern_and_a_time(shoal: Shell) -> None:
     assert (done["uncovered"], done["next"]) == ([], None)
 
 
-def test_retention_is_set_in_the_words_of_people(shoal: Shell) -> None:
+def test_retention_accepts_human_readable_limits(shoal: Shell) -> None:
     done = shoal("retention", "set", "count-*", "--max-count", "2").stdout
     assert done.startswith("removes 3 events of 1 streams now (")
     plan = shoal.json("retention", "set", "count-*", "--max-age", "90d", "--max-bytes", "2G")

@@ -1,4 +1,4 @@
-"""`shoal subscribe` on a consumer whose acks a test answers: when it acks, and acks that come too late."""
+"""`shoal subscribe` with a scripted consumer: when it acknowledges events, and how it handles late acks."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ from shoal.types import Delivered, Strategy, Subscription, SubscriptionOptions, 
 from shoal_host.arguments.options import Target
 from tests.support.fixtures.cli import Recorder, run
 
-NOBODY = Target((), None, "main")
-"""Its `on_tail` is the one that tells nobody."""
+DEFAULT_TARGET = Target((), None, "main")
+"""Its `on_tail` is the default callback, which does nothing."""
 
 
 class Scripted(Recorder):
-    """A store whose one subscription delivers events 1, 2, 3, ...; acks and flushes are answered by `answers`."""
+    """A store whose subscription delivers events 1, 2, 3, ... Each ack or flush takes the next of `results`."""
 
-    def __init__(self, answers: Sequence[ShoalError | None], *, found: ShoalError | None = None) -> None:
+    def __init__(self, results: Sequence[ShoalError | None], *, found: ShoalError | None = None) -> None:
         super().__init__()
         self.subscriptions = self
         self.acked: list[tuple[int, str]] = []
-        self._answers = list(answers)
-        self._found = found
+        self._results = list(results)
+        self._get_error = found
         self._next = 0
         self.strategy: Strategy = "single"
         self.others: list[str] = []
 
     async def get(self, name: str) -> Subscription:
-        if self._found is not None:
-            raise self._found
+        if self._get_error is not None:
+            raise self._get_error
         options = SubscriptionOptions(strategy=self.strategy)
         return Subscription(name, "all", None, "beginning", options, 0, 0)
 
@@ -53,13 +53,13 @@ class Scripted(Recorder):
     async def ack(self, event: Delivered) -> None:
         printed = sys.stdout.buffer.getvalue().decode()  # type: ignore[attr-defined]
         self.acked.append((event.position, printed.splitlines()[-1]))
-        self._answer()
+        self._raise_next_error()
 
     async def flush(self) -> None:
-        self._answer()
+        self._raise_next_error()
 
-    def _answer(self) -> None:
-        error = self._answers.pop(0)
+    def _raise_next_error(self) -> None:
+        error = self._results.pop(0)
         if error is not None:
             raise error
 
@@ -70,18 +70,18 @@ def test_an_event_is_acked_once_it_is_written_and_flushed() -> None:
     assert [(position, f"s@{position}" in line) for position, line in store.acked] == [(1, True), (2, True)]
 
 
-@pytest.mark.parametrize(("options", "told"), [((), 2), (("--json",), 0)])
-def test_acks_that_came_too_late_are_told_and_it_goes_on(options: tuple[str, ...], told: int) -> None:
+@pytest.mark.parametrize(("options", "reported"), [((), 2), (("--json",), 0)])
+def test_late_acks_are_reported_and_the_command_continues(options: tuple[str, ...], reported: int) -> None:
     late = LeaseExpired("2 acked events were not leased any more, and come again")
     store = Scripted([late, None, late])
     result = run("subscribe", "sub", "--count", "2", *options, store=store)
     assert (result.exit_code, len(result.stdout.splitlines())) == (0, 2)
     assert [line for line in result.stderr.splitlines() if "acknowledged;" not in line] == [
         f"shoal: {late.detail}"
-    ] * told
+    ] * reported
 
 
-def test_an_ack_that_fails_otherwise_ends_it() -> None:
+def test_any_other_ack_error_ends_the_command() -> None:
     result = run("subscribe", "sub", store=Scripted([Unreachable("no board answered")]))
     assert (result.exit_code, "no board answered" in result.stderr) == (5, True)
 
@@ -91,16 +91,16 @@ def test_a_missing_store_is_not_taken_for_a_missing_subscription() -> None:
     assert (result.exit_code, "no store" in result.stderr) == (4, True)
 
 
-@pytest.mark.parametrize(("options", "told"), [((), True), (("--json",), False)])
-def test_a_lost_board_is_told_to_people_only(options: tuple[str, ...], told: bool) -> None:
+@pytest.mark.parametrize(("options", "reported"), [((), True), (("--json",), False)])
+def test_a_lost_connection_is_reported_except_with_json(options: tuple[str, ...], reported: bool) -> None:
     store = Scripted([None] * 2)
     run("subscribe", "sub", "--count", "1", *options, store=store)
     (target,) = store.targets
-    assert (target.on_tail is not NOBODY.on_tail) is told
+    assert (target.on_tail is not DEFAULT_TARGET.on_tail) is reported
 
 
 @pytest.mark.parametrize(
-    ("others", "strategy", "options", "told"),
+    ("others", "strategy", "options", "reported"),
     [
         (
             ["fir\x1bst", "second"],
@@ -114,17 +114,17 @@ def test_a_lost_board_is_told_to_people_only(options: tuple[str, ...], told: boo
         (["first"], "single", ("--consumer", "first"), []),
     ],
 )
-def test_whoever_will_see_nothing_for_now_is_told_why(
-    others: list[str], strategy: Strategy, options: tuple[str, ...], told: list[str]
+def test_a_standby_consumer_reports_why_it_receives_nothing(
+    others: list[str], strategy: Strategy, options: tuple[str, ...], reported: list[str]
 ) -> None:
     store = Scripted([None] * 2)
     store.others, store.strategy = others, strategy
     result = run("subscribe", "sub", "--count", "1", *options, store=store)
     lines = [line for line in result.stderr.splitlines() if "acknowledged;" not in line]
-    assert (result.exit_code, lines) == (0, told)
+    assert (result.exit_code, lines) == (0, reported)
 
 
-def test_what_the_library_logs_of_it_is_not_printed_too() -> None:
+def test_the_warning_of_the_library_is_not_printed_as_well() -> None:
     script = (
         "import logging, shoal_host.commands.subscriptions.subscribe\n"
         "logging.getLogger('shoal.client.subscriptions').warning('it gets nothing')"

@@ -1,4 +1,4 @@
-"""`shoal subscribe` and `shoal subscription`, on a store of files: what they do and what they print."""
+"""`shoal subscribe` and `shoal subscription`, run against a store on disk: their effects and their output."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def shoal(tmp_path: Path) -> Shell:
     return shell
 
 
-def test_what_was_shown_is_acked_and_the_next_call_goes_on(shoal: Shell) -> None:
+def test_printed_events_are_acked_and_the_next_call_continues(shoal: Shell) -> None:
     lines = shoal("subscribe", "sub", "a", "--count", "3").stdout.splitlines()
     assert [line.split("  ")[1:] for line in lines] == [
         ["a@0", "counted", '{"n": 0}'],
@@ -89,13 +89,13 @@ def test_watching_shows_what_is_selected_and_settles_nothing(
     assert (event["position"], event["attempt"]) == (positions[1], 1)
 
 
-def test_subscribing_says_that_it_settles_what_it_shows(shoal: Shell) -> None:
+def test_subscribe_warns_that_it_settles_the_events_it_prints(shoal: Shell) -> None:
     assert "shoal subscription watch sub\n" in shoal("subscribe", "sub", "a", "--count", "1").stderr
     assert shoal("subscribe", "sub", "--count", "1", "--json").stderr == ""
     assert "sub" in shoal("subscription", "watch", "none", code=4).stderr
 
 
-def test_no_ack_only_looks(shoal: Shell) -> None:
+def test_no_ack_leaves_events_unacknowledged(shoal: Shell) -> None:
     for _ in range(2):
         assert [e["position"] for e in shoal.events("subscribe", "sub", "a", "--no-ack", "--count", "2")] == [
             1,
@@ -103,7 +103,7 @@ def test_no_ack_only_looks(shoal: Shell) -> None:
         ]
 
 
-def test_what_a_broken_pipe_did_not_take_comes_again(shoal: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_events_lost_to_a_broken_pipe_are_redelivered(shoal: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     shown: list[int] = []
 
     def show(event: Any, *, as_json: bool) -> None:
@@ -138,8 +138,8 @@ def test_each_kind_of_selection(shoal: Shell, selection: list[str], positions: l
     assert shoal.json("subscription", "show", "sub")["type"] == kind
 
 
-def test_a_subscription_for_any_of_several_tags_goes_on_without_any_tag(shoal: Shell) -> None:
-    """Without --any-tag several tags meant any of them in an earlier release."""
+def test_a_subscription_for_any_of_several_tags_continues_without_any_tag(shoal: Shell) -> None:
+    """In an earlier release, several tags matched any of them even without --any-tag."""
     tags = ["--tag", "odd", "--tag", "rare"]
     shoal("subscribe", "old", *tags, "--any-tag", "--count", "1")
     again = shoal("subscribe", "old", *tags, "--count", "1")
@@ -155,7 +155,7 @@ def test_a_subscription_for_any_of_several_tags_goes_on_without_any_tag(shoal: S
         (["--from", "beginning"], 1),
         (["--after", "2"], 3),
         (["--after", "0"], 1),
-        (["--from", "2"], 3),  # as an earlier release had it
+        (["--from", "2"], 3),  # the spelling of an earlier release
     ],
 )
 def test_where_a_subscription_begins(shoal: Shell, start: list[str], position: int) -> None:
@@ -164,7 +164,7 @@ def test_where_a_subscription_begins(shoal: Shell, start: list[str], position: i
 
 
 @pytest.mark.parametrize(
-    ("arguments", "says"),
+    ("arguments", "message"),
     [
         (["new"], "no subscription 'new' yet: select its events with"),
         (["new", "a", "--all"], "selects by one kind"),
@@ -177,10 +177,10 @@ def test_where_a_subscription_begins(shoal: Shell, start: list[str], position: i
         (["new", "a", "--strategy", "random"], "strategy"),
     ],
 )
-def test_bad_usage_makes_nothing_and_says_what_to_write(
-    shoal: Shell, arguments: list[str], says: str
+def test_bad_usage_creates_nothing_and_explains_the_correction(
+    shoal: Shell, arguments: list[str], message: str
 ) -> None:
-    assert says in shoal("subscribe", *arguments, code=2).stderr
+    assert message in shoal("subscribe", *arguments, code=2).stderr
     assert shoal.json("subscription", "list") == {"subscriptions": []}
 
 
@@ -200,7 +200,7 @@ def test_options_are_those_of_the_subscription_and_another_definition_is_a_confl
     assert "another selector" in shoal("subscribe", "sub", "b", code=3).stderr
 
 
-def test_looking_after_subscriptions(shoal: Shell) -> None:
+def test_subscriptions_are_listed_changed_reset_and_deleted(shoal: Shell) -> None:
     shoal("subscribe", "alarms", "--type", "rang", "--count", "1")
     assert shoal("subscription", "list").stdout.splitlines() == [
         "name\ttype\tselector\tcheckpoint\tlag\tparked",
@@ -223,7 +223,7 @@ def test_looking_after_subscriptions(shoal: Shell) -> None:
     assert "OPTION=VALUE" in shoal("subscription", "set", "alarms", "ordered", code=2).stderr
 
 
-def test_streams_whose_names_differ_by_a_line_break_are_told_apart(shoal: Shell) -> None:
+def test_streams_whose_names_differ_by_a_line_break_are_distinguishable(shoal: Shell) -> None:
     for name, stream_id in (("one", "x y"), ("two", "x\ny")):
         shoal("append", stream_id, "t", "1")
         shoal("subscribe", name, stream_id, "--count", "1")
@@ -234,7 +234,7 @@ def test_streams_whose_names_differ_by_a_line_break_are_told_apart(shoal: Shell)
 
 
 @pytest.mark.parametrize(
-    ("settings", "says"),
+    ("settings", "message"),
     [
         (["max_retires=3"], "max_retries"),
         (["ordered"], "OPTION=VALUE"),
@@ -244,12 +244,12 @@ def test_streams_whose_names_differ_by_a_line_break_are_told_apart(shoal: Shell)
         (["ordered=true", "max_retries=many"], "max_retries"),
     ],
 )
-def test_what_cannot_be_set_is_bad_usage_and_changes_nothing(
-    shoal: Shell, settings: list[str], says: str
+def test_an_invalid_setting_is_a_usage_error_and_changes_nothing(
+    shoal: Shell, settings: list[str], message: str
 ) -> None:
     shoal("subscribe", "alarms", "--all", "--count", "1")
     before = shoal.json("subscription", "show", "alarms")
-    assert says in shoal("subscription", "set", "alarms", *settings, code=2).stderr
+    assert message in shoal("subscription", "set", "alarms", *settings, code=2).stderr
     assert shoal.json("subscription", "show", "alarms") | {"stats": 0} == before | {"stats": 0}
 
 

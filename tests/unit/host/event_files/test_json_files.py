@@ -1,4 +1,4 @@
-"""JSON as people and programs save it: each event as it was written, or the line, the cause and the remedy."""
+"""JSON files: each event is stored as written, or the error names the line, the cause and the remedy."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ def test_numbers_keep_all_their_digits() -> None:
 
 
 @pytest.mark.parametrize(
-    ("raw", "said"),
+    ("raw", "message"),
     [
         (LINES.encode("utf-16"), "line 1 is UTF-16: save the file as UTF-8"),
         (
@@ -141,12 +141,14 @@ def test_numbers_keep_all_their_digits() -> None:
         (b"\x1f\x8b\x08\0\0", "line 1 is compressed: unpack the file with gunzip"),
     ],
 )
-def test_anything_else_is_refused_with_line_cause_and_remedy(tmp_path: Path, raw: bytes, said: str) -> None:
+def test_anything_else_is_refused_with_line_cause_and_remedy(
+    tmp_path: Path, raw: bytes, message: str
+) -> None:
     (tmp_path / "events.json").write_bytes(raw)
     store = Recorder()
     result = run("append", "s", "t", "--file", str(tmp_path / "events.json"), store=store)
     assert (result.exit_code, store.appends) == (2, [])
-    assert said in result.stderr
+    assert message in result.stderr
     assert result.stderr.count("\n") == 1
 
 
@@ -166,7 +168,7 @@ def test_it_does_not_matter_how_a_file_is_cut_into_reads(text: str, size: int) -
 
 
 class Endless:
-    """A file with one text that never ends. It counts what was read of it."""
+    """A file with one endless JSON string. It counts the bytes that were read."""
 
     given = 0
 

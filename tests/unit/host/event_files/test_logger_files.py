@@ -1,4 +1,4 @@
-"""Files as data loggers write them give the same events as clean ones, and the command says what it left out."""
+"""Files from data loggers give the same events as clean files, and the command reports what it omitted."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Importer:
         self.shoal = Shell()
 
     def __call__(self, raw: str | bytes, *options: str, name: str = "log.csv", code: int = 0) -> str:
-        """All that the command prints."""
+        """Import the file, and return the command's output."""
         (self.folder / name).write_bytes(raw.encode() if isinstance(raw, str) else raw)
         return self.shoal("append", "s", "t", "--file", str(self.folder / name), *options, code=code).output
 
@@ -93,18 +93,18 @@ def test_a_loggers_file_gives_the_events_of_a_clean_one(send: Importer, shape: s
 @pytest.mark.parametrize("options", [(), ("--number-column", "c*")])
 @pytest.mark.parametrize("above", ["", "Report\n\n", "Report,,\n", "Model,RC-5\nSerial,EF1\n\n"])
 def test_titles_and_units_are_found_without_named_columns(send: Importer, above: str, options: Any) -> None:
-    said = send(above + "place,celsius,note\n,°C,\nshed,4,\nbarn,5,\n", *options)
+    message = send(above + "place,celsius,note\n,°C,\nshed,4,\nbarn,5,\n", *options)
     assert [(row["place"], int(row["celsius"])) for row in send.data()] == [("shed", 4), ("barn", 5)]
-    assert "a row of units" in said
-    assert ("above the column names" in said) == bool(above)
+    assert "a row of units" in message
+    assert ("above the column names" in message) == bool(above)
 
 
 @pytest.mark.parametrize("options", [TYPED, TYPED[2:]])
 def test_words_for_no_reading_become_null_and_are_counted(send: Importer, options: Any) -> None:
     words = ["NAN", "n/a", "unavailable", "#DIV/0!", "-INF", "---", "4"]
-    said = send(HEADER + "".join(f"2026-01-10T10:00:00Z,{word}\n" for word in words), *options)
+    message = send(HEADER + "".join(f"2026-01-10T10:00:00Z,{word}\n" for word in words), *options)
     assert [row["celsius"] for row in send.data()] == [None] * 6 + [4]
-    assert "6 cells without a reading became null (6 in 'celsius')" in said
+    assert "6 cells without a reading became null (6 in 'celsius')" in message
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,7 @@ def test_a_time_is_stored_as_it_was_meant(send: Importer, cell: str, options: An
 
 
 @pytest.mark.parametrize(
-    ("cell", "options", "said"),
+    ("cell", "options", "message"),
     [
         ("10:00", ("--time-format", "%H:%M"), "leaves out the date"),
         ("10.07. 10:00", ("--time-format", "%d.%m. %H:%M"), "leaves out the year"),
@@ -150,8 +150,8 @@ def test_a_time_is_stored_as_it_was_meant(send: Importer, cell: str, options: An
         ("10:00", BERLIN, "--time-column Date --time-column Time"),
     ],
 )
-def test_an_unclear_time_is_refused(send: Importer, cell: str, options: Any, said: str) -> None:
-    assert said in " ".join(send(f"time,n\n{cell},1\n", *TIME, *options, code=2).split())
+def test_an_unclear_time_is_refused(send: Importer, cell: str, options: Any, message: str) -> None:
+    assert message in " ".join(send(f"time,n\n{cell},1\n", *TIME, *options, code=2).split())
 
 
 def night(clocks: list[str]) -> str:
@@ -242,7 +242,7 @@ ZEROS = "\0" * 512
     ],
     ids=range(13),
 )
-def test_what_a_power_cut_leaves_is_left_out_and_named(send: Importer, text: str) -> None:
+def test_damage_from_a_power_cut_is_skipped_and_reported(send: Importer, text: str) -> None:
     assert "warning: left out" in send(text, *TYPED)
     assert send.events() == EVENTS
 
@@ -282,7 +282,7 @@ def test_overlapping_downloads_store_each_row_once(
     assert sorted(row["celsius"] for row in send.data()) == [2, 3, 3, 3, 4, 5, 5, 6]
 
 
-def test_times_are_not_dropped_for_a_node_that_knows_none(
+def test_timestamps_are_not_dropped_for_a_node_that_does_not_support_them(
     send: Importer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def of_first_release(*_arguments: Any, **_given: Any) -> Any:
@@ -299,7 +299,7 @@ def test_the_id_of_a_row_never_changes(send: Importer) -> None:
 
 
 def test_a_damaged_table_is_read_or_refused() -> None:
-    chance = random.Random(1)
+    rng = random.Random(1)
     samples = [raw.encode() if isinstance(raw, str) else raw for raw, _ in SHAPES.values()]
     forms = [
         TableForm(),
@@ -308,15 +308,15 @@ def test_a_damaged_table_is_read_or_refused() -> None:
     ]
     stored = 0
     for _ in range(600):
-        raw = bytearray(chance.choice(samples))
+        raw = bytearray(rng.choice(samples))
         for _ in range(3):
-            at = chance.randrange(len(raw) + 1)
-            raw[at : at + chance.choice([0, 1, 9])] = bytes(
-                chance.choices(b'\0\n\r",;:-+ 09Z\xff', k=chance.randrange(3))
+            at = rng.randrange(len(raw) + 1)
+            raw[at : at + rng.choice([0, 1, 9])] = bytes(
+                rng.choices(b'\0\n\r",;:-+ 09Z\xff', k=rng.randrange(3))
             )
-        lines = Lines(io.BytesIO(raw), lambda _: None, growing=chance.random() < 0.3)
+        lines = Lines(io.BytesIO(raw), lambda _: None, growing=rng.random() < 0.3)
         with suppress(InvalidRequest):
-            for record in read_table_events(lines, chance.choice(forms), NewEvent("t", None), Counter()):
+            for record in read_table_events(lines, rng.choice(forms), NewEvent("t", None), Counter()):
                 assert b"\\u0000" not in record.event.data
                 stored += 1
     assert stored > 100
@@ -407,14 +407,14 @@ def test_a_row_without_a_time_is_not_a_row_of_units(send: Importer, row: str) ->
 
 
 def test_a_table_of_words_and_numbers_is_read_whole_or_refused() -> None:
-    chance = random.Random(2)
+    rng = random.Random(2)
     whole = 0
     for _ in range(600):
-        names = chance.choice([["name"], ["name", "room"], ["#", "name"], ["name", "room", "code"]])
-        rows = [[f"r{at}x", *chance.choices(["on", "Anna", "17", ""], k=len(names) - 1)] for at in range(5)]
-        if len(names) > 1 and chance.random() < 0.5:
-            ragged = chance.choice(rows[:4])
-            ragged[:] = chance.choice([ragged[:-1], [*ragged, "extra"]])
+        names = rng.choice([["name"], ["name", "room"], ["#", "name"], ["name", "room", "code"]])
+        rows = [[f"r{at}x", *rng.choices(["on", "Anna", "17", ""], k=len(names) - 1)] for at in range(5)]
+        if len(names) > 1 and rng.random() < 0.5:
+            ragged = rng.choice(rows[:4])
+            ragged[:] = rng.choice([ragged[:-1], [*ragged, "extra"]])
         lines = Lines(
             io.BytesIO("".join(",".join(row) + "\n" for row in (names, *rows)).encode()), lambda _: None
         )

@@ -1,4 +1,4 @@
-"""A file that is sent again after an interruption, or with more in it, is not stored twice."""
+"""A file that is sent again, after an interruption or after it has grown, is not stored twice."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Shell:
         self.store = MemoryStore("main", clock=FakeClock())
 
     def __call__(self, *options: str, stream: str = "s", code: int = 0) -> Any:
-        """What is printed as JSON."""
+        """Append the file, and return the command's JSON output."""
         environment = Environment(connect=lambda target: self.store)  # type: ignore[arg-type,return-value]
         arguments = ["append", stream, "t", "--json", "--file", str(self.file), *options]
         result = CliRunner().invoke(main, arguments, obj=environment, catch_exceptions=False)
@@ -40,7 +40,7 @@ class Shell:
 
 @pytest.fixture
 def shoal(tmp_path: Path) -> Shell:
-    """With a file of ten events, of which all but the last are equal."""
+    """A shell with a file of ten events, of which all but the last are equal."""
     shell = Shell(tmp_path / "events.jsonl")
     shell.file.write_text('{"ok": true}\n' * 9 + '{"ok": false}\n')
     return shell
@@ -49,7 +49,7 @@ def shoal(tmp_path: Path) -> Shell:
 EVENTS = [{"ok": True}] * 9 + [{"ok": False}]
 
 
-def test_the_same_file_again_stores_nothing_and_says_so(shoal: Shell) -> None:
+def test_the_same_file_again_stores_nothing_and_reports_duplicates(shoal: Shell) -> None:
     assert (shoal()["events"], shoal.stored()) == (10, EVENTS)
     again = shoal("--batch", "3")
     assert (again["events"], again["already_there"], again["duplicate"]) == (10, 10, True)
@@ -85,7 +85,7 @@ def test_a_file_that_grew_gives_its_new_events_only(shoal: Shell) -> None:
     assert shoal.stored() == [*EVENTS, {"ok": True}]
 
 
-def test_a_file_that_was_mended_keeps_what_stands_before(shoal: Shell) -> None:
+def test_a_corrected_file_does_not_repeat_the_events_before_the_error(shoal: Shell) -> None:
     shoal.file.write_text('{"n": 1}\n{"n": 2}\n{"n": NaN}\n')
     assert shoal("--batch", "1", code=2)["error"]["appended"] == 2
     shoal.file.write_text('\ufeff{"n": 1}\r\n{"n": 2}\r\n{"n": 3}\r\n')
@@ -101,13 +101,13 @@ def test_another_stream_and_another_file_have_ids_of_their_own(shoal: Shell) -> 
     assert len(shoal.stored()) == 20
 
 
-def test_whoever_wants_them_twice_says_so(shoal: Shell) -> None:
+def test_no_deduplicate_stores_the_events_twice(shoal: Shell) -> None:
     shoal()
     assert shoal("--no-deduplicate")["already_there"] == 0
     assert len(shoal.stored()) == 20
 
 
-def test_deleted_events_are_stored_anew_on_purpose(shoal: Shell) -> None:
+def test_reuse_ids_stores_the_deleted_events_of_a_file_again(shoal: Shell) -> None:
     shoal()
     environment = Environment(connect=lambda target: shoal.store)  # type: ignore[arg-type,return-value]
     assert CliRunner().invoke(main, ["delete", "s"], obj=environment).exit_code == 0
@@ -120,7 +120,7 @@ def test_deleted_events_are_stored_anew_on_purpose(shoal: Shell) -> None:
     assert shoal.stored() == EVENTS
 
 
-def test_one_event_is_stored_anew_on_purpose(shoal: Shell) -> None:
+def test_reuse_ids_stores_a_single_deleted_event_again(shoal: Shell) -> None:
     environment = Environment(connect=lambda target: shoal.store)  # type: ignore[arg-type,return-value]
     append = ["append", "s", "t", "1", "--event-id", "one"]
     for arguments, code in ((append, 0), (["delete", "s"], 0), (append, 3), ([*append, "--reuse-ids"], 0)):

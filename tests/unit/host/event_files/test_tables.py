@@ -1,4 +1,4 @@
-"""CSV and TSV as spreadsheets and loggers save them: nothing is guessed, and what is wrong is named by line."""
+"""CSV and TSV files from spreadsheets and loggers: nothing is guessed, and errors name the line."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_quotes_hold_line_breaks_separators_and_quotes(tmp_path: Path) -> None:
     assert data(read(tmp_path, table)) == [{"a": "one\ntwo", "b": 'say "hi", please'}]
 
 
-def test_numbers_are_read_only_where_they_are_said_to_be(tmp_path: Path) -> None:
+def test_numbers_are_parsed_only_in_number_columns(tmp_path: Path) -> None:
     table = "id;celsius;percent\n007;21,50;0,1234567890123456789\n008;;-3\n"
     store = read(tmp_path, table, "--number-column", "c*", "--number-column", "percent", "--decimal", "comma")
     assert [event.data for event in store.written] == [
@@ -116,7 +116,7 @@ TIMES = ("--time-column", "n")
 
 
 @pytest.mark.parametrize(
-    ("raw", "options", "said"),
+    ("raw", "options", "message"),
     [
         ("a,n\n1,2\n3\n4,5\n", (), "line 3 has 1 cells, but line 1 has 2 column names"),
         ("a,n\nx,y,z\nu,v,w\n", (), "line 2 has 3 cells, but line 1 has 2 column names"),
@@ -162,14 +162,14 @@ TIMES = ("--time-column", "n")
         ),
     ],
 )
-def test_what_is_wrong_is_named_by_line_with_the_remedy(
-    tmp_path: Path, raw: str | bytes, options: Sequence[str], said: str
+def test_an_error_names_the_line_and_the_remedy(
+    tmp_path: Path, raw: str | bytes, options: Sequence[str], message: str
 ) -> None:
-    assert said in refusal(tmp_path, raw, *options)
+    assert message in refusal(tmp_path, raw, *options)
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "message"),
     [
         (("t", "1", "--format", "csv"), "need --file or -"),
         (("t", "1", "--file", "FILE"), "give DATA or --file, not both"),
@@ -189,7 +189,9 @@ def test_what_is_wrong_is_named_by_line_with_the_remedy(
         ),
     ],
 )
-def test_options_that_do_not_fit_are_refused(tmp_path: Path, arguments: tuple[str, ...], said: str) -> None:
+def test_options_that_do_not_fit_are_refused(
+    tmp_path: Path, arguments: tuple[str, ...], message: str
+) -> None:
     (tmp_path / "a.csv").write_text("a,b\n1,2\n")
     store = Recorder()
     result = run(
@@ -199,7 +201,7 @@ def test_options_that_do_not_fit_are_refused(tmp_path: Path, arguments: tuple[st
         store=store,
     )
     assert (result.exit_code, store.appends) == (2, [])
-    assert said in result.stderr
+    assert message in result.stderr
 
 
 def test_standard_input_may_be_a_table(tmp_path: Path) -> None:
@@ -208,5 +210,5 @@ def test_standard_input_may_be_a_table(tmp_path: Path) -> None:
     assert data(store) == DATA
 
 
-def test_column_names_alone_are_no_event(tmp_path: Path) -> None:
+def test_a_header_without_rows_gives_no_events(tmp_path: Path) -> None:
     assert data(read(tmp_path, "a,b\n")) == data(read(tmp_path, "")) == []

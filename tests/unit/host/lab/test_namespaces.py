@@ -1,4 +1,4 @@
-"""Namespaces between nodes, where this machine lets us make them: cuts in one direction, and nothing left behind."""
+"""Network namespaces for nodes, where this machine permits them: one-way cuts, and cleanup."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from shoal_host.lab.node import enter_namespace
 from shoal_host.terminal.exits import Failure
 
 PORT = 4590
-PATIENCE_S = 5
+TIMEOUT_S = 5
 SHORT_S = 0.2
-"""How long a datagram that must not come is waited for."""
+"""How long to wait for a datagram that must not arrive."""
 
 REASON = asyncio.run(namespaces.why_not(delays=False))
-pytestmark = pytest.mark.skipif(bool(REASON), reason=f"cannot be had here: {REASON}")
+pytestmark = pytest.mark.skipif(bool(REASON), reason=f"namespaces are not available: {REASON}")
 
 
 def ours(pid: int) -> list[str]:
@@ -32,7 +32,7 @@ def ours(pid: int) -> list[str]:
 
 
 def socket_in(network: Namespaces, node: int) -> socket.socket:
-    """A datagram socket of a node: made by a thread that moves there."""
+    """A datagram socket of a node, created by a thread that enters the node's namespace."""
     made: list[socket.socket] = []
 
     def make() -> None:
@@ -48,7 +48,7 @@ def socket_in(network: Namespaces, node: int) -> socket.socket:
 
 
 def dead_pid() -> int:
-    """Of a process that is no more."""
+    """The id of a process that has exited."""
     process = subprocess.Popen([sys.executable, "-c", ""])
     process.wait()
     return process.pid
@@ -75,7 +75,7 @@ def passes(source: socket.socket, target: socket.socket) -> bool:
     return True
 
 
-def test_cuts_are_of_one_direction_and_heal(network) -> None:
+def test_cuts_are_one_way_and_can_be_healed(network) -> None:
     sockets = [socket_in(network, node) for node in range(3)]
     a, b, c = sockets
     try:
@@ -106,15 +106,15 @@ def test_nothing_is_left_behind() -> None:
     assert len(ours(network._pid)) == 5
     asyncio.run(network.close())
     assert ours(network._pid) == []
-    asyncio.run(network.close())  # once more is fine
+    asyncio.run(network.close())  # Closing twice is harmless.
 
 
-def test_what_a_killed_lab_left_is_removed_and_a_running_one_keeps_its_own() -> None:
+def test_leftovers_of_a_killed_lab_are_removed_but_a_running_lab_is_untouched() -> None:
     dead, running = Namespaces(1, dead_pid()), Namespaces(1)
     asyncio.run(dead.start())
     asyncio.run(running.start())
     try:
-        assert ours(dead._pid) == []  # the second one's start has done it already
+        assert ours(dead._pid) == []  # Starting `running` has already removed the leftovers.
         asyncio.run(dead.start())
         asyncio.run(remove_leftovers())
         assert ours(dead._pid) == []

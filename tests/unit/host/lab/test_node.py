@@ -1,4 +1,4 @@
-"""A node of the lab: its detours, its disk, and that it is `shoald` in all else."""
+"""A lab node behaves like `shoald`, except for redirected connections and injected disk faults."""
 
 from __future__ import annotations
 
@@ -24,33 +24,33 @@ async def echo(reader, writer) -> None:
     writer.close()
 
 
-async def ask(address) -> bytes:
+async def round_trip(address) -> bytes:
     reader, writer = await asyncio.open_connection(*address)
     writer.write(b"who")
     writer.write_eof()
-    answer = await reader.read()
+    response = await reader.read()
     writer.close()
-    return answer
+    return response
 
 
-def test_only_the_addresses_named_are_dialled_by_another() -> None:
+def test_only_the_listed_addresses_are_redirected() -> None:
     async def run() -> None:
         server = await asyncio.start_server(echo, "127.0.0.1", 0)
         real = server.sockets[0].getsockname()
         loop = asyncio.get_running_loop()
         assert isinstance(loop, DetouringLoop)
         loop._detours = {("127.0.0.1", 1): real}
-        assert await ask(("127.0.0.1", 1)) == b"who"
-        assert await ask(real) == b"who"
+        assert await round_trip(("127.0.0.1", 1)) == b"who"
+        assert await round_trip(real) == b"who"
         with pytest.raises(ConnectionRefusedError):
-            await ask(("127.0.0.1", 2))
+            await round_trip(("127.0.0.1", 2))
         server.close()
 
     with asyncio.Runner(loop_factory=lambda: DetouringLoop({})) as runner:
         runner.run(run())
 
 
-def test_tls_by_a_detour_still_asks_for_the_name_that_was_dialled(monkeypatch) -> None:
+def test_redirected_tls_connections_keep_the_original_server_name(monkeypatch) -> None:
     names = []
 
     async def create_connection(self, factory, host=None, port=None, **options):
@@ -70,14 +70,14 @@ def test_tls_by_a_detour_still_asks_for_the_name_that_was_dialled(monkeypatch) -
     assert names == [("127.0.0.1", 9, "127.0.0.1"), ("127.0.0.1", 9, "n2")]
 
 
-def ended(faults, *options: str) -> subprocess.CompletedProcess[str]:
-    """A node that ends by itself: not in this process, since it ties itself to its parent."""
+def run_until_exit(faults, *options: str) -> subprocess.CompletedProcess[str]:
+    """Run a node until it exits. It needs a subprocess, because it arranges to die with its parent."""
     command = [sys.executable, "-m", "shoal_host.lab.node", "--faults", str(faults), "--", *options]
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
-def test_bad_options_of_shoald_are_told_as_shoald_does(tmp_path) -> None:
-    node = ended(tmp_path / "faults.json", "--listen", "nonsense")
+def test_invalid_options_are_reported_as_shoald_reports_them(tmp_path) -> None:
+    node = run_until_exit(tmp_path / "faults.json", "--listen", "nonsense")
     assert node.returncode == 2
     assert "shoald: listen: write HOST:PORT" in node.stderr
 
@@ -85,6 +85,6 @@ def test_bad_options_of_shoald_are_told_as_shoald_does(tmp_path) -> None:
 def test_a_disk_that_fails_ends_the_node(tmp_path) -> None:
     faults = tmp_path / "faults.json"
     faults.write_text('{"fails": {"sync_data": "EIO"}}')
-    node = ended(faults, "--data-dir", str(tmp_path / "n1"), "--listen", "127.0.0.1:0")
+    node = run_until_exit(faults, "--data-dir", str(tmp_path / "n1"), "--listen", "127.0.0.1:0")
     assert node.returncode == 1
     assert "(injected)" in node.stderr

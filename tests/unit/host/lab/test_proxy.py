@@ -1,4 +1,4 @@
-"""The proxies between nodes: what passes, what is held, in which direction."""
+"""The proxies between nodes: what they forward and what they hold back, in each direction."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from shoal_host.lab.network import Proxies
 from shoal_host.lab.proxy import Direction, Proxy
 from tests.support.fakes.tcp_server import tcp_server
 
-PATIENCE_S = 10
+TIMEOUT_S = 10
 SHORT_S = 0.05
-"""How long something that must not come is waited for."""
+"""How long to wait for data that must not arrive."""
 
 
 class Echo:
-    """A server that sends back what it gets, and remembers it."""
+    """A server that echoes and records what it receives."""
 
     def __init__(self) -> None:
         self.got = b""
@@ -41,12 +41,12 @@ class Echo:
             writer.close()
 
     async def has(self, data: bytes) -> None:
-        async with asyncio.timeout(PATIENCE_S), self.grown:
+        async with asyncio.timeout(TIMEOUT_S), self.grown:
             await self.grown.wait_for(lambda: self.got.endswith(data))
 
 
-class Between:
-    """A client, a proxy, and an echo behind it."""
+class ProxiedEcho:
+    """A proxy with an echo server behind it."""
 
     def __init__(self, echo: Echo, proxy: Proxy, out: Direction, back: Direction) -> None:
         self.echo, self.proxy, self.out, self.back = echo, proxy, out, back
@@ -56,17 +56,17 @@ class Between:
 
 
 @pytest.fixture
-async def between():
+async def link():
     echo, out, back = Echo(), Direction(), Direction()
     async with tcp_server(echo.handle) as port:
         proxy = Proxy("127.0.0.1", port, out, back)
         await proxy.start()
-        yield Between(echo, proxy, out, back)
+        yield ProxiedEcho(echo, proxy, out, back)
         await proxy.close()
 
 
-async def answer(reader, count) -> bytes:
-    return await asyncio.wait_for(reader.readexactly(count), PATIENCE_S)
+async def receive(reader, count) -> bytes:
+    return await asyncio.wait_for(reader.readexactly(count), TIMEOUT_S)
 
 
 async def silent(reader) -> bool:
@@ -77,72 +77,72 @@ async def silent(reader) -> bool:
     return False
 
 
-async def test_bytes_pass_both_ways_and_so_does_the_end(between) -> None:
-    reader, writer = await between.dial()
+async def test_bytes_and_end_of_stream_are_forwarded_both_ways(link) -> None:
+    reader, writer = await link.dial()
     big = bytes(range(256)) * 8192
     writer.write(big)
-    assert await answer(reader, len(big)) == big
+    assert await receive(reader, len(big)) == big
     writer.write_eof()
-    assert await asyncio.wait_for(reader.read(), PATIENCE_S) == b""
+    assert await asyncio.wait_for(reader.read(), TIMEOUT_S) == b""
     writer.close()
 
 
-async def test_a_cut_outwards_holds_what_is_sent_until_it_is_healed(between) -> None:
-    reader, writer = await between.dial()
+async def test_a_cut_outwards_holds_what_is_sent_until_it_is_healed(link) -> None:
+    reader, writer = await link.dial()
     writer.write(b"a")
-    assert await answer(reader, 1) == b"a"
-    between.out.cut()
-    assert between.out.is_cut
+    assert await receive(reader, 1) == b"a"
+    link.out.cut()
+    assert link.out.is_cut
     writer.write(b"b")
     assert await silent(reader)
-    assert between.echo.got == b"a"
-    between.out.heal()
-    assert await answer(reader, 1) == b"b"
+    assert link.echo.got == b"a"
+    link.out.heal()
+    assert await receive(reader, 1) == b"b"
     writer.close()
 
 
-async def test_a_cut_back_lets_requests_through_and_holds_answers(between) -> None:
-    reader, writer = await between.dial()
+async def test_a_cut_of_the_return_path_forwards_requests_and_holds_responses(link) -> None:
+    reader, writer = await link.dial()
     writer.write(b"a")
-    assert await answer(reader, 1) == b"a"
-    between.back.cut()
+    assert await receive(reader, 1) == b"a"
+    link.back.cut()
     writer.write(b"b")
-    await between.echo.has(b"b")
+    await link.echo.has(b"b")
     assert await silent(reader)
-    between.back.heal()
-    assert await answer(reader, 1) == b"b"
+    link.back.heal()
+    assert await receive(reader, 1) == b"b"
     writer.close()
 
 
-@pytest.mark.parametrize("way", ["out", "back"])
-async def test_nobody_connects_through_a_cut(between, way) -> None:
-    getattr(between, way).cut()
-    reader, writer = await between.dial()
+@pytest.mark.parametrize("direction", ["out", "back"])
+async def test_no_connection_is_made_through_a_cut(link, direction) -> None:
+    getattr(link, direction).cut()
+    reader, writer = await link.dial()
     writer.write(b"a")
     assert await silent(reader)
-    assert between.echo.accepted == 0
-    getattr(between, way).heal()
-    assert await answer(reader, 1) == b"a"
+    assert link.echo.accepted == 0
+    getattr(link, direction).heal()
+    assert await receive(reader, 1) == b"a"
     writer.close()
 
 
-async def test_a_delay_is_added_each_way_and_keeps_the_order(between) -> None:
-    reader, writer = await between.dial()
-    between.out.delay_s = between.back.delay_s = 0.04
-    begun = time.monotonic()
+async def test_a_delay_is_added_each_way_and_keeps_the_order(link) -> None:
+    reader, writer = await link.dial()
+    link.out.delay_s = link.back.delay_s = 0.04
+    started = time.monotonic()
     for number in range(20):
         writer.write(bytes([number]))
         await asyncio.sleep(0)
-    assert await answer(reader, 20) == bytes(range(20))
-    assert 0.08 <= time.monotonic() - begun < 0.08 * 10  # the delay of many is not the sum of their delays
-    between.out.heal()
-    assert between.out.delay_s == 0
+    assert await receive(reader, 20) == bytes(range(20))
+    assert 0.08 <= time.monotonic() - started < 0.08 * 10  # The delays do not add up.
+    link.out.heal()
+    assert link.out.delay_s == 0
     writer.close()
 
 
-async def test_a_held_connection_takes_only_so_much(between) -> None:
-    between.out.cut()
-    reader, writer = await between.dial()
+async def test_a_held_connection_buffers_a_limited_amount(link) -> None:
+    link.out.cut()
+    reader, writer = await link.dial()
     writer.transport.set_write_buffer_limits(high=0)
     chunk = bytes(1 << 20)
     with pytest.raises(TimeoutError):
@@ -154,17 +154,17 @@ async def test_a_held_connection_takes_only_so_much(between) -> None:
     writer.transport.abort()
 
 
-async def test_connections_can_be_dropped_and_made_again(between) -> None:
-    reader, writer = await between.dial()
+async def test_connections_can_be_dropped_and_made_again(link) -> None:
+    reader, writer = await link.dial()
     writer.write(b"a")
-    assert await answer(reader, 1) == b"a"
-    between.proxy.drop()
+    assert await receive(reader, 1) == b"a"
+    link.proxy.drop()
     with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
-        await answer(reader, 1)
+        await receive(reader, 1)
     writer.close()
-    reader, writer = await between.dial()
+    reader, writer = await link.dial()
     writer.write(b"b")
-    assert await answer(reader, 1) == b"b"
+    assert await receive(reader, 1) == b"b"
     writer.close()
 
 
@@ -175,14 +175,14 @@ async def test_a_node_that_is_down_refuses_behind_the_proxy_too() -> None:
     await proxy.start()
     reader, writer = await asyncio.open_connection(*split_address(proxy.address))
     with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
-        await answer(reader, 1)
+        await receive(reader, 1)
     writer.close()
     await proxy.close()
 
 
 @asynccontextmanager
 async def three_nodes():
-    """Three echoes, and the addresses by which each dials the others."""
+    """Three echo servers behind proxies, and a function that connects from one to another."""
     echoes = [Echo() for _ in range(3)]
     async with (
         tcp_server(echoes[0].handle) as a,
@@ -221,16 +221,16 @@ async def test_a_one_way_cut_is_one_way_whoever_dialled() -> None:
         other_reader, other = await dial(0, 2)
         for reader, writer in ((there_reader, there), (back_reader, back), (other_reader, other)):
             writer.write(b"a")
-            assert await answer(reader, 1) == b"a"
+            assert await receive(reader, 1) == b"a"
         await network.cut(0, 1)
         for writer in (there, back, other):
             writer.write(b"b")
-        assert await answer(other_reader, 1) == b"b"
+        assert await receive(other_reader, 1) == b"b"
         assert await silent(there_reader)  # the request is held
-        assert await silent(back_reader)  # the answer is held
+        assert await silent(back_reader)  # the response is held
         await network.heal()
-        assert await answer(there_reader, 1) == b"b"
-        assert await answer(back_reader, 1) == b"b"
+        assert await receive(there_reader, 1) == b"b"
+        assert await receive(back_reader, 1) == b"b"
         for writer in (there, back, other):
             writer.close()
 
@@ -240,10 +240,10 @@ async def test_a_delay_slows_what_one_node_sends_and_nothing_else() -> None:
         await network.delay(0, 60)
         for source, target, least_s in ((0, 1, 0.06), (1, 0, 0.06)):
             reader, writer = await dial(source, target)
-            begun = time.monotonic()
+            started = time.monotonic()
             writer.write(b"a")
-            assert await answer(reader, 1) == b"a"
-            assert time.monotonic() - begun >= least_s
+            assert await receive(reader, 1) == b"a"
+            assert time.monotonic() - started >= least_s
             writer.close()
-        slow = {pair for pair, way in network._directions.items() if way.delay_s}
+        slow = {pair for pair, direction in network._directions.items() if direction.delay_s}
         assert slow == {(0, 1), (0, 2)}

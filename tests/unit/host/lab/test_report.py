@@ -1,4 +1,4 @@
-"""The report: what each fault met, and that a run which proves nothing is a failure."""
+"""The lab's report: the operations during each fault, and that a run which proves nothing fails."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def lines(nodes=3, faults=("kill",), *, acks_s=(1, 2, 4, 7), stays=((3, 5, 8),))
     ]
 
 
-def test_operations_are_counted_by_the_fault_they_met() -> None:
+def test_operations_are_counted_by_the_fault_that_was_active() -> None:
     report = evaluate(lines(), elections=2, history="h")
     none, kill = report.faults
     assert (none.fault, none.times, none.operations, none.acked) == ("none", 1, 2, 2)
@@ -37,7 +37,7 @@ def test_operations_are_counted_by_the_fault_they_met() -> None:
     assert (report.seed, report.nodes, report.elections) == (7, 3, 2)
 
 
-def test_the_longest_gap_is_within_the_fault_or_goes_out_of_it() -> None:
+def test_the_longest_gap_may_extend_beyond_the_fault() -> None:
     assert evaluate(lines()).faults[1].longest_gap_ms == 3000
     late = evaluate(lines(acks_s=(1, 2, 4, 12)))
     assert late.faults[1].longest_gap_ms == 8000
@@ -59,15 +59,15 @@ def test_a_fault_without_traffic_is_a_failure(arguments, what) -> None:
     assert what in violation
 
 
-def test_one_node_alone_need_not_go_on_while_it_is_dead() -> None:
+def test_a_single_node_need_not_make_progress_while_it_is_down() -> None:
     assert evaluate(lines(nodes=1, acks_s=(1, 2, 15), stays=((3, 14, 16),))).violations == []
 
 
-def test_a_fault_may_end_before_another_leads() -> None:
+def test_a_fault_may_end_before_a_new_leader_is_elected() -> None:
     assert evaluate(lines(acks_s=(1, 2, 7))).violations == []
 
 
-def test_two_nodes_at_fault_say_nothing_of_how_long_one_stops_the_store() -> None:
+def test_simultaneous_faults_do_not_count_towards_the_longest_gap() -> None:
     two = FaultRecord("kill and cut", "n1 n2", ("kill", "cut"), 3 * SECOND, 5 * SECOND, 8 * SECOND)
     none, kill, cut = evaluate([*lines(faults=("kill", "cut"), stays=()), two]).faults
     assert none.longest_gap_ms > 0
@@ -75,7 +75,7 @@ def test_two_nodes_at_fault_say_nothing_of_how_long_one_stops_the_store() -> Non
     assert kill.stayed_ms == 2000
 
 
-def test_what_was_found_on_the_way_and_by_the_checkers_is_told() -> None:
+def test_violations_from_the_run_and_from_the_checkers_are_reported() -> None:
     run = [line for line in lines() if not (isinstance(line, Kept) and line.event.event_id == "e3")]
     died, lost = evaluate([*run, Found("n2 ended by itself")]).violations
     assert died == "n2 ended by itself"
@@ -84,7 +84,7 @@ def test_what_was_found_on_the_way_and_by_the_checkers_is_told() -> None:
     assert fields(evaluate(lines()))["ok"]
 
 
-def test_a_run_that_could_not_go_on_says_so_and_judges_nothing_else() -> None:
+def test_an_aborted_run_reports_only_the_fatal_error() -> None:
     run = [line for line in lines(stays=()) if not isinstance(line, Kept)]
     assert evaluate([*run, Found("n1 is gone", fatal=True)]).violations == ["n1 is gone"]
 
@@ -115,7 +115,7 @@ def test_lines_are_read_back_as_they_were_recorded(tmp_path) -> None:
 
 
 @pytest.mark.parametrize("text", ["{", '{"line": "other"}', '{"line": "final", "event": 1}', "\xff"])
-def test_a_file_that_is_no_history_is_refused(tmp_path, text) -> None:
+def test_a_file_that_is_not_a_history_is_refused(tmp_path, text) -> None:
     path = tmp_path / "h"
     path.write_bytes(b'{"line":"found","what":"x"}\n' + text.encode("latin-1") + b"\n")
     with pytest.raises(ConfigError, match="line 2 is not a history record"):

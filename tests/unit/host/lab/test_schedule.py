@@ -1,4 +1,4 @@
-"""The schedule of faults: the same from the same seed, complete, and no fault hides another."""
+"""The fault schedule is determined by its seed, includes every kind, and has no overlapping episodes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from shoal_host.lab.schedule import BETWEEN_NODES, KINDS, Fault, choose_kinds, p
 
 
 @given(st.integers(0, 2**32), st.integers(1, 9), st.floats(30, 900))
-def test_every_kind_comes_and_nothing_overlaps(seed, nodes, seconds) -> None:
+def test_every_kind_is_scheduled_and_nothing_overlaps(seed, nodes, seconds) -> None:
     kinds = choose_kinds((), nodes)
     episodes = plan(seed, nodes, seconds, kinds)
     assert episodes == plan(seed, nodes, seconds, kinds)
@@ -55,7 +55,7 @@ def test_one_node_has_no_network() -> None:
 @pytest.mark.parametrize(
     ("wanted", "nodes", "advice"), [("fire", 3, "not one of kill, pause"), ("cut", 1, "--nodes 3")]
 )
-def test_faults_that_cannot_be_are_refused(wanted, nodes, advice) -> None:
+def test_unknown_or_inapplicable_faults_are_refused(wanted, nodes, advice) -> None:
     with pytest.raises(ConfigError, match=advice):
         choose_kinds((wanted,), nodes)
 
@@ -77,5 +77,5 @@ def test_a_run_too_short_for_its_faults_is_refused() -> None:
         (Fault("slow-disk", 0, amount_ms=3000, once=True), "slow-disk (one stall of 3000 ms)"),
     ],
 )
-def test_a_fault_says_what_it_is(fault, shown) -> None:
+def test_a_fault_has_a_readable_description(fault, shown) -> None:
     assert str(fault) == shown

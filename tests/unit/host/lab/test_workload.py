@@ -1,4 +1,4 @@
-"""The workload records what clients did and saw, truly: against honest stores, lying ones, and none."""
+"""The workload accurately records what clients sent and received, with correct, faulty and absent stores."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from shoal_host.lab.workload import Workload
 from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.lab import CountingRecorder, LyingStore, StubNode
 
-PATIENCE_S = 60
+TIMEOUT_S = 60
 
 
 def operations(recorder):
@@ -26,21 +26,21 @@ def operations(recorder):
 
 
 @asynccontextmanager
-async def worked(path, count, *urls, clients=4):
-    """Nodes at `urls`, after so many operations on them."""
+async def run_workload(path, count, *urls, clients=4):
+    """Run `count` operations against `urls`, and yield the nodes and the recorded operations."""
     async with aiohttp.ClientSession() as session:
         nodes = [StubNode(url, session, f"n{number}") for number, url in enumerate(urls, 1)]
         with CountingRecorder(path, count) as recorder:
             async with Workload(clients, 1, nodes, recorder) as workload:
-                await asyncio.wait_for(recorder.enough.wait(), PATIENCE_S)
+                await asyncio.wait_for(recorder.enough.wait(), TIMEOUT_S)
                 workload.check()
         yield nodes, operations(recorder)
 
 
-async def test_a_true_node_is_found_clean(tmp_path) -> None:
+async def test_a_correct_node_has_no_violations(tmp_path) -> None:
     async with (
-        running_node(tmp_path / "data") as board,
-        worked(tmp_path / "h", 250, board.url, board.url) as (nodes, done),
+        running_node(tmp_path / "data") as node,
+        run_workload(tmp_path / "h", 250, node.url, node.url) as (nodes, done),
     ):
         final, differences = await read_final(nodes)
     assert differences == []
@@ -64,8 +64,8 @@ async def test_a_true_node_is_found_clean(tmp_path) -> None:
         ("misplace", "by the ack of"),
     ],
 )
-async def test_a_lying_store_is_found(tmp_path, lie, found) -> None:
-    async with LyingStore(lie).serve() as url, worked(tmp_path / "h", 200, url) as (nodes, done):
+async def test_a_faulty_store_is_detected(tmp_path, lie, found) -> None:
+    async with LyingStore(lie).serve() as url, run_workload(tmp_path / "h", 200, url) as (nodes, done):
         final, _ = await read_final(nodes)
     violations = check(History(done, final))
     if found is None:
@@ -74,15 +74,18 @@ async def test_a_lying_store_is_found(tmp_path, lie, found) -> None:
         assert any(found in violation for violation in violations), violations
 
 
-async def test_an_answer_that_never_came_is_unknown_and_may_be_sent_again(tmp_path) -> None:
-    """Connections are dropped all the time, so that some appends are stored and never answered."""
+async def test_an_append_without_a_response_is_unknown_and_may_be_retried(tmp_path) -> None:
+    """Connections are dropped repeatedly, so some appends are stored but get no response."""
     out, back = Direction(), Direction()
-    async with running_node(tmp_path / "data") as board:
-        proxy = Proxy(*board.address, out, back)
+    async with running_node(tmp_path / "data") as node:
+        proxy = Proxy(*node.address, out, back)
         await proxy.start()
-        dropping = asyncio.create_task(drop_again_and_again(proxy))
+        dropping = asyncio.create_task(drop_repeatedly(proxy))
         try:
-            async with worked(tmp_path / "h", 150, f"http://{proxy.address}", board.url) as (nodes, done):
+            async with run_workload(tmp_path / "h", 150, f"http://{proxy.address}", node.url) as (
+                nodes,
+                done,
+            ):
                 dropping.cancel()
                 final, _ = await read_final(nodes)
         finally:
@@ -95,14 +98,14 @@ async def test_an_answer_that_never_came_is_unknown_and_may_be_sent_again(tmp_pa
     assert check(History(done, final)) == []
 
 
-async def drop_again_and_again(proxy) -> None:
+async def drop_repeatedly(proxy) -> None:
     while True:
-        await asyncio.sleep(0.02)  # the accidents of a network keep no time with anything
+        await asyncio.sleep(0.02)  # Network failures are not synchronised with the requests.
         proxy.drop()
 
 
 async def test_what_could_not_be_sent_is_certainly_not_applied(tmp_path) -> None:
-    async with worked(tmp_path / "h", 8, "http://127.0.0.1:9") as (_, done):
+    async with run_workload(tmp_path / "h", 8, "http://127.0.0.1:9") as (_, done):
         assert {(op.outcome, op.error) for op in done} == {("not-applied", "not-connected")}
 
 
@@ -111,11 +114,11 @@ async def test_a_defect_of_the_lab_is_not_silent(tmp_path, monkeypatch) -> None:
     async with LyingStore("honest").serve() as url:
         with pytest.raises(TypeError), CountingRecorder(tmp_path / "h", 1) as recorder:
             async with Workload(1, 1, [StubNode(url)], recorder) as workload:
-                await asyncio.wait(workload._tasks, timeout=PATIENCE_S)
+                await asyncio.wait(workload._tasks, timeout=TIMEOUT_S)
                 workload.check()
 
 
-async def test_nodes_that_differ_are_told_with_the_first_difference(tmp_path) -> None:
+async def test_nodes_that_differ_are_reported_with_the_first_difference(tmp_path) -> None:
     one, other = LyingStore("honest"), LyingStore("honest")
     one.store("s", [{"event_type": "t", "event_id": "a", "data": {}}], lying=False)
     other.store("s", [{"event_type": "t", "event_id": "b", "data": {}}], lying=False)
